@@ -1,1 +1,1 @@
-"""The wire: code generated from protos/ by scripts/protos, committed, never edited by hand."""
+"""The wire. `v1` is generated from protos/ by scripts/protos, committed, and never edited by hand."""

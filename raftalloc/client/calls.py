@@ -199,7 +199,9 @@ class Caller:
         for first in range(0, len(packed.form), WINDOW):
             stamp = await self.sessions.take(min(WINDOW, len(packed.form) - first))
             stamps.append(stamp)
-            packed.session.extend([stamp.session] * stamp.count)
+            # The bytes of one, so many times: a tenth of what it takes to append each.
+            one = allocator_pb2.ApplyRequest(session=[stamp.session]).SerializeToString()
+            packed.MergeFromString(one * stamp.count)
             packed.sequence.extend(range(stamp.first, stamp.first + stamp.count))
         return stamps
 

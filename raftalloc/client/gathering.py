@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.calls import check_timeout
-from raftalloc.client.packing import ROWS_MAX, fits, pack, unpack
+from raftalloc.client.packing import ROWS_MAX, answers, fits, operation_of, pack_rows, row_of
 from raftalloc.client.statuses import UnknownMethod
 from raftalloc.errors import (
     Forbidden,
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from raftalloc.client.calls import Caller
-    from raftalloc.client.packing import Operation
+    from raftalloc.client.packing import Operation, Row
 
 Answer = TypeVar("Answer", bound=Message)
 
@@ -48,7 +48,7 @@ class _Call:
     """One caller's. `until`: the loop's time at which it has waited long enough."""
 
     method: str
-    request: Operation
+    row: Row
     response_type: type[Message]
     until: float
     answered: asyncio.Future[Any]
@@ -89,10 +89,8 @@ class Gathering:
         if now < self._apart_until or request.HasField("idempotency") or not fits(request):
             return await caller.change(method, request, response_type, timeout=timeout)
         until = now + (caller.timeout if timeout is None else check_timeout(timeout))
-        taken: Any = type(request)()
-        taken.CopyFrom(request)  # the caller may go on to use it
         answered = loop.create_future()
-        self._waiting.append(_Call(method, taken, response_type, until, answered))
+        self._waiting.append(_Call(method, row_of(request), response_type, until, answered))
         if self._timer is None or until < self._timer.when():
             self._watch_time(until)
         if not self._due:
@@ -126,7 +124,7 @@ class Gathering:
                 calls.append(call)
         if calls:
             # They were made at the same time, and have no order: renewals that stand together cost the group a tenth.
-            calls.sort(key=lambda call: not isinstance(call.request, allocator_pb2.RenewRequest))
+            calls.sort(key=lambda call: call.response_type is not allocator_pb2.RenewResponse)
             batch = _Batch(calls, max(call.until for call in calls))
             task = asyncio.create_task(self._ask(batch), name="batch")
             self._batches[task] = batch
@@ -148,12 +146,12 @@ class Gathering:
         if len(calls) == 1:
             await self._ask_alone(calls[0])
             return
-        packed = pack([call.request for call in calls])
+        packed, forms = pack_rows([call.row for call in calls])
         try:
             answer = await self._caller.change(
                 _APPLY, packed, allocator_pb2.ApplyResponse, timeout=_left(batch.until)
             )
-            answers = unpack(packed, answer, _THE_GROUP)
+            told = answers(forms, packed.form[:], answer, _THE_GROUP)
         except (UnknownMethod, InvalidRequest, Forbidden) as error:
             # An older replica, or a "no" that may be meant for one of them only: each is told by itself.
             if isinstance(error, UnknownMethod):
@@ -165,7 +163,7 @@ class Gathering:
             for call in calls:
                 _fail(call, error)
         else:
-            for call, found in zip(calls, answers, strict=True):
+            for call, found in zip(calls, told, strict=True):
                 if isinstance(found, RaftallocError):
                     _fail(call, found)
                 elif not call.answered.done():
@@ -175,7 +173,7 @@ class Gathering:
         """As if nothing were gathered."""
         try:
             found = await self._caller.change(
-                call.method, call.request, call.response_type, timeout=_left(call.until)
+                call.method, operation_of(call.row), call.response_type, timeout=_left(call.until)
             )
         except RaftallocError as error:
             _fail(call, error)

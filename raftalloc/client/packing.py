@@ -6,8 +6,10 @@ Whoever asked gets the very message that a call of its own would have brought.
 from __future__ import annotations
 
 from functools import lru_cache
+from itertools import count, repeat
 from typing import TYPE_CHECKING, Final, cast
 
+from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.statuses import failure_of
 from raftalloc.errors import OutcomeUnknown
@@ -29,81 +31,124 @@ FORM_BYTES_MAX: Final = 2_048
 """Of what goes into a batch: large requests go alone, so that a batch stays far below what a replica takes in."""
 _RELEASE: Final = 0
 _RENEW: Final = -1
+Row = tuple[bytes | int, str | None, int, int, int]
+"""The form, or what stands for a release or a renewal; and of these the holder, id, token and extension."""
 
 
 def fits(request: Message) -> bool:
     """Whether it may share a batch: of one of the three kinds, of one member, small, and without a free-form key."""
     if isinstance(request, allocator_pb2.AllocateRequest):
         small = request.count <= 1 and request.ByteSize() <= FORM_BYTES_MAX
-        return small and not request.idempotency.key
+        return small and not _has_key(request)
     if isinstance(request, (allocator_pb2.ReleaseRequest, allocator_pb2.RenewRequest)):
-        return len(request.agent_id) <= FORM_BYTES_MAX and not request.idempotency.key
+        return len(request.agent_id) <= FORM_BYTES_MAX and not _has_key(request)
     return False
 
 
-def pack(operations: Sequence[Operation]) -> allocator_pb2.ApplyRequest:
-    """Operations, each with its idempotency; none where the first has none."""
-    packed = allocator_pb2.ApplyRequest()
-    agents: dict[str, int] = {}
-    rows = []
-    for operation in operations:
-        attempt = operation.idempotency
-        if isinstance(operation, allocator_pb2.AllocateRequest):
-            form = packed.forms.add()
-            form.CopyFrom(operation)
-            form.ClearField("idempotency")
-            rows.append((len(packed.forms), 0, 0, 0, 0, attempt.session, attempt.sequence))
-            continue
-        renewal = isinstance(operation, allocator_pb2.RenewRequest)
-        rows.append(
-            (
-                _RENEW if renewal else _RELEASE,
-                agents.setdefault(operation.agent_id, len(agents)),
-                operation.allocation_id,
-                operation.fencing_token,
-                cast("allocator_pb2.RenewRequest", operation).extension_ms if renewal else 0,
-                attempt.session,
-                attempt.sequence,
-            )
+def _has_key(operation: Operation) -> bool:
+    return operation.HasField("idempotency") and bool(operation.idempotency.key)
+
+
+def form_of(request: allocator_pb2.AllocateRequest) -> bytes:
+    """What it asks for, without which attempt it is."""
+    if not request.HasField("idempotency"):
+        return request.SerializeToString()
+    bare = allocator_pb2.AllocateRequest()  # the request is the caller's, who may send it again
+    bare.CopyFrom(request)
+    bare.ClearField("idempotency")
+    return bare.SerializeToString()
+
+
+def row_of(operation: Operation) -> Row:
+    """What it says now, but for its idempotency."""
+    if type(operation) is allocator_pb2.ReleaseRequest:
+        return _RELEASE, operation.agent_id, operation.allocation_id, operation.fencing_token, 0
+    if type(operation) is allocator_pb2.RenewRequest:
+        return (
+            _RENEW,
+            operation.agent_id,
+            operation.allocation_id,
+            operation.fencing_token,
+            operation.extension_ms,
         )
-    packed.agents.extend(agents)
-    for name, column in zip(_COLUMNS, zip(*rows, strict=True), strict=False):
-        if any(column) or name == "form":
-            getattr(packed, name).extend(column)
+    return form_of(operation), None, 0, 0, 0
+
+
+def operation_of(row: Row) -> Operation:
+    """The inverse."""
+    form, agent_id, allocation_id, fencing_token, extension_ms = row
+    if isinstance(form, bytes):
+        return allocator_pb2.AllocateRequest.FromString(form)
+    held = (
+        allocator_pb2.RenewRequest(extension_ms=extension_ms)
+        if form == _RENEW
+        else allocator_pb2.ReleaseRequest()
+    )
+    held.agent_id, held.allocation_id, held.fencing_token = (
+        agent_id or "",
+        allocation_id,
+        fencing_token,
+    )
+    return held
+
+
+def pack_rows(rows: Sequence[Row]) -> tuple[allocator_pb2.ApplyRequest, list[bytes]]:
+    """As columns, without idempotency; and the forms, each once."""
+    asked, holders, *numbers = zip(*rows, strict=True) if rows else [()] * 5
+    forms = [each for each in dict.fromkeys(asked) if type(each) is bytes]
+    agents = [each for each in dict.fromkeys(holders) if each is not None]
+    packed = allocator_pb2.ApplyRequest.FromString(
+        unparsed.ApplyRequest(forms=forms).SerializeToString()
+    )
+    packed.form.extend(map(dict(zip(forms, count(1))).get, asked, asked))
+    if agents:
+        packed.agents.extend(agents)
+        packed.agent.extend(map(dict(zip(agents, count())).get, holders, repeat(0)))
+        columns = (packed.allocation_id, packed.fencing_token, packed.extension_ms)
+        for column, its in zip(columns, numbers, strict=True):
+            if any(its):
+                column.extend(its)
+    return packed, forms
+
+
+def pack(operations: Sequence[Operation]) -> allocator_pb2.ApplyRequest:
+    """Operations, each with its idempotency."""
+    packed, _ = pack_rows(list(map(row_of, operations)))
+    if any(operation.HasField("idempotency") for operation in operations):
+        attempts = [operation.idempotency for operation in operations]
+        if any(each.session or each.sequence for each in attempts):
+            packed.session.extend([each.session for each in attempts])
+            packed.sequence.extend([each.sequence for each in attempts])
     return packed
-
-
-_COLUMNS: Final = (
-    "form",
-    "agent",
-    "allocation_id",
-    "fencing_token",
-    "extension_ms",
-    "session",
-    "sequence",
-)
 
 
 def unpack(
     packed: allocator_pb2.ApplyRequest, answer: allocator_pb2.ApplyResponse, address: str
 ) -> list[Message | RaftallocError]:
     """For each operation that was packed its answer, or the exception that its own call would have raised."""
-    if len(answer.place) != len(packed.form):
-        raise OutcomeUnknown(
-            f"{address}: {len(packed.form)} operations, {len(answer.place)} answers"
-        )
+    return answers(
+        [each.SerializeToString() for each in packed.forms], packed.form[:], answer, address
+    )
+
+
+def answers(
+    forms: Sequence[bytes], form: Sequence[int], answer: allocator_pb2.ApplyResponse, address: str
+) -> list[Message | RaftallocError]:
+    """The same, of the forms as bytes and the column that names them."""
+    if len(answer.place) != len(form):
+        raise OutcomeUnknown(f"{address}: {len(form)} operations, {len(answer.place)} answers")
     others = {other.row: other for other in answer.others}
-    grants = _Grants(answer)
-    forms, agent_types = list(packed.forms), list(answer.agent_types)
-    answers: list[Message | RaftallocError] = []
-    for row, (form, place) in enumerate(zip(packed.form, answer.place, strict=True)):
-        if form > 0 and place > 0:
-            answers.append(grants.answer(row, place, forms[form - 1], agent_types[form - 1]))
-        elif form <= 0 and place == 0:
-            answers.append(allocator_pb2.ReleaseResponse(index=answer.index))
+    grants = _Grants(forms, answer)
+    released = allocator_pb2.ReleaseResponse(index=answer.index).SerializeToString()
+    found: list[Message | RaftallocError] = []
+    for row, (its, place) in enumerate(zip(form, answer.place[:], strict=True)):
+        if its > 0 and place > 0:
+            found.append(grants.answer(row, its - 1, place - 1))
+        elif its == _RELEASE and place == 0:
+            found.append(allocator_pb2.ReleaseResponse.FromString(released))
         else:
-            answers.append(_other(others.get(row), address))
-    return answers
+            found.append(_other(others.get(row), address))
+    return found
 
 
 def _other(other: allocator_pb2.RowOutcome | None, address: str) -> Message | RaftallocError:
@@ -123,45 +168,44 @@ class _Grants:
     one: what the request says, what all grants of the answer have in common, and the place.
     """
 
-    def __init__(self, answer: allocator_pb2.ApplyResponse) -> None:
-        self._answer = answer
-        count = len(answer.place)
-        columns = (answer.allocation_id, answer.fencing_token, answer.expires_ms, answer.ends_ms)
-        self._columns = [list(column) or [0] * count for column in columns]
+    def __init__(self, forms: Sequence[bytes], answer: allocator_pb2.ApplyResponse) -> None:
+        self._forms, self._agent_types = forms, answer.agent_types[:]
+        self._places = [place.SerializeToString() for place in answer.places]
+        self._ids, self._tokens = answer.allocation_id[:], answer.fencing_token[:]
+        self._expires_ms, self._ends_ms = answer.expires_ms[:], answer.ends_ms[:]
+        self._empty = allocator_pb2.AllocateResponse(index=answer.index).SerializeToString()
         self._common = types_pb2.Allocation(
             state=types_pb2.Allocation.STATE_LIVE,
             principal=answer.principal,
             granted_ms=answer.at_ms,
             index=answer.index,
         ).SerializeToString()
-        self._places: dict[tuple[int, tuple[str, ...]], bytes] = {}
 
-    def answer(
-        self, row: int, place: int, form: allocator_pb2.AllocateRequest, agent_type: str
-    ) -> allocator_pb2.AllocateResponse:
-        """What a call of its own would have answered."""
-        asked, kinds = _asked(form.SerializeToString(), agent_type)
-        where = self._places.get((place, kinds)) or self._place(place, kinds)
-        answer = allocator_pb2.AllocateResponse(index=self._answer.index)
+    def answer(self, row: int, form: int, place: int) -> allocator_pb2.AllocateResponse:
+        """What a call of its own would have answered. form, place: from 0."""
+        sent = self._forms[form]
+        said = _asked if len(sent) <= FORM_BYTES_MAX else _asked.__wrapped__  # too long to keep
+        asked, kinds = said(sent, self._agent_types[form])
+        answer = allocator_pb2.AllocateResponse.FromString(self._empty)
         allocation = answer.granted.allocations.add()
-        allocation.MergeFromString(asked + self._common + where)
-        allocation_id, token, expires_ms, ends_ms = (column[row] for column in self._columns)
-        allocation.id = allocation.request_id = allocation_id
-        allocation.fencing_token = token
-        if expires_ms:
-            allocation.expires_ms = expires_ms
-        if ends_ms:
-            allocation.ends_ms = ends_ms
+        allocation.MergeFromString(asked + self._common + _where(self._places[place], kinds))
+        allocation.id = allocation.request_id = self._ids[row]
+        allocation.fencing_token = self._tokens[row]
+        if self._expires_ms:
+            allocation.expires_ms = self._expires_ms[row]
+        if self._ends_ms:
+            allocation.ends_ms = self._ends_ms[row]
         return answer
 
-    def _place(self, place: int, kinds: tuple[str, ...]) -> bytes:
-        where = self._answer.places[place - 1]
-        found = self._places[place, kinds] = types_pb2.Allocation(
-            node_id=where.node_id,
-            suppliers=dict(zip(kinds, where.suppliers, strict=True)),
-            devices=where.devices,
-        ).SerializeToString()
-        return found
+
+@lru_cache(maxsize=4_096)
+def _where(place: bytes, kinds: tuple[str, ...]) -> bytes:
+    """What an allocation of these kinds says of its place."""
+    where = allocator_pb2.ApplyResponse.Place.FromString(place)
+    suppliers = dict(zip(kinds, where.suppliers, strict=True))
+    return types_pb2.Allocation(
+        node_id=where.node_id, suppliers=suppliers, devices=where.devices
+    ).SerializeToString()
 
 
 @lru_cache(maxsize=4_096)

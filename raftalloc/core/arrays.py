@@ -5,6 +5,8 @@ Most are those of the state itself. Of what belongs to one batch, all may be wri
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -38,19 +40,36 @@ class Asked(NamedTuple):
     amounts: Column
 
 
-class Told(NamedTuple):
-    """What becomes of it: (commands,) each, of the allocation that is given or was given back.
+def giving_back(holders: Sequence[Column]) -> Asked:
+    """Releases and nothing else. holders: idents, tokens, agents and principals."""
+    releases, starts = np.ones(len(holders[0]), np.bool_), np.zeros(1, np.int64)
+    return Asked._make([releases, *holders, *[_NONE] * 4, starts, _NONE, _NONE])
 
-    rows: in the table of leases. nodes: -1 where it has none. names: (commands, 4), those that an
-    end gives back. suppliers: of the parts of grants.
+
+class Told(NamedTuple):
+    """What becomes of it. A node is -1 where an allocation has none.
+
+    Of commands: subjects, the allocation; tokens, 0 of a release. Of grants: rows in the table of leases, nodes,
+    expires_ms, ends_ms. Of their parts: suppliers. Of releases: the node that is left, was_to_end_ms, and names,
+    (releases, 4).
     """
 
+    subjects: Column
+    tokens: Column
     rows: Column
     nodes: Column
     expires_ms: Column
     ends_ms: Column
-    names: Column
     suppliers: Column
+    left: Column
+    was_to_end_ms: Column
+    names: Column
+
+
+def nothing_told(grants: int, parts: int, releases: int) -> Told:
+    """Room for so many."""
+    shapes = (*[grants + releases] * 2, *[grants] * 4, parts, releases, releases, (releases, 4))
+    return Told._make([np.zeros(shape, np.int64) for shape in shapes])
 
 
 class Live(NamedTuple):
@@ -184,7 +203,7 @@ NOBODY: Final = Onlookers(
 )
 """Where nobody waits."""
 
-_COLUMNS = (
+_LIVE = itemgetter(
     "id",
     "request_id",
     "agent",
@@ -207,6 +226,7 @@ _COLUMNS = (
     "protected",
 )
 """Of the table: those of `Live`, in its order."""
+_UNUSUAL = itemgetter(*LEASE)
 
 
 def live_of(leases: Leases, outgrown: Column) -> Live:
@@ -224,7 +244,7 @@ def live_of(leases: Leases, outgrown: Column) -> Live:
         due.times_ms,
         due.firsts,
         due.least_ms,
-        *(table.columns[name] for name in _COLUMNS),
-        tuple(table.columns[name] for name in LEASE),
+        *_LIVE(table.columns),
+        _UNUSUAL(table.columns),
     )
     return Live._make(found)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -46,11 +45,11 @@ class Run:
         )
         return answered, self.index
 
-    def values(self, first: int) -> list[Sequence[Any]]:
+    def values(self, first: int) -> list[Any]:
         """The fields of `Answered` up to the last that is not at its default, of those from `first` on."""
         attempts = len(self.sequence) - first
         columns = (self.sequence, self.digest, self.status, self.subject, self.count, self.token)
-        sequence, *rest = (column[first:].tolist() for column in columns)
+        sequence, *rest = (column[first:] for column in columns)
         return [[self.session] * attempts, sequence, [""] * attempts, *rest]
 
     def find(self, sequence: int) -> int:
@@ -98,7 +97,9 @@ class Attempts:
 
     def knows(self, sequences: Column) -> Mask:
         """(sequences,), at least one: of which an outcome is kept."""
-        found = np.fromiter(map(self._single.__contains__, sequences.tolist()), np.bool_)
+        found = np.zeros(len(sequences), np.bool_)
+        if self._single:
+            found = np.fromiter(map(self._single.__contains__, sequences.tolist()), np.bool_)
         for run in self._runs:
             found |= run.among(sequences)
         return found

@@ -5,6 +5,7 @@ carry_out   as many of them as do, from a row on; 0: the next takes the general 
 Run         the commands of one such run, by the rows and columns of the state
 members     runs among which there are job arrays
 renewals    runs of renewals, which need no kernel
+expiring    runs of allocations whose time is over
 kernel      places and charges them and writes leases down, and stops at the first that does not fit
 bulk        changes what the kernel does not touch, and tells what happened
 """
@@ -13,13 +14,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import lru_cache
 from typing import Final
 
 import numpy as np
 
 from raftalloc.core import arrays, bulk, members, renewals
 from raftalloc.core.blocks import Asks
-from raftalloc.core.columns import Column
+from raftalloc.core.columns import Column, are_within
 from raftalloc.core.commands import COUNT_MAX, Allocate, Asked, Command, Origin
 from raftalloc.core.happenings import Happenings, Log
 from raftalloc.core.kernel import KERNEL
@@ -28,7 +30,7 @@ from raftalloc.core.overtaking import overtaking
 from raftalloc.core.plain import Batch, is_plain, is_settled, new_attempts
 from raftalloc.core.quantities import NODE, scope_of
 from raftalloc.core.quotas import Quotas
-from raftalloc.core.ranked import NOT_RANKED
+from raftalloc.core.ranked import NOT_RANKED, Ranked
 from raftalloc.core.state import State
 from raftalloc.core.together import all_fit
 
@@ -61,7 +63,7 @@ def carry_out(state: State, batch: Batch, row: int, log: Log) -> int:
         return 0
     if batch.renewals[row]:
         return _renew(state, batch, row, log)
-    stop = min(int(batch.others[np.searchsorted(batch.others, row)]), row + batch.most)
+    stop = min(batch.until.item(row), row + batch.most)
     if batch.sizes is not None and (batch.sizes[row:stop] > 1).any():
         return _carry_out_arrays(state, batch, row, batch.sizes[row:stop], log)
     if stop - row < RUN_MIN or not is_plain(state):
@@ -79,7 +81,7 @@ def carry_out(state: State, batch: Batch, row: int, log: Log) -> int:
     if done == stop - row:
         batch.most, batch.pause = 2 * batch.most, 0
     else:
-        batch.go_alone(row + done, RUN_MIN if done < RUN_MIN else 1, done)
+        batch.go_alone(row + done, 1, done)
     if done:
         log.carry_on(*bulk.carry_on(state, run, done))
     return done
@@ -93,8 +95,7 @@ def goes_together(state: State) -> bool:
 def _renew(state: State, batch: Batch, row: int, log: Log) -> int:
     if not is_settled(state):
         return 0
-    others = batch.others_than_renewals
-    stop = min(int(others[np.searchsorted(others, row)]), row + batch.most)
+    stop = min(batch.until.item(row), row + batch.most)
     if stop - row < RUN_MIN:
         return 0
     done = renewals.carry_out(state, batch, row, stop, log)
@@ -111,8 +112,8 @@ def _carry_out_arrays(state: State, batch: Batch, row: int, sizes: Column, log: 
     sizes = sizes[: np.searchsorted(sizes.cumsum(), COUNT_MAX, "right")]
     if sizes.sum() < RUN_MIN or not goes_together(state):
         return 0
-    fine = new_attempts(state, batch, row, row + len(sizes))
-    its = members.members_of(batch, row, sizes if fine.all() else sizes[: fine.argmin()])
+    new = new_attempts(state, batch, row, row + len(sizes))
+    its = members.members_of(batch, row, sizes[:new])
     run, started = _decided(state, its)
     done = 0
     if started:
@@ -166,7 +167,7 @@ def _members_behind(state: State, asked: Asked, before: int) -> members.Members 
         return None
     alone = replace(asked.command, gang=False)
     batch = Batch(Asks.of([Asked(alone, Origin(asked.origin.principal))]))
-    if not batch.others[0]:
+    if not batch.until[0]:
         return None
     return members.members_of(batch, 0, np.array([alone.count - before]), before)
 
@@ -200,31 +201,35 @@ def prepared(state: State, batch: Batch, row: int, stop: int) -> bulk.Run:
         batch.translate_kinds(grants, state.kinds.column),
         allocate.streams["demand"][2][parts].copy(),
     )
-    rows, nodes, expires_ms, ends_ms = np.zeros((4, stop - row), np.int64)
-    names, suppliers = np.zeros((stop - row, 4), np.int64), np.zeros(len(asked.kinds), np.int64)
-    told = arrays.Told(rows, nodes, expires_ms, ends_ms, names, suppliers)
+    told = arrays.nothing_told(len(asked.quotas), len(asked.kinds), len(asked.idents))
     return bulk.Run(batch, row, grants, given, asked, told)
 
 
 def going_together(state: State, run: bulk.Run) -> int:
     """How many of them this state may do in a batch, as far as can be told before any of them is done."""
-    fine = new_attempts(state, run.batch, run.row, run.row + len(run.releases))
+    together = new_attempts(state, run.batch, run.row, run.row + len(run.releases))
     quotas, kinds, starts = run.asked.quotas, run.asked.kinds, run.asked.starts
-    if len(quotas) and (quotas.min() < 0 or kinds.min() < 0):
+    if not (are_within(quotas, 0) and are_within(kinds, 0)):
         known = quotas >= 0
         known[np.repeat(np.arange(len(known)), np.diff(starts))[kinds < 0]] = False
-        fine[~run.releases] &= known
-    together = int(fine.argmin()) if not fine.all() else len(fine)
-    return overtaking(state, run.first(together)) if together else 0
+        together = min(together, np.flatnonzero(~run.releases).item(known.argmin()))
+    return overtaking(state, run.first(together)) if together and state.queue.requests else together
 
 
 def decide(state: State, run: bulk.Run) -> int:
     """Place, charge and write them down; how many, up to the first that does not fit."""
+    return run_kernel(state, run.asked, run.told, onlookers(state, run))
+
+
+def run_kernel(
+    state: State, asked: arrays.Asked, told: arrays.Told, waiting: arrays.Onlookers
+) -> int:
+    """Hand the arrays of the state to the kernel, and take over its counts; how many commands it has carried out."""
     assert KERNEL.run is not None, "there is something to decide by"
     leases, matrix, quotas = state.leases, state.fleet.matrix, state.quotas
     # Before there is room made, which may leave the look-up empty for the kernel to fill.
-    leases.keep_run(run.asked.idents)
-    outgrown = leases.make_room(run.grants.stop - run.grants.start, len(state.fleet.ids))
+    leases.keep_run(asked.idents)
+    outgrown = leases.make_room(len(asked.quotas), len(state.fleet.ids))
     supply = _supply(state)
     limits = arrays.Limits(
         np.asarray(quotas.parents),
@@ -233,30 +238,48 @@ def decide(state: State, run: bulk.Run) -> int:
         quotas.held,
         np.asarray(quotas.allocations),
     )
-    # For few requests it would cost more to put the nodes in order than to look at all of them.
-    is_long = len(run.asked.starts) > RANKED_MIN <= state.fleet.node_count
-    ranking, leaves = state.fleet.ranking, NOT_RANKED
-    if is_long:
-        leaves = ranking.begin(supply.standing, supply.serial, matrix, run.asked.kinds)
+    leaves = _leaves(state, supply, asked)
     before = quotas.used.copy() if quotas.past.on else None
     following = arrays.Next(state.next_id, state.token + 1, state.index, state.now_ms)
     done, free_count, high = KERNEL.run(
-        run.asked,
-        run.told,
+        asked,
+        told,
         arrays.live_of(leases, outgrown),
         following,
         supply,
         limits,
         leaves,
-        onlookers(state, run),
+        waiting,
     )
     matrix.changes = supply.changes
-    if is_long:
-        ranking.end(matrix)
+    if leaves is not NOT_RANKED:
+        state.fleet.ranking.end(matrix)
     leases.carried_on(free_count, high)
+    if done:
+        state.shares.clear()
+        state.profiles.clear()
     if done and before is not None:
         _remember(quotas, before)
     return done
+
+
+def _leaves(state: State, supply: arrays.Supply, asked: arrays.Asked) -> Ranked:
+    """The nodes in order: sorted once requests have spent on looking at all of them about what that costs."""
+    fleet, ranking = state.fleet, state.fleet.ranking
+    if fleet.node_count < RANKED_MIN:
+        return NOT_RANKED
+    leaves = ranking.resume(supply.standing, fleet.matrix, asked.kinds)
+    if leaves is not None:
+        return leaves
+    ranking.unranked += len(asked.quotas)
+    if ranking.unranked < RANKED_MIN:
+        return NOT_RANKED
+    return ranking.sort(supply.standing, supply.serial, fleet.matrix, asked.kinds)
+
+
+@lru_cache(maxsize=8)
+def _on_node(kinds: tuple[str, ...]) -> arrays.Mask:
+    return np.array([scope_of(kind) == NODE for kind in kinds], np.bool_)
 
 
 def _remember(quotas: Quotas, before: Column) -> None:
@@ -275,7 +298,7 @@ def _supply(state: State) -> arrays.Supply:
         standing(state),
         fleet.serial,
         np.array(ready, np.int64),
-        np.array([scope_of(kind) == NODE for kind in state.kinds.names], np.bool_),
+        _on_node(tuple(state.kinds.names)),
         matrix.free,
         matrix.used,
         matrix.score,

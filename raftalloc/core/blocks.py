@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import MISSING, dataclass
+from itertools import chain, groupby
 from typing import Any, Generic, TypeVar, get_args, overload
 
 import numpy as np
@@ -19,22 +20,26 @@ from numpy.typing import NDArray
 
 from raftalloc.core.columns import (
     Column,
+    are_within,
     column_of,
+    one_after_another,
     pack_numbers,
     repeated,
     says_one,
     unpack_column,
 )
 from raftalloc.core.commands import Asked, Command, Origin
-from raftalloc.core.fields import Strings
+from raftalloc.core.distinct import distinct
+from raftalloc.core.fields import Strings, picked
 from raftalloc.core.layout import ITEMS_MAX, Family, Field, Layout
-from raftalloc.core.loops import LOOPS
 
 Item = TypeVar("Item", covariant=True)
 COMMANDS = Family(get_args(Command))
 ORIGINS = Layout(Origin)
 Streams = tuple[Column, ...]
 _ALL = slice(None)
+_SINGLE_COSTS = 4
+"""An object that is made by itself costs as much as so many that are made together."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -74,8 +79,6 @@ class Columns:
         found, field = self.streams.get(name), self.layout.field(name)
         if found is None or field.default is MISSING:
             return np.full(self.count, found is None, np.bool_)
-        if says_one(found[0]):
-            return np.full(self.count, _are_default(field, found[0][:1], self.texts)[0])
         return _are_default(field, found[0], self.texts)
 
     def says_nothing(self, name: str) -> bool:
@@ -83,8 +86,9 @@ class Columns:
         found, field = self.streams.get(name), self.layout.field(name)
         if found is None or field.default is MISSING:
             return found is None
-        different = found[0][:1] if says_one(found[0]) else found[0]
-        return bool(_are_default(field, different, self.texts).all())
+        if says_one(found[0]):
+            return _is_default(field, found[0].item(0), self.texts)
+        return bool(_are_default(field, found[0], self.texts).all())
 
     def take(self, places: Column) -> Columns:
         """The records at these places, in this order; one may be taken several times."""
@@ -114,6 +118,19 @@ class Columns:
                 values.append(field.type.join([each.tolist() for each in streams], self.texts))
         return self.layout.build(values, self.count)
 
+    def record(self, place: int) -> Any:
+        """One of them as an object."""
+        values = {}
+        for name, (first, *items) in self.streams.items():
+            its_type, streams = self.layout.field(name).type, [[first.item(place)]]
+            if items:
+                begins = int(first[:place].sum())
+                ends = begins + streams[0][0]
+                for stream, width in zip(items, its_type.widths, strict=True):
+                    streams.append(stream[begins * width : ends * width].tolist())
+            values[name] = its_type.join(streams, self.texts)[0]
+        return self.layout.record_type(**values)
+
     def pack(self, strings: Strings) -> list[Any]:
         """What `Layout.pack` gives for the records."""
         fields = self.layout.fields
@@ -126,6 +143,9 @@ class Columns:
         found = self.streams.get(field.name)
         if found is None:
             packed = [pack_numbers(each) for each in _repeated(field, strings, self.count)]
+        elif not field.type.widths:
+            is_text = field.type.texts[0]
+            return pack_numbers(strings.renumbered(found[0], self.texts) if is_text else found[0])
         else:
             packed = [
                 pack_numbers(strings.renumbered(stream, self.texts) if is_text else stream)
@@ -143,11 +163,15 @@ def _are_default(field: Field, numbers: Column, texts: Sequence[str]) -> NDArray
         usual: NDArray[np.bool_] = numbers == int(field.default)
         return usual
 
-    def is_default(text: str) -> bool:
-        return bool(field.type.join([[0]], (text,))[0] == field.default)
+    used, places = distinct(numbers)
+    return np.array([_is_default(field, each, texts) for each in used], np.bool_)[places]
 
-    same: NDArray[np.bool_] = translated(numbers, texts, is_default) == 1
-    return same
+
+def _is_default(field: Field, number: int, texts: Sequence[str]) -> bool:
+    """The same of one."""
+    if field.type.widths:
+        return not number and field.default == ()
+    return bool(field.type.join([[number]], texts)[0] == field.default)
 
 
 def _taken(numbers: Column, places: Column) -> Column:
@@ -171,10 +195,10 @@ def unpacked(layout: Layout, packed: Sequence[Any], texts: Sequence[str], count:
     for field, column in zip(layout.fields, packed, strict=False):
         streams[field.name] = found = _streams_of(field, column, count)
         for stream, is_text in zip(found, field.type.texts, strict=True):
-            if is_text and not _are_below(stream, len(texts)):
+            if is_text and not are_within(stream, 0, len(texts) - 1):
                 raise ValueError(f"{field.name} speaks of a text that is not there")
         if field.type.is_parsed:
-            field.type.join([np.unique(found[0]).tolist()], texts)
+            field.type.join([distinct(found[0])[0]], texts)
     return Columns(layout, count, texts, streams)
 
 
@@ -183,19 +207,12 @@ def _streams_of(field: Field, packed: Any, count: int) -> Streams:
     if not widths:
         return (unpack_column(packed, count),)
     lengths = unpack_column(packed[0], count)
-    few = _are_below(lengths, ITEMS_MAX + 1)
+    few = are_within(lengths, 0, ITEMS_MAX)
     items = int(lengths.sum()) if few else ITEMS_MAX + 1
     if len(packed) != 1 + len(widths) or items > ITEMS_MAX:
         raise ValueError(f"a column of lists of {items} items")
     rest = zip(packed[1:], widths, strict=True)
     return (lengths, *(unpack_column(stream, items * width) for stream, width in rest))
-
-
-def _are_below(numbers: Column, end: int) -> bool:
-    """Whether all are within [0, end)."""
-    different = numbers[:1] if says_one(numbers) else numbers
-    # What is below 0 is far above, read without its sign.
-    return not len(numbers) or int(np.maximum.reduce(different.view(np.uint64))) < end
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -244,6 +261,11 @@ class Rows:
         queues = {number: iter(each.records()) for number, each in self.columns.items()}
         return [next(queues[number]) for number in self.numbers]
 
+    def record(self, row: int) -> Any:
+        """One of them as an object."""
+        number = self.numbers[row]
+        return self.columns[number].record(self.numbers.count(number, 0, row))
+
     def pack(self, strings: Strings) -> list[Any]:
         """What `Family.pack` gives for the records."""
         order = sorted(self.columns, key=self.numbers.index)
@@ -278,44 +300,74 @@ def _one_after_another(parts: Sequence[Columns]) -> Columns:
     """Records of one type, of several places."""
     if len(parts) == 1:
         return parts[0]
-    texts: list[str] = []
-    gathered: dict[str, list[Streams]] = {name: [] for part in parts for name in part.streams}
-    for part in parts:
-        offset, more = len(texts), Strings()
-        texts += part.texts
-        for name, found in gathered.items():
-            field = part.layout.field(name)
-            streams, by = part.streams.get(name), offset
-            if streams is None:
-                streams, by = _repeated(field, more, part.count), len(texts)
-            moved = zip(streams, field.type.texts, strict=True)
-            found.append(tuple(each + by if is_text else each for each, is_text in moved))
-        texts += more.texts
-    layout, count = parts[0].layout, sum(part.count for part in parts)
-    whole = {
-        name: tuple(np.concatenate(each) for each in zip(*found, strict=True))
-        for name, found in gathered.items()
+    # Defaults come first among the texts; then each table once, as most parts have theirs in common.
+    layout, defaults = parts[0].layout, Strings()
+    names = dict.fromkeys(chain.from_iterable(part.streams for part in parts))
+    found = {
+        name: [
+            part.streams.get(name) or _repeated(layout.field(name), defaults, part.count)
+            for part in parts
+        ]
+        for name in names
     }
-    return Columns(layout, count, texts, whole)
+    texts, offsets = _one_table(defaults.texts, [part.texts for part in parts])
+    whole = {}
+    for name, its in found.items():
+        by = [
+            offset if name in part.streams else 0
+            for part, offset in zip(parts, offsets, strict=True)
+        ]
+        whole[name] = tuple(
+            one_after_another(list(map(_moved, each, by)) if is_text else each)
+            for each, is_text in zip(
+                zip(*its, strict=True), layout.field(name).type.texts, strict=True
+            )
+        )
+    return Columns(layout, sum(part.count for part in parts), texts, whole)
+
+
+def _one_table(texts: list[str], tables: Sequence[Sequence[str]]) -> tuple[list[str], list[int]]:
+    """These texts with the tables behind them, and where each of those begins."""
+    offsets: list[int] = []
+    for at, table in enumerate(tables):
+        # Runs of one batch, with single events between them, or what one caller sent: the same is never far.
+        same = [before for before in range(max(0, at - 2), at) if tables[before] is table]
+        offsets.append(offsets[same[0]] if same else len(texts))
+        if not same:
+            texts += table
+    return texts, offsets
+
+
+def _moved(places: Column, by: int) -> Column:
+    if not by:
+        return places
+    return repeated(places.item(0) + by, len(places)) if says_one(places) else places + by
 
 
 def translated(numbers: Column, texts: Sequence[str], of: Callable[[str], int]) -> Column:
     """A new array: places in `texts` as what `of` says of each text, which is asked once for each place in use."""
+    if not len(numbers):
+        return np.zeros(0, np.int64)
     if says_one(numbers):
-        return np.full(len(numbers), of(texts[numbers.item(0)]), np.int64)
-    table = np.full(len(texts), -1, np.int64)
-    used = LOOPS.first_uses(numbers, table)
-    table[used] = [of(texts[place]) for place in used.tolist()]
-    return table[numbers]
+        return repeated(of(texts[numbers.item(0)]), len(numbers)).copy()
+    used, places = distinct(numbers)
+    return np.fromiter(map(of, picked(texts, used)), np.int64, len(used))[places]
 
 
 class Lazy(Sequence[Item], Generic[Item]):
-    """A sequence of so many items, which are made, all at once, when one is looked at. Equal to a tuple of the same."""
+    """A sequence of so many items, which are made when they are looked at. Equal to a tuple of the same."""
 
-    __slots__ = ("_count", "_items", "_make")
+    __slots__ = ("_count", "_items", "_make", "_make_one", "_singles")
 
-    def __init__(self, count: int, make: Callable[[], Sequence[Item]]) -> None:
-        """`make` gives `count` items, and must not fail."""
+    def __init__(
+        self,
+        count: int,
+        make: Callable[[], Sequence[Item]],
+        make_one: Callable[[int], Item] | None = None,
+    ) -> None:
+        """`make` gives `count` items, `make_one` that of a place; neither may fail."""
+        self._make_one = make_one
+        self._singles: dict[int, Item] = {}
         self._count = count
         self._make = make
         self._items: tuple[Item, ...] | None = None
@@ -337,7 +389,14 @@ class Lazy(Sequence[Item], Generic[Item]):
     def __getitem__(self, place: slice) -> Lazy[Item]: ...
     def __getitem__(self, place: int | slice) -> Item | Lazy[Item]:
         if isinstance(place, slice):  # of which perhaps nobody will look at one either
-            return Lazy(len(range(self._count)[place]), lambda: self.items[place])
+            places = range(self._count)[place]
+            return Lazy(len(places), lambda: [self[each] for each in places])
+        # One Tick among thousands of requests must not make an object of each.
+        singles = self._singles
+        if self._items is None and self._make_one and len(singles) * _SINGLE_COSTS < self._count:
+            if place not in singles:
+                singles[place] = self._make_one(range(self._count)[place])
+            return singles[place]
         return self.items[place]
 
     def __iter__(self) -> Iterator[Item]:
@@ -360,7 +419,9 @@ class Asks(Lazy[Asked]):
     def __init__(self, commands: Rows, origins: Columns) -> None:
         """Both of the same length."""
         super().__init__(
-            len(commands.numbers), lambda: list(map(Asked, commands.records(), origins.records()))
+            len(commands.numbers),
+            lambda: list(map(Asked, commands.records(), origins.records())),
+            lambda row: Asked(commands.record(row), origins.record(row)),
         )
         self.commands = commands
         self.origins = origins
@@ -380,7 +441,10 @@ def joined(parts: Sequence[Sequence[Asked]]) -> Sequence[Asked]:
         return parts[0]
     if not any(isinstance(part, Asks) for part in parts):
         return tuple(asked for part in parts for asked in part)
-    found = [Asks.of(part) for part in parts if part]
+    found: list[Asks] = []
+    for are_columns, some in groupby(filter(None, parts), lambda part: isinstance(part, Asks)):
+        alike = list(some)
+        found += map(Asks.of, alike if are_columns else [tuple(chain.from_iterable(alike))])
     return Asks(
         Rows.join([each.commands for each in found]),
         _one_after_another([each.origins for each in found]),

@@ -6,27 +6,30 @@ and used again, sessions by their last use) it is that of the commands.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core.arrays import Asked, Told
 from raftalloc.core.attempts import Run as Attempts
-from raftalloc.core.blocks import Columns, Rows
-from raftalloc.core.columns import Column, repeated
+from raftalloc.core.blocks import Columns, Rows, translated
+from raftalloc.core.columns import Column, repeated, says_one
+from raftalloc.core.distinct import distinct
 from raftalloc.core.events import RELEASED, Answered, Ended, Granted
 from raftalloc.core.fleet import Mask
 from raftalloc.core.happenings import EVENTS, Answers, Happenings
 from raftalloc.core.plain import Batch
 from raftalloc.core.records import DONE, GRANTED
 from raftalloc.core.state import State
+from raftalloc.core.wording import Wording
 
 _GRANTED, _ENDED, _ANSWERED = (EVENTS.numbers[each] for each in (Granted, Ended, Answered))
 _NAMES = ("agent", "agent_type", "workflow", "principal")
 """Columns of leases that hold a name, in the order in which they acquire it."""
-_FAR = 64
+_NOTHING = np.zeros(0, np.int64)
 
 Numbered = NDArray[np.uint8]
 """(events,): the type of each."""
@@ -57,7 +60,7 @@ class Run:
         grants = count - back
         parts = self.asked.starts[grants]
         of_asked = (count, *[back] * 4, *[grants] * 4, grants + 1, parts, parts)
-        of_told = (count, count, count, count, count, parts)
+        of_told = (count, count, *[grants] * 4, parts, *[back] * 3)
         return Run(
             self.batch,
             self.row,
@@ -66,34 +69,6 @@ class Run:
             Asked(*(column[:end] for column, end in zip(self.asked, of_asked, strict=True))),
             Told(*(column[:end] for column, end in zip(self.told, of_told, strict=True))),
         )
-
-
-class Wording:
-    """The texts that events speak of: those of the commands, and what is added."""
-
-    def __init__(self, base: Sequence[str]) -> None:
-        """Begin with the texts of the commands."""
-        self._base = base
-        self.texts = list(base)
-
-    def add(self, numbers: Column, of: Callable[[int], str]) -> Column:
-        """Numbers of some sort as places of their texts, each of which is asked for once."""
-        distinct, places = _apart(numbers)
-        places += len(self.texts)
-        self.texts += map(of, distinct.tolist())
-        return places
-
-    def keep(self, numbers: Column, texts: Sequence[str]) -> Column:
-        """Places in the texts of commands as places here."""
-        return numbers if texts is self._base else self.add(numbers, texts.__getitem__)
-
-    def field(self, columns: Columns, name: str, among: slice) -> Column:
-        """The texts of a field of some commands."""
-        found = columns.streams.get(name)
-        if found is not None:
-            return self.keep(found[0][among], columns.texts)
-        self.texts.append(columns.layout.field(name).default)
-        return np.full(among.stop - among.start, len(self.texts) - 1, np.int64)
 
 
 def carry_on(state: State, run: Run, count: int) -> tuple[Happenings, Answers]:
@@ -107,31 +82,21 @@ def carry_on(state: State, run: Run, count: int) -> tuple[Happenings, Answers]:
 
 def change(state: State, run: Run) -> tuple[Numbered, dict[int, Columns], Answers]:
     """The same, but for the attempts that named themselves: the type of what each did, the events by type, outcomes."""
-    wording = Wording(run.batch.allocate.texts or run.batch.release.texts)
-    ended = _ended(state, run, wording)
-    granted, named = _granted(state, run, wording)
-    names = _exchange_names(state, run, named, wording)
-    _note(state, run, ended, names)
-    answers = _answers(state, run, granted, ended)
-    state.token += granted.count
-    state.next_id += granted.count
-    caused = np.where(run.releases, np.uint8(_ENDED), np.uint8(_GRANTED))
-    return caused, {_GRANTED: granted, _ENDED: ended}, answers
-
-
-def _apart(numbers: Column) -> tuple[Column, Column]:
-    """Which numbers there are, rising, and the place of each among them."""
-    first, last = numbers.min(initial=0), numbers.max(initial=0)
-    span = int(last - first) + 1
-    if span > _FAR * len(numbers):
-        distinct, places = np.unique(numbers, return_inverse=True)
-        return distinct, places
-    # Rows and names are small: a table of all there may be is made sooner than they are sorted.
-    places = np.zeros(span, np.int64)
-    places[numbers - first] = 1
-    distinct = np.flatnonzero(places)
-    places[distinct] = np.arange(len(distinct))
-    return distinct + first, places[numbers - first]
+    told, releases, wording = run.told, run.releases, run.batch.wording
+    # All at once: most nodes that are left are taken too, and supply what stands on them.
+    nodes = wording.add(np.concatenate([told.left, told.nodes, told.suppliers]), state.fleet.ids_of)
+    back, events = len(told.left), {}
+    if len(told.rows):
+        events[_GRANTED] = _granted(state, run, nodes[back : len(releases)], nodes[len(releases) :])
+    if back:
+        agents = wording.field(run.batch.release, "agent_id", run.given)
+        reasons = wording.same(RELEASED, back)
+        events[_ENDED] = ended(
+            state, run.asked.idents, told, wording, reasons, agents, nodes[:back]
+        )
+    status = np.where(releases, DONE, GRANTED)
+    answers = Answers(status, told.subjects, repeated(1, len(releases)), told.tokens, state.index)
+    return np.where(releases, np.uint8(_ENDED), np.uint8(_GRANTED)), events, answers
 
 
 def _columns(
@@ -142,93 +107,84 @@ def _columns(
     return Columns(EVENTS.layouts[number], count, wording.texts, whole)
 
 
-def _ended(state: State, run: Run, wording: Wording) -> Columns:
-    """What tells of the releases; before their names are given back."""
-    ids, back, count = state.fleet.ids, run.releases, run.given.stop - run.given.start
-    if not count:
-        return _columns(_ENDED, 0, wording)
+def ended(
+    state: State,
+    ids: Column,
+    told: Told,
+    wording: Wording,
+    reasons: Column,
+    agents: Column,
+    nodes: Column,
+) -> Columns:
+    """Give back the names of what the kernel has ended, and remember why it did; what tells of it.
+
+    reasons, agents, nodes: (ids,), places in the wording.
+    """
+    leases, names = state.leases, told.names
+    workflows = wording.add(names[:, _NAMES.index("workflow")], state.names.texts)
+    state.names.release_all(names.reshape(-1))
+    leases.ending -= int(np.count_nonzero(told.was_to_end_ms))
+    leases.ended.add_run(ids, translated(reasons, wording.texts, leases.ended.reason), state.now_ms)
     return _columns(
         _ENDED,
-        count,
+        len(ids),
         wording,
-        allocation_id=run.batch.release.column("allocation_id")[run.given],
-        reason=wording.add(np.zeros(count, np.int64), lambda _: RELEASED),
-        agent_id=wording.field(run.batch.release, "agent_id", run.given),
-        workflow_id=wording.add(run.told.names[back, _NAMES.index("workflow")], state.names.text),
-        node_id=wording.add(run.told.nodes[back], lambda row: ids[row] if row >= 0 else ""),
+        allocation_id=ids,
+        reason=reasons,
+        agent_id=agents,
+        workflow_id=workflows,
+        node_id=nodes,
     )
 
 
-def _granted(state: State, run: Run, wording: Wording) -> tuple[Columns, Column]:
-    """What tells of the grants; and (grants, names) places of the texts that their leases hold."""
-    allocate, grants, asked, granted = run.batch.allocate, run.grants, run.asked, ~run.releases
-    count, ids = grants.stop - grants.start, state.fleet.ids
-    if not count:
-        return _columns(_GRANTED, 0, wording), np.zeros((0, len(_NAMES)), np.int64)
+def _granted(state: State, run: Run, nodes: Column, suppliers: Column) -> Columns:
+    """Give what the kernel has granted its names, and count it; what tells of it. nodes, suppliers: in the wording."""
+    batch, grants, asked, told = run.batch, run.grants, run.asked, run.told
+    allocate, wording, count = batch.allocate, batch.wording, len(nodes)
     agents, types, workflows = (
         wording.field(allocate, name, grants) for name in ("agent_id", "agent_type", "workflow_id")
     )
-    everyone = slice(run.row, run.row + len(run.releases))
-    principals = wording.field(run.batch.origins, "principal", everyone)[granted]
+    principals = wording.field(
+        batch.origins, "principal", slice(run.row, run.row + len(run.releases))
+    )
+    principals = principals[:count] if says_one(principals) else principals[~run.releases]
+    _name(state, told.rows, wording, (agents, types, workflows, principals))
+    ids = np.arange(state.next_id, state.next_id + count)
+    tokens = np.arange(state.token + 1, state.token + 1 + count)
+    state.next_id += count
+    state.token += count
+    state.leases.ending += int(np.count_nonzero(told.ends_ms))
     lengths, kinds, _ = allocate.streams["demand"]
-    zeros, nothing = np.zeros(count, np.int64), np.zeros(0, np.int64)
-    told = _columns(
+    lengths, zeros = lengths[grants], repeated(0, count)
+    return _columns(
         _GRANTED,
         count,
         wording,
-        allocation_id=state.next_id + np.arange(count),
-        request_id=state.next_id + np.arange(count),
+        allocation_id=ids,
+        request_id=ids,
         agent_id=agents,
         agent_type=types,
         workflow_id=workflows,
         principal=principals,
-        priority=asked.priority,
-        demand=(
-            lengths[grants],
-            wording.keep(kinds[run.batch.parts(grants)], allocate.texts),
-            asked.amounts,
-        ),
-        node_id=wording.add(run.told.nodes[granted], lambda row: ids[row] if row >= 0 else ""),
-        suppliers=(lengths[grants], wording.add(run.told.suppliers, ids.__getitem__)),
-        devices=(zeros, nothing, nothing),
-        token=state.token + 1 + np.arange(count),
-        expires_ms=run.told.expires_ms[granted],
-        ends_ms=run.told.ends_ms[granted],
-        lease_ttl_ms=asked.lease_ttl_ms,
+        priority=allocate.column("priority")[grants],
+        demand=(lengths, wording.keep(kinds[batch.parts(grants)], allocate.texts), asked.amounts),
+        node_id=nodes,
+        suppliers=(lengths, suppliers),
+        devices=(zeros, _NOTHING, _NOTHING),
+        token=tokens,
+        expires_ms=told.expires_ms,
+        ends_ms=told.ends_ms,
+        lease_ttl_ms=allocate.column("lease_ttl_ms")[grants],
         reservation_id=zeros,
         waited_ms=zeros,
     )
-    return told, np.stack([agents, types, workflows, principals], axis=1)
 
 
-def _exchange_names(state: State, run: Run, named: Column, wording: Wording) -> Column:
-    """Acquire the names of grants and release those of what ends, in order. (grants, names): the numbers."""
-    changes = np.zeros((len(run.releases), len(_NAMES)), np.int64)
-    changes[~run.releases] = named
-    changes[run.releases] = -1 - run.told.names[run.releases]
-    numbers = state.names.exchange(wording.texts, changes.reshape(-1))
-    return numbers.reshape(changes.shape)[~run.releases]
-
-
-def _note(state: State, run: Run, ended: Columns, names: Column) -> None:
-    """Names of the new leases, and what is remembered of those that ended."""
-    leases, told, grants = state.leases, run.told, ~run.releases
-    rows = told.rows[grants]
+def _name(state: State, rows: Column, wording: Wording, named: Sequence[Column]) -> None:
+    """Acquire the names of new leases, row by row: in that order those that are new get their numbers."""
+    numbers = state.names.acquire_all(wording.texts, np.array(named).T.reshape(-1))
     for place, name in enumerate(_NAMES):
-        leases.table.columns[name][rows] = names[:, place]
-    leases.ending += int((told.ends_ms[grants] > 0).sum() - (told.ends_ms[~grants] > 0).sum())
-    leases.remember_run(ended.column("allocation_id"), RELEASED, state.now_ms)
-    state.shares.clear()
-    state.profiles.clear()
-
-
-def _answers(state: State, run: Run, granted: Columns, ended: Columns) -> Answers:
-    subject, token = np.zeros((2, len(run.releases)), np.int64)
-    subject[run.releases] = ended.column("allocation_id")
-    subject[~run.releases] = granted.column("allocation_id")
-    token[~run.releases] = granted.column("token")
-    status, count = np.where(run.releases, DONE, GRANTED), repeated(1, len(run.releases))
-    return Answers(status, subject, count, token, state.index)
+        state.leases.table.columns[name][rows] = numbers[place :: len(_NAMES)]
 
 
 def keep_answers(state: State, batch: Batch, among: slice, answers: Answers) -> Columns:
@@ -236,12 +192,16 @@ def keep_answers(state: State, batch: Batch, among: slice, answers: Answers) -> 
     sessions, sequences = (batch.origins.column(name)[among] for name in ("session", "sequence"))
     told = (answers.status, answers.subject, answers.count, answers.token)
     kept = [sequences, batch.digests()[among], *told]
-    if not sessions.all():
+    idents, _ = distinct(sessions[::-1])
+    if 0 in idents:
+        idents.remove(0)
         named = sessions != 0
         sessions, kept = sessions[named], [column[named] for column in kept]
-    idents = _by_last_use(sessions)
-    for ident in idents:
-        its = kept if len(idents) == 1 else [column[sessions == ident] for column in kept]
+    for ident in reversed(idents):  # that of the last attempt last
+        its: list[Any] = kept
+        if len(idents) > 1:
+            (rows,) = (sessions == ident).nonzero()
+            its = [column[rows] for column in kept]
         state.sessions.record_run(Attempts(ident, state.index, *its), state.now_ms)
     sequences, digests, status, subject, count, token = kept
     return Columns(
@@ -261,15 +221,6 @@ def keep_answers(state: State, batch: Batch, among: slice, answers: Answers) -> 
     )
 
 
-def _by_last_use(sessions: Column) -> list[int]:
-    """Each session once, that of the last attempt last."""
-    idents = sessions[:1]
-    if len(sessions) and sessions.min() != sessions.max():
-        each, last = np.unique(sessions[::-1], return_index=True)
-        idents = each[last.argsort(kind="stable")[::-1]]
-    return list(map(int, idents))
-
-
 def tell(
     batch: Batch, among: slice, caused: Numbered, events: Mapping[int, Columns], answered: Columns
 ) -> Happenings:
@@ -279,7 +230,7 @@ def tell(
     """
     numbers = np.full(2 * len(caused), _ANSWERED, np.uint8)
     numbers[::2] = caused
-    causes = np.repeat(np.arange(among.start, among.stop), 2)
+    causes = np.arange(2 * among.start, 2 * among.stop) >> 1
     if answered.count < len(caused):
         there = np.ones(2 * len(caused), np.bool_)
         there[1::2] = batch.origins.column("session")[among] != 0

@@ -15,13 +15,14 @@ from __future__ import annotations
 import sys
 from array import array
 from collections.abc import Sequence
+from functools import lru_cache
 from struct import Struct
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from raftalloc.core.loops import LOOPS
+from raftalloc.core.loops import Loop
 
 Column = NDArray[np.int64]
 Numbers = Sequence[int] | Column
@@ -40,6 +41,7 @@ _FAR = 1 << 32
 _NARROW = {1: ("B", np.uint8), 2: ("H", np.uint16), 4: ("I", np.uint32)}
 
 
+@lru_cache(maxsize=1024)
 def repeated(number: int, count: int) -> Column:
     """(count,): one number again and again, that takes the room of one. `says_one` tells it from others at once."""
     return np.ndarray((count,), np.int64, _ONE.pack(number), 0, (0,))
@@ -64,16 +66,17 @@ def pack_numbers(numbers: Numbers) -> Any:
     count = len(numbers)
     if not count:
         return b""
-    if count == 1 and LEAST <= (number := numbers[0]) <= MOST:  # as of a request alone
-        return int(number)
-    if isinstance(numbers, np.ndarray) and says_one(numbers):
-        return numbers.item(0)
-    if count <= _FEW and not isinstance(numbers, np.ndarray):
+    if type(numbers) is np.ndarray:
+        if count == 1 or not numbers.strides[0]:
+            return numbers.item(0)
+    elif count == 1 and LEAST <= numbers[0] <= MOST:  # as of a request alone
+        return int(numbers[0])
+    elif count <= _FEW:
         return _pack_few(numbers)
     return _pack_many(np.asarray(numbers, np.int64))
 
 
-def _pack_few(numbers: Sequence[int]) -> Any:
+def _pack_few(numbers: Any) -> Any:
     low, high = min(numbers), max(numbers)
     if low < LEAST or high > MOST:
         raise OverflowError(f"{low}..{high} does not fit int64")
@@ -92,7 +95,7 @@ def _pack_few(numbers: Sequence[int]) -> Any:
 
 
 def _pack_many(numbers: Column) -> Any:
-    low, high, step = LOOPS.extent(numbers)
+    low, high, step = extent.run(numbers)
     if low == high:
         return low
     # What overflowed is not as far apart as it should be.
@@ -101,7 +104,54 @@ def _pack_many(numbers: Column) -> Any:
     width = _width(high - low)
     if width == 8:
         return numbers.tobytes()
-    return [low, (numbers - low).astype(_NARROW[width][1]).tobytes()]
+    # Both lose their upper bytes, and the difference has none: so no copy is made that is as wide as the column.
+    above = numbers.astype(_NARROW[width][1])
+    if low:
+        above -= low % (1 << 8 * width)
+    return [low, above.tobytes()]
+
+
+def _extent(numbers: Column) -> tuple[int, int, int]:
+    low = high = before = numbers[0]
+    step = numbers[1] - low if len(numbers) > 1 else 0
+    uneven = 0
+    for number in numbers[1:]:
+        low, high = min(low, number), max(high, number)
+        uneven |= (number - before) ^ step
+        before = number
+    return low, high, 0 if uneven else step
+
+
+def _extent_in_steps(numbers: Column) -> tuple[int, int, int]:
+    steps = numbers[1:] - numbers[:-1]
+    step = steps.item(0) if len(steps) and (steps == steps[0]).all() else 0
+    return int(np.minimum.reduce(numbers)), int(np.maximum.reduce(numbers)), step
+
+
+extent = Loop(_extent, _extent_in_steps)
+"""Of some numbers: the lowest, the highest, and what each is above the one before, or 0; that may have overflowed."""
+
+
+def bounds(numbers: Column) -> tuple[int, int]:
+    """The lowest and the highest, of one number at least."""
+    if not numbers.strides[0]:
+        return (numbers.item(0),) * 2
+    return extent.run(numbers)[:2]
+
+
+def are_within(numbers: Column, least: int, most: int = MOST) -> bool:
+    """Whether all of them are; also where there are none."""
+    if not len(numbers):
+        return True
+    low, high = bounds(numbers)
+    return least <= low and high <= most
+
+
+def one_after_another(columns: Sequence[Column]) -> Column:
+    """As one; it has a single number in memory where all of them say the same one."""
+    if all(map(says_one, columns)) and len({each.item(0): None for each in columns}) == 1:
+        return repeated(columns[0].item(0), sum(map(len, columns)))
+    return np.concatenate(columns)
 
 
 def _width(distance: int) -> int:
@@ -140,17 +190,20 @@ def unpack_column(packed: Any, count: int) -> Column:
         if len(packed) != 8 * count:
             raise ValueError(f"{len(packed)} bytes for a column of {count}")
         return np.frombuffer(packed, np.int64)
-    if type(packed) is list and len(packed) == 2 and count > _FEW:
+    if type(packed) is list and len(packed) == 2:
         low, rest = packed
         if type(low) is not int:
             raise TypeError(f"{low!r:.40} is no int")
         if type(rest) is int:
-            _evenly(low, rest, count)
+            _evenly(low, _checked(rest), count)
             evenly: Column = np.arange(count) * rest + low
             return evenly
         above = np.frombuffer(rest, _NARROW[_width_of(rest, count)][1])
-        _checked(low), _checked(low + int(np.maximum.reduce(above)))
-        numbers: Column = np.add(above, low, dtype=np.int64)
+        if not LEAST <= low <= MOST - _FAR:
+            _checked(low), _checked(low + int(above.max()))
+        numbers: Column = above.astype(np.int64)
+        if low:
+            numbers += low
         return numbers
     return np.array(unpack_numbers(packed, count), np.int64)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 
+from raftalloc.core.columns import Column
 from raftalloc.core.due import NEVER, Due
 
 # At one moment what ends goes before what begins, so that room is there when it is wanted.
@@ -80,6 +81,12 @@ class Deadlines:
             return None
         item = self.first(now_ms)
         return item if item is not None and item[0] <= now_ms else None
+
+    def allocations_due(self, now_ms: int) -> Column:
+        """Rows of some that are due by now, before anything else, in the order in which `due` would name them."""
+        assert self._due is not None, "there are allocations"
+        other = self._first_of_heap()
+        return self._due.rows_due(min(now_ms, other[0]) if other else now_ms)
 
     def clear(self) -> None:
         """Forget all, before a rebuild."""

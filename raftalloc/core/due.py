@@ -18,6 +18,8 @@ from raftalloc.core.columns import Column
 
 ROWS: Final = 1024
 """Of one block."""
+BLOCKS_MAX: Final = 16
+"""So many are looked through at once for all that is due."""
 NEVER: Final = (1 << 63) - 1
 
 
@@ -79,6 +81,20 @@ class Due:
             if not len(unsure):
                 return int(first_ms), int(self.firsts[self.times_ms == first_ms].min())
             self._look_into(unsure)
+
+    def rows_due(self, by_ms: int) -> Column:
+        """The rows that are due first, by then, in order of time and id: all, or as many as the first blocks tell."""
+        self.first(by_ms)  # now the first of each of these blocks is known
+        blocks = np.flatnonzero(self.times_ms <= by_ms)
+        blocks = blocks[np.lexsort((self.firsts[blocks], self.times_ms[blocks]))]
+        rows = (blocks[:BLOCKS_MAX, None] * ROWS + np.arange(ROWS)).reshape(-1)
+        rows = rows[rows < len(self.ids)]
+        times_ms, ids, before = self._deadlines_of(rows), self.ids[rows], NEVER
+        if len(blocks) > BLOCKS_MAX:  # up to the first of those that are not looked at
+            by_ms, before = self.times_ms[blocks[BLOCKS_MAX]], self.firsts[blocks[BLOCKS_MAX]]
+        due = (times_ms > 0) & ((times_ms < by_ms) | ((times_ms == by_ms) & (ids < before)))
+        found: Column = rows[due][np.lexsort((ids[due], times_ms[due]))]
+        return found
 
     def _look_into(self, blocks: Column) -> None:
         """Find the first of each of these."""

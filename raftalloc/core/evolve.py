@@ -241,7 +241,7 @@ def _withdrawn(state: State, event: Withdrawn) -> None:
     if (
         not started
     ):  # else the id is that of its first member, which ends or ended for a reason of its own
-        state.leases.remember(EndedRecord(event.request_id, event.reason, state.now_ms))
+        state.leases.ended.add(EndedRecord(event.request_id, event.reason, state.now_ms))
 
 
 def _aged(state: State, event: Aged) -> None:
@@ -287,7 +287,7 @@ def _reservation(
             reservations.remove(event.reservation_id)
             _forget_profiles(state, reservation)
             _free_window(state, reservation)
-            state.leases.remember(EndedRecord(event.reservation_id, event.reason, state.now_ms))
+            state.leases.ended.add(EndedRecord(event.reservation_id, event.reason, state.now_ms))
             return
         case _:
             assert_never(event)

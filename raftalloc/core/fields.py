@@ -10,16 +10,17 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Sequence
 from itertools import chain, islice
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
 
 from raftalloc.core.adjustments import Reason
 from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.columns import Column, Numbers, repeated, says_one
+from raftalloc.core.columns import Column, Numbers, are_within, repeated, says_one
 from raftalloc.core.commands import OPERATOR_NAMES, Constraint
+from raftalloc.core.distinct import distinct
 from raftalloc.core.formats import nested_of_text, text_of_nested
-from raftalloc.core.loops import LOOPS
 from raftalloc.core.quantities import Vector
 from raftalloc.core.terms import Terms, Typical
 from raftalloc.core.wishes import Again, Wish
@@ -33,6 +34,11 @@ class _Numbers(dict[str, int]):
     def __missing__(self, text: str) -> int:
         number = self[text] = len(self)
         return number
+
+
+def picked(texts: Sequence[str], places: Sequence[int]) -> Sequence[str]:
+    """The texts at these places, without running Python for each."""
+    return itemgetter(*places)(texts) if len(places) > 1 else [texts[place] for place in places]
 
 
 class Strings:
@@ -59,20 +65,14 @@ class Strings:
         if says_one(places):
             return repeated(self.number(texts[places.item(0)]), len(places))
         known = self._of(texts)
-        new = LOOPS.first_uses(places, known)
-        if len(new):
-            known[new] = self._numbers_of([texts[place] for place in new.tolist()])
+        found = known[places]
+        if are_within(found, 0):
+            return found
+        new, _ = distinct(places[found < 0])
+        # As `number` of each, without running Python for any: the length is asked for before each text is put in.
+        following = iter(self._numbers.__len__, -1)
+        known[new] = list(map(self._numbers.setdefault, picked(texts, new), following))
         return known[places]
-
-    def _numbers_of(self, texts: Sequence[str]) -> list[int]:
-        """As `number` of each, without running Python for each."""
-        numbers, first = self._numbers, len(self._numbers)
-        new = list(dict.fromkeys(texts))
-        if not numbers.keys().isdisjoint(new):
-            new = [text for text in new if text not in numbers]
-        following = range(first, first + len(new))
-        numbers.update(zip(new, following, strict=True))
-        return list(following if len(new) == len(texts) else map(numbers.__getitem__, texts))
 
     def _of(self, texts: Sequence[str]) -> Column:
         """(texts,): the number of each that was asked for before, else -1."""

@@ -87,7 +87,7 @@ def _of_streams(field: Field, value: Any) -> int:
 
 def hashes_of(texts: Sequence[str]) -> Prints:
     """(texts,): what `fingerprints` counts each as."""
-    return np.array(list(map(_of_text, texts)), np.uint64)
+    return np.fromiter(map(_of_text, texts), np.uint64, len(texts))
 
 
 def fingerprints(columns: Columns, hashes: Prints | None = None) -> Prints:
@@ -100,15 +100,18 @@ def fingerprints(columns: Columns, hashes: Prints | None = None) -> Prints:
         if streams is None:
             continue
         if field.type.widths:
-            total += np.uint64(key) * _of_lists(streams, field.type.widths[0], hashes)
+            if len(streams[1]):
+                total += key * _of_lists(streams, field.type.widths[0], hashes)
             continue
-        numbers = streams[0][:1] if says_one(streams[0]) else streams[0]
-        is_text = field.type.texts[0]
-        found = hashes[numbers] if is_text else (numbers - _usual(field)).view(np.uint64)
-        if len(numbers) == 1:
-            alike += key * int(found[0])
+        numbers, is_text = streams[0], field.type.texts[0]
+        if says_one(numbers):
+            number = numbers.item(0)
+            alike += key * (hashes.item(number) if is_text else number - _usual(field))
+        elif is_text:
+            total += key * hashes[numbers]
         else:
-            total += np.uint64(key) * found
+            total += key * numbers.view(np.uint64)
+            alike -= key * _usual(field)
     return total + np.uint64(alike & _BITS)
 
 

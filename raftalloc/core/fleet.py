@@ -22,8 +22,10 @@ from raftalloc.core.commands import Constraint
 from raftalloc.core.constraints import satisfies
 from raftalloc.core.drains import DrainTried
 from raftalloc.core.events import READY, NodeRegistered
+from raftalloc.core.fields import picked
 from raftalloc.core.matrix import Column, Matrix, exact_sum
 from raftalloc.core.measures import Measures
+from raftalloc.core.places import Places
 from raftalloc.core.quantities import DEVICE_UNITS, KINDS_MAX
 from raftalloc.core.ranked import Ranking
 from raftalloc.core.terms import Toleration
@@ -44,6 +46,7 @@ class Fleet:
         self.measures = Measures()
         self.drains: dict[int, DrainTried] = {}
         self.ids: list[str] = []
+        self.places = Places(self.ids_of)
         self.registered: list[NodeRegistered | None] = []
         self.states: list[int] = []
         self.deadlines_ms: list[int] = []
@@ -77,6 +80,12 @@ class Fleet:
     def row(self, node_id: str) -> int:
         """The row of a node or provider, or -1."""
         return self._rows.get(node_id, -1)
+
+    def ids_of(self, rows: list[int]) -> Sequence[str]:
+        """The inverse, of many: -1 has the empty one."""
+        if -1 in rows:
+            return [self.ids[row] if row >= 0 else "" for row in rows]
+        return picked(self.ids, rows)
 
     def rows_in_order(self) -> list[int]:
         """All rows in use, by registration."""
@@ -200,6 +209,7 @@ class Fleet:
         event = self.registered[row]
         assert event is not None, "a free row was removed"
         del self._rows[self.ids[row]]
+        self.places.clear()  # its row will be another's
         if event.provider:
             self._providers.remove(row)
             self.provider_count -= 1

@@ -7,20 +7,23 @@ one; `codec.encode_events` writes the same bytes of either.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import get_args
+from typing import Any, get_args
 
 import numpy as np
 
 from raftalloc.core.blocks import Lazy, Rows
 from raftalloc.core.columns import Column, says_one
+from raftalloc.core.distinct import distinct
 from raftalloc.core.events import Event, Happened
 from raftalloc.core.layout import Family
 from raftalloc.core.records import Outcome
 
 EVENTS = Family(get_args(Event))
+SETTLED = -1
+"""The cause of events that no command caused."""
 
 
 class Happenings(Lazy[Happened]):
@@ -90,24 +93,29 @@ class Outcomes(Lazy[Outcome]):
                     part.outcomes() if isinstance(part, Answers) else part for part in parts
                 )
             ),
+            lambda row: _between(parts, row, row + 1).items[0],
         )
         self.parts = tuple(parts)
 
     @property
-    def are_columns(self) -> bool:
-        """Whether all were decided together."""
-        return all(isinstance(part, Answers) for part in self.parts)
+    def alone(self) -> int:
+        """How many were decided one by one."""
+        return sum(len(part) for part in self.parts if isinstance(part, list))
 
     def part(self, first: int, end: int) -> Outcomes:
         """Those of commands first .. end - 1, of which perhaps nobody makes objects either."""
-        found: list[list[Outcome] | Answers] = []
-        for part in self.parts:
-            count = len(part.status) if isinstance(part, Answers) else len(part)
-            if first < count and end > 0:
-                low, high = max(first, 0), min(end, count)
-                found.append(part.part(low, high) if isinstance(part, Answers) else part[low:high])
-            first, end = first - count, end - count
-        return Outcomes(found)
+        return self if end - first == len(self) else _between(self.parts, first, end)
+
+
+def _between(parts: Sequence[list[Outcome] | Answers], first: int, end: int) -> Outcomes:
+    found: list[list[Outcome] | Answers] = []
+    for part in parts:
+        count = len(part.status) if isinstance(part, Answers) else len(part)
+        if first < count and end > 0:
+            low, high = max(first, 0), min(end, count)
+            found.append(part.part(low, high) if isinstance(part, Answers) else part[low:high])
+        first, end = first - count, end - count
+    return Outcomes(found)
 
 
 def of_types(happened: Iterable[Happened], *types: type[Event]) -> Iterator[Event]:
@@ -123,6 +131,28 @@ def of_types(happened: Iterable[Happened], *types: type[Event]) -> Iterator[Even
         yield from (next(some[number]) for number in rows.numbers if number in some)
 
 
+def count_types(happened: Iterable[Happened]) -> dict[type[Event], int]:
+    """How many events there are of each type that there is."""
+    if isinstance(happened, Happenings):
+        return {each.layout.record_type: each.count for each in happened.rows.columns.values()}
+    found: dict[type[Event], int] = {}
+    for item in happened:
+        found[type(item.event)] = found.get(type(item.event), 0) + 1
+    return found
+
+
+def only(
+    happened: Iterable[Happened], of: type[Event], name: str, numbers: Collection[int]
+) -> list[Any]:
+    """Events of a type that have one of these numbers in a field. Of columns, objects are made of no others."""
+    if not isinstance(happened, Happenings):
+        return [event for event in of_types(happened, of) if getattr(event, name) in numbers]
+    columns = happened.rows.columns.get(EVENTS.numbers[of])
+    if columns is None:
+        return []
+    return columns.take(np.flatnonzero(np.isin(columns.column(name), list(numbers)))).records()
+
+
 def count_by(happened: Iterable[Happened], of: type[Event], name: str) -> dict[str, int]:
     """How many events of a type there are, by a text of theirs."""
     if not isinstance(happened, Happenings):
@@ -131,8 +161,8 @@ def count_by(happened: Iterable[Happened], of: type[Event], name: str) -> dict[s
     if columns is None:
         return {}
     found: Counter[str] = Counter()
-    places, times = np.unique(columns.column(name), return_counts=True)
-    for place, count in zip(places.tolist(), times.tolist(), strict=True):
+    places, which = distinct(columns.column(name))
+    for place, count in zip(places, np.bincount(which).tolist(), strict=True):
         found[columns.texts[place]] += count
     return dict(found)
 

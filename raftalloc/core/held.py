@@ -8,31 +8,27 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from itertools import chain
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 
-from raftalloc.core.columns import Column
-from raftalloc.core.distinct import distinct_numbers, distinct_rows
-from raftalloc.core.leases import devices_of
+from raftalloc.core.columns import Column, bounds, repeated
+from raftalloc.core.distinct import distinct, distinct_rows
+from raftalloc.core.places import COLUMNS, Place
 from raftalloc.core.records import Allocation
 from raftalloc.core.state import State
 
 _TEXTS = ("agent", "agent_type", "workflow", "principal")
-_PLACE = ("node", "kind_count", "devices", "device_amount")
-
-
-class Place(NamedTuple):
-    """Where allocations stand. suppliers: node or provider of each kind, in their order."""
-
-    node_id: str
-    suppliers: tuple[str, ...]
-    devices: tuple[int, ...]
-    device_amount: int
+_FLAT = (
+    *COLUMNS, "id", "request_id", "priority", "token", "granted_ms", "expires_ms", "ends_ms", "lease_ttl_ms",
+    "reservation_id", "index", "protected", "preempt_ms", "preemptor", "again", "replacement", "migrate_ms", "replaces",
+    *_TEXTS,
+)  # fmt: skip
+"""Columns with one number a row that callers are told of."""
 
 
 class Held:
-    """Allocations by position, as they were. `columns`: those of leases.Leases, (allocations,) each.
+    """Allocations by position, as they were.
 
     places: where they stand, each once. place: (allocations,), which of these.
     """
@@ -43,7 +39,6 @@ class Held:
         "_kinds",
         "_names",
         "_numbers",
-        "columns",
         "place",
         "places",
     )
@@ -51,82 +46,68 @@ class Held:
     def __init__(self, state: State, rows: Column) -> None:
         """`rows` of the table of allocations, in the order of the positions."""
         columns = state.leases.table.columns
-        self.columns: dict[str, Column] = {
-            name: column[rows] for name, column in columns.items() if column.ndim == 1
-        }
-        self._numbers: dict[str, list[int]] = {}
         if len(rows) == 1:  # as most often
-            names = [self.columns[name].item(0) for name in _TEXTS]
+            row = rows.item(0)
+            self._numbers = np.array([columns[name].item(row) for name in _FLAT])[:, None]
         else:
-            names = distinct_numbers([self.columns[name] for name in _TEXTS]).tolist()
-        self._names = {number: state.names.text(number) for number in names}
-        self._kinds, self._amounts = columns["kinds"][rows], columns["amounts"][rows]
+            self._numbers = np.array([columns[name].take(rows) for name in _FLAT], np.int64)
+        width = bounds(self.column("kind_count"))[1] if len(rows) else 0
+        self._kinds, self._amounts, suppliers = (
+            columns[name].T[:width].take(rows, axis=1) for name in ("kinds", "amounts", "suppliers")
+        )
         self._kind_names = tuple(state.kinds.names)
-        self.places: list[Place] = []
-        self.place = self._note_places(state.fleet.ids, columns["suppliers"][rows])
+        names, _ = distinct(self._numbers[-len(_TEXTS) :].reshape(-1))
+        self._names = dict(zip(names, state.names.texts(names), strict=True))
+        keys = np.concatenate([self._numbers[: len(COLUMNS)], suppliers]).T.copy()
+        self.place = repeated(0, len(rows))
+        if len(rows) > 1:
+            firsts, self.place = distinct_rows(keys)
+            keys = keys.take(firsts, axis=0)
+        as_bytes = keys.view(f"V{keys.itemsize * keys.shape[1]}").reshape(-1).tolist()
+        self.places: list[Place] = list(map(state.fleet.places.__getitem__, as_bytes))
+
+    def column(self, name: str) -> Column:
+        """(allocations,): one of the table of leases."""
+        found: Column = self._numbers[_FLAT.index(name)]
+        return found
 
     def __len__(self) -> int:
         return len(self.place)
 
     def record(self, position: int) -> Allocation:
         """One of them, whole."""
-        if not self._numbers:  # for whoever wants records, and then of all most often
-            self._numbers = {name: column.tolist() for name, column in self.columns.items()}
-        numbers, names = self._numbers, self._names
-        place, count = self.places[self.place.item(position)], numbers["kind_count"][position]
-        kinds, amounts = self._kinds[position, :count], self._amounts[position, :count]
+        numbers = dict(zip(_FLAT, self._numbers[:, position].tolist(), strict=True))
+        names = self._names
+        place, count = self.places[self.place.item(position)], numbers["kind_count"]
+        kinds, amounts = self._kinds[:count, position], self._amounts[:count, position]
         names_of_kinds = map(self._kind_names.__getitem__, kinds.tolist())
         return Allocation(
-            allocation_id=numbers["id"][position],
-            request_id=numbers["request_id"][position],
-            agent_id=names[numbers["agent"][position]],
-            agent_type=names[numbers["agent_type"][position]],
-            workflow_id=names[numbers["workflow"][position]],
-            principal=names[numbers["principal"][position]],
-            priority=numbers["priority"][position],
+            allocation_id=numbers["id"],
+            request_id=numbers["request_id"],
+            agent_id=names[numbers["agent"]],
+            agent_type=names[numbers["agent_type"]],
+            workflow_id=names[numbers["workflow"]],
+            principal=names[numbers["principal"]],
+            priority=numbers["priority"],
             demand=tuple(zip(names_of_kinds, amounts.tolist(), strict=True)),
             node_id=place.node_id,
             suppliers=place.suppliers,
             devices=tuple((str(device), place.device_amount) for device in place.devices),
-            token=numbers["token"][position],
-            granted_ms=numbers["granted_ms"][position],
-            expires_ms=numbers["expires_ms"][position],
-            ends_ms=numbers["ends_ms"][position],
-            lease_ttl_ms=numbers["lease_ttl_ms"][position],
-            reservation_id=numbers["reservation_id"][position],
-            index=numbers["index"][position],
-            protected=bool(numbers["protected"][position]),
-            preempt_ms=numbers["preempt_ms"][position],
-            preemptor=max(0, numbers["preemptor"][position]),
-            requeue=bool(numbers["again"][position]),
-            replacement=numbers["replacement"][position],
-            migrate_ms=numbers["migrate_ms"][position],
-            replaces=numbers["replaces"][position],
+            token=numbers["token"],
+            granted_ms=numbers["granted_ms"],
+            expires_ms=numbers["expires_ms"],
+            ends_ms=numbers["ends_ms"],
+            lease_ttl_ms=numbers["lease_ttl_ms"],
+            reservation_id=numbers["reservation_id"],
+            index=numbers["index"],
+            protected=bool(numbers["protected"]),
+            preempt_ms=numbers["preempt_ms"],
+            preemptor=max(0, numbers["preemptor"]),
+            requeue=bool(numbers["again"]),
+            replacement=numbers["replacement"],
+            migrate_ms=numbers["migrate_ms"],
+            replaces=numbers["replaces"],
         )
-
-    def _note_places(self, ids: Sequence[str], suppliers: Column) -> Column:
-        """Each place once; (allocations,): which of them each has."""
-        columns = [self.columns[name] for name in _PLACE]
-        if len(suppliers) == 1:  # most often there is one, and nothing to tell apart
-            alone = [column.item(0) for column in columns]
-            self.places.append(_place(ids, alone, suppliers[0].tolist()))
-            return np.zeros(1, np.int64)
-        keys = np.column_stack([*columns, suppliers])
-        first, place = distinct_rows(keys)
-        for row in keys[first].tolist():
-            self.places.append(_place(ids, row[: len(_PLACE)], row[len(_PLACE) :]))
-        return place
-
-
-def _place(ids: Sequence[str], numbers: Sequence[int], suppliers: Sequence[int]) -> Place:
-    """numbers: those of _PLACE."""
-    node, count, devices, units = numbers
-    return Place(
-        ids[node] if node >= 0 else "",
-        tuple([ids[row] for row in suppliers[:count]]),
-        tuple(devices_of(devices)),
-        units,
-    )
 
 
 NONE_HELD: Final = Held(State.genesis(), np.zeros(0, np.int64))
@@ -169,8 +150,9 @@ class Grants:
                 live_before = np.append(0, (found >= 0).cumsum())
                 counts.append(np.diff(live_before[its_ends], prepend=0))
             rows.append(found[found >= 0])
-        ends = np.concatenate([*counts, np.zeros(0, np.int64)]).cumsum()
-        firsts = np.concatenate([np.zeros(1, np.int64), ends[:-1]])[: len(ends)]
+        each = np.concatenate([*counts, np.zeros(0, np.int64)])
+        ends = each.cumsum()
+        firsts = ends - each
         # Of releases, refusals and ticks nobody is told anything: half of all entries.
         held = Held(state, np.concatenate(rows)) if len(ends) and ends[-1] else NONE_HELD
         return cls(held, firsts, ends)

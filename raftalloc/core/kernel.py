@@ -12,10 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import numpy as np
 
+from raftalloc.core import columns, distinct, lookup, plain, ranked, varints
 from raftalloc.core.arrays import (
     NOBODY,
     Asked,
@@ -26,27 +27,30 @@ from raftalloc.core.arrays import (
     Promised,
     Supply,
     Told,
+    giving_back,
     live_of,
+    nothing_told,
 )
 from raftalloc.core.beside import beside_promises, helps, makes_room, passes, reckon
 from raftalloc.core.due import forget, note
 from raftalloc.core.leases import Leases
 from raftalloc.core.lending import NO_LIMIT
 from raftalloc.core.lookup import find, home_of, put, refill, take
-from raftalloc.core.loops import LOOPS
-from raftalloc.core.ranked import (
-    NOT_RANKED,
-    Ranked,
-    first_fit,
-    leaf_at,
-    moved,
-    put_in,
-    put_right,
-    spread_anew,
-    take_out,
-)
+from raftalloc.core.loops import Loop
+from raftalloc.core.ranked import NOT_RANKED, Ranked, changed, first_fit, put_right, spread_anew
 from raftalloc.core.served import hang, unhang
 from raftalloc.core.tried import came, demand_of, has_room, is_same, take_next
+
+LOOPS: Final[Sequence[Loop[..., Any]]] = (
+    columns.extent,
+    distinct.tell_apart,
+    lookup.find_all,
+    plain.sort_out,
+    plain.count_rising,
+    varints.read_into,
+    varints.write_into,
+)
+"""The short ones, which are compiled with it."""
 
 
 class Run(Protocol):
@@ -82,37 +86,42 @@ def run(
     """
     free, high, grant, back = live.free_count, live.high, 0, 0
     refill(live.outgrown, live.ids, live.slots)
-    for i in range(len(asked.releases) + 1):
-        # Once in the source: the compiler writes it out wherever it stands, and it is the longest part of all.
-        put_right(supply.score, supply.serial, supply.free, leaves)
-        if i == len(asked.releases):
-            break
-        sign = -1 if asked.releases[i] else 1
-        if sign < 0:
-            told.rows[i] = given_back(back, asked, live)
-            if told.rows[i] < 0 or helps(told.rows[i], live, supply, limits, onlookers):
-                return i, free, high
-            back += 1
+    if leaves.in_use[0] == 0:
+        spread_anew(supply.serial, leaves)
+    done, until = 0, len(asked.releases)
+    while True:
+        # Not between releases: most are of the same few nodes. And once in the source: the compiler writes it out
+        # wherever it stands, and it is the longest part of all.
+        if done == until or not asked.releases[done]:
+            put_right(supply.score, supply.serial, supply.free, leaves)
+        if done == until:
+            return done, free, high
+        if asked.releases[done]:
+            sign, row = -1, given_back(back, asked, live)
+            goes = row >= 0 and not helps(row, live, supply, limits, onlookers)
         else:
-            fits = allowed(grant, asked, limits) and placed(
-                i, grant, asked, told, following.now_ms, supply, leaves, onlookers.promised
+            sign, row = 1, live.free[free - 1] if free > 0 else high
+            goes = (
+                allowed(grant, asked, limits)
+                and placed(grant, asked, told, following.now_ms, supply, leaves, onlookers.promised)
+                and not passes(grant, asked, told, onlookers)
             )
-            if not fits or passes(grant, asked, told, onlookers):
-                return i, free, high
-            told.rows[i] = live.free[free - 1] if free > 0 else high
-            if free > 0:
-                free -= 1
-            else:
-                high += 1
-            begin(i, grant, told.rows[i], asked, told, live, following)
+        if not goes:
+            until = done
+            continue
+        if sign > 0:
+            free, high = (free - 1, high) if free > 0 else (free, high + 1)
+            begin(grant, row, asked, told, live, following)
+            told.tokens[done] = live.token[row]
             grant += 1
-        charge(told.rows[i], sign, live, supply, limits, leaves)
-        reckon(told.rows[i], sign, live, onlookers.promised)
+        told.subjects[done] = live.ids[row]
+        charge(row, sign, live, supply, limits, leaves)
+        reckon(row, sign, live, onlookers.promised)
         if sign < 0:
-            end(i, told.rows[i], live, told)
-            live.free[free] = told.rows[i]
-            free += 1
-    return len(asked.releases), free, high
+            end(back, row, live, told)
+            live.free[free] = row
+            free, back = free + 1, back + 1
+        done += 1
 
 
 def given_back(back: int, asked: Asked, live: Live) -> int:
@@ -143,7 +152,6 @@ def allowed(grant: int, asked: Asked, limits: Limits) -> bool:
 
 
 def placed(
-    i: int,
     grant: int,
     asked: Asked,
     told: Told,
@@ -162,7 +170,7 @@ def placed(
         told.suppliers[p] = provider_for(asked.kinds[p], asked.amounts[p], supply)
         if told.suppliers[p] < 0:
             return False
-    told.nodes[i] = -1
+    told.nodes[grant] = -1
     if needs_node:
         if len(leaves.sizes) > 0:
             node = first_fit(begins, ends, asked, supply, leaves)
@@ -172,7 +180,7 @@ def placed(
             node = beside_promises(node, grant, asked, now_ms, supply, promised)
         if node < 0:
             return False
-        told.nodes[i] = node
+        told.nodes[grant] = node
         for p in range(begins, ends):
             if supply.on_node[asked.kinds[p]]:
                 told.suppliers[p] = node
@@ -206,9 +214,7 @@ def node_for(begins: int, ends: int, asked: Asked, supply: Supply) -> int:
     return best
 
 
-def begin(
-    i: int, grant: int, row: int, asked: Asked, told: Told, live: Live, following: Next
-) -> None:
+def begin(grant: int, row: int, asked: Asked, told: Told, live: Live, following: Next) -> None:
     """Write a new allocation down, but for its names: which texts come and go is known when all is decided."""
     ident, now_ms = following.ident + grant, following.now_ms
     duration_ms, ttl_ms = asked.duration_ms[grant], asked.lease_ttl_ms[grant]
@@ -216,10 +222,10 @@ def begin(
     expires_ms = now_ms + ttl_ms if ttl_ms > 0 else 0
     if ends_ms > 0 and expires_ms > ends_ms:
         expires_ms = ends_ms
-    told.expires_ms[i], told.ends_ms[i] = expires_ms, ends_ms
+    told.rows[grant], told.expires_ms[grant], told.ends_ms[grant] = row, expires_ms, ends_ms
     live.ids[row] = live.request_ids[row] = ident
     live.quota[row], live.priority[row] = asked.quotas[grant], asked.priority[grant]
-    live.node[row] = told.nodes[i]
+    live.node[row] = told.nodes[grant]
     live.token[row] = following.token + grant
     live.granted_ms[row] = now_ms
     live.expires_ms[row] = expires_ms
@@ -238,13 +244,13 @@ def begin(
         note(row, due_ms, live.times_ms, live.firsts, live.least_ms)
 
 
-def end(i: int, row: int, live: Live, told: Told) -> None:
+def end(back: int, row: int, live: Live, told: Told) -> None:
     """Forget an allocation, all but what is told of it."""
     take(row, live.ids, live.slots)
     forget(row, live.ids[row], live.firsts)
-    told.nodes[i], told.ends_ms[i] = live.node[row], live.ends_ms[row]
-    told.names[i, 0], told.names[i, 1] = live.agent[row], live.agent_type[row]
-    told.names[i, 2], told.names[i, 3] = live.workflow[row], live.principal[row]
+    told.left[back], told.was_to_end_ms[back] = live.node[row], live.ends_ms[row]
+    told.names[back, 0], told.names[back, 1] = live.agent[row], live.agent_type[row]
+    told.names[back, 2], told.names[back, 3] = live.workflow[row], live.principal[row]
     for place in range(live.kind_count[row]):
         live.kinds[row, place] = live.amounts[row, place] = live.suppliers[row, place] = 0
     live.ids[row] = live.request_ids[row] = live.token[row] = live.indices[row] = 0
@@ -276,9 +282,7 @@ def charge(row: int, sign: int, live: Live, supply: Supply, limits: Limits, leav
     for place in range(live.kind_count[row]):
         if is_first(row, place, live):
             list_under(row, place, sign, live, supply)
-            if len(leaves.sizes) > 0:
-                leaves.stale[leaves.waiting[0]] = live.suppliers[row, place]
-                leaves.waiting[0] += 1
+            changed(live.suppliers[row, place], leaves)
 
 
 def is_first(row: int, place: int, live: Live) -> bool:
@@ -308,8 +312,8 @@ def _try_out(loop: Run) -> None:
     standing.flags.writeable = False
     leases = Leases()
     loop(
-        Asked(mask, *(none for _ in Asked._fields[1:])),
-        Told(none, none, none, none, np.zeros((0, 4), np.int64), none),
+        giving_back([none] * 4),
+        nothing_told(0, 0, 0),
         live_of(leases, leases.lookup.slots[:0]),
         Next(1, 1, 1, 1),
         Supply(0, standing, none, none, mask, by_column, by_column, none, none, none, none, 1),
@@ -369,13 +373,12 @@ class Kernel:
                 from numba.extending import register_jitable
             except ImportError:
                 return False
-            of_leaves = (first_fit, leaf_at, put_right, moved, take_out, put_in, spread_anew)
             of_demands = (demand_of, is_same, has_room, came, take_next)
             of_table = (given_back, begin, end, is_first, list_under)
             of_leases = (*of_table, home_of, find, put, refill, take, hang, unhang, note, forget)
             of_onlookers = (helps, makes_room, passes, beside_promises, reckon)
             of_supply = (allowed, placed, provider_for, node_for, charge)
-            parts = (run, *of_supply, *of_onlookers, *of_leases, *of_leaves, *of_demands)
+            parts = (run, *of_supply, *of_onlookers, *of_leases, *ranked.COMPILED, *of_demands)
             # Nothing in there makes an array: without counting references to all of them at each call it is three times
             # as fast.
             bare: dict[str, Any] = {"_nrt": False, "forceinline": True}
@@ -383,7 +386,8 @@ class Kernel:
                 register_jitable(**bare)(part)
             compiled = numba.njit(cache=True, **bare)(_marked(mark_of(parts)))
             _try_out(compiled)  # now it is compiled: not when the first batch waits for it
-            LOOPS.compile(numba)
+            for each in LOOPS:
+                each.compile(numba)
             self.run = compiled
         return True
 

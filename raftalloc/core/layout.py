@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import dataclasses
 import typing
+from collections import deque
 from collections.abc import Callable, Sequence
-from itertools import compress
+from itertools import compress, repeat, starmap
 from operator import attrgetter, ne
 from typing import Any
 
@@ -30,6 +31,8 @@ ITEMS_MAX = 1 << 20
 
 RECORDS_MAX = 1 << 26
 """The same of records: a column that says little is short, however many it speaks of."""
+
+_MANY = 8
 
 Record = Any
 """Any frozen dataclass of the field types; the types differ from call to call."""
@@ -88,14 +91,14 @@ class Layout:
             else lambda record: tuple(getattr(record, name) for name in names)
         )
         """The values of a record's fields."""
-        self._by_name = {field.name: field for field in self.fields}
+        self.field: Callable[[str], Field] = dict(zip(names, self.fields, strict=True)).__getitem__
+        """The column of a name."""
+        self._needed = sum(field.default is dataclasses.MISSING for field in self.fields)
         self._hints = tuple(hints[field.name] for field in self.fields)
         self.defaults = tuple(field.default for field in self.fields)
         self._from_last = self.defaults[::-1]
-
-    def field(self, name: str) -> Field:
-        """The column of this name."""
-        return self._by_name[name]
+        only_holds = hasattr(record_type, "__slots__") and not hasattr(record_type, "__post_init__")
+        self._setters = [getattr(record_type, name).__set__ for name in names if only_holds]
 
     def pack(self, records: Sequence[Record], strings: Strings) -> list[Any]:
         """One packed column per field, in the order of the fields, up to the last that says more than its default.
@@ -162,15 +165,20 @@ class Layout:
             raise ValueError(f"{name} has fields that this build does not know")
         if not 0 <= count <= RECORDS_MAX:
             raise ValueError(f"{count} records")
-        for field in self.fields[columns:]:
-            if field.default is dataclasses.MISSING:
-                raise ValueError(f"{name}.{field.name} is missing and has no default")
+        if columns < self._needed:
+            raise ValueError(f"{name}.{self.fields[columns].name} is missing and has no default")
 
     def build(self, values: Sequence[Sequence[Any]], count: int) -> list[Record]:
         """The records, of the values of each field."""
         if not values:
             return [self.record_type() for _ in range(count)]
-        return [self.record_type(*row) for row in zip(*values, strict=True)]
+        if count < _MANY or not self._setters:
+            return [self.record_type(*row) for row in zip(*values, strict=True)]
+        # Field by field, without running Python: a frozen dataclass takes three times as long to fill itself.
+        records: list[Record] = list(map(object.__new__, repeat(self.record_type, count)))
+        for setter, column in zip(self._setters, values, strict=True):
+            deque(starmap(setter, zip(records, column, strict=True)), maxlen=0)
+        return records
 
 
 class Family:

@@ -4,29 +4,23 @@ A struct of arrays with a free list (design 9.1). An allocation ends at `ends_ms
 where it has a lease, at `expires_ms` unless renewed before, and as a victim at `preempt_ms`; what comes first is
 its deadline. Suppliers and amounts lie beside the kinds, at most KINDS_PER_REQUEST_MAX of them; devices are a
 64-bit set, each giving `device_amount` units.
-
-The latest ended allocations are remembered in a ring, so that a late renew can be told why, not only that, it
-came late.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
 
 import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core.columns import Column
 from raftalloc.core.due import Due
+from raftalloc.core.endings import Endings
 from raftalloc.core.lookup import Lookup
 from raftalloc.core.quantities import KINDS_PER_REQUEST_MAX
 from raftalloc.core.records import EndedRecord
 from raftalloc.core.served import Served
 from raftalloc.core.table import Table
-
-ENDED_MAX = 16_384
-"""Ended allocations that are remembered."""
 
 Mask = NDArray[np.bool_]
 Part = tuple[int, int, int]
@@ -94,8 +88,7 @@ class Leases:
         self.due = Due(self.deadlines_ms)
         self.by_reservation: dict[int, dict[int, None]] = {}
         self.victims: dict[int, dict[int, None]] = {}
-        # Reason, time and replacement by id, the oldest first: `record` makes a record of them.
-        self.ended: dict[int, tuple[str, int, int]] = {}
+        self.ended = Endings()
         # How many end by their duration; derived.
         self.ending = 0
         # Allocations that migrate, and whose replacement is gone: `settle` has them stay.
@@ -269,17 +262,13 @@ class Leases:
             del drawn[row]
             if not drawn:
                 del self.by_reservation[reservation_id]
-        self.set_victim(row, 0, 0)
+        if self.get(row, "preemptor"):
+            self.set_victim(row, 0, 0)
         self._part(row)
         self.lookup.take(row)
         self.due.forget(row)
         self.table.remove(row, self.get(row, "kind_count"))
-        self.remember(EndedRecord(allocation_id, reason, at_ms, replacement))
-
-    def remember_run(self, ids: Column, reason: str, at_ms: int) -> None:
-        """Many that ended at once."""
-        self.ended.update(dict.fromkeys(ids.tolist(), (reason, at_ms, 0)))
-        self._forget_ended()
+        self.ended.add(EndedRecord(allocation_id, reason, at_ms, replacement))
 
     def set_victim(self, row: int, preemptor: int, preempt_ms: int) -> None:
         """It is to end for a preemptor at a time; (0, 0): for none."""
@@ -314,23 +303,6 @@ class Leases:
     def victims_of(self, preemptor: int) -> list[int]:
         """Ids of a preemptor's victims, lowest first."""
         return sorted(self.get(row, "id") for row in self.victims.get(preemptor, ()))
-
-    def remember(self, record: EndedRecord) -> None:
-        """Keep why an id ended; the oldest goes when the ring is full."""
-        self.ended.pop(record.allocation_id, None)
-        self.ended[record.allocation_id] = (record.reason, record.ended_ms, record.replacement)
-        self._forget_ended()
-
-    def _forget_ended(self) -> None:
-        """The oldest go when there are too many."""
-        too_many = max(0, len(self.ended) - ENDED_MAX)
-        for allocation_id in list(islice(self.ended, too_many)):
-            del self.ended[allocation_id]
-
-    def record(self, allocation_id: int) -> EndedRecord | None:
-        """Why an id ended, if it is remembered."""
-        known = self.ended.get(allocation_id)
-        return EndedRecord(allocation_id, *known) if known else None
 
     def on(self, supplier: int) -> list[int]:
         """Ids of the allocations that a row supplies, lowest first."""

@@ -15,8 +15,12 @@ from typing import Any
 import numpy as np
 
 from raftalloc.core.columns import Column
+from raftalloc.core.loops import Loop, Room, Slots
 
 _SLOTS_MIN = 128
+_SLOTS_FEW = 1 << 17
+_SLOTS_MANY = 1 << 21
+"""Beyond _SLOTS_FEW there are so many at once, 8 MB: to move half a million rows would keep all waiting for 40 ms."""
 _LOW = 0xFFFF_FFFF
 _FACTOR = 1_640_531_527
 """2^32 over the square of the golden ratio: ids that follow each other stand far apart."""
@@ -25,7 +29,7 @@ Cells = Any
 
 
 class Lookup:
-    """Rows by id. At most half of the slots are in use."""
+    """Rows by id."""
 
     __slots__ = ("_cells", "_ids", "count", "ids", "slots")
 
@@ -46,16 +50,8 @@ class Lookup:
 
     def rows(self, idents: Column) -> Column:
         """The same of many."""
-        found = np.full(len(idents), -1, np.int64)
-        last, left = len(self.slots) - 1, np.arange(len(idents))
-        at = home_of(idents, last)
-        while len(left):
-            rows = self.slots[at].astype(np.int64) - 1
-            there = self.ids[rows] == idents[left]
-            there &= rows >= 0
-            found[left[there]] = rows[there]
-            further = (rows >= 0) & ~there
-            left, at = left[further], (at[further] + 1) & last
+        found = np.empty(len(idents), np.int64)
+        find_all.run(idents, self.ids, self.slots, found)
         return found
 
     def put(self, row: int) -> None:
@@ -71,15 +67,13 @@ class Lookup:
 
     def make_room(self, more: int) -> None:
         """For so many."""
-        if 2 * (self.count + more) > len(self.slots):
+        if _slots_for(self.count + more) > len(self.slots):
             self.fill(self.slots[self.slots > 0].astype(np.int64) - 1, more)
 
     def renew(self, more: int) -> Column:
         """The same for a batch: new slots where there are too few, and the old ones for `refill`; else nothing."""
-        before, count = self.slots, len(self.slots)
-        while 2 * (self.count + more) > count:
-            count *= 2
-        if count == len(before):
+        before, count = self.slots, _slots_for(self.count + more)
+        if count <= len(before):
             return before[:0]
         self.slots = np.zeros(count, np.int32)
         self.look_at(self.ids)
@@ -87,9 +81,7 @@ class Lookup:
 
     def fill(self, rows: Column, more: int = 0) -> None:
         """Hold these rows and no others, with room for more."""
-        count = len(self.slots)
-        while 2 * (len(rows) + more) > count:
-            count *= 2
+        count = max(len(self.slots), _slots_for(len(rows) + more))
         self.count, self.slots = len(rows), np.zeros(count, np.int32)
         at = home_of(self.ids[rows], count - 1)
         while len(rows):  # of those that want the same slot the last gets it
@@ -98,6 +90,13 @@ class Lookup:
             left = self.slots[at] != rows + 1
             rows, at = rows[left], (at[left] + 1) & (count - 1)
         self.look_at(self.ids)
+
+
+def _slots_for(rows: int) -> int:
+    """A power of two, of which half at most are in use; of many, two thirds."""
+    if 2 * rows <= _SLOTS_FEW:
+        return 1 << (2 * rows - 1).bit_length()
+    return max(_SLOTS_MANY, 1 << (3 * rows // 2).bit_length())
 
 
 def home_of(ident: Any, last: int) -> Any:
@@ -114,6 +113,27 @@ def find(ident: int, ids: Cells, slots: Cells) -> int:
             return int(slots[at] - 1)
         at = (at + 1) & last
     return -1
+
+
+def _find_all(idents: Column, ids: Column, slots: Slots, found: Room) -> None:
+    for at in range(len(idents)):
+        found[at] = find(idents[at], ids, slots)
+
+
+def _find_all_in_steps(idents: Column, ids: Column, slots: Slots, found: Room) -> None:
+    found[:] = -1
+    last, left = len(slots) - 1, np.arange(len(idents))
+    at = home_of(idents, last)
+    while len(left):
+        rows = slots[at].astype(np.int64) - 1
+        there = (ids[rows] == idents[left]) & (rows >= 0)
+        found[left[there]] = rows[there]
+        further = (rows >= 0) & ~there
+        left, at = left[further], (at[further] + 1) & last
+
+
+find_all = Loop(_find_all, _find_all_in_steps)
+"""Writes to `found` what `find` says of each."""
 
 
 def put(row: int, ident: int, slots: Cells) -> None:

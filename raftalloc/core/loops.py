@@ -1,84 +1,55 @@
-"""Two loops over a column for which numpy takes ten steps: one, where they were compiled.
+"""Short loops over columns, for which numpy takes ten steps: one, where they were compiled.
 
-A batch asks for each some twenty times, however short it is. `kernel` has them compiled when it is; until then numpy
-does it, and both answer the same.
+A batch costs what its steps cost, however short it is. `kernel` has these compiled when it is. Until then each runs as
+it is written, or, where that would take too long or overflow, what stands in for it; both answer the same.
+
+A loop is compiled once, for the types that it is annotated with, and every index is checked: some read what strangers
+sent. It makes no array, and calls nothing of other modules, since numba's cache looks at one file.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Generic, ParamSpec, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 Column = NDArray[np.int64]
+"""(n,), only read, however it lies in memory."""
+Room = NDArray[np.int64]
+"""(n,), in one piece, to be written to."""
+Slots = NDArray[Any]
+"""(n,) int32, in one piece."""
+Mask = NDArray[np.bool_]
+Octets = NDArray[np.uint8]
+"""(n,), in one piece, to be written to; as is a Mask."""
+
+Takes = ParamSpec("Takes")
+Gives = TypeVar("Gives")
 
 
-class Loops:
-    """Those of this process. extent: of two numbers and more, see `extent`. first_uses: see below."""
+class Loop(Generic[Takes, Gives]):
+    """`run` is the fastest form of it that this process has."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self, written: Callable[Takes, Gives], uncompiled: Callable[Takes, Gives] | None = None
+    ) -> None:
         """Not compiled yet."""
-        self.extent: Callable[[Column], tuple[int, int, int]] = extent_in_steps
-        self._mark: Callable[[Column, Column, Column], int] | None = None
-
-    def first_uses(self, places: Column, known: Column) -> Column:
-        """The places of which nothing is known, -1, each once, in the order in which they are named first."""
-        if self._mark is None:
-            return first_uses_in_steps(places, known)
-        found = np.empty(min(len(places), len(known)), np.int64)
-        return found[: self._mark(places, known, found)]
+        self.written = written
+        self.run = self.uncompiled = uncompiled or written
 
     def compile(self, numba: Any) -> None:
-        """Compile them, or take them from numba's cache on the disk: once, for whatever columns of int64 may come."""
-        whole, any_column = numba.int64[::1], numba.types.Array(numba.int64, 1, "A", readonly=True)
-        three = numba.types.UniTuple(numba.int64, 3)
-        options: dict[str, Any] = {"cache": True, "_nrt": False}
-        self.extent = numba.njit(three(any_column), **options)(extent)
-        self._mark = numba.njit(numba.int64(any_column, whole, whole), **options)(mark)
-
-
-def extent(numbers: Column) -> tuple[int, int, int]:
-    """The lowest, the highest, and by how much each differs from the one before, or 0; that may have overflowed."""
-    low = high = numbers[0]
-    step = numbers[1] - low
-    for i in range(1, len(numbers)):
-        low, high = min(low, numbers[i]), max(high, numbers[i])
-        if numbers[i] - numbers[i - 1] != step:
-            step = 0
-    return low, high, step
-
-
-def extent_in_steps(numbers: Column) -> tuple[int, int, int]:
-    """The same by numpy."""
-    steps = numbers[1:] - numbers[:-1]
-    step = steps.item(0) if (steps == steps[0]).all() else 0
-    return int(np.minimum.reduce(numbers)), int(np.maximum.reduce(numbers)), step
-
-
-def mark(places: Column, known: Column, found: Column) -> int:
-    """Write to `found` what `first_uses` answers; how many."""
-    count = 0
-    for place in places:
-        if known[place] == -1:
-            known[place] = -2
-            found[count] = place
-            count += 1
-    for i in range(count):
-        known[found[i]] = -1
-    return count
-
-
-def first_uses_in_steps(places: Column, known: Column) -> Column:
-    """The same by numpy."""
-    places = places[known[places] == -1]
-    rows, first = np.arange(len(places)), np.empty(len(known), np.int64)
-    # Of several writes to one place the last stands: written from the end, that is the first use.
-    first[places[::-1]] = rows[::-1]
-    used: Column = places[first[places] == rows]
-    return used
-
-
-LOOPS = Loops()
-"""Of this process."""
+        """Compile it, or take it from numba's cache on the disk."""
+        types = {
+            "int": numba.int64,
+            "bytes": numba.typeof(b""),
+            "Column": numba.types.Array(numba.int64, 1, "A", readonly=True),
+            "Room": numba.int64[::1],
+            "Slots": numba.int32[::1],
+            "Mask": numba.boolean[::1],
+            "Octets": numba.uint8[::1],
+        }
+        named = self.written.__annotations__
+        takes = tuple(types[hint] for name, hint in named.items() if name != "return")
+        self.run = numba.njit([takes], cache=True, boundscheck=True, _nrt=False)(self.written)

@@ -17,9 +17,10 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar, assert_never
 
-from raftalloc.core import batches, delegating, operations, requests
+from raftalloc.core import batches, delegating, expiring, operations, requests
 from raftalloc.core.blocks import COMMANDS, Asks
 from raftalloc.core.booking import cancel_reservation, reserve
 from raftalloc.core.commands import (
@@ -55,6 +56,7 @@ from raftalloc.core.dedupe import answered, recall
 from raftalloc.core.delegations import DelegateBudget, ReturnBudget
 from raftalloc.core.events import Event, Happened, LeaderTook, Refused
 from raftalloc.core.evolve import begin, evolve
+from raftalloc.core.happenings import SETTLED as SETTLED
 from raftalloc.core.happenings import Log
 from raftalloc.core.measures import MeasureNode
 from raftalloc.core.measuring import measure_node
@@ -70,9 +72,6 @@ from raftalloc.core.state import State
 
 Answer = TypeVar("Answer")
 
-SETTLED = -1
-"""The cause of events that no command caused."""
-
 
 @dataclass(frozen=True, slots=True)
 class Applied:
@@ -86,15 +85,16 @@ def apply(state: State, entry: Entry, index: int) -> Applied:
     """Decide and carry out one entry. The only way in which a replica's state goes forward."""
     begin(state, index, entry.at_ms)
     log, batch, row = Log(), batches.batch_of(entry.asked), 0
+    expire = partial(expiring.carry_out, state, log)
     while row < len(entry.asked):
         # TakeLead moves deadlines that are due only because nobody led.
         if not _takes_lead(entry.asked, row):
-            _run(state, settle(state), SETTLED, log)
+            _run(state, settle(state, expire), SETTLED, log)
         together = batches.carry_out(state, batch, row, log) if batch is not None else 0
         if not together:
             log.answer(_carry_out(state, entry.asked[row], row, log, batch))
         row += together or 1
-    _run(state, settle(state, last=True), SETTLED, log)
+    _run(state, settle(state, expire, last=True), SETTLED, log)
     return Applied(log.happened(), log.outcomes())
 
 

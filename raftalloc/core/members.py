@@ -92,7 +92,8 @@ def carry_on(
     of_command = np.repeat(np.arange(len(sizes)), sizes)[:started]
     requests = each.subject[starts[: of_command[-1] + 1]]
     requests[0] -= members.before
-    events[_GRANTED] = _of_requests(state, run, events[_GRANTED], requests[of_command])
+    if _GRANTED in events:
+        events[_GRANTED] = _of_requests(state, run, events[_GRANTED], requests[of_command])
 
     firsts, among = starts[:whole], slice(row, row + whole)
     answers = Answers(
@@ -111,5 +112,5 @@ def carry_on(
 def _of_requests(state: State, run: bulk.Run, granted: Columns, requests: Column) -> Columns:
     """The grants as members of their requests, and so they are written down. requests: (members,), the ids."""
     grants = ~run.releases
-    state.leases.table.columns["request_id"][run.told.rows[grants]] = requests[grants]
+    state.leases.table.columns["request_id"][run.told.rows] = requests[grants]
     return replace(granted, streams={**granted.streams, "request_id": (requests[grants],)})

@@ -13,8 +13,9 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from raftalloc.core.columns import Column
-from raftalloc.core.loops import LOOPS
+from raftalloc.core.columns import Column, are_within
+from raftalloc.core.distinct import distinct
+from raftalloc.core.fields import picked
 
 PATIENCE = 4_096
 """So many references are given back before some numbers are looked at."""
@@ -83,27 +84,23 @@ class Names:
         self._references[number] -= 1
         self._released += 1
 
-    def exchange(self, texts: Sequence[str], changes: Column) -> Column:
-        """Acquire and release many, in order. changes: a place in `texts` to acquire, or -1 - number to release.
-
-        Answers (changes,): the numbers. As if each came alone; but each text is looked up once.
-        """
-        taken = changes >= 0
-        places = changes[taken]
-        number_of = np.full(len(texts), -1, np.int64)
-        used = LOOPS.first_uses(places, number_of)
-        words = [texts[place] for place in used.tolist()]
+    def acquire_all(self, texts: Sequence[str], places: Column) -> Column:
+        """(places,): as `acquire` of the text at each, in order; but each is looked up once."""
+        used, which = distinct(places)
+        words = picked(texts, used)
         known = list(map(self._numbers.__getitem__, words))
         if -1 in known:
             known = list(map(self._number, words))
-        number_of[used] = known
-        numbers = -1 - changes
-        numbers[taken] = number_of[places]
-        references = np.frombuffer(self._references, np.int64)
-        np.add.at(references, numbers, np.where(taken, 1, -1))
-        assert references[numbers].min(initial=0) >= 0, "a name was released too often"
-        self._released += len(changes) - len(places)
+        numbers = np.array(known, np.int64)[which]
+        np.add.at(np.frombuffer(self._references, np.int64), numbers, 1)
         return numbers
+
+    def release_all(self, numbers: Column) -> None:
+        """As `release` of each."""
+        references = np.frombuffer(self._references, np.int64)
+        np.add.at(references, numbers, -1)
+        assert are_within(references[numbers], 0), "a name was released too often"
+        self._released += len(numbers)
 
     def sweep(self) -> None:
         """Between entries: free what nobody refers to of the next numbers, if enough was given back since last time.
@@ -138,6 +135,10 @@ class Names:
     def text(self, number: int) -> str:
         """The text of a number."""
         return self._texts[number]
+
+    def texts(self, numbers: Sequence[int]) -> Sequence[str]:
+        """Those of many."""
+        return picked(self._texts, numbers)
 
     def count(self) -> int:
         """Texts that somebody refers to, and the empty one."""

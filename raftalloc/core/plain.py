@@ -8,7 +8,7 @@ the state that were thought of, and fails for a new one until somebody has decid
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import cache
 from typing import Final
 
 import numpy as np
@@ -16,10 +16,14 @@ import numpy as np
 from raftalloc.core.blocks import COMMANDS, Asks, Columns, translated
 from raftalloc.core.columns import Column
 from raftalloc.core.commands import Allocate, Release, Renew
+from raftalloc.core.distinct import distinct
+from raftalloc.core.fields import Strings
 from raftalloc.core.fingerprints import fingerprints, hashes_of
 from raftalloc.core.fleet import Mask
+from raftalloc.core.loops import Loop, Room
 from raftalloc.core.quantities import GPU
 from raftalloc.core.state import State
+from raftalloc.core.wording import Wording
 
 _ALLOCATE: Final = COMMANDS.numbers[Allocate]
 _RELEASE: Final = COMMANDS.numbers[Release]
@@ -52,12 +56,16 @@ LEASE: Final = (
 
 PAUSE_MAX: Final = 256
 LOOK_MIN: Final = 32
+_ANYBODY: Final = -1
+_NOBODY: Final = -2
+"""Owners: of attempts that name no session, and of a session that is not there."""
 
 
 class Batch:
     """The commands of one entry. grants_before, releases_before: (commands + 1,), how many of them come earlier.
 
-    others: rows of what is no plain request or release, and the end. others_than_renewals: of what is no plain renewal.
+    until: (commands,), where the run ends that each is of: of plain requests and releases, or of plain renewals. Of any
+    other command, its own row.
     sizes: (commands,), how many allocations each wants where it is plain; None where that is one each.
     most: so many are looked at together. alone: up to this row the general path goes on. pause: for how many rows.
     started: (row, members): so many of the array there run already, and the general path goes on with it.
@@ -65,28 +73,33 @@ class Batch:
 
     def __init__(self, asks: Asks) -> None:
         """Find the plain ones."""
+        columns = asks.commands.columns
         numbers = np.frombuffer(asks.commands.numbers, np.uint8)
         self.grants, self.releases = numbers == _ALLOCATE, numbers == _RELEASE
-        self.grants_before = _before(self.grants)
-        self.releases_before = _before(self.releases)
-        self.allocate = asks.commands.columns.get(_ALLOCATE) or _none_of(_ALLOCATE)
-        self.release = asks.commands.columns.get(_RELEASE) or _none_of(_RELEASE)
-        self.parts_before = _before(self.allocate.column("demand"))
+        self.renewals = numbers == _RENEW
+        self.allocate = columns.get(_ALLOCATE) or _none_of(_ALLOCATE)
+        self.release = columns.get(_RELEASE) or _none_of(_RELEASE)
+        self.renew = columns.get(_RENEW) or _none_of(_RENEW)
         self.origins = asks.origins
+        self.wording = Wording(self.allocate.texts or self.release.texts)
+        self.parts_before = np.zeros(self.allocate.count + 1, np.int64)
+        self.sizes: Column | None = None
         plain = self.releases.copy()
         if self.allocate.count:
             plain[self.grants] = plain_requests(self.allocate)
-        self.others = _rows_but(plain, asks.origins)
-        self.sizes: Column | None = None
-        if not self.allocate.says_nothing("count"):
-            self.sizes = np.ones(len(numbers), np.int64)
-            self.sizes[self.grants] = self.allocate.column("count")
-        self.renew = asks.commands.columns.get(_RENEW) or _none_of(_RENEW)
-        self.renewals = numbers == _RENEW
-        plain = self.renewals.copy()
+            self.allocate.column("demand").cumsum(out=self.parts_before[1:])
+            if not self.allocate.says_nothing("count"):
+                self.sizes = np.ones(len(numbers), np.int64)
+                self.sizes[self.grants] = self.allocate.column("count")
         if self.renew.count:
             plain[self.renewals] = self.renew.is_usual("extension_ms")
-        self.others_than_renewals = _rows_but(plain, asks.origins)
+        if not self.origins.says_nothing("key"):
+            plain &= self.origins.is_usual("key")
+        found = np.zeros((3, len(numbers) + 1), np.int64)
+        self.grants_before, self.releases_before, self.until = found[0], found[1], found[2]
+        sort_out.run(
+            self.grants, self.releases, plain, self.grants_before, self.releases_before, self.until
+        )
         self.most = len(numbers)
         self.alone = self.pause = 0
         self.started = (0, 0)
@@ -135,17 +148,27 @@ class Batch:
         return self._digests
 
 
-def _before(counts: Column | Mask) -> Column:
-    before = np.zeros(len(counts) + 1, np.int64)
-    np.cumsum(counts, out=before[1:])
-    return before
-
-
-def _rows_but(plain: Mask, origins: Columns) -> Column:
-    """Rows of all others, and the end: who names an attempt by a key of his own is among them."""
-    if not origins.says_nothing("key"):
-        plain = plain & origins.is_usual("key")
-    return np.append(np.flatnonzero(~plain), len(plain))
+@Loop
+def sort_out(
+    grants: Mask,
+    releases: Mask,
+    plain: Mask,
+    grants_before: Room,
+    releases_before: Room,
+    until: Room,
+) -> None:
+    """Write the last three, as `Batch` has them. What is plain and neither of the two is a renewal."""
+    for row in range(len(plain)):
+        grants_before[row + 1] = grants_before[row] + grants[row]
+        releases_before[row + 1] = releases_before[row] + releases[row]
+    end, renewing = len(plain), False
+    for row in range(len(plain) - 1, -1, -1):
+        renews = not (grants[row] or releases[row])
+        if not plain[row]:
+            end = row
+        elif renews != renewing:
+            end = row + 1
+        until[row], renewing = end, renews
 
 
 @cache
@@ -158,19 +181,27 @@ def _none_of(number: int) -> Columns:
 def is_plain(state: State) -> bool:
     """Whether nothing but capacity, limits and who waits (`onlookers`) has a say in what is plainly asked for.
 
-    `settle` has run. Not done in batches: what is beside windows, victims, migrations; quotas that lend, borrow, count,
-    are soft or know single agents; budgets; soft taints; anything that is still due.
+    `settle` has run. Not done in batches: what is beside soft taints, or anything that is still due.
+    """
+    return ends_plainly(state) and not (
+        state.promises.unchecked
+        or state.fleet.is_tainted(soft=True)
+        or state.deadlines.due(state.now_ms) is not None
+    )
+
+
+def ends_plainly(state: State) -> bool:
+    """Whether an allocation that ends is only taken off its suppliers and quotas.
+
+    Not beside windows, victims, migrations; quotas that lend, borrow, count, are soft or know single agents; budgets.
     """
     return not (
         state.reservations.by_id
-        or state.promises.unchecked
         or state.leases.victims
         or state.leases.bereft
         or state.quotas.allowances
         or state.tell_runs_apart
         or state.quotas.overruns
-        or state.fleet.is_tainted(soft=True)
-        or state.deadlines.due(state.now_ms) is not None
         # Over, since nothing was used in it: what is used first begins a new period.
         or 0 < state.quotas.past.ends_ms <= state.now_ms
     )
@@ -189,9 +220,9 @@ def is_settled(state: State) -> bool:
 def plain_requests(allocates: Columns) -> Mask:
     """(count,): which of them ask for nothing special, and no GPUs."""
     plain = allocates.column("count") > 0
-    for field in allocates.layout.fields:
-        if field.name not in ALLOCATE and not allocates.says_nothing(field.name):
-            plain &= allocates.is_usual(field.name)
+    for name in allocates.streams:
+        if name not in ALLOCATE and not allocates.says_nothing(name):
+            plain &= allocates.is_usual(name)
     lengths, kinds, _ = allocates.streams["demand"]
     plain &= lengths > 0
     if GPU in allocates.texts:
@@ -200,25 +231,51 @@ def plain_requests(allocates: Columns) -> Mask:
     return plain
 
 
-def new_attempts(state: State, batch: Batch, row: int, stop: int) -> Mask:
-    """(commands,): which come without a name, or in a session that they belong to and that has not heard of them."""
-    sessions = batch.origins.column("session")[row:stop]
-    fine: Mask = sessions == 0
-    if fine.all():
-        return fine
-    sequences = batch.origins.column("sequence")[row:stop]
-    is_one = (sessions == sessions[0]).all()
-    for ident in [sessions.item(0)] if is_one else np.unique(sessions[~fine]).tolist():
-        session = state.sessions.sessions.get(ident)
-        if session is None:
+def new_attempts(state: State, batch: Batch, row: int, stop: int) -> int:
+    """How many from `row` on come without a name, or in a session of their own that has not heard of them."""
+    origins, among = batch.origins, slice(row, stop)
+    idents, places = distinct(origins.column("session")[among])
+    if not any(idents):
+        return stop - row
+    sessions = list(map(state.sessions.sessions.get, idents))
+    number = Strings().number
+    principals = origins.translate("principal", number, among)
+    owners = [
+        number(each.principal) if each else _NOBODY if ident else _ANYBODY
+        for ident, each in zip(idents, sessions, strict=True)
+    ]
+    floors = np.array([each.floor if each else 0 for each in sessions])
+    sequences, firsts = origins.column("sequence")[among], np.zeros(len(idents), np.int64)
+    count = count_rising.run(places, sequences, principals, np.array(owners), floors, firsts)
+    for place, (session, first) in enumerate(zip(sessions, firsts.tolist(), strict=True)):
+        if (
+            session is not None and 0 < first <= session.outcomes.latest
+        ):  # it was overtaken, or is asked again
+            (its,) = (places == place).nonzero()
+            count = int(its[session.outcomes.knows(sequences[its])].min(initial=count))
+    return count
+
+
+@Loop
+def count_rising(
+    sessions: Column,
+    sequences: Column,
+    principals: Column,
+    owners: Column,
+    floors: Room,
+    firsts: Room,
+) -> int:
+    """How many attempts are of their session's owner, with sequences that rise: so none expires by one before it.
+
+    owners, floors, firsts: by session. Floors rise meanwhile; firsts get the first sequence of each.
+    """
+    for row in range(len(sessions)):
+        session = sessions[row]
+        if owners[session] == _ANYBODY:
             continue
-        its = sessions == ident
-        is_its = partial(str.__eq__, session.principal)
-        new = batch.origins.translate("principal", is_its, slice(row, stop))[its] == 1
-        numbers = sequences[its]
-        new[1:] &= numbers[1:] > numbers[:-1]
-        if numbers.min() <= max(session.outcomes.latest, session.floor):
-            # They rise, so none is expired by one before it.
-            new &= (numbers > session.floor) & ~session.outcomes.knows(numbers)
-        fine[its] = new
-    return fine
+        if principals[row] != owners[session] or sequences[row] <= floors[session]:
+            return row
+        floors[session] = sequences[row]
+        if firsts[session] == 0:
+            firsts[session] = sequences[row]
+    return len(sessions)

@@ -24,7 +24,7 @@ _RENEWED: Final = EVENTS.numbers[Renewed]
 
 def carry_out(state: State, batch: Batch, row: int, stop: int, log: Log) -> int:
     """Carry out the renewals from `row` to `stop`, up to the first that is refused; how many."""
-    first = int(batch.renewals[:row].sum())
+    first = int(np.count_nonzero(batch.renewals[:row]))
     its = slice(first, first + stop - row)
     rows = _held(state, batch, slice(row, stop), its)
     refused = np.flatnonzero(rows < 0)
@@ -40,7 +40,7 @@ def carry_out(state: State, batch: Batch, row: int, stop: int, log: Log) -> int:
     state.leases.renew_run(rows, expires)
     ids, count = columns["id"][rows], len(rows)
     tokens = columns["token"][rows]
-    answers = Answers(np.full(count, DONE), ids, repeated(1, count), tokens, state.index)
+    answers = Answers(repeated(DONE, count), ids, repeated(1, count), tokens, state.index)
     streams = {"allocation_id": (ids,), "expires_ms": (expires,), "ends_ms": (ends,)}
     renewed = Columns(EVENTS.layouts[_RENEWED], count, ("",), streams)
     answered = bulk.keep_answers(state, batch, among, answers)
@@ -53,7 +53,8 @@ def _held(state: State, batch: Batch, among: slice, its: slice) -> Column:
     """(commands,): the row of the lease that each renews, -1 where the general path has to say why not."""
     renew, find, columns = batch.renew, state.names.finding, state.leases.table.columns
     rows = state.leases.rows_of(renew.column("allocation_id")[its])
-    fine = (rows >= 0) & new_attempts(state, batch, among.start, among.stop)
+    fine = rows >= 0
+    fine[new_attempts(state, batch, among.start, among.stop) :] = False
     fine &= columns["agent"][rows] == renew.translate("agent_id", find, its)
     fine &= columns["principal"][rows] == batch.origins.translate("principal", find, among)
     fine &= columns["token"][rows] == renew.column("token")[its]

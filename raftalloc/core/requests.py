@@ -170,7 +170,7 @@ def find_held(
 def gone(state: State, allocation_id: int) -> Rejection:
     """Why there is no live allocation of this id."""
     subject = str(allocation_id)
-    ended = state.leases.record(allocation_id)
+    ended = state.leases.ended.get(allocation_id)
     if ended is not None and ended.reason == LEASE_EXPIRED:
         return Rejection(
             rejections.LEASE_EXPIRED, "allocation_id", subject, (("ended_ms", ended.ended_ms),)

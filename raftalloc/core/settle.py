@@ -7,7 +7,7 @@ not fit into one settle goes on at the next entry, since what is due stays due.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 
 from raftalloc.core import adjusting, budgeting, bursts, deadlines, delegating, lines, overruns
 from raftalloc.core.admission import admit
@@ -53,7 +53,11 @@ SESSIONS_EVERY_MS = 30_000
 """Sessions and keys may outlive KEEP_MS by so much: one event forgets many."""
 
 
-def settle(state: State, *, last: bool = False) -> Generator[Event, None, None]:
+Expire = Callable[[int], int]
+"""Ends up to so many allocations that are due first, all at once, and tells of them itself; answers how many."""
+
+
+def settle(state: State, expire: Expire, *, last: bool = False) -> Generator[Event, None, None]:
     """Fire until nothing is due and nothing that waits could start. last: of this entry."""
     if state.fleet.version != state.weighed_version:
         # First: windows that open look for room by the score, and old weights do not fit a new fleet.
@@ -73,7 +77,7 @@ def settle(state: State, *, last: bool = False) -> Generator[Event, None, None]:
         if state.budgets.to_look:
             yield from budgeting.cut(state)
         if state.deadlines.due(state.now_ms) is not None:
-            fired = yield from _fire_due(state, fired)
+            fired = yield from _fire_due(state, expire, fired)
         if state.promises.unchecked:
             yield from mend(state)
         if state.freed.any():
@@ -93,17 +97,24 @@ def settle(state: State, *, last: bool = False) -> Generator[Event, None, None]:
     if state.budgets.to_look:  # who is spared may have to end for a budget, and at once
         yield from budgeting.cut(state)
         if state.deadlines.due(state.now_ms) and fired < FIRED_MAX:
-            yield from settle(state)
+            yield from settle(state, expire)
     for allocation_id in sorted(state.leases.bereft):  # which is derived, and so is its order
         yield stayed(state, allocation_id)
 
 
-def _fire_due(state: State, fired: int) -> Generator[Event, None, int]:
+def _fire_due(state: State, expire: Expire, fired: int) -> Generator[Event, None, int]:
     """Fire what is due, FIRED_MAX at most in one settle; answers how many have fired so far."""
+    alone_until, pause = 0, 1
     while fired < FIRED_MAX:
         item = state.deadlines.due(state.now_ms)
         if item is None:
             break
+        if item[1] == deadlines.ALLOCATION and fired >= alone_until:
+            together = expire(FIRED_MAX - fired)
+            if together:
+                fired, pause = fired + together, 1
+                continue
+            alone_until, pause = fired + pause, 2 * pause  # so it is rarely asked in vain
         yield from _fire(state, item)
         fired += 1
     return fired
@@ -229,6 +240,9 @@ def _admit(state: State) -> Generator[Event, None, None]:
 
     Only derived fields are written here: none of them is in the bytes.
     """
+    if not state.queue.requests:
+        state.freed.clear()
+        return
     blocked, finished = yield from admit(state)
     in_use = state.queue.lines.all_slots()
     for slot, stop in blocked.items():

@@ -82,7 +82,7 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
     state.leases.table.restore(*body["leases"])
     state.leases.relink()
     for record in _unpack_records(EndedRecord, body["ended"], strings):
-        state.leases.remember(record)
+        state.leases.ended.add(record)
     _unpack_queue(state, body["queue"], strings)
     _unpack_reservations(state, body["reservations"], strings)
     _unpack_sessions(state, body["sessions"], strings)

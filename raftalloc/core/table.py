@@ -9,6 +9,7 @@ rows there is room for millions at once, and nobody waits while a large table gr
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,8 @@ _ROWS_MIN = 64
 _ROWS_FEW = 1 << 15
 _ROWS_MANY = 1 << 23
 """Room beyond _ROWS_FEW: 32 MB and more a column, which C libraries map instead of cutting it from their heap."""
+_STAGGER_BYTES = 3 * 64
+"""So much later in its page does each column begin: else all numbers of a row compete for one set of the cache."""
 ROWS_MAX = 1 << 26
 """What says more is damaged."""
 
@@ -118,8 +121,8 @@ class Table:
         self._grow(allocated if allocated <= _ROWS_FEW else max(allocated, _ROWS_MANY))
 
     def _grow(self, rows: int) -> None:
-        for name, column in self.columns.items():
-            self.columns[name] = grown(column, rows)
+        for place, (name, column) in enumerate(self.columns.items(), 1):
+            self.columns[name] = grown(column, rows, place * _STAGGER_BYTES)
         self.latest_free = grown(self.latest_free, rows)
 
     def still(self, *, stands: bool = False) -> Still:
@@ -175,9 +178,13 @@ def _checked(numbers: Column, first: int, end: int) -> Column:
     return numbers
 
 
-def grown(column: Column, rows: int) -> Column:
-    """A column of so many rows that begins as this one; places of which all are 0 are left alone."""
-    longer = np.zeros((rows, *column.shape[1:]), column.dtype, order="F")
+def grown(column: Column, rows: int, offset: int = 0) -> Column:
+    """A column of so many rows that begins as this one; places of which all are 0 are left alone.
+
+    offset: bytes before it that are not used.
+    """
+    shape, unused = (rows, *column.shape[1:]), offset // column.itemsize
+    longer = np.zeros(unused + prod(shape), column.dtype)[unused:].reshape(shape, order="F")
     if column.ndim == 1:
         if column.any():
             longer[: len(column)] = column

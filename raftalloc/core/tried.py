@@ -1,7 +1,7 @@
 """The node that each demand would take next, kept up while nodes change: most decisions only look it up.
 
 Agents ask for the same again and again, and with best_fit the node that was taken last is taken next, as long as it has
-room. So the first few demands of a run are remembered, each with its best node, or with a place in the order of nodes
+room. So the first few demands that come are remembered, each with its best node, or with a place in the order of nodes
 before which none has room. The last place is for all that come later: they begin anew each time.
 
 Written, as the kernel is, in the part of Python that numba compiles.
@@ -44,7 +44,7 @@ class Tried(NamedTuple):
 
 
 def nothing_tried() -> Tried:
-    """Before a run."""
+    """Before the first run."""
     sizes, *stands = np.zeros((6, _DEMANDS), np.int64)
     slots, amounts = np.zeros((2, _DEMANDS, KINDS_PER_REQUEST_MAX), np.int64)
     known, homes = np.zeros(1, np.int64), np.zeros(_HOMES, np.int64)
@@ -100,15 +100,20 @@ def has_room(row: int, free: Column, demand: int, tried: Tried) -> bool:
     return True
 
 
-def came(row: int, score: int, serial: int, free: Column, tried: Tried) -> None:
-    """A node stands somewhere else, or has something else free."""
+def came(row: int, score: int, serial: int, free: Column, barren: int, tried: Tried) -> int:
+    """A node stands somewhere else, or has something else free.
+
+    barren: a bit for each demand that had no room in the leaf that it came to. Answers those that still have none.
+    """
     for demand in range(tried.known[0]):
         if tried.best[demand] == row:
             tried.best[demand] = _UNKNOWN
         after = tried.next_scores[demand]
-        if score > after or (score == after and serial >= tried.next_serials[demand]):
+        is_behind = score > after or (score == after and serial >= tried.next_serials[demand])
+        if (is_behind and not barren >> demand & 1) or not has_room(row, free, demand, tried):
             continue
-        if not has_room(row, free, demand, tried):
+        barren &= ~(1 << demand)
+        if is_behind:
             continue
         best = tried.scores[demand]
         if tried.best[demand] == _UNKNOWN:
@@ -118,6 +123,7 @@ def came(row: int, score: int, serial: int, free: Column, tried: Tried) -> None:
             take_next(row, score, serial, demand, tried)
         else:
             tried.next_scores[demand], tried.next_serials[demand] = score, serial
+    return barren
 
 
 def take_next(row: int, score: int, serial: int, demand: int, tried: Tried) -> None:

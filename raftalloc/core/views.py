@@ -252,7 +252,7 @@ def queue(state: State, *, after: int = 0, limit: int = 100) -> list[QueueRow]:
 
 def ended(state: State, allocation_id: int) -> EndedRecord | None:
     """One of the latest that ended."""
-    return state.leases.record(allocation_id)
+    return state.leases.ended.get(allocation_id)
 
 
 # -- fleet, quotas, reservations -------------------------------------------------------------------

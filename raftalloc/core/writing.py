@@ -22,7 +22,8 @@ import numpy as np
 
 from raftalloc.core.allowance import QuotaBurst
 from raftalloc.core.attempts import Kept, Run
-from raftalloc.core.columns import pack_numbers
+from raftalloc.core.blocks import Columns
+from raftalloc.core.columns import Column, column_of, one_after_another, pack_numbers
 from raftalloc.core.delegations import BudgetDelegated
 from raftalloc.core.drains import DrainTried
 from raftalloc.core.events import Answered, NodeRegistered, Queued, ReservationMade, WorkloadSet
@@ -58,7 +59,7 @@ LAYOUTS = {
         WorkloadSet,
     )
 }
-ROWS_A_STEP = 1 << 18
+ROWS_A_STEP = 1 << 17
 RECORDS_A_STEP = 2048
 VALUES_A_STEP = 1 << 15
 
@@ -121,7 +122,7 @@ def _parts(state: State, still: Still, strings: Strings) -> dict[str, Pieces]:
         "quotas": _of(_quotas(state)),
         "names": _list(*(_long(list(part)) for part in state.names.parts())),
         "leases": write_table(state.leases.table, still),
-        "ended": _ended(state.leases.ended, strings),
+        "ended": _of_columns(state.leases.ended.columns(), strings),
         "queue": _queue(state, strings),
         "reservations": _reservations(state, strings),
         "sessions": _sessions(state.sessions, strings),
@@ -199,13 +200,13 @@ def _columns(
         used -= 1
     yield _PACKER.pack_array_header(1 + used) + pack(sum(len(group[0]) for group in groups))
     for place, field in enumerate(fields[:used]):
-        streams: list[list[int]] = [[] for _ in range(1 + len(field.type.widths))]
+        streams: list[list[Column]] = [[] for _ in range(1 + len(field.type.widths))]
         for group in groups:
             split = field.type.split(group[place], strings)
             for stream, more in zip(streams, split, strict=True):
-                stream.extend(more)
+                stream.append(column_of(more))
             yield b""
-        packed = list(map(pack_numbers, streams))
+        packed = [pack_numbers(one_after_another(each)) for each in streams]
         yield pack(packed if field.type.widths else packed[0])
 
 
@@ -219,26 +220,26 @@ def write_table(table: Table, still: Still) -> Pieces:
     written: list[list[bytes]] = []
     numbers = np.zeros(still.high if still.high > ROWS_A_STEP else 0, np.int64)
     for name, width in table.widths.items():
-        columns = []
+        columns, is_used = [], name not in table.appended
         for place in range(width):
             for start in range(0, len(numbers), ROWS_A_STEP):
                 stop = min(start + ROWS_A_STEP, still.high)
                 numbers[start:stop] = still.read(name, place, start, stop)
                 yield b""
             few = still.high <= ROWS_A_STEP
-            columns.append(pack_numbers(still.read(name, place, 0, still.high) if few else numbers))
-        yield b""
-        if name not in table.appended or any(columns):
-            head = pack(name) + _PACKER.pack_array_header(width)
-            written.append([head, *map(pack, columns)])
+            packed = pack_numbers(still.read(name, place, 0, still.high) if few else numbers)
+            yield b""
+            is_used = is_used or bool(packed)
+            columns.append(pack(packed))
+        if is_used:
+            written.append([pack(name) + _PACKER.pack_array_header(width), *columns])
     yield _PACKER.pack_map_header(len(written))
     yield from chain.from_iterable(written)
 
 
-def _ended(ended: Mapping[int, tuple[str, int, int]], strings: Strings) -> Pieces:
-    """Of what has ended, as `EndedRecord`s."""
-    known = zip(*ended.values(), strict=True) if ended else ((), (), ())
-    return _columns(EndedRecord, [[list(ended), *known]], strings)
+def _of_columns(columns: Columns, strings: Strings) -> Pieces:
+    """As `_records`, of some thousands that do not change any more."""
+    yield pack([columns.count, *columns.pack(strings)])
 
 
 def _fleet(state: State, strings: Strings) -> Pieces:

@@ -9,11 +9,13 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 
+from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import InvalidRequest, NoLeader, NotLeader, ReplicaFailed, Unavailable
-from raftalloc.server.rpc import HOP, READ, Call, Route, Rpc
+from raftalloc.server.packed import count_rows
+from raftalloc.server.rpc import HOP, READ, Call, Route, Rpc, parsed
 from raftalloc.server.status import LEADER
 from raftalloc.server.streams import Room, ordered
 
@@ -80,7 +82,7 @@ class Backend:
     ) -> AsyncGenerator[Message, None]:
         """Answers to one request, as the servicer gives them."""
         self._refuse_closed(rpc)
-        message = request if isinstance(request, Message) else parse(rpc, request)
+        message = request if isinstance(request, Message) else parsed(rpc.request_type, request)
         return self._served(rpc, message, call)
 
     def _served(
@@ -102,7 +104,7 @@ class Backend:
     ) -> AsyncGenerator[bytes, None]:
         """One call, as the servicer leads it."""
         self._refuse_closed(rpc)
-        messages = (parse(rpc, data) async for data in requests)
+        messages = (parsed(rpc.request_type, data) async for data in requests)
         async with aclosing(self._served(rpc, messages, call)) as answers:
             async for answer in answers:
                 yield answer.SerializeToString()
@@ -117,9 +119,7 @@ class Backend:
             found = await self.unary(part.rpc, part.data, each)
             if part.rpc.path == _ALLOCATE:
                 return found
-            message = allocator_pb2.AllocateResponse()
-            message.columns.MergeFromString(found)
-            return message.SerializeToString()
+            return bytes(unparsed.StreamedResponse(columns=[found]).SerializeToString())
 
         parts = (self._part(data) async for data in requests)
         room = Room(STREAM_CALLS_MAX, STREAM_ROWS_MAX)
@@ -127,23 +127,21 @@ class Backend:
 
     def _part(self, data: bytes) -> _Part:
         """What a message of the stream asks for."""
-        rpc = self.rpcs[_ALLOCATE]
-        request = parse(rpc, data)
-        assert isinstance(request, allocator_pb2.AllocateRequest), "it is what Allocate takes"
-        if not request.HasField("columns"):
-            return _Part(rpc, data, 1)
-        columns = request.columns
+        request = parsed(unparsed.StreamedRequest, data)
+        if not request.columns:
+            return _Part(self.rpcs[_ALLOCATE], data, 1)
+        columns = b"".join(request.columns)
         request.ClearField("columns")
-        if request.ByteSize():
+        if parsed(allocator_pb2.AllocateRequest, request.SerializeToString()).ByteSize():
             raise InvalidRequest(
                 "columns", "is given beside other fields", "send them by themselves"
             )
-        return _Part(self.rpcs[_APPLY], columns.SerializeToString(), len(columns.form))
+        return _Part(self.rpcs[_APPLY], columns, count_rows(parsed(unparsed.ApplyRequest, columns)))
 
     async def _routed(self, rpc: Rpc, data: bytes, call: Call) -> bytes:
         """Here where that is right, else one hop on."""
         self._refuse_closed(rpc)
-        request = parse(rpc, data) if rpc.is_dated else None
+        request = parsed(rpc.request_type, data) if rpc.is_dated else None
         is_past = request is not None and self._past.asks(rpc, request)
         if not is_past and not self._is_ours(rpc, call):
             leader = self._leadership.leader_address
@@ -156,7 +154,7 @@ class Backend:
             self._gate.forwarded(rpc)
             return await self._forwarder.unary(leader, rpc, data, call)
         if request is None:
-            request = parse(rpc, data)
+            request = parsed(rpc.request_type, data)
         answer = await self._here(rpc, request, call)
         return answer.SerializeToString()
 
@@ -200,12 +198,3 @@ class Backend:
         if rpc.route is Route.LOCAL or self._leadership.has_lead:
             return True
         return rpc.route is Route.READ and call.metadata.get(READ) == "any"
-
-
-def parse(rpc: Rpc, data: bytes) -> Message:
-    """The request that the bytes are."""
-    try:
-        return rpc.request_type.FromString(data)
-    except DecodeError as error:
-        expected = rpc.request_type.DESCRIPTOR.full_name
-        raise InvalidRequest("request", f"is no {expected}", "send what the protos say") from error

@@ -7,6 +7,7 @@ several seconds where it is compiled first. Until then, and where numba is not i
 
 from __future__ import annotations
 
+import gc
 import threading
 from typing import TYPE_CHECKING, Final
 
@@ -52,6 +53,7 @@ LOADING: Final = Loading()
 
 def _load() -> None:
     if KERNEL.load():
+        gc.freeze()  # the compiler's objects stay, and are most of all that the collector would look through
         let_go("llvmlite")  # 100 MB of compiler, which has nothing more to do
         logger.info("batches are decided by compiled code from now on")
     else:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
+from raftalloc.client.packing import form_of
 from raftalloc.core import commands
 from raftalloc.core.blocks import COMMANDS, Columns, of_records
 from raftalloc.errors import InvalidRequest
@@ -48,14 +49,11 @@ class Forms:
         self._known: dict[bytes, commands.Allocate] = {}
         self._lists: dict[tuple[bytes, ...], Listed] = {}
 
-    def listed(self, requests: Sequence[allocator_pb2.AllocateRequest]) -> Listed:
-        """Many, which must have no idempotency. Raises InvalidRequest for the first that is no request."""
-        key = tuple([request.SerializeToString() for request in requests])
+    def listed(self, key: tuple[bytes, ...]) -> Listed:
+        """Many as bytes, without idempotency. Raises InvalidRequest or DecodeError for the first that is no request."""
         listed = self._lists.get(key)
         if listed is None:
-            for request in requests:
-                unnamed(request)
-            found = list(map(self._command, requests, key))
+            found = [self._known.get(data) or self._command(data) for data in key]
             columns = of_records(COMMANDS.layouts[COMMANDS.numbers[commands.Allocate]], found)
             listed = Listed([each.agent_type for each in found], columns)
             if sum(map(len, key)) <= LIST_BYTES_MAX:
@@ -66,11 +64,13 @@ class Forms:
 
     def allocate(self, request: allocator_pb2.AllocateRequest) -> commands.Allocate:
         """The command. `request` must have no idempotency. Raises InvalidRequest."""
-        return self._command(request, request.SerializeToString())
+        return self._command(request.SerializeToString())
 
-    def _command(self, request: allocator_pb2.AllocateRequest, data: bytes) -> commands.Allocate:
+    def _command(self, data: bytes) -> commands.Allocate:
         command = self._known.get(data)
         if command is None:
+            request = allocator_pb2.AllocateRequest.FromString(data)
+            unnamed(request)
             command = convert.allocate(request, self._default_policy)
             if len(data) <= FORM_BYTES_MAX:
                 if len(self._known) >= FORMS_MAX:
@@ -81,10 +81,7 @@ class Forms:
     def asked(self, request: allocator_pb2.AllocateRequest, principal: str) -> commands.Asked:
         """The command, who asks it, and which attempt it is. Raises InvalidRequest."""
         origin = convert.origin(principal, request.idempotency)
-        bare = allocator_pb2.AllocateRequest()  # the request is the caller's, who may send it again
-        bare.CopyFrom(request)
-        bare.ClearField("idempotency")
-        return commands.Asked(self.allocate(bare), origin)
+        return commands.Asked(self._command(form_of(request)), origin)
 
     def batch(
         self, requests: Sequence[allocator_pb2.AllocateRequest], principal: str

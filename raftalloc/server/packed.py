@@ -1,62 +1,52 @@
-"""Allocator.Apply: operations that come as columns, and their outcomes as columns (allocator.proto has the format).
+"""Allocator.Apply: operations that come as columns, read as commands (allocator.proto has the format).
 
 The batch belongs to many callers, so that only what is wrong with its columns refuses the whole. What is wrong with a
-row, or refused by the state, is the answer to that row: a Failure with all that the status of its own call would carry.
-What the columns cannot say is a message in `others`.
+row is the answer to that row (`answering`). Where nothing is, the bytes of the message become arrays, and no object is
+made of any row.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
+from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
 
+from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.core import views
+from raftalloc.core import varints
 from raftalloc.core.blocks import COMMANDS, ORIGINS, Asks, Columns
 from raftalloc.core.blocks import Rows as Records
 from raftalloc.core.codec import BLOCK_MIN
-from raftalloc.core.columns import column_of, repeated
+from raftalloc.core.columns import are_within, bounds, repeated
 from raftalloc.core.commands import Allocate, Asked, Origin, Release, Renew
-from raftalloc.core.happenings import Answers, Outcomes
-from raftalloc.core.records import DONE, GRANTED, REJECTED
-from raftalloc.core.telling import as_told
+from raftalloc.core.quantities import DURATION_MS_MAX
 from raftalloc.errors import Forbidden, InvalidRequest
-from raftalloc.server import checks, convert, render
-from raftalloc.server.forms import BATCH_MAX, few_members, unnamed
-from raftalloc.server.outcomes import allocate_response
-from raftalloc.server.status import ERROR, detail_of, rejected, status_of
+from raftalloc.server import checks, convert
+from raftalloc.server.forms import BATCH_MAX, FORMS_MAX, few_members, unnamed
+from raftalloc.server.rpc import parsed
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
     from raftalloc.core.columns import Column
     from raftalloc.core.commands import Command
-    from raftalloc.core.fleet import Mask
-    from raftalloc.core.held import Held
-    from raftalloc.core.records import Outcome
-    from raftalloc.core.state import State
     from raftalloc.server.forms import Forms
     from raftalloc.server.roles import Roles
-    from raftalloc.service.submit import Answer
 
 _ALLOCATE: Final = COMMANDS.numbers[Allocate]
 _RELEASE: Final = COMMANDS.numbers[Release]
+_RENEW: Final = COMMANDS.numbers[Renew]
+_BY_SIGN: Final = np.array([_RELEASE, _ALLOCATE, _RENEW], np.uint8)
+"""The command of a row by the sign of its form."""
 _LISTS_OF_AGENTS: Final = 8
+_GO_ON: Final = bytes(range(128, 256))
+"""Bytes with which no number ends."""
 RELEASE: Final = 0
 RENEW: Final = -1
-IN_OTHERS: Final = -1
-_GRANTED: Final = {
-    "id": "allocation_id",
-    "token": "fencing_token",
-    "expires_ms": "expires_ms",
-    "ends_ms": "ends_ms",
-}
-"""Columns of core.leases that differ from grant to grant, as the answer calls them."""
-_UNUSUAL: Final = ("preempt_ms", "replacement", "replaces")
-"""Columns that are 0 in what was just granted, but for one that had to go at once, or takes another's place."""
 _COLUMNS: Final = (
     "agent",
     "allocation_id",
@@ -77,10 +67,34 @@ class Rows:
     asked: Sequence[Asked]
     places: Sequence[int]
     failures: dict[int, Exception]
+    brief_renewals: bool = False
 
 
-def read(request: allocator_pb2.ApplyRequest, principal: str, forms: Forms, roles: Roles) -> Rows:
-    """Rows as commands. Raises InvalidRequest for columns that do not fit each other."""
+def read(request: Any, principal: str, forms: Forms, roles: Roles) -> Rows:
+    """Rows as commands. Raises InvalidRequest for columns that do not fit each other.
+
+    request: an ApplyRequest; `unparsed`, where it came by the wire.
+    """
+    if not isinstance(request, unparsed.ApplyRequest):
+        request = unparsed.ApplyRequest.FromString(request.SerializeToString())
+    rows = _whole(request, principal, forms)
+    if rows is None:
+        message = parsed(allocator_pb2.ApplyRequest, request.SerializeToString())
+        rows = _checked(message, principal, forms, roles)
+    rows.brief_renewals = request.brief_renewals
+    return rows
+
+
+def count_rows(request: Any) -> int:
+    """Of an unparsed request; one that does not pack its columns is taken for longer than it is."""
+    return sum(len(piece.translate(None, _GO_ON)) for piece in request.form) + len(
+        UnknownFieldSet(request)
+    )
+
+
+def _checked(
+    request: allocator_pb2.ApplyRequest, principal: str, forms: Forms, roles: Roles
+) -> Rows:
     convert.no_surplus(request)
     form = request.form[:]
     if not form:
@@ -90,9 +104,6 @@ def read(request: allocator_pb2.ApplyRequest, principal: str, forms: Forms, role
     checks.at_most("agents", request.agents, BATCH_MAX)
     columns = [_column(request, name, len(form)) for name in _COLUMNS]
     agents = list(request.agents)
-    whole = _whole(form, columns, agents, request.forms, principal, forms)
-    if whole is not None:
-        return whole
     known = [_form(each, principal, forms, roles) for each in request.forms]
     return _one_by_one(form, columns, agents, known, principal)
 
@@ -104,7 +115,7 @@ def _one_by_one(
     known: Sequence[Allocate | Exception],
     principal: str,
 ) -> Rows:
-    """Few rows, renewals among them, or what is wrong with some."""
+    """Few rows, or what is wrong with some."""
     asked: list[Asked] = []
     places: list[int] = []
     failures: dict[int, Exception] = {}
@@ -130,64 +141,88 @@ def _one_by_one(
     return Rows(len(form), principal, agent_types, asked, places, failures)
 
 
-def _whole(
-    form: Sequence[int],
-    columns: Sequence[Sequence[int]],
-    agents: Sequence[str],
-    requests: Sequence[allocator_pb2.AllocateRequest],
-    principal: str,
-    forms: Forms,
-) -> Rows | None:
-    """Many requests and releases as columns, of which no object is made; None where any needs a look of its own."""
-    if len(form) < BLOCK_MIN or not _are_names(tuple(agents)):
+def _whole(request: Any, principal: str, forms: Forms) -> Rows | None:
+    """Many rows as columns, of which no object is made; None where anything needs a look of its own."""
+    if len(UnknownFieldSet(request)) or max(len(request.forms), len(request.agents)) > BATCH_MAX:
         return None
     try:
-        listed = forms.listed(requests)
-    except InvalidRequest:
+        kinds = _array(request.form)
+        if not BLOCK_MIN <= len(kinds) <= BATCH_MAX:
+            return None
+        *of_holders, session, sequence = (
+            _array(getattr(request, name), len(kinds)) for name in _COLUMNS
+        )
+        listed, agents = forms.listed(tuple(request.forms[:])), _agents(tuple(request.agents[:]))
+    except (ValueError, DecodeError, InvalidRequest):
         return None
     known = listed.columns
-    kinds = np.array(form, np.int64)
-    agent, ids, tokens, _, session, sequence = map(column_of, columns)
-    asks = kinds > 0
-    back = ~asks
-    agent, ids, tokens = agent[back], ids[back], tokens[back]
-    unusual = (
-        not known.says_nothing("protected")
-        or (kinds < RELEASE).any()
-        or (kinds > known.count).any()
-        or ((session <= 0) != (sequence <= 0)).any()
-        or ((session < 0) | (sequence < 0)).any()
-        or ((agent < 0) | (agent >= len(agents)) | (ids <= 0) | (tokens <= 0)).any()
-    )
-    if unusual:
+    if not (
+        known.says_nothing("protected")
+        and are_within(kinds, RENEW, known.count)
+        and _are_attempts(session, sequence)
+    ):
         return None
-    found, places = {}, kinds[asks] - 1
-    few_members("forms", int(known.column("count")[places].sum()))
-    if len(places):
+    numbers, found = _BY_SIGN[np.sign(kinds)].tobytes(), {}
+    for number, kind in ((_RELEASE, RELEASE), (_RENEW, RENEW)):
+        if number in numbers:
+            held = _all_held(number, (kinds == kind).nonzero()[0], of_holders, agents)
+            if held is None:
+                return None
+            found[number] = held
+    if _ALLOCATE in numbers:
+        places = kinds[kinds > 0] - 1
+        if not known.says_nothing("count"):
+            few_members("forms", int(known.column("count")[places].sum()))
         found[_ALLOCATE] = known.take(places)
-    if len(ids):
-        streams = {"allocation_id": (ids,), "token": (tokens,), "agent_id": (agent,)}
-        found[_RELEASE] = Columns(COMMANDS.layouts[_RELEASE], len(ids), agents, streams)
-    who = {
-        "principal": (repeated(0, len(kinds)),),
-        "session": (session,),
-        "sequence": (sequence,),
-    }
+    who = {"principal": (repeated(0, len(kinds)),), "session": (session,), "sequence": (sequence,)}
     origins = Columns(ORIGINS, len(kinds), (principal,), who)
-    numbers = np.where(asks, np.uint8(_ALLOCATE), np.uint8(_RELEASE)).tobytes()
     asked = Asks(Records(COMMANDS, numbers, found), origins)
     return Rows(len(kinds), principal, listed.agent_types, asked, range(len(kinds)), {})
 
 
+def _array(pieces: Sequence[bytes], rows: int = 0) -> Column:
+    """A packed column: of so many rows, where that is known. Raises ValueError."""
+    if not pieces:
+        return repeated(0, rows)
+    (data,) = pieces
+    if len(data) > varints.BYTES_MAX * BATCH_MAX:
+        raise ValueError("too long for a column")
+    numbers = varints.read(data)
+    if rows and len(numbers) != rows:
+        raise ValueError("a column of another length")
+    return numbers
+
+
+def _are_attempts(session: Column, sequence: Column) -> bool:
+    """Whether each row has both, or neither."""
+    least = min(bounds(session)[0], bounds(sequence)[0])
+    return least > 0 or (least == 0 and bool(((session == 0) == (sequence == 0)).all()))
+
+
+def _all_held(
+    number: int, rows: Column, columns: Sequence[Column], agents: Sequence[str]
+) -> Columns | None:
+    """The releases, or the renewals, in these rows; None where any is malformed."""
+    agent, ids, tokens, extension_ms = (column[rows] for column in columns)
+    if not (are_within(agent, 0, len(agents) - 1) and are_within(ids, 1) and are_within(tokens, 1)):
+        return None
+    streams = {"allocation_id": (ids,), "token": (tokens,), "agent_id": (agent,)}
+    if number == _RENEW:
+        if not are_within(extension_ms, 0, DURATION_MS_MAX):
+            return None
+        streams["extension_ms"] = (extension_ms,)
+    return Columns(COMMANDS.layouts[number], len(rows), agents, streams)
+
+
 @lru_cache(_LISTS_OF_AGENTS)
-def _are_names(agents: tuple[str, ...]) -> bool:
-    """Whether all of them are agents' ids; a caller sends the same again and again."""
-    try:
-        for agent_id in agents:
-            checks.required_name("agent_id", agent_id)
-    except InvalidRequest:
-        return False
-    return True
+def _agents(sent: tuple[bytes, ...]) -> Sequence[str]:
+    """A caller sends the same again and again. Raises ValueError or InvalidRequest for what is no agent's id."""
+    return list(map(_agent, sent))
+
+
+@lru_cache(FORMS_MAX)
+def _agent(sent: bytes) -> str:
+    return checks.required_name("agent_id", sent.decode())
 
 
 def _column(request: allocator_pb2.ApplyRequest, name: str, rows: int) -> Sequence[int]:
@@ -246,142 +281,3 @@ def _origin(principal: str, session: int, sequence: int) -> Origin:
     if session or sequence:
         convert.check_pair(session, sequence)
     return Origin(principal, session, sequence)
-
-
-def answer_of(state: State, rows: Rows, answer: Answer | None) -> allocator_pb2.ApplyResponse:
-    """What became of each row; `answer` is None where no row was fit to be asked.
-
-    `state`: that of now. A renewal that is asked once more after its allocation has ended has none: see `lacking`.
-    """
-    message = allocator_pb2.ApplyResponse(principal=rows.principal, agent_types=rows.agent_types)
-    table = _Table(rows.count)
-    others = {row: _failed(row, error) for row, error in rows.failures.items()}
-    if answer is not None:
-        message.index, message.at_ms = answer.index, answer.at_ms
-        at, outcomes = 0, answer.outcomes
-        places = np.arange(rows.count) if len(rows.places) == rows.count else np.array(rows.places)
-        for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):
-            if isinstance(part, Answers):
-                given, back = (part.status == GRANTED) & (part.count == 1), part.token == 0
-            else:
-                asked = rows.asked[at : at + len(part)]
-                given = np.fromiter(map(_is_grant_of_one, asked, part), np.bool_, len(part))
-                back = np.array(
-                    [_is_return(state, *each) for each in zip(asked, part, strict=True)]
-                )
-            said = table.take(places[at : at + len(given)], given, back, answer, at)
-            for each in (at + np.flatnonzero(~said)).tolist():
-                row = rows.places[each]
-                others[row] = _told(row, state, rows.asked[each], answer, each)
-            at += len(given)
-    table.write(message)
-    message.others.extend(others[row] for row in sorted(others))
-    return message
-
-
-def lacking(message: allocator_pb2.ApplyResponse) -> Iterator[allocator_pb2.RowOutcome]:
-    """Renewals without their allocation: it has ended, and only the event store knows it."""
-    for other in message.others:
-        if other.WhichOneof("outcome") == "renew" and not other.renew.allocation.id:
-            yield other
-
-
-class _Table:
-    """The columns of an answer."""
-
-    def __init__(self, count: int) -> None:
-        self._place = np.full(count, IN_OTHERS, np.int64)
-        self._columns = [np.zeros(count, np.int64) for _ in _GRANTED]
-        self._held: Held | None = None
-
-    def take(self, rows: Column, given: Mask, back: Mask, answer: Answer, at: int) -> Mask:
-        """Note the outcomes from `at` on; (rows,): of which the columns can say all.
-
-        given: which are grants that may be of one allocation. back: which are releases, and say nothing more.
-        """
-        self._place[rows[back]] = 0
-        held = self._held = answer.granted.held
-        positions = answer.granted.only(at, at + len(rows))
-        said: Mask = given & (positions >= 0)
-        its, columns = positions[said], held.columns
-        usual = columns["granted_ms"][its] == answer.at_ms
-        for name in _UNUSUAL:
-            usual &= columns[name][its] == 0
-        said[said] = usual
-        its, rows = its[usual], rows[said]
-        self._place[rows] = 1 + held.place[its]
-        for name, column in zip(_GRANTED, self._columns, strict=True):
-            column[rows] = columns[name][its]
-        return said | back
-
-    def write(self, message: allocator_pb2.ApplyResponse) -> None:
-        """Columns, and the places that they name, in the order in which they are named."""
-        if self._held is None:
-            message.place.extend(self._place.tolist())
-            return
-        places = self._held.places
-        named = dict.fromkeys(self._place[self._place > 0].tolist())
-        numbers = np.arange(-1, len(places) + 1)
-        numbers[[number + 1 for number in named]] = np.arange(1, len(named) + 1)
-        message.place.extend(numbers[self._place + 1].tolist())
-        for field, column in zip(_GRANTED.values(), self._columns, strict=True):
-            if column.any():
-                getattr(message, field).extend(column.tolist())
-        for number in named:
-            place = places[number - 1]
-            message.places.add(
-                node_id=place.node_id, suppliers=place.suppliers, devices=place.devices
-            )
-
-
-def _is_grant_of_one(asked: Asked, outcome: Outcome) -> bool:
-    command = asked.command
-    if outcome.replayed or outcome.status != GRANTED or not isinstance(command, Allocate):
-        return False
-    return command.count == 1 and not command.terms.alternatives
-
-
-def _is_return(state: State, asked: Asked, outcome: Outcome) -> bool:
-    """Of an allocation that nothing takes the place of."""
-    if outcome.replayed or outcome.status != DONE or not isinstance(asked.command, Release):
-        return False
-    return not _replacement(state, asked.command)
-
-
-def _replacement(state: State, command: Release) -> int:
-    """What took the place of what was given back, if it was being migrated."""
-    ended = views.ended(state, command.allocation_id)
-    return ended.replacement if ended is not None else 0
-
-
-def _told(
-    row: int, state: State, asked: Asked, answer: Answer, at: int
-) -> allocator_pb2.RowOutcome:
-    """An outcome as the message that a call of its own would have had."""
-    outcome, command = answer.outcomes[at], asked.command
-    told = allocator_pb2.RowOutcome(row=row)
-    if isinstance(command, Allocate):
-        told.allocate.CopyFrom(allocate_response(state, asked, answer, at))
-    elif outcome.status == REJECTED:
-        assert outcome.rejection is not None, "a refusal says why"
-        return _failed(row, rejected(as_told(state, asked, outcome.rejection)))
-    elif isinstance(command, Release):
-        told.release.index = outcome.index
-        told.release.replacement_id = _replacement(state, command)
-    else:
-        told.renew.index = outcome.index
-        for record in answer.granted[at]:
-            told.renew.allocation.CopyFrom(render.allocation(record))
-    return told
-
-
-def failure(error: Exception) -> allocator_pb2.Failure:
-    """All that the status of a call says of it."""
-    status = status_of(error)
-    return allocator_pb2.Failure(
-        error=str(dict(status.trailing)[ERROR]), message=status.text, rejection=detail_of(error)
-    )
-
-
-def _failed(row: int, error: Exception) -> allocator_pb2.RowOutcome:
-    return allocator_pb2.RowOutcome(row=row, failure=failure(error))

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import json
 from dataclasses import MISSING, fields, is_dataclass
+from functools import lru_cache
 from json.encoder import encode_basestring
+from operator import call
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from raftalloc.api.v1 import events_pb2
 from raftalloc.core import events
+from raftalloc.core.happenings import EVENTS
+from raftalloc.core.layout import Layout
 from raftalloc.service.indexing import about
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable
     from dataclasses import Field
 
     from raftalloc.core.commands import Constraint
@@ -25,8 +29,11 @@ EVENT_TYPES: Final[tuple[str, ...]] = tuple(kind.__name__ for kind in get_args(e
 
 def detail_json(event: events.Event) -> str:
     """All fields of an event as one JSON object; vectors are objects, constraints `[key, operator, values]`."""
-    form, writers = _FORMS[type(event)]
-    return form % tuple([write(getattr(event, name)) for name, write in writers])
+    form = _FORMS[type(event)]
+    values = form.row(event)
+    if values[form.needed :] == form.defaults:  # as nearly always
+        return form.usual % tuple(map(call, form.writers, values[: form.needed]))
+    return form.whole % tuple(map(call, form.writers, values))
 
 
 def _said(value: object) -> dict[str, object]:
@@ -39,6 +46,7 @@ def _said(value: object) -> dict[str, object]:
 _json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, default=_said).encode
 
 
+@lru_cache(maxsize=1_024)
 def _vector(value: Vector) -> str:
     return (
         "{"
@@ -47,7 +55,8 @@ def _vector(value: Vector) -> str:
     )
 
 
-def _texts(value: Sequence[str]) -> str:
+@lru_cache(maxsize=4_096)
+def _texts(value: tuple[str, ...]) -> str:
     return "[" + ",".join(map(encode_basestring, value)) + "]"
 
 
@@ -74,37 +83,40 @@ def _writer(item: Field[Any]) -> Callable[[Any], str]:
     annotation = str(item.type)
     if annotation in _WRITERS:
         return _WRITERS[annotation]
-    write = _pairs if annotation.startswith("tuple[tuple[str") else _json
-    if item.default is MISSING:
-        return write
-    # Nearly always it is the default itself.
-    default, usual = item.default, write(item.default)
-    return lambda value: usual if value is default else write(value)
+    return _pairs if annotation.startswith("tuple[tuple[str") else _json
 
 
-def _form(kind: type[Any]) -> tuple[str, list[tuple[str, Callable[[Any], str]]]]:
-    """The object with a gap for each value, and how these are written."""
-    form = ",".join(f'"{item.name}":%s' for item in fields(kind))
-    return "{" + form + "}", [(item.name, _writer(item)) for item in fields(kind)]
+class _Form:
+    """How events of a type are written. whole: the object with a gap for each value.
+
+    usual: with gaps for the first `needed` only, where all others are their `defaults`.
+    """
+
+    def __init__(self, layout: Layout) -> None:
+        items = fields(layout.record_type)
+        self.row, self.writers = layout.row, list(map(_writer, items))
+        self.needed = layout.defaults.count(MISSING)
+        self.defaults = layout.defaults[self.needed :]
+        self.whole = "{" + ",".join(f'"{item.name}":%s' for item in items) + "}"
+        written = map(call, self.writers[self.needed :], self.defaults)
+        self.usual = self.whole % (
+            *["%s"] * self.needed,
+            *(each.replace("%", "%%") for each in written),
+        )
 
 
-_FORMS: Final = {kind: _form(kind) for kind in get_args(events.Event)}
+_FORMS: Final = {layout.record_type: _Form(layout) for layout in EVENTS.layouts}
 
 
-def event_message(seen: Seen) -> events_pb2.Event:
-    """One event, where and when."""
-    subject = about(seen.event)
-    return events_pb2.Event(
-        index=seen.index,
-        sequence=seen.sequence,
-        at_ms=seen.at_ms,
-        type=subject.type,
-        subject=subject.subject,
-        agent_id=subject.agent_id,
-        workflow_id=subject.workflow_id,
-        node_id=subject.node_id,
-        detail_json=detail_json(seen.event),
+def event_message(seen: Seen, message: events_pb2.Event | None = None) -> events_pb2.Event:
+    """One event, where and when. message: an empty one to fill, where it stands within another already."""
+    message = events_pb2.Event() if message is None else message
+    message.index, message.sequence, message.at_ms = seen.index, seen.sequence, seen.at_ms
+    message.type, message.subject, message.agent_id, message.workflow_id, message.node_id = about(
+        seen.event
     )
+    message.detail_json = detail_json(seen.event)
+    return message
 
 
 def history_row(row: HistoryRow) -> events_pb2.HistoryResponse.Row:

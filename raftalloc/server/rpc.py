@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
+from raftalloc.api import unparsed
 from raftalloc.api.v1 import (
     admin_pb2,
     allocator_pb2,
@@ -23,6 +25,7 @@ from raftalloc.api.v1 import (
     simulation_pb2,
     usage_pb2,
 )
+from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -91,6 +94,9 @@ _NOT_LEADER: Final = {
     "Admin/Snapshot": Route.LOCAL,
     "Admin/ReadState": Route.LOCAL,
 }
+_UNPARSED: Final = {"Allocator/Apply": unparsed.ApplyRequest}
+"""Requests whose servicer reads the bytes of their fields itself."""
+Parsed = TypeVar("Parsed", bound="Message")
 
 
 @dataclass(slots=True)
@@ -122,6 +128,15 @@ class Rpc:
     handler: Callable[[Any, Call], Any]
 
 
+def parsed(kind: type[Parsed], data: bytes) -> Parsed:
+    """The request that the bytes are. Raises InvalidRequest."""
+    try:
+        return kind.FromString(data)
+    except DecodeError as error:
+        expected = kind.DESCRIPTOR.full_name
+        raise InvalidRequest("request", f"is no {expected}", "send what the protos say") from error
+
+
 def table(servicers: Mapping[str, object]) -> dict[str, Rpc]:
     """Every method of every service by path; `servicers` by service name without its package, such as `Allocator`."""
     found = {}
@@ -148,7 +163,7 @@ def _rpc(service: ServiceDescriptor, method: MethodDescriptor, servicer: object)
     return Rpc(
         path=f"/{service.full_name}/{method.name}",
         name=name,
-        request_type=GetMessageClass(method.input_type),
+        request_type=_UNPARSED.get(name) or GetMessageClass(method.input_type),
         response_type=GetMessageClass(method.output_type),
         route=_NOT_LEADER.get(name, Route.LEADER),
         client_streams=method.client_streaming,

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import msgpack
 
 from raftalloc.core.events import Granted, Withdrawn
-from raftalloc.core.happenings import of_types
+from raftalloc.core.happenings import only
 from raftalloc.errors import RaftallocError
 from raftalloc.service.forecast import NOT_READY, Estimate, Forecast, forecast
 from raftalloc.service.past import At, ReaderError
@@ -163,9 +163,8 @@ class Estimates:
         """Compare the estimates that were given with what has come."""
         if not self._given:
             return
-        for event in of_types(decided.happened, Granted, Withdrawn):
-            match event:
-                case Granted(request_id=ident) if ident in self._given:
-                    self._on_error(self._engine.state.now_ms - self._given.pop(ident))
-                case Withdrawn(request_id=ident):
-                    self._given.pop(ident, None)
+        for event in only(decided.happened, Granted, "request_id", self._given):
+            if event.request_id in self._given:  # its first member
+                self._on_error(self._engine.state.now_ms - self._given.pop(event.request_id))
+        for event in only(decided.happened, Withdrawn, "request_id", self._given):
+            del self._given[event.request_id]

@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 COMPILED_COMMANDS: Final = 5_000
 """In batches: to fold so many takes longer than to load the compiled loop, which decides them."""
-TAIL_COMMANDS: Final = 200_000
-"""In batches: to carry out so many takes about two seconds."""
-ALONE_COMMANDS: Final = 25
-"""One that was decided by itself takes as long as so many in batches: 0.25 ms."""
-ALONE_MEMBERS: Final = 4
+TAIL_COMMANDS: Final = 400_000
+"""In batches: to carry out so many takes a second or two."""
+ALONE_COMMANDS: Final = 50
+"""One that was decided by itself takes as long as so many in batches: 0.25 ms. So do the steps of a run."""
+ALONE_MEMBERS: Final = 8
 """The same of each further allocation that it was granted: 0.04 ms."""
 TAIL_SHARE: Final = 8
 """The more is live the dearer a snapshot: there may be one command more for so many allocations."""
@@ -56,7 +56,7 @@ class Tail:
         """What came of another entry: of batches, too, some are decided one by one, as where others wait."""
         for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):
             if isinstance(part, Answers):
-                self._commands += int(part.count.sum())
+                self._commands += ALONE_COMMANDS + int(part.count.sum())
             else:
                 granted = (each.count for each in part if each.status == GRANTED)
                 self.add_alone(len(part), sum(count - 1 for count in granted))

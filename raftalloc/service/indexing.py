@@ -8,13 +8,15 @@ an allocation was resized has `resized/<id>` besides: what was held last is foun
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, get_args
+from collections import defaultdict
+from itertools import compress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
 import numpy as np
 
-from raftalloc.core.distinct import distinct_numbers
+from raftalloc.core.distinct import distinct, each_once
 from raftalloc.core.events import Event, NodeRegistered, NodeRemoved, NodeStateChanged, Resized
+from raftalloc.core.fields import picked
 from raftalloc.core.happenings import Happenings
 from raftalloc.core.measures import NodeMeasured
 
@@ -38,8 +40,7 @@ SUBJECTS: Final[dict[type[Any], str]] = {
 """The field that has what events of a type are about; empty where none has."""
 
 
-@dataclass(frozen=True, slots=True)
-class About:
+class About(NamedTuple):
     """What an event is about, for filters: its type's name, and ids; 0 or empty where it has none."""
 
     type: str
@@ -53,11 +54,11 @@ def about(event: Event) -> About:
     """The names under which `event` can be asked for."""
     name = SUBJECTS[type(event)]
     return About(
-        type=type(event).__name__,
-        subject=getattr(event, name) if name else 0,
-        agent_id=getattr(event, "agent_id", ""),
-        workflow_id=getattr(event, "workflow_id", ""),
-        node_id=getattr(event, "node_id", ""),
+        type(event).__name__,
+        getattr(event, name) if name else 0,
+        getattr(event, "agent_id", ""),
+        getattr(event, "workflow_id", ""),
+        getattr(event, "node_id", ""),
     )
 
 
@@ -120,42 +121,41 @@ def keys_of(happened: Iterable[Happened]) -> list[str]:
     if len(numbers) < MANY:  # as most often: no span has many
         keys.update(allocation_key(number) for number in numbers if number)
         return sorted(keys)
-    return sorted(keys | _keys_of_numbers([np.array(list(numbers), np.int64)]))
+    return sorted(keys.union(_keys_of_numbers([np.array(list(numbers), np.int64)])))
 
 
-def _keys_of_columns(rows: Rows) -> set[str]:
+def _keys_of_columns(rows: Rows) -> list[str]:
     """The same of columns: a key is made once for each text in them."""
-    keys: set[str] = set()
+    named: dict[str, set[str]] = defaultdict(set)
     numbers: list[Column] = []
     for columns in rows.columns.values():
-        numbers += [columns.column(name) for name in _NUMBERS if name in columns.streams]
-        its_keys = {name: key for name, key in _TEXTS.items() if name in columns.streams}
-        if columns.layout.record_type in _OF_NODES:
-            its_keys["node_id"] = node_key
-        for name, key in its_keys.items():
-            texts = [
-                columns.texts[place] for place in distinct_numbers([columns.column(name)]).tolist()
-            ]
-            keys.update([key(text) for text in texts if text])
-        if columns.layout.record_type is Resized:
-            keys.update(map(resized_key, columns.column("allocation_id").tolist()))
-    return keys | _keys_of_numbers(numbers)
+        streams, kind = columns.streams, columns.layout.record_type
+        numbers += [streams[name][0] for name in _NUMBERS if name in streams]
+        for name, key in (_TEXTS_OF_NODES if kind in _OF_NODES else _TEXTS).items():
+            if name in streams:
+                named[key("")].update(picked(columns.texts, distinct(streams[name][0])[0]))
+        if kind is Resized:
+            named[""].update(map(resized_key, columns.column("allocation_id").tolist()))
+    keys = [prefix + text for prefix, texts in named.items() for text in texts if text]
+    return keys + _keys_of_numbers(numbers)
 
 
-def _keys_of_numbers(numbers: Sequence[Column]) -> set[str]:
+def _keys_of_numbers(numbers: Sequence[Column]) -> list[str]:
     """Of ids of allocations and requests, among them 0 for none."""
-    ids = np.sort(np.concatenate([_NONE, *numbers]))
-    ids = ids[1:][ids[1:] != ids[:-1]]  # each once
-    spans, counts = np.unique(ids // SPAN, return_counts=True)
-    alone = ids[np.repeat(counts < MANY, counts)]
-    together = spans[counts >= MANY] * SPAN
-    return {*map(allocation_key, alone.tolist()), *map(span_key, together.tolist())}
+    ids = each_once(np.concatenate([_NONE, *numbers]))[1:]
+    spans, which = distinct(ids // SPAN)
+    are_many = np.bincount(which) >= MANY
+    keys = [span_key(span * SPAN) for span in compress(spans, are_many.tolist())]
+    if len(keys) < len(spans):
+        keys += map(allocation_key, ids[~are_many[which]].tolist())
+    return keys
 
 
 _TEXTS: Final[dict[str, Callable[[Any], str]]] = {
     "agent_id": agent_key,
     "workflow_id": workflow_key,
 }
+_TEXTS_OF_NODES: Final = {**_TEXTS, "node_id": node_key}
 _NUMBERS: Final = ("allocation_id", "request_id")
 _NONE: Final = np.zeros(1, np.int64)
 _OF_NODES: Final = (NodeRegistered, NodeStateChanged, NodeRemoved, NodeMeasured)

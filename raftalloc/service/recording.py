@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, cast
 
+import numpy as np
+
 from raftalloc.core.codec import Writing
 
 if TYPE_CHECKING:
@@ -67,8 +69,12 @@ class _Recording:
         for _ in self._writing:
             yield True
         pieces = self._writing.pieces
-        # Room for all at once would be as long a pause as copying all at once: it is taken as it is filled.
-        state, digest, end = bytearray(sum(map(len, pieces))), blake2b(digest_size=32), 0
+        # No bytearray, which is cleared at once, as long a pause as copying all: this takes memory as it is filled.
+        state, digest, end = (
+            np.empty(sum(map(len, pieces)), np.uint8).data,
+            blake2b(digest_size=32),
+            0,
+        )
         for piece in pieces:
             for start in range(0, len(piece), PART_BYTES):
                 part = memoryview(piece)[start : start + PART_BYTES]

@@ -53,6 +53,8 @@ TOGETHER_MEMBERS_MAX: Final = 4_000
 """The same behind an entry that was decided as a batch, as this one will most likely be: that takes a fiftieth of the
 time, and the longer an entry the less for each.
 """
+_ALONE_MAX: Final = 8
+"""So many commands of such an entry may have gone by themselves, as a Tick does."""
 QUEUE_COMMANDS_MAX: Final = 50_000
 
 
@@ -240,7 +242,7 @@ class Submitter:
             if isinstance(error, ReplicaFailed):
                 raise
             return
-        together = isinstance(decided.outcomes, Outcomes) and decided.outcomes.are_columns
+        together = isinstance(decided.outcomes, Outcomes) and decided.outcomes.alone <= _ALONE_MAX
         self._members_max = TOGETHER_MEMBERS_MAX if together else BATCH_MEMBERS_MAX
         _answer_all(tickets, decided)
 
@@ -258,11 +260,11 @@ class Submitter:
             ticket = self._queue[0]
             if not ticket.answered.done():
                 full = count + len(ticket.asked) > self._batch_commands
-                if tickets and (full or members + ticket.members > self._members_max):
+                members += ticket.members
+                if tickets and (full or members > self._members_max):
                     break
                 tickets.append(ticket)
                 count += len(ticket.asked)
-                members += ticket.members
             self._queue.popleft()
         tickets = _in_sequence(tickets)
         data = self._encode_tickets(tickets)

@@ -22,7 +22,7 @@ from raftalloc.core import events
 from raftalloc.core.adjustments import QuotaAdjusted
 from raftalloc.core.allowance import QuotaBurst, QuotaPassed
 from raftalloc.core.budgets import BudgetReached
-from raftalloc.core.happenings import count_by, of_types
+from raftalloc.core.happenings import count_by, count_types, of_types
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -289,12 +289,16 @@ class Metrics:
     def decided(self, commands: int, happened: Sequence[Happened]) -> None:
         """An entry was applied here."""
         self._entry_commands.observe(commands)
-        self._grants.inc(sum(count_by(happened, events.Granted, "agent_type").values()))
-        self._queued.inc(sum(count_by(happened, events.Queued, "agent_type").values()))
+        counts = count_types(happened)
+        if events.Granted in counts:
+            self._grants.inc(counts[events.Granted])
+        if events.Queued in counts:
+            self._queued.inc(counts[events.Queued])
         for counter, event, name in self._counted:
-            for label, count in count_by(happened, event, name).items():
-                counter.labels(label).inc(count)
-        for burst in of_types(happened, QuotaBurst):
+            if event in counts:
+                for label, count in count_by(happened, event, name).items():
+                    counter.labels(label).inc(count)
+        for burst in of_types(happened, QuotaBurst) if QuotaBurst in counts else ():
             if isinstance(burst, QuotaBurst) and (burst.until_ms or burst.spent):
                 self._bursts.labels("SPENT" if burst.spent else "BEGUN").inc()
 

@@ -35,6 +35,7 @@ from tests.bench import (
     replay,
     restart,
     scale,
+    steady,
     stream,
     unary,
     watch,
@@ -66,6 +67,7 @@ BENCHES: Final[dict[str, Bench]] = {
         failover,
         idle,
         memory,
+        steady,
         restart,
         catchup,
         placement,
@@ -76,7 +78,7 @@ BENCHES: Final[dict[str, Bench]] = {
     )
 }
 STANDARD: Final = (
-    "kernel", "raft", "unary", "batch", "stream", "mixed", "watch", "restart", "catchup", "scale", "replay",
+    "kernel", "raft", "unary", "batch", "stream", "mixed", "watch", "steady", "restart", "catchup", "scale", "replay",
 )  # fmt: skip
 """What is measured where nothing is named; `floor` comes with most of them."""
 FAILURES: Final = (RaftallocError, ChildFailed, AssertionError, OSError)

@@ -1,5 +1,7 @@
 """Allocations in batches of columns, each given back with the next message: 1,000 and 100 requests a message.
 
+`messages` is 1,000 in an AllocateBatch, each request and each answer a message of its own.
+
 `large` is messages of 1,000 with leases, on ten times the nodes, beside 500,000 allocations that stay. As in all cases
 quotas are checked on four levels, and every message is kept for retries.
 """
@@ -41,6 +43,8 @@ async def measure(context: Context) -> None:
                 context.say(f"run {run + 1} of {context.runs}: {size} requests a message")
                 async with _caller(group, size) as caller:
                     await _load(context, group, caller, f"{size}")
+                    if size == FILLED:
+                        await _load(context, group, caller, "messages", "messages")
         if not context.quick:
             await _measure_large(context, run)
         if context.peers:
@@ -74,10 +78,10 @@ async def _caller(group: ours.Group, size: int) -> AsyncIterator[Child]:
 
 
 async def _load(
-    context: Context, group: ours.Group, caller: Child, case: str, lease_ms: int = 0
+    context: Context, group: ours.Group, caller: Child, case: str, how: str = "load", **options: int
 ) -> None:
     before = group.cpu()
-    found = await caller.ask("load", callers=UNDER_WAY, seconds=context.seconds, lease_ms=lease_ms)
+    found = await caller.ask(how, callers=UNDER_WAY, seconds=context.seconds, **options)
     spent = {part: total - before[part] for part, total in group.cpu().items()}
     record(context.figures, NAME, case, found, spent)
 

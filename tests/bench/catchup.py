@@ -9,12 +9,12 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.cli.group import LocalGroup
 from tests.bench import ours
 from tests.bench.machine import cpu_seconds
 from tests.bench.registry import Bench, Context
 
 if TYPE_CHECKING:
-    from raftalloc.cli.group import LocalGroup
     from tests.bench.children import Child
     from tests.bench.figures import Figures
 
@@ -31,11 +31,10 @@ _POLL_SECONDS: Final = 0.02
 async def measure(context: Context) -> None:
     """Kill a follower, have the others work, start it."""
     count = (QUICK_EVENTS if context.quick else EVENTS) // EVENTS_EACH
-    async with ours.started(context.directory / NAME, by_part=False) as running:
+    async with ours.started(context.directory / NAME, kind=LocalGroup) as running:
         group = running.group
         holder = await running.caller("holder", module="tests.bench.holder")
-        while not running.decides_batches():  # noqa: ASYNC110 - in other processes
-            await asyncio.sleep(0.1)
+        await running.wait_compiled()
         follower = next(name for name in group.replica_ids if name != running.leader)
         for run in range(context.runs):
             context.say(f"run {run + 1} of {context.runs}")

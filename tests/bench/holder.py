@@ -7,20 +7,16 @@ import json
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.client import Client
 from raftalloc.security.files import TlsFiles
 from tests.bench.children import answer_lines
-from tests.bench.job import AGENTS
-from tests.bench.ours import Batches, request
+from tests.bench.ours import Batches
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
 SIZE: Final = 1_000
 UNDER_WAY: Final = 4
-CPU: Final = 10
-MEMORY: Final = 16
 
 
 class Holder:
@@ -29,10 +25,7 @@ class Holder:
     def __init__(self, client: Client) -> None:
         """So small that a thousand nodes have room for a million."""
         self._allocator = client.allocator
-        self._batches = Batches(client, SIZE)
-        forms = [request(agent, CPU, MEMORY) for agent in range(AGENTS)]
-        asking = [1 + row % AGENTS for row in range(SIZE)]
-        self._batches.first = allocator_pb2.ApplyRequest(forms=forms, form=asking)
+        self._batches = Batches(client, SIZE, small=True)
 
     async def hold(self, count: int) -> int:
         """Ask for so many and keep them; the id of one, or 0."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
+from raftalloc.cli.group import LocalGroup
 from tests.bench import ours
 from tests.bench.children import Child
 from tests.bench.machine import resident_mb
@@ -32,10 +33,9 @@ MESSAGES: Final = 10
 async def measure(context: Context) -> None:
     """A group that has just been started, and an agent that has allocated something and given it back."""
     directory = context.directory / NAME
-    async with ours.started(directory, NODES, by_part=False) as running:
+    async with ours.started(directory, NODES, kind=LocalGroup) as running:
         group = running.group
-        while not running.decides_batches():  # noqa: ASYNC110 - in other processes; the compiler is gone then
-            await asyncio.sleep(CALM_SECONDS)
+        await running.wait_compiled()
         for name in group.replica_ids:
             role, pid = "leader" if name == running.leader else "follower", group.pid(name)
             context.figures.add(NAME, f"idle {role}", resident_mb(pid, children=False), "MB")

@@ -38,7 +38,8 @@ IMPOSSIBLE: Final = 2
 GONE: Final = 11
 RENEWED: Final = 4
 UNDER_WAY: Final = 4
-LEASE_MS: Final = 10_000
+LEASE_MS: Final = 3_000
+"""The same load goes on for so long before it is measured: so that leases run out meanwhile."""
 _SORTS: Final = ("granted", "refused", "renewed", "released", "expired")
 Held = tuple[int, int, int]
 """The holder's place among the agents, the allocation's id, its token."""
@@ -55,6 +56,7 @@ async def measure(context: Context) -> None:
                 while not group.decides_batches():
                     await batches.ask("load", callers=UNDER_WAY, seconds=WARM_SECONDS)
                 context.say(f"run {run + 1} of {context.runs}")
+                await caller.ask("load", seconds=LEASE_MS / 1000)
                 before = group.cpu()
                 found = await caller.ask("load", seconds=context.seconds)
                 spent = {part: total - before[part] for part, total in group.cpu().items()}
@@ -90,6 +92,7 @@ class _Caller:
 
     def __init__(self, client: Client) -> None:
         self._client = client
+        self._waves: list[deque[list[Held]]] = [deque() for _ in range(UNDER_WAY)]
         self._forms = [ours.request(agent, *sizes(agent)) for agent in range(AGENTS)]
         self._forms.append(ours.request(0, 1 << 30, 1))
         for form in self._forms:
@@ -100,14 +103,13 @@ class _Caller:
         ]
 
     async def load(self, seconds: float) -> dict[str, Any]:
-        """UNDER_WAY messages at a time for so long. All that is still held in the end is left to run out."""
+        """UNDER_WAY messages at a time for so long. The next load goes on with what is held in the end."""
         clock = time.perf_counter
         taken: list[float] = []
         counts: Counter[str] = Counter()
         began, cpu = clock(), time.process_time()
 
-        async def one() -> None:
-            waves: deque[list[Held]] = deque()
+        async def one(waves: deque[list[Held]]) -> None:
             while (asked := clock()) < began + seconds:
                 leaving = waves.popleft() if len(waves) > RENEWED else []
                 back = [held for row, held in enumerate(leaving) if row % 100 >= GONE]
@@ -116,7 +118,7 @@ class _Caller:
                 waves.append(self._granted(answer, len(back)))
                 counts.update(_counted(answer), expired=len(leaving) - len(back))
 
-        await asyncio.gather(*(one() for _ in range(UNDER_WAY)))
+        await asyncio.gather(*map(one, self._waves))
         spent = clock() - began
         cpu = time.process_time() - cpu
         return {"counts": counts, "seconds": spent, "sample": taken, "cpu": cpu}
@@ -139,6 +141,7 @@ class _Caller:
             agent=agents,
             allocation_id=ids,
             fencing_token=tokens,
+            brief_renewals=True,
         )
 
     def _granted(self, answer: allocator_pb2.ApplyResponse, first: int) -> list[Held]:
@@ -157,7 +160,10 @@ class _Caller:
 
 def _counted(answer: allocator_pb2.ApplyResponse) -> Counter[str]:
     """How many rows came to what. Raises AssertionError for what should not be."""
-    counts = Counter("granted" if place > 0 else "released" for place in answer.place if place >= 0)
+    places = answer.place[:]
+    granted = len(places) - places.count(0) - len(answer.others)
+    renewed = sum(map(bool, answer.fencing_token[:])) - granted
+    counts = Counter(granted=granted, renewed=renewed, released=places.count(0) - renewed)
     for other in answer.others:
         if other.HasField("allocate"):
             rejected = other.allocate.rejected.code

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 _SERVICE: Final = "/raftalloc.api.v1.Allocator"
 _TOGETHER: Final = 100
 _SMALL: Final = (10, 16)
+"""A thousand nodes have room for a million."""
 _DAY_MS: Final = 86_400_000
 
 
@@ -112,17 +113,30 @@ class Batches:
     """Columns: `size` requests in a message, and as many releases of what the caller's last message was granted."""
 
     def __init__(
-        self, client: Client, size: int, agents: Sequence[int] = range(AGENTS), lease_ms: int = 0
+        self,
+        client: Client,
+        size: int,
+        agents: Sequence[int] = range(AGENTS),
+        lease_ms: int = 0,
+        *,
+        small: bool = False,
     ) -> None:
         """The forms are made once: each agent asks for its size again and again."""
         self._allocator = client.allocator
         self._size = size
-        forms = [request(agent, *sizes(agent)) for agent in agents]
+        forms = [request(agent, *(_SMALL if small else sizes(agent))) for agent in agents]
         for form in forms:
             form.lease_ttl_ms = lease_ms
-        self._agents = [form.agent_id for form in forms]
         self._asking = [1 + row % len(agents) for row in range(size)]
         self.first = allocator_pb2.ApplyRequest(forms=forms, form=self._asking)
+        zeros, holders = [0] * size, [form - 1 for form in self._asking]
+        # What is the same in each message; columns that are merged grow longer.
+        self._giving_back = allocator_pb2.ApplyRequest(
+            agents=[form.agent_id for form in forms], form=zeros, agent=holders
+        ).SerializeToString()
+        self._again = allocator_pb2.ApplyRequest(
+            forms=forms, form=self._asking, agent=zeros, allocation_id=zeros, fencing_token=zeros
+        ).SerializeToString()
 
     async def turn(
         self, _number: int, held: allocator_pb2.ApplyResponse | None, *, last: bool = False
@@ -150,22 +164,36 @@ class Batches:
         self, held: allocator_pb2.ApplyResponse, *, last: bool = False
     ) -> allocator_pb2.ApplyRequest:
         """Give back what is held, and ask for as much."""
-        rows = len(held.place)
-        ids = list(held.allocation_id) or [0] * rows
-        tokens = list(held.fencing_token) or [0] * rows
+        size = self._size
+        ids = held.allocation_id[-size:] or [0] * size
+        tokens = held.fencing_token[-size:] or [0] * size
         for other in held.others:  # the answer to an attempt that was made again
+            assert other.HasField("release") or other.allocate.HasField("granted"), other
             for granted in other.allocate.granted.allocations:
-                ids[other.row], tokens[other.row] = granted.id, granted.fencing_token
-        asking = [] if last else self._asking
-        zeros = [0] * len(asking)
-        return allocator_pb2.ApplyRequest(
-            forms=self.first.forms,
-            agents=self._agents,
-            form=[0] * self._size + asking,
-            agent=[form - 1 for form in self._asking] + zeros,
-            allocation_id=ids[-self._size :] + zeros,
-            fencing_token=tokens[-self._size :] + zeros,
-        )
+                row = other.row - len(held.place)
+                ids[row], tokens[row] = granted.id, granted.fencing_token
+        message = allocator_pb2.ApplyRequest(allocation_id=ids, fencing_token=tokens)
+        message.MergeFromString(self._giving_back if last else self._giving_back + self._again)
+        return message
+
+
+class Messages:
+    """AllocateBatch: a message for each request and each answer; given back by `release_many`."""
+
+    def __init__(self, client: Client, size: int) -> None:
+        self._allocator = client.allocator
+        asking = [request(row % AGENTS, *sizes(row % AGENTS)) for row in range(size)]
+        self._asking = allocator_pb2.AllocateBatchRequest(requests=asking)
+
+    async def turn(
+        self, _number: int, held: allocator_pb2.AllocateBatchResponse | None, *, last: bool = False
+    ) -> allocator_pb2.AllocateBatchResponse | None:
+        """See job.Batched."""
+        if held is not None:
+            await self._allocator.release_many(
+                [release(each.granted.allocations[0]) for each in held.responses]
+            )
+        return None if last else await self._allocator.allocate_batch(self._asking)
 
 
 JOBS: Final[dict[str, Callable[[Client, str, TlsFiles], Job]]] = {
@@ -241,6 +269,11 @@ class Group:
         logs = (self.group.log(name).read_text() for name in self.group.replica_ids)
         return all("batches are decided" in log for log in logs)
 
+    async def wait_compiled(self) -> None:
+        """Until then: compiling takes a processor."""
+        while not self.decides_batches():  # noqa: ASYNC110 - in other processes
+            await asyncio.sleep(0.1)
+
     async def caller(
         self, name: str, address: str = "", batch: int = 0, module: str = "tests.bench.ours"
     ) -> Child:
@@ -264,13 +297,12 @@ class Group:
 
 @asynccontextmanager
 async def started(
-    directory: Path, nodes: int = NODES, *, by_part: bool = True
+    directory: Path, nodes: int = NODES, *, kind: type[LocalGroup] = Sampled
 ) -> AsyncIterator[Group]:
     """A group on the disk, synced; every agent's type has a quota that is checked, and stands below two others.
 
-    by_part: whether its replicas count what they spend their time on.
+    kind: how its replicas are run; by default they count what they spend their time on.
     """
-    kind = Sampled if by_part else LocalGroup
     async with kind.create(directory, any_ports=True) as group:
         group.start()
         await group.wait_answering()
@@ -304,6 +336,8 @@ async def main(options: dict[str, Any]) -> None:
             if size:
                 if what == "fill":
                     return await Batches(client, size).fill(**arguments)
+                if what == "messages":
+                    return await drive_batches(Messages(client, size), size, **arguments)
                 batches = Batches(client, size, lease_ms=arguments.pop("lease_ms", 0))
                 return await drive_batches(batches, size, **arguments)
             return await drive(JOBS[options["job"]](client, options["address"], tls), **arguments)

@@ -16,6 +16,7 @@ from raftalloc.core.held import Grants
 from raftalloc.core.kernel import KERNEL
 from raftalloc.core.machine import apply
 from raftalloc.server import packed
+from raftalloc.server.answering import answer_of
 from raftalloc.server.forms import Forms
 from raftalloc.server.roles import Roles
 from raftalloc.service.engine import spoken_of_all
@@ -99,7 +100,7 @@ class _Group:
         index, state = self._state.index, self._state
         granted = Grants.of(state, spoken_of_all(entry.asked, applied.outcomes))
         answer = Answer(applied.outcomes, index, entry.at_ms, granted)
-        return packed.answer_of(state, rows, answer), {}
+        return answer_of(state, rows, answer), {}
 
     def _applied(self, asked: Sequence[Asked]) -> tuple[Entry, Applied]:
         index = self._state.index + 1

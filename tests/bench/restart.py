@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
+from raftalloc.cli.group import LocalGroup
 from raftalloc.errors import RaftallocError
 from raftalloc.system import SystemClock
 from tests.bench import ours
@@ -21,7 +22,6 @@ from tests.bench.registry import Bench, Context
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.cli.group import LocalGroup
     from tests.bench.figures import Figures
 
 NAME: Final = "restart"
@@ -36,11 +36,10 @@ _ANSWER_SECONDS: Final = 120.0
 async def measure(context: Context) -> None:
     """Fill a group once; then a follower, and all."""
     live = QUICK_LIVE if context.quick else LIVE
-    async with ours.started(context.directory / NAME, by_part=False) as running:
+    async with ours.started(context.directory / NAME, kind=LocalGroup) as running:
         group = running.group
         holder = await running.caller("holder", module="tests.bench.holder")
-        while not running.decides_batches():  # noqa: ASYNC110 - in other processes
-            await asyncio.sleep(0.1)
+        await running.wait_compiled()
         held = 0
         for first in range(0, live, TOGETHER):
             context.say(f"{first} of {live} allocations")

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final
 from tests.bench.parts import COUNTS, PARTS, part_of
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from types import FrameType
 
 INTERVAL_NS: Final = 8_000_000
@@ -100,6 +101,11 @@ def main(counts: str, module: str, *arguments: str) -> None:
     """Replace this program by the module, in the same process."""
     threading.setprofile(_name_thread)
     Sampler(Path(counts)).start()
+    run_as_main(module, arguments)
+
+
+def run_as_main(module: str, arguments: Sequence[str]) -> None:
+    """As `python -m` would."""
     sys.argv = [module, *arguments]
     runpy.run_module(module, run_name="__main__", alter_sys=True)
 

@@ -16,6 +16,7 @@ from tests.bench import __main__ as main
 from tests.bench import machine
 from tests.bench.figures import Figures, quantiles_ms
 from tests.bench.registry import Bench, Context
+from tests.bench.stopwatch import pauses
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -52,6 +53,18 @@ def test_a_bench_of_the_core_runs(name, tmp_path):
     assert done.returncode == 0, done.stderr
     figures = json.loads((tmp_path / "figures.json").read_text())[name]
     assert all(figure["median"] > 0 for figure in figures.values())
+
+
+def test_the_stopwatch_tells_who_kept_the_loop_waiting(tmp_path):
+    busy = "async def busy():\n    end = time.thread_time() + 0.05\n    while time.thread_time() < end: ..."
+    (tmp_path / "program.py").write_text(f"import asyncio, time\n{busy}\nasyncio.run(busy())")
+    subprocess.run(
+        [sys.executable, "-m", "tests.bench.stopwatch", "pauses", "program"],
+        cwd=tmp_path, env={**os.environ, "PYTHONPATH": str(ROOT)}, timeout=60, check=True,
+    )  # fmt: skip
+    longest = max(pauses(tmp_path / "pauses"))
+    assert longest.what == "busy"
+    assert longest.cpu_ms >= 50
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

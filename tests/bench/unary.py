@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Final
 
@@ -17,7 +16,6 @@ if TYPE_CHECKING:
 
 NAME: Final = "unary"
 CALLERS: Final = (1, 64)
-_LOOK_SECONDS: Final = 0.2
 
 
 async def measure(context: Context) -> None:
@@ -25,8 +23,7 @@ async def measure(context: Context) -> None:
     for run in range(context.runs):
         await floor.measure_once(context)
         async with ours.started(context.directory / f"unary-{run}") as group:
-            while not group.decides_batches():  # noqa: ASYNC110 - in other processes; compiling takes a processor
-                await asyncio.sleep(_LOOK_SECONDS)
+            await group.wait_compiled()
             for name in ours.JOBS:
                 context.say(f"run {run + 1} of {context.runs}: {name}")
                 await _measure(context, group, name)

@@ -16,6 +16,7 @@ from raftalloc.core.kernel import KERNEL
 from raftalloc.core.machine import apply
 from raftalloc.core.state import State
 from raftalloc.server import packed
+from raftalloc.server.answering import answer_of
 from raftalloc.server.forms import Forms
 from raftalloc.server.outcomes import allocate_response
 from raftalloc.server.roles import Roles
@@ -66,7 +67,7 @@ def _measure(figures: Figures, size: int) -> None:
     outcomes = apply(state, entry, 2).outcomes
     grants = timed("note", lambda: Grants.of(state, spoken_of_all(entry.asked, outcomes)))
     answer = Answer(outcomes, 2, 2, grants)
-    told = timed("answer", lambda: packed.answer_of(state, rows, answer))
+    told = timed("answer", lambda: answer_of(state, rows, answer))
     timed("unpack", lambda: unpack(message, told, "bench"))
     timed("alone_read", lambda: [Forms(BEST_FIT).asked(each, "bench") for each in asking])
     timed(

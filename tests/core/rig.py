@@ -27,8 +27,8 @@ WRITING_STEPS = 250
 
 
 @contextmanager
-def in_batches(loop: kernel.Run = kernel.run) -> Iterator[None]:
-    """Whatever is plain is decided as columns, by the loop as it is before it is compiled."""
+def in_batches(loop: kernel.Run | None = kernel.run) -> Iterator[None]:
+    """Whatever is plain is decided as columns, by the loop as it is before it is compiled; with None, nothing is."""
     before = KERNEL.run, batches.RUN_MIN
     KERNEL.run, batches.RUN_MIN = loop, 1  # type: ignore[misc]
     try:

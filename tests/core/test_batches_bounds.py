@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 
 import pytest
 
-from raftalloc.core import codec, commands, records
-from raftalloc.core.blocks import Asks
+from raftalloc.core import codec, commands, records, settle
+from raftalloc.core.blocks import Asks, Columns
 from raftalloc.core.commands import Asked, Command, Entry, Origin
+from raftalloc.core.events import Ended
+from raftalloc.core.happenings import count_by
 from raftalloc.core.machine import Applied, apply
 from raftalloc.core.periods import DAY
 from raftalloc.core.records import Outcome
+from raftalloc.core.requests import ended
 from raftalloc.core.sessions import WINDOW
 from raftalloc.core.state import State
 from tests.core.asking import allocate, node, quota
+from tests.core.dice import SeededDice
 from tests.core.rig import in_batches
 
 DAY_MS = 86_400_000
@@ -31,7 +36,8 @@ class Twice:
         """One entry. Both come to the same."""
         self.index += 1
         named = tuple(one if isinstance(one, Asked) else Asked(one) for one in asked)
-        applied = apply(self.alone, Entry(at_ms, "r1", named), self.index)
+        with in_batches(None):
+            applied = apply(self.alone, Entry(at_ms, "r1", named), self.index)
         with in_batches():
             same = apply(self.together, Entry(at_ms, "r1", Asks.of(named)), self.index)
         assert list(same.outcomes) == list(applied.outcomes)
@@ -103,3 +109,57 @@ def test_the_first_use_after_a_period_without_any_begins_a_new_one(twice):
     twice.ask(1000, [node("n1", cpu=10**6), quota("a", "root"), commands.SetQueue(reset=DAY)])
     twice.ask(3 * DAY_MS, [allocate(cpu=1)] * 40)
     twice.ask(3 * DAY_MS + 5, [allocate(cpu=1)] * 40)
+
+
+@pytest.mark.parametrize("fired_max", [37, 1_000])
+def test_what_runs_out_together_ends_as_one_by_one(twice: Twice, monkeypatch, fired_max: int):
+    """Leases and durations, some of them not plain, with deadlines of who waits between them, and starts behind."""
+    monkeypatch.setattr(settle, "FIRED_MAX", fired_max)
+    alone = []
+
+    def counted(state: State, row: int, reason: str) -> Ended:
+        alone.append(state is twice.together)
+        return ended(state, row, reason)
+
+    monkeypatch.setattr(settle, "ended", counted)
+    dice, times = SeededDice(fired_max), (1_000, 1_500, 2_000, 2_500)
+    twice.ask(1, [*(node(f"n{at}", cpu=50) for at in range(6)), quota("t", cpu=300)])
+    twice.ask(
+        2,
+        [
+            allocate(
+                dice.pick("abc"),
+                cpu=1,
+                lease_ttl_ms=dice.pick(times),
+                duration_ms=dice.pick((0, *times)),
+                requeue=at % 50 == 0,
+                wait_ms=10,
+            )
+            for at in range(300)
+        ],
+    )
+    twice.ask(
+        3,
+        [
+            allocate("w", cpu=cpu, wait_ms=wait_ms)
+            for cpu in (2, 50)
+            for wait_ms in (999, 1_200, 9_000)
+        ],
+    )
+    reasons: Counter[str] = Counter()
+    for at_ms in (1_600, 1_600, 1_600, 3_000, 3_000, 3_000):
+        reasons.update(count_by(twice.ask(at_ms, [commands.Tick()]).happened, Ended, "reason"))
+    assert (set(reasons), reasons.total()) == ({"LEASE_EXPIRED", "DURATION_ENDED"}, 300)
+    assert 0 < sum(alone) < 20
+    assert twice.together.live_count() >= 2, "who waited long enough has started"
+
+
+def test_one_command_that_goes_alone_makes_no_objects_of_the_others(twice: Twice, monkeypatch):
+    twice.ask(1, [node("n", cpu=1_000), allocate("a", cpu=1)])
+    many: list[Command] = [allocate("a", cpu=1)] * 50
+    asked = list(map(Asked, [*many, commands.Tick(), *many, allocate("a", cpu=999), *many]))
+    entry = codec.decode_entry(codec.encode_entry(Entry(2, "r1", asked)))
+    monkeypatch.delattr(Columns, "records")
+    with in_batches():
+        outcomes = apply(twice.together, entry, 2).outcomes
+    assert [outcomes[row].status for row in (101, -1)] == [records.REJECTED, records.GRANTED]

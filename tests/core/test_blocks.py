@@ -69,6 +69,12 @@ def test_a_fingerprint_is_the_same_of_an_object_and_in_a_column(asked):
         assert fingerprints(columns).tolist() == alone
 
 
+@given(st.lists(commands, min_size=1, max_size=9))
+def test_one_record_is_made_as_all_are(asked):
+    rows = Rows.of(COMMANDS, asked)
+    assert list(map(rows.record, range(len(asked)))) == asked
+
+
 def test_whatever_differs_has_another_fingerprint():
     base: Any = specimens.COMMANDS[0]
     layout = COMMANDS.layouts[COMMANDS.numbers[type(base)]]

@@ -1,18 +1,37 @@
 """The loops over a column say the same, compiled or in steps."""
 
-import numba
+import gc
+from collections.abc import Iterator
+
 import numpy as np
 import pytest
+from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftalloc.core.columns import pack_numbers, repeated, unpack_column
-from raftalloc.core.loops import Loops
+from raftalloc.api import unparsed
+from raftalloc.api.v1.allocator_pb2 import ApplyRequest
+from raftalloc.core import varints
+from raftalloc.core.columns import bounds, pack_numbers, repeated, unpack_column
+from raftalloc.core.distinct import distinct
+from raftalloc.core.kernel import KERNEL, LOOPS
+from raftalloc.core.lookup import Lookup
+from raftalloc.core.loops import Loop
 
 INT64 = st.integers(-(1 << 63), (1 << 63) - 1)
-STEPS = Loops()
-COMPILED = Loops()
-COMPILED.compile(numba)
+
+
+@pytest.fixture(autouse=True, scope="module", params=["compiled", "uncompiled"])
+def _either_way(request: pytest.FixtureRequest) -> Iterator[None]:
+    assert KERNEL.load()
+    with pytest.MonkeyPatch.context() as patched:
+        for loop in LOOPS if request.param == "uncompiled" else ():
+            patched.setattr(loop, "run", loop.uncompiled)
+        yield
+
+
+def test_no_loop_is_left_uncompiled() -> None:
+    assert {each for each in gc.get_objects() if type(each) is Loop} == set(LOOPS)
 
 
 @st.composite
@@ -25,11 +44,9 @@ def columns(draw: st.DrawFn) -> list[int]:
 
 
 @given(columns())
-def test_extent(numbers: list[int]) -> None:
-    column = np.array(numbers, np.int64)
-    found = STEPS.extent(column)
-    assert COMPILED.extent(column) == found
-    assert found[:2] == (min(numbers), max(numbers))
+def test_bounds(numbers: list[int]) -> None:
+    assert bounds(np.array(numbers, np.int64)) == (min(numbers), max(numbers))
+    assert bounds(np.array(numbers[:1], np.int64)) == (numbers[0], numbers[0])
 
 
 @given(columns())
@@ -39,16 +56,39 @@ def test_what_overflows_is_packed_all_the_same(numbers: list[int]) -> None:
     assert unpack_column(packed, len(numbers)).tolist() == numbers
 
 
+@given(st.lists(INT64 | st.integers(-1, 9), max_size=40))
+def test_numbers_are_told_apart_in_the_order_in_which_they_come(numbers: list[int]) -> None:
+    found, places = distinct(np.array(numbers, np.int64))
+    assert found == list(dict.fromkeys(numbers))
+    assert [found[place] for place in places] == numbers
+
+
 @given(
-    st.lists(st.integers(0, 9), max_size=30), st.lists(st.integers(-1, 3), min_size=10, max_size=10)
+    st.lists(st.integers(1, 300), min_size=1, unique=True), st.lists(INT64 | st.integers(0, 300))
 )
-def test_first_uses(places: list[int], known: list[int]) -> None:
-    expected = [place for place in dict.fromkeys(places) if known[place] == -1]
-    for loops in (STEPS, COMPILED):
-        table = np.array(known, np.int64)
-        found = loops.first_uses(np.array(places, np.int64), table)
-        assert found.tolist() == expected
-        assert table.tolist() == known
+def test_many_ids_are_found(there: list[int], wanted: list[int]) -> None:
+    lookup = Lookup(np.array(there))
+    lookup.fill(np.arange(len(there)))
+    expected = [there.index(each) if each in there else -1 for each in wanted]
+    assert lookup.rows(np.array(wanted, np.int64)).tolist() == expected
+
+
+@given(columns())
+def test_varints_are_those_of_protobuf(numbers: list[int]) -> None:
+    (data,) = unparsed.ApplyRequest.FromString(ApplyRequest(form=numbers).SerializeToString()).form
+    assert varints.write(np.array(numbers, np.int64)) == data
+    assert varints.read(data).tolist() == numbers
+
+
+@given(st.lists(st.binary(max_size=3) | st.just(b"\xff" * 8), max_size=6).map(b"".join))
+def test_any_bytes_are_read_or_refused_as_by_protobuf(data: bytes) -> None:
+    try:
+        expected = ApplyRequest.FromString(unparsed.ApplyRequest(form=[data]).SerializeToString())
+    except DecodeError:
+        with pytest.raises(ValueError, match="no end"):
+            varints.read(data)
+    else:
+        assert varints.read(data).tolist() == expected.form
 
 
 @pytest.mark.parametrize(
@@ -62,7 +102,6 @@ def test_first_uses(places: list[int], known: list[int]) -> None:
 )
 def test_columns_of_any_sort_need_no_other_version(column: np.ndarray) -> None:
     """Compiling takes a second, and a replica that decides has none."""
-    assert COMPILED.extent(column) == STEPS.extent(column)
-    assert COMPILED.first_uses(column, np.full(10, -1)).tolist() == list(
-        dict.fromkeys(column.tolist())
-    )
+    assert bounds(column) == (column.min(), column.max())
+    assert distinct(column)[0] == list(dict.fromkeys(column.tolist()))
+    assert varints.read(varints.write(column)).tolist() == column.tolist()

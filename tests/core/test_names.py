@@ -78,9 +78,11 @@ def test_many_changes_at_once_are_the_same_as_one_by_one(entries):
             done = [(alone.change(step), step[1]) for step in entry]
             changes = [(change, text) for change, text in done if change]
             texts = [text for _, text in changes]  # some of them several times
-            wanted = [at if by > 0 else -1 - number for at, ((number, by), _) in enumerate(changes)]
-            numbers = together.exchange(texts, np.array(wanted, np.int64))
-            assert numbers.tolist() == [number for (number, _), _ in changes]
+            taken = {at: number for at, ((number, by), _) in enumerate(changes) if by > 0}
+            numbers = together.acquire_all(texts, np.array(list(taken), np.int64))
+            assert numbers.tolist() == list(taken.values())
+            back = [number for (number, by), _ in changes if by < 0]
+            together.release_all(np.array(back, np.int64))
             assert together.parts() == alone.names.parts()
             alone.names.sweep()
             together.sweep()

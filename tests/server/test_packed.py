@@ -6,7 +6,10 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
+from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.blocks import Asks
 from raftalloc.core.codec import decode_entry, encode_entry
@@ -15,9 +18,14 @@ from raftalloc.core.happenings import Answers, Outcomes
 from raftalloc.core.held import Grants
 from raftalloc.core.machine import apply
 from raftalloc.core.state import State
+from raftalloc.errors import InvalidRequest
 from raftalloc.server import packed
+from raftalloc.server.answering import answer_of
+from raftalloc.server.answering import one_by_one as messages_of
 from raftalloc.server.forms import Forms
+from raftalloc.server.outcomes import allocate_response
 from raftalloc.server.roles import Roles
+from raftalloc.server.rpc import parsed
 from raftalloc.service.engine import spoken_of_all
 from raftalloc.service.submit import Answer
 from tests.core.asking import node
@@ -62,7 +70,7 @@ class Side:
         rows = packed.read(request, "me", Forms(BEST_FIT), Roles())
         assert isinstance(rows.asked, Asks) or not self.columns
         data, answer = self.enter(rows.asked)
-        return data, packed.answer_of(self.state, rows, answer)
+        return data, answer_of(self.state, rows, answer)
 
 
 def requests(
@@ -80,10 +88,14 @@ def requests(
     told, sequence = allocator_pb2.ApplyResponse(), 0
     while True:
         few = dice.pick((1, 2, 5))
+        sorts = dice.pick(((0,), (0,), (-1,), (0, -1)))
         held = list(zip(told.allocation_id, told.fencing_token, strict=True))
         rows = [
             dice.pick(
-                [(1 + dice.pick(range(few)), 0, 0), *[(0, *each) for each in held if each[0]]]
+                [
+                    (1 + dice.pick(range(few)), 0, 0),
+                    *[(dice.pick(sorts), *each) for each in held if each[0]],
+                ]
             )
             for _ in range(ROWS)
         ]
@@ -94,9 +106,10 @@ def requests(
             forms=forms,
             agents=["a_1", "b"],
             form=form,
-            agent=[dice.pick((0, 0, 1)) if not kind else 0 for kind in form],
+            agent=[dice.pick((0, 0, 1)) if kind <= 0 else 0 for kind in form],
             allocation_id=ids,
             fencing_token=tokens,
+            brief_renewals=dice.pick((True, False)),
             session=[session] * ROWS,
             sequence=range(sequence + 1, sequence + ROWS + 1),
         )
@@ -115,3 +128,66 @@ def test_columns_say_what_rows_say(seed: int, monkeypatch: pytest.MonkeyPatch):
         assert told == expected
         request = asking.send(told)
     assert columns.together > ROWS // 2
+
+
+@pytest.mark.parametrize("columns", [True, False])
+def test_a_brief_renewal_tells_the_new_times_and_a_refusal_all(columns: bool, monkeypatch):
+    side, form = Side(columns=columns), allocate_request(resources={"cpu": 1}, lease_ttl_ms=60_000)
+    _, held = side.ask(allocator_pb2.ApplyRequest(forms=[form], form=[1] * 10), monkeypatch)
+    renewals = allocator_pb2.ApplyRequest(
+        agents=[form.agent_id],
+        form=[-1] * 10,
+        allocation_id=held.allocation_id,
+        fencing_token=[*held.fencing_token[:9], 1],
+        brief_renewals=True,
+    )
+    _, told = side.ask(renewals, monkeypatch)
+    assert told.place == [*[0] * 9, -1]
+    assert told.expires_ms[:9] == [at_ms + 1 for at_ms in held.expires_ms[:9]]
+    assert [each.failure.rejection.code for each in told.others] == ["STALE_TOKEN"]
+    renewals.brief_renewals = False
+    _, told = side.ask(renewals, monkeypatch)
+    assert [each.renew.allocation.id for each in told.others[:9]] == held.allocation_id[:9]
+
+
+def test_answers_of_a_batch_of_messages_are_those_of_single_calls():
+    side = Side(columns=True)
+    asking = list(next(requests(SeededDice(0), 0)).forms) * 6
+    asked = Forms(BEST_FIT).batch(asking, "me")
+    _, answer = side.enter(asked)
+    expected = [allocate_response(side.state, each, answer, row) for row, each in enumerate(asked)]
+    assert messages_of(side.state, asking, asked, answer) == expected
+    assert {each.WhichOneof("outcome") for each in expected} == {"granted", "rejected"}
+
+
+WELL_FORMED = allocator_pb2.ApplyRequest(
+    forms=[allocate_request()], agents=["a_1"], form=[1, 0, -1] * 3, agent=[0] * 9, allocation_id=[300] * 9,
+    fencing_token=[1] * 9, extension_ms=[5] * 9, session=[1] * 9, sequence=range(1, 10),
+).SerializeToString()  # fmt: skip
+UNPACKED_ROW = b"".join(bytes([number << 3, 1]) for number in range(3, 10))
+
+
+def read_as(data: bytes, block_min: int) -> Any:
+    """Commands and what is wrong with the other rows; or what is wrong with all."""
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(packed, "BLOCK_MIN", block_min)
+        try:
+            rows = packed.read(parsed(unparsed.ApplyRequest, data), "me", Forms(BEST_FIT), Roles())
+        except InvalidRequest as error:
+            return str(error)
+    return list(rows.asked), {row: str(error) for row, error in rows.failures.items()}
+
+
+@given(st.dictionaries(st.integers(0, len(WELL_FORMED) - 1), st.integers(0, 255), max_size=2))
+def test_damaged_bytes_are_read_as_arrays_only_where_each_row_would_pass(damage):
+    data = bytes(damage.get(at, byte) for at, byte in enumerate(WELL_FORMED))
+    assert read_as(data, 1) == read_as(data, 1_000_000)
+
+
+@pytest.mark.parametrize("more", [WELL_FORMED, UNPACKED_ROW], ids=["in pieces", "not packed"])
+def test_columns_may_come_in_any_form_that_protobuf_allows(more: bytes):
+    usual = allocator_pb2.ApplyRequest.FromString(WELL_FORMED + more)
+    asked, failures = read_as(WELL_FORMED + more, 1)
+    assert (asked, failures) == read_as(usual.SerializeToString(), 1)
+    assert len(asked) == len(usual.form) > 9
+    assert packed.count_rows(unparsed.ApplyRequest.FromString(WELL_FORMED + more)) >= len(asked)

@@ -183,7 +183,7 @@ def test_a_snapshot_is_written_before_a_restart_would_take_long(
     run: Run, monkeypatch: pytest.MonkeyPatch, together: int, entries: int
 ):
     async def story() -> None:
-        monkeypatch.setattr(folding, "TAIL_COMMANDS", 190)
+        monkeypatch.setattr(folding, "TAIL_COMMANDS", 390)
         monkeypatch.setattr(folding, "TAIL_SHARE", 1_000)
         store = MemoryStore()
         replica = await Replica(store).open()

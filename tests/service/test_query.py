@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.core.commands import Cancel, Release, Renew, Resize, Tick
+from raftalloc.core.endings import Endings
 from raftalloc.core.records import Allocation, Waiting
 from raftalloc.core.rejections import describe
 from raftalloc.errors import InvalidRequest
@@ -116,7 +117,7 @@ def test_pages_of_history_add_up_and_know_ends_that_are_newer_than_they_are(run:
             one = await granted(replica, "a")
             ids.append(one.allocation_id)
             await release(replica, one)
-        replica.engine.state.leases.ended.clear()  # as after many others have ended
+        replica.engine.state.leases.ended = Endings()  # as after many others have ended
         rows: list[HistoryRow] = []
         before = 0
         while True:
@@ -171,7 +172,7 @@ def test_history_has_the_last_size_of_what_lives_and_of_what_ended_on_every_page
         await release(replica, over)
         await resize(replica, live, 2)
         if forgotten:
-            replica.engine.state.leases.ended.clear()
+            replica.engine.state.leases.ended = Endings()
         rows: list[HistoryRow] = []
         before = 0
         while not rows or before:

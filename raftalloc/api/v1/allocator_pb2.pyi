@@ -370,6 +370,11 @@ class ApplyRequest(_message.Message):
     EXTENSION_MS_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     SEQUENCE_FIELD_NUMBER: _builtins.int
+    BRIEF_RENEWALS_FIELD_NUMBER: _builtins.int
+    brief_renewals: _builtins.bool
+    """For speed: a renewal of which there is nothing to tell but the new times is answered in the columns, with `place` 0, and not by its
+    whole allocation in `others`. One that is to end for another, or migrates, is in `others` all the same.
+    """
     @_builtins.property
     def forms(self) -> _containers.RepeatedCompositeFieldContainer[Global___AllocateRequest]:
         """What is asked for, each different request once. Their `idempotency` is left out: it is the row's. All rows together ask for at
@@ -414,10 +419,11 @@ class ApplyRequest(_message.Message):
         extension_ms: _abc.Iterable[_builtins.int] | None = ...,
         session: _abc.Iterable[_builtins.int] | None = ...,
         sequence: _abc.Iterable[_builtins.int] | None = ...,
+        brief_renewals: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "agents", b"agents", "allocation_id", b"allocation_id", "extension_ms", b"extension_ms", "fencing_token", b"fencing_token", "form", b"form", "forms", b"forms", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "agents", b"agents", "allocation_id", b"allocation_id", "brief_renewals", b"brief_renewals", "extension_ms", b"extension_ms", "fencing_token", b"fencing_token", "form", b"form", "forms", b"forms", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -483,11 +489,11 @@ class ApplyResponse(_message.Message):
 
     @_builtins.property
     def place(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """From 1: one allocation was granted, at places[place - 1]; 0: released; -1: the row's outcome is in `others`."""
+        """From 1: one allocation was granted, at places[place - 1]; 0: released, or renewed (`brief_renewals`); -1: the row's outcome is in `others`."""
 
     @_builtins.property
     def allocation_id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Of what was granted; else 0."""
+        """Of what was granted or renewed; else 0."""
 
     @_builtins.property
     def fencing_token(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...

@@ -8,7 +8,7 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core import records, views
 from raftalloc.core.commands import Asked, OpenSession
 from raftalloc.errors import InvalidRequest, Rejected
-from raftalloc.server import checks, convert, explaining, listing, packed, render
+from raftalloc.server import answering, checks, convert, explaining, listing, packed, render
 from raftalloc.server.forms import Forms
 from raftalloc.server.outcomes import allocate_response
 from raftalloc.server.roles import Roles
@@ -79,23 +79,19 @@ class AllocatorServicer:
         self._roles.check(request.requests, call.principal, batch=True)
         asked = self._forms.batch(request.requests, call.principal)
         answer = await self._writer.submit(asked, call)
-        state = self._engine.state
-        responses = [allocate_response(state, each, answer, row) for row, each in enumerate(asked)]
+        responses = answering.one_by_one(self._engine.state, request.requests, asked, answer)
         return allocator_pb2.AllocateBatchResponse(responses=responses, index=answer.index)
 
-    async def Apply(
-        self, request: allocator_pb2.ApplyRequest, call: Call
-    ) -> allocator_pb2.ApplyResponse:
-        """Many operations as columns, in one entry of the log."""
+    async def Apply(self, request: object, call: Call) -> allocator_pb2.ApplyResponse:
+        """Many operations as columns, in one entry of the log. request: as `packed.read` takes it."""
         rows = packed.read(request, call.principal, self._forms, self._roles)
         answer = await self._writer.submit(rows.asked, call) if rows.asked else None
-        message = packed.answer_of(self._engine.state, rows, answer)
-        for each in packed.lacking(message):
-            number = request.allocation_id[each.row]
+        message = answering.answer_of(self._engine.state, rows, answer)
+        for each, number in answering.lacking(message, rows):
             try:
                 each.renew.allocation.CopyFrom(await self._found(number))
             except Rejected as error:
-                each.failure.CopyFrom(packed.failure(error))
+                each.failure.CopyFrom(answering.failure(error))
         return message
 
     async def AllocateStream(self, request: object, call: Call) -> None:

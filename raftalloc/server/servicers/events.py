@@ -121,7 +121,7 @@ def _answer(seen: Seens) -> events_pb2.WatchManyResponse:
     """Each event with the filters that it passes."""
     answer = events_pb2.WatchManyResponse(index=seen.index, filters=seen.filters)
     for each, numbers in seen.passed():
-        answer.events.add(event=event_message(each), filters=numbers)
+        event_message(each, answer.events.add(filters=numbers).event)
     return answer
 
 

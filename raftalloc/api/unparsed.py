@@ -1,0 +1,47 @@
+"""Messages of the API with some fields left as the bytes that they are on the wire.
+
+A nested message, a text and a packed column all travel as a length and bytes (Protocol Buffers, "Encoding"). Whoever
+knows a request by its bytes, or reads a column as an array, need not have protobuf make an object of each item first.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+
+from raftalloc.api.v1 import allocator_pb2
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
+_Field = descriptor_pb2.FieldDescriptorProto
+
+
+def _unparsed(parsed: type[Message], *only: str) -> Any:
+    """A type of the same name in which whatever is repeated or nested is `repeated bytes`; single values are as ever.
+
+    A column is one item there, unless it was sent in pieces; one that was not packed is among the unknown fields, as is
+    all but `only`, where any are named.
+    """
+    known = parsed.DESCRIPTOR
+    file = descriptor_pb2.FileDescriptorProto(
+        name=known.file.name, package=known.file.package, syntax="proto3"
+    )
+    fields = file.message_type.add(name=known.name).field
+    for each in known.fields:
+        if not only or each.name in only:
+            field = fields.add(
+                name=each.name, number=each.number, type=_Field.Type.ValueType(each.type)
+            )
+            if each.is_repeated or each.message_type is not None:
+                field.type, field.label = _Field.TYPE_BYTES, _Field.LABEL_REPEATED
+    pool = descriptor_pool.DescriptorPool()
+    pool.AddSerializedFile(file.SerializeToString())
+    return message_factory.GetMessageClass(pool.FindMessageTypeByName(known.full_name))
+
+
+ApplyRequest: Final = _unparsed(allocator_pb2.ApplyRequest)
+ApplyResponse: Final = _unparsed(allocator_pb2.ApplyResponse)
+StreamedRequest: Final = _unparsed(allocator_pb2.AllocateRequest, "columns")
+StreamedResponse: Final = _unparsed(allocator_pb2.AllocateResponse, "columns")

@@ -1,0 +1,107 @@
+"""How long a leader keeps everybody waiting: the longest steps of its event loop, with 1,000,000 live allocations.
+
+`growing`: while they come, and its tables grow. `serving`: messages of 1,000 with leases, one at a time, beside them.
+`snapshot`: the same while its state is written down. `pause` is processor time; `pause_wall` has what the other
+replicas and the caller took of the same core meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import admin_pb2
+from raftalloc.cli.group import LocalGroup
+from tests.bench import ours
+from tests.bench.batch import LARGE_NODES, LEASE_MS
+from tests.bench.figures import quantiles_ms
+from tests.bench.job import record
+from tests.bench.registry import Bench, Context
+from tests.bench.restart import LIVE, QUICK_LIVE
+from tests.bench.stopwatch import pauses
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from tests.bench.children import Child
+    from tests.bench.figures import Figures
+
+NAME: Final = "steady"
+SIZE: Final = 1_000
+_SNAPSHOT: Final = "/raftalloc.api.v1.Admin/Snapshot"
+_SNAPSHOT_SECONDS: Final = 60.0
+
+
+class _Timed(LocalGroup):
+    """Replicas that write their pauses down."""
+
+    def program(self, replica_id: str) -> tuple[str, ...]:
+        """The same, run by the stopwatch."""
+        return "tests.bench.stopwatch", str(_file(self, replica_id)), *super().program(replica_id)
+
+
+def _file(group: LocalGroup, replica_id: str) -> Path:
+    return group.log(replica_id).with_suffix(".pauses")
+
+
+async def measure(context: Context) -> None:
+    """Fill a group once."""
+    live, nodes = (QUICK_LIVE, SIZE) if context.quick else (LIVE, LARGE_NODES)
+    async with ours.started(context.directory / NAME, nodes, kind=_Timed) as group:
+        await group.wait_compiled()
+        caller = await group.caller(NAME, batch=SIZE)
+        try:
+            context.say(f"{live} allocations come")
+            with _watched(context, group, "growing"):
+                while live > 0:
+                    live -= await caller.ask("fill", callers=1, messages=QUICK_LIVE // SIZE)
+            for run in range(context.runs):
+                context.say(f"run {run + 1} of {context.runs}")
+                await _serve(context, group, caller)
+        finally:
+            await caller.stop()
+
+
+async def _serve(context: Context, group: ours.Group, caller: Child) -> None:
+    async def load(case: str) -> None:
+        found = await caller.ask("load", callers=1, seconds=context.seconds, lease_ms=LEASE_MS)
+        record(context.figures, NAME, case, found, {})
+
+    async def snapshot() -> None:
+        request, answer = admin_pb2.SnapshotRequest(), admin_pb2.SnapshotResponse
+        await group.group.transport(group.leader).unary(
+            _SNAPSHOT, request, answer, timeout=_SNAPSHOT_SECONDS
+        )
+
+    with _watched(context, group, "snapshot"):
+        await asyncio.gather(load("snapshot"), snapshot())
+    with _watched(context, group, "serving"):
+        await load("serving")
+
+
+@contextmanager
+def _watched(context: Context, group: ours.Group, case: str) -> Iterator[None]:
+    """Note the leader's longest steps meanwhile; `p99` is of those of more than a millisecond."""
+    file = _file(group.group, group.leader)
+    before = len(pauses(file))
+    yield
+    found, add = pauses(file)[before:], context.figures.add
+    if found:
+        context.say(f"{case}: the longest step was of {max(found).what}")
+        add(NAME, f"{case}_pause", max(found).cpu_ms, "ms")
+        add(NAME, f"{case}_pause_p99", quantiles_ms(each.cpu_ms / 1e3 for each in found)[1], "ms")
+        add(NAME, f"{case}_pause_wall", max(each.wall_ms for each in found), "ms")
+
+
+def relate(figures: Figures) -> None:
+    """What a snapshot costs those who call."""
+    for name in ("rate", "p99", "pause"):
+        under = [(NAME, f"serving_{name}", 1.0)]
+        figures.relate(f"{name} during a snapshot / without", (NAME, f"snapshot_{name}"), under)
+
+
+BENCH: Final = Bench(
+    NAME, "the longest pauses of a leader with 1,000,000 live allocations", measure, relate
+)

@@ -1,0 +1,56 @@
+"""Runs a module as `python -m` does, and writes down each step of its event loop that kept all others waiting for long.
+
+    python -m tests.bench.stopwatch FILE MODULE ARGUMENT...
+
+A line of FILE: the processor's milliseconds, those of the clock, and what it was. The second has what other processes
+took of the same core as well. The collector of garbage runs within steps, and so counts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from tests.bench.sampled import run_as_main
+
+LONG_MS: Final = 1.0
+
+
+class Pause(NamedTuple):
+    """One step of the loop."""
+
+    cpu_ms: float
+    wall_ms: float
+    what: str
+
+
+def pauses(file: Path) -> list[Pause]:
+    """All that were written down so far, in order."""
+    lines = [line.split(" ", 2) for line in file.read_text(encoding="utf-8").split("\n")[:-1]]
+    return [Pause(float(cpu), float(wall), what) for cpu, wall, what in lines]
+
+
+def main(file: str, module: str, *arguments: str) -> None:
+    """Replace this program by the module, in the same process."""
+    step = asyncio.Handle._run
+
+    def timed(handle: Any) -> None:
+        callback, cpu, wall = handle._callback, time.thread_time(), time.perf_counter()
+        step(handle)
+        wall_ms = (time.perf_counter() - wall) * 1e3
+        if wall_ms > LONG_MS:
+            task = getattr(callback, "__self__", None)
+            what = task.get_coro() if isinstance(task, asyncio.Task) else callback
+            cpu_ms = (time.thread_time() - cpu) * 1e3
+            lines.write(f"{cpu_ms:.2f} {wall_ms:.2f} {getattr(what, '__qualname__', 'other')}\n")
+
+    with Path(file).open("w", buffering=1, encoding="utf-8") as lines:
+        asyncio.Handle._run = timed  # type: ignore[method-assign, assignment]  # asyncio has no hook for it
+        run_as_main(module, arguments)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
