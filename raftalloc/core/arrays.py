@@ -143,18 +143,31 @@ class Supply(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """The quotas' columns, by row. What is charged to one is charged to its parent as well, up to -1."""
+    """The quotas' columns, by row. What is charged to one is charged to its parent as well, up to -1.
+
+    booked: what all windows ahead take; most: allocations that it may have; both empty where there is no such thing.
+    lends: whether the rest counts, which is that of `Lending`.
+    """
 
     parents: Column
     limit: Column
     used: Column
     held: Column
+    booked: Column
     allocations: Column
+    most: Column
+    lends: bool
+    nominal: Column
+    borrowing: Column
+    quota: Column
+    private: Column
+    load: Column
 
 
 class Promised(NamedTuple):
-    """Nodes on which starts are promised, which are not among those that stand. behind: (grants,), see `overtaking`.
+    """Nodes on which starts are promised, or windows booked; they are not among those that stand.
 
+    behind: (grants,), see `overtaking`.
     places: (moments,), which of the nodes. starts: when something is promised there. left: (moments, kinds), what is
     free then beside all promises.
     """

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 import numpy as np
@@ -25,6 +25,7 @@ from raftalloc.core.columns import Column, are_within
 from raftalloc.core.commands import COUNT_MAX, Allocate, Asked, Command, Origin
 from raftalloc.core.happenings import Happenings, Log
 from raftalloc.core.kernel import KERNEL
+from raftalloc.core.limits import limits_of
 from raftalloc.core.onlookers import may_look_on, onlookers, standing
 from raftalloc.core.overtaking import overtaking
 from raftalloc.core.plain import Batch, is_plain, is_settled, new_attempts
@@ -193,7 +194,7 @@ def prepared(state: State, batch: Batch, row: int, stop: int) -> bulk.Run:
         release.column("token")[given].copy(),
         release.translate("agent_id", find, given),
         principals[releases],
-        allocate.translate("agent_type", state.quotas.row, grants),
+        allocate.translate("agent_type", partial(_quota_of, state.quotas), grants),
         allocate.column("priority")[grants].copy(),
         allocate.column("duration_ms")[grants].copy(),
         allocate.column("lease_ttl_ms")[grants].copy(),
@@ -203,6 +204,12 @@ def prepared(state: State, batch: Batch, row: int, stop: int) -> bulk.Run:
     )
     told = arrays.nothing_told(len(asked.quotas), len(asked.kinds), len(asked.idents))
     return bulk.Run(batch, row, grants, given, asked, told)
+
+
+def _quota_of(quotas: Quotas, agent_type: str) -> int:
+    """Its row; -1 where it has none yet, or is refused since nobody has set one."""
+    row = quotas.row(agent_type)
+    return -1 if row >= 0 and quotas.implicit[row] and quotas.refuses_unknown() else row
 
 
 def going_together(state: State, run: bulk.Run) -> int:
@@ -231,13 +238,6 @@ def run_kernel(
     leases.keep_run(asked.idents)
     outgrown = leases.make_room(len(asked.quotas), len(state.fleet.ids))
     supply = _supply(state)
-    limits = arrays.Limits(
-        np.asarray(quotas.parents),
-        quotas.limit,
-        quotas.used,
-        quotas.held,
-        np.asarray(quotas.allocations),
-    )
     leaves = _leaves(state, supply, asked)
     before = quotas.used.copy() if quotas.past.on else None
     following = arrays.Next(state.next_id, state.token + 1, state.index, state.now_ms)
@@ -247,7 +247,7 @@ def run_kernel(
         arrays.live_of(leases, outgrown),
         following,
         supply,
-        limits,
+        limits_of(state),
         leaves,
         waiting,
     )

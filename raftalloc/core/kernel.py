@@ -33,12 +33,13 @@ from raftalloc.core.arrays import (
 )
 from raftalloc.core.beside import beside_promises, helps, makes_room, passes, reckon
 from raftalloc.core.due import forget, note
-from raftalloc.core.leases import Leases
-from raftalloc.core.lending import NO_LIMIT
+from raftalloc.core.lending import passed_on
+from raftalloc.core.limits import allowed, charge_quotas, limits_of
 from raftalloc.core.lookup import find, home_of, put, refill, take
 from raftalloc.core.loops import Loop
 from raftalloc.core.ranked import NOT_RANKED, Ranked, changed, first_fit, put_right, spread_anew
 from raftalloc.core.served import hang, unhang
+from raftalloc.core.state import State
 from raftalloc.core.tried import came, demand_of, has_room, is_same, take_next
 
 LOOPS: Final[Sequence[Loop[..., Any]]] = (
@@ -135,20 +136,6 @@ def given_back(back: int, asked: Asked, live: Live) -> int:
         if column[row] != 0:
             return -1
     return row
-
-
-def allowed(grant: int, asked: Asked, limits: Limits) -> bool:
-    """Whether every quota on the way up has room for all parts."""
-    quota = asked.quotas[grant]
-    while quota >= 0:
-        for p in range(asked.starts[grant], asked.starts[grant + 1]):
-            kind = asked.kinds[p]
-            most = limits.limit[quota, kind]
-            taken = limits.used[quota, kind] + limits.held[quota, kind]
-            if most != NO_LIMIT and most - taken < asked.amounts[p]:
-                return False
-        quota = limits.parents[quota]
-    return True
 
 
 def placed(
@@ -271,10 +258,7 @@ def charge(row: int, sign: int, live: Live, supply: Supply, limits: Limits, leav
         supply.used[supplier, kind] += amount
         gained = max(before - amount, 0) - max(before, 0)
         supply.score[supplier] += gained * supply.weights[kind]
-        quota = live.quota[row]
-        while quota >= 0:
-            limits.used[quota, kind] += amount
-            quota = limits.parents[quota]
+        charge_quotas(live.quota[row], kind, amount, limits)
     quota = live.quota[row]
     while quota >= 0:
         limits.allocations[quota] += sign
@@ -306,18 +290,18 @@ def list_under(row: int, place: int, sign: int, live: Live, supply: Supply) -> N
 
 def _try_out(loop: Run) -> None:
     """Nothing to do, with arrays laid out as `batches` has them."""
-    none, table = np.zeros(0, np.int64), np.zeros((2, 2), np.int64)
+    none, state = np.zeros(0, np.int64), State()
     by_column, mask = np.zeros((2, 2), np.int64, order="F"), np.zeros(0, np.bool_)
     standing = np.zeros(2, np.bool_)
     standing.flags.writeable = False
-    leases = Leases()
+    leases = state.leases
     loop(
         giving_back([none] * 4),
         nothing_told(0, 0, 0),
         live_of(leases, leases.lookup.slots[:0]),
         Next(1, 1, 1, 1),
         Supply(0, standing, none, none, mask, by_column, by_column, none, none, none, none, 1),
-        Limits(none, table, table, table, none),
+        limits_of(state),
         NOT_RANKED,
         NOBODY,
     )
@@ -377,7 +361,7 @@ class Kernel:
             of_table = (given_back, begin, end, is_first, list_under)
             of_leases = (*of_table, home_of, find, put, refill, take, hang, unhang, note, forget)
             of_onlookers = (helps, makes_room, passes, beside_promises, reckon)
-            of_supply = (allowed, placed, provider_for, node_for, charge)
+            of_supply = (allowed, placed, provider_for, node_for, charge, charge_quotas, passed_on)
             parts = (run, *of_supply, *of_onlookers, *of_leases, *ranked.COMPILED, *of_demands)
             # Nothing in there makes an array: without counting references to all of them at each call it is three times
             # as fast.

@@ -7,6 +7,8 @@ that is: the general path decides that one, and knows what follows for those who
     may_look_on   whether what waits leaves plain commands alone at all
     onlookers     what the kernel is to stop before
 
+A window that is booked looks on in the same way: as a start that is promised to somebody who stands before all.
+
 Whom a start must be promised before others pass is the matter of `overtaking`.
 """
 
@@ -26,7 +28,7 @@ from raftalloc.core.state import State
 LINES_MAX: Final = 512
 """Lines that are short of room: every release is compared with each of them."""
 PROMISED_MAX: Final = 64
-"""Nodes on which starts are promised: every grant looks at each of them."""
+"""Nodes on which starts are promised, or windows booked: every grant looks at each of them."""
 
 
 def may_look_on(state: State) -> bool:
@@ -36,6 +38,8 @@ def may_look_on(state: State) -> bool:
     victims; nor where a release might let somebody past a promise.
     """
     queue, promises = state.queue, state.promises
+    if len(_spoken_for(state)) > PROMISED_MAX:
+        return False
     if not queue.requests:
         return not promises.by_id
     return not (
@@ -43,7 +47,6 @@ def may_look_on(state: State) -> bool:
         or promises.held
         or queue.lines.followers
         or np.count_nonzero(queue.lines.status == lines.ROOM) > LINES_MAX
-        or len(_promised_rows(state)) > PROMISED_MAX
         or _let_others_past(state)
     )
 
@@ -77,30 +80,40 @@ def _promised_rows(state: State) -> list[int]:
     return [state.fleet.row(name) for name in names]
 
 
+def _spoken_for(state: State) -> list[int]:
+    """The same, and those on which a window is booked."""
+    if not state.promises.by_id and not state.reservations.any_booked():
+        return []
+    booked = map(state.fleet.row, state.reservations.booked_rows())
+    return [row for row in dict.fromkeys((*_promised_rows(state), *booked)) if row >= 0]
+
+
 def standing(state: State) -> Mask:
-    """(rows,): the nodes that the kernel may take without a question: those that stand, and on which none is promised.
+    """(rows,): the nodes that the kernel may take without a question: those that stand, and are not spoken for.
 
     The same array as long as neither changes: the order of the nodes is kept by it (`ranked`).
     """
     mask, promises = state.fleet.standing_mask((), ()), state.promises
-    if not promises.by_id:
+    rows = _spoken_for(state)
+    if not rows:
         return mask
     known = promises.standing
-    if known is None or known[0] != promises.version or known[1] is not mask:
+    if known is None or known[0] != rows or known[1] is not mask:
         without = mask.copy()
-        without[_promised_rows(state)] = False
+        without[rows] = False
         without.flags.writeable = False
-        known = promises.standing = promises.version, mask, without
+        known = promises.standing = rows, mask, without
     return known[2]
 
 
 def onlookers(state: State, run: Run) -> Onlookers:
     """What a run is to stop before, in a state that it may begin in."""
     if not state.queue.requests:
-        return NOBODY
+        if not state.reservations.any_booked():
+            return NOBODY
+        return NOBODY._replace(closed=_closed(state), promised=_promised(state, run))
     table, fleet = state.queue.lines, state.fleet
-    closed, helpful = np.zeros((2, len(fleet.ids)), np.bool_)
-    closed[[row for row in _promised_rows(state) if not fleet.is_node[row]]] = True
+    closed, helpful = _closed(state), np.zeros(len(fleet.ids), np.bool_)
     for row in fleet.providers():
         helpful[row] = closed[row] or table.helped_by_provider(fleet.matrix.capacity[row]).any()
     refusing = np.zeros(len(state.quotas.parents), np.bool_)
@@ -119,16 +132,28 @@ def onlookers(state: State, run: Run) -> Onlookers:
     )
 
 
+def _closed(state: State) -> Mask:
+    """(rows,): providers that are spoken for, and those with a kind of theirs: which fits best depends on the time."""
+    fleet, capacity = state.fleet, state.fleet.matrix.capacity
+    closed, providers = np.zeros(len(fleet.ids), np.bool_), list(fleet.providers())
+    rows = [row for row in _spoken_for(state) if not fleet.is_node[row]]
+    if rows:
+        closed[providers] = capacity[providers][:, capacity[rows].any(axis=0)].any(axis=1)
+        closed[rows] = True
+    return closed
+
+
 def _promised(state: State, run: Run) -> Promised:
-    """What is left on nodes beside what is promised there, whenever something is."""
+    """What is left on nodes beside what is promised and booked there, whenever something of it starts."""
     fleet, stands = state.fleet, state.fleet.standing_mask((), ())
-    nodes = [row for row in _promised_rows(state) if stands[row]]
+    nodes = [row for row in _spoken_for(state) if stands[row]]
     if not nodes:
         return NOTHING_PROMISED
     places, starts, left = [], [], []
     for place, row in enumerate(nodes):
         there = state.promises.on(fleet.ids[row])
-        for start_ms in dict.fromkeys(promise.made.start_ms for promise in there):
+        moments = [window.made.start_ms for window in state.reservations.booked_on(fleet.ids[row])]
+        for start_ms in dict.fromkeys(moments + [promise.made.start_ms for promise in there]):
             free = profiles.known_at(state, row, start_ms)[0].copy()
             for promise in there:
                 if promise.is_active(start_ms):

@@ -38,6 +38,8 @@ def overtaking(state: State, run: Run) -> int:
 
 def behind(state: State, run: Run) -> Mask:
     """(grants,): which of a run are sure to stand behind everybody to whom a start is promised."""
+    if not state.promises.by_id:
+        return np.ones(len(run.asked.quotas), np.bool_)
     order, requests = _Order(state, run), state.queue.requests
     holders = [requests[ident].queued for ident in state.promises.by_id]
     return _of_each(

@@ -179,13 +179,17 @@ def _none_of(number: int) -> Columns:
 
 
 def is_plain(state: State) -> bool:
-    """Whether nothing but capacity, limits and who waits (`onlookers`) has a say in what is plainly asked for.
+    """Whether nothing but capacity, `limits` and `onlookers` has a say in what is plainly asked for.
 
-    `settle` has run. Not done in batches: what is beside soft taints, or anything that is still due.
+    `settle` has run. Not done in batches: what is beside soft taints, soft rules of borrowing, a burst that a release
+    may end, or anything that is still due.
     """
     return ends_plainly(state) and not (
         state.promises.unchecked
         or state.fleet.is_tainted(soft=True)
+        or not state.quotas.soft.keys().isdisjoint(state.quotas.lending.ruled)
+        or (state.quotas.soft and state.quotas.adjustments.forces)
+        or any(burst.until_ms or burst.spent for burst in state.quotas.bursts.values())
         or state.deadlines.due(state.now_ms) is not None
     )
 
@@ -193,13 +197,12 @@ def is_plain(state: State) -> bool:
 def ends_plainly(state: State) -> bool:
     """Whether an allocation that ends is only taken off its suppliers and quotas.
 
-    Not beside windows, victims, migrations; quotas that lend, borrow, count, are soft or know single agents; budgets.
+    Not beside victims, migrations, budgets, quotas that know single agents or are overrun.
     """
     return not (
-        state.reservations.by_id
-        or state.leases.victims
+        state.leases.victims
         or state.leases.bereft
-        or state.quotas.allowances
+        or state.quotas.holders.active
         or state.tell_runs_apart
         or state.quotas.overruns
         # Over, since nothing was used in it: what is used first begins a new period.

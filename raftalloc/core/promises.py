@@ -61,8 +61,8 @@ class Promises:
         self.unchecked: dict[int, None] = {}
         self.held: dict[int, None] = {}
         self.version = 0
-        self.standing: tuple[int, Mask, Mask] | None = None
-        """Of `onlookers`: as of a version and a mask of nodes, those of them on which nothing is promised."""
+        self.standing: tuple[list[int], Mask, Mask] | None = None
+        """Of `onlookers`: rows that are spoken for, a mask of nodes, and that mask without them."""
         self._on_row: dict[str, dict[int, None]] = {}
 
     def make(self, made: Promised) -> None:

@@ -23,6 +23,12 @@ Demand = list[tuple[int, int]]
 def all_fit(state: State, run: Run) -> bool:
     """Whether every member of a run, all of which ask for the same, may start now. No kind is asked for twice."""
     asked, members = run.asked, len(run.releases)
+    if (
+        state.quotas.lending.active
+        or state.quotas.allocations_max
+        or state.reservations.any_booked()
+    ):
+        return False  # these may stop the kernel too, and are not counted here
     if asked.duration_ms[0] and state.queue.requests and promising.has_nothing_to_go_by(state):
         return False  # the first to have an end lets starts be promised
     parts = slice(asked.starts.item(0), asked.starts.item(1))

@@ -110,7 +110,7 @@ def _measure_tree(figures: Figures, name: str, times: int) -> None:
         if name != "none":
             figures.add(NAME, f"{what}, {name}", _micros(run) / per, "us")
     figures.add(NAME, f"grant and release, {name}", _micros(grants) / (times // 10), "us")
-    if KERNEL.run is not None and name == "limits":
+    if KERNEL.run is not None and name in ("limits", "lent"):
         figures.add(
             NAME, f"ask and charge in a batch, {name}", _added_in_a_batch(state, KERNEL.run), "us"
         )
@@ -128,6 +128,7 @@ def _added_in_a_batch(state: State, compiled: Run) -> float:
         *others: Any,
     ) -> tuple[int, int, int]:
         nothing_above, places = np.full_like(asked.quotas, -1), np.arange(BATCH)
+        told_back = arrays.nothing_told(0, 0, BATCH)
         all_back = asked._replace(
             releases=~asked.releases,
             idents=following.ident + places,
@@ -143,7 +144,7 @@ def _added_in_a_batch(state: State, compiled: Run) -> float:
                 best[which] = min(best[which], time.process_time() - start)
                 assert done == len(asked.releases), "all of them fit"
                 live = live._replace(free_count=free, high=high)
-                done, free, high = compiled(all_back, told, live, following, *others)
+                done, free, high = compiled(all_back, told_back, live, following, *others)
                 assert done == len(asked.releases), "all of them are given back"
                 live = live._replace(free_count=free, high=high)
         return compiled(asked, told, live, following, *others)

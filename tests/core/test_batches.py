@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core import admission, batches, codec, commands, kernel, sessions, settle
+from raftalloc.core import admission, batches, codec, commands, kernel, limits, sessions, settle
 from raftalloc.core.batches import going_together
 from raftalloc.core.blocks import Asks
 from raftalloc.core.commands import (
@@ -214,8 +214,8 @@ def test_a_batch_that_is_asked_again_is_looked_at_once_in_a_while(monkeypatch):
 
 def test_compiled_code_of_another_version_is_told_from_this(monkeypatch):
     """numba looks at the file of one function alone: what else it calls, and their numbers, must be in its name."""
-    before = mark_of((run, kernel.allowed))
-    assert mark_of((run, kernel.allowed)) == before
+    before = mark_of((run, limits.allowed))
+    assert mark_of((run, limits.allowed)) == before
     assert mark_of((run, kernel.placed)) != before
-    monkeypatch.setattr(kernel, "NO_LIMIT", 5)
-    assert mark_of((run, kernel.allowed)) != before
+    monkeypatch.setattr(limits, "NO_LIMIT", 5)
+    assert mark_of((run, limits.allowed)) != before

@@ -31,6 +31,8 @@ class Twice:
     def __init__(self) -> None:
         self.alone, self.together = State.genesis(), State.genesis()
         self.index = 0
+        self.outcomes: Sequence[Outcome] = ()
+        """Of the last entry, as the second has them."""
 
     def ask(self, at_ms: int, asked: Sequence[Command | Asked]) -> Applied:
         """One entry. Both come to the same."""
@@ -40,6 +42,7 @@ class Twice:
             applied = apply(self.alone, Entry(at_ms, "r1", named), self.index)
         with in_batches():
             same = apply(self.together, Entry(at_ms, "r1", Asks.of(named)), self.index)
+        self.outcomes = same.outcomes
         assert list(same.outcomes) == list(applied.outcomes)
         assert codec.encode_events(same.happened) == codec.encode_events(applied.happened)
         assert codec.encode_state(self.together) == codec.encode_state(self.alone)

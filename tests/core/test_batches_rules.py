@@ -1,0 +1,127 @@
+"""Batches beside windows, and under quotas that lend, count, burst or are soft: and nobody can tell."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.core import commands
+from raftalloc.core.allowance import NO_COUNT, Allowance, QuotaNode
+from raftalloc.core.events import Granted
+from raftalloc.core.happenings import Outcomes
+from raftalloc.core.machine import Applied
+from tests.core.asking import allocate, node, quota, vector
+from tests.core.dice import Dice, SeededDice
+from tests.core.test_batches_bounds import Twice
+from tests.core.test_onlookers import crowd, large, nodes_of, told
+from tests.core.walk import QUOTAS, TYPES, Walk
+
+
+def rules(walk: Walk, dice: Dice) -> None:
+    """Of the size that a crowd runs into."""
+    kind, name = dice.pick(("cpu", "memory", "api_quota")), dice.pick((*QUOTAS, "root", "default"))
+    amounts = [dice.pick((None, None, 0, 25, 400, 3000)) for _ in range(4)]
+    limits, nominal, borrowing, lending = (
+        vector({} if each is None else {kind: each}) for each in amounts
+    )
+    allowance = dice.pick(
+        (
+            Allowance(nominal, borrowing, lending),
+            Allowance(nominal, borrowing, lending),
+            Allowance(nominal, borrowing, soft=True),
+            Allowance(allocations_max=dice.pick((NO_COUNT, 5, 30)), soft=dice.pick((True, False))),
+            Allowance(burst=2000, burst_ms=500, refuse_unknown=name == "default"),
+        )
+    )
+    walk.ask(dice, commands.ApplyQuotas((QuotaNode(name, "", limits, allowance=allowance),)))
+
+
+def window(start_ms: int, agent_type: str = "a", **demand: int) -> commands.Reserve:
+    return commands.Reserve("a", agent_type, "", commands.HIGH, vector(demand), start_ms, 4000)
+
+
+def book(walk: Walk, dice: Dice) -> None:
+    demand = {dice.pick(("cpu", "cpu", "memory", "api_quota")): dice.pick((300, 900, 1900, 3500))}
+    walk.ask(
+        dice, window(walk.now_ms + dice.pick((0, 500, 5000, 60_000)), dice.pick(TYPES), **demand)
+    )
+
+
+def ruled_walk(seed: int, crowds: int) -> tuple[int, int]:
+    """How many commands went together under rules, and beside windows."""
+    walk, dice = Walk(judged=False), SeededDice(seed)
+    walk.begin(dice)
+    rules(walk, dice)
+    state, under, beside = walk.rig.state, 0, 0
+    between = (
+        rules,
+        rules,
+        book,
+        book,
+        large,
+        Walk.draw,
+        Walk.fleet,
+        Walk.queue,
+        Walk.pause,
+        Walk.until_due,
+    )
+    for _ in range(crowds):
+        dice.pick(between)(walk, dice)
+        walk.flush()
+        before = walk.rig.together
+        crowd(walk, dice)
+        under += (walk.rig.together - before) * bool(state.quotas.allowances)
+        beside += (walk.rig.together - before) * bool(state.reservations.by_id)
+    return under, beside
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_crowds_go_on_in_batches_whatever_is_booked_and_ruled(seed):
+    assert min(ruled_walk(seed, 30)) > 20
+
+
+def granted_together(twice: Twice, applied: Applied) -> int:
+    """How many were granted; none of them by the general path."""
+    outcomes, granted = twice.outcomes, len(told(applied, Granted))
+    assert isinstance(outcomes, Outcomes)
+    assert len(outcomes) - outcomes.alone == granted
+    return granted
+
+
+def cpu(amount: int):
+    return vector({"cpu": amount})
+
+
+@pytest.mark.parametrize(
+    ("own", "granted"),
+    [
+        (Allowance(cpu(4)), 4 + 6),
+        (Allowance(cpu(4), lending=cpu(1)), 4 + 6),
+        (Allowance(cpu(4), borrowing=cpu(2)), 4 + 2),
+        (Allowance(cpu(4), allocations_max=3), 3),
+    ],
+)
+def test_a_batch_takes_its_own_and_what_is_lent_to_the_last_core(own, granted):
+    twice, tree = (
+        Twice(),
+        {"root": Allowance(cpu(0)), "a": own, "b": Allowance(cpu(9), lending=cpu(6))},
+    )
+    nodes = tuple(QuotaNode(name, "", allowance=each) for name, each in tree.items())
+    twice.ask(1, [node("n", cpu=100), commands.ApplyQuotas(nodes)])
+    assert granted_together(twice, twice.ask(2, [allocate("a", cpu=1)] * 15)) == granted
+
+
+def test_a_batch_leaves_a_window_its_node_and_its_quota():
+    twice = Twice()
+    twice.ask(1, [node("n1", cpu=10), node("n2", cpu=20), quota("a", cpu=14), window(1000, cpu=7)])
+    short, long = allocate("a", cpu=1, duration_ms=500), allocate("a", cpu=1)
+    applied = twice.ask(2, [short, short, *[long] * 9])
+    assert granted_together(twice, applied) == 7
+    assert nodes_of(applied) == ["n1"] * 5 + ["n2"] * 2
+
+
+def test_a_provider_fits_best_by_what_a_window_leaves_of_it():
+    twice = Twice()
+    providers = [node(f"p{most}", provider=True, api_quota=most) for most in (100, 50)]
+    twice.ask(1, [*providers, window(1000, api_quota=90)])
+    granted = told(twice.ask(2, [allocate("a", api_quota=5)] * 4), Granted)
+    assert [event.suppliers for event in granted] == [("p100",)] * 2 + [("p50",)] * 2
