@@ -1,7 +1,6 @@
 """The bytes of every format, pinned. `pytest tests/core/test_golden.py --rewrite` writes them anew.
 
-Format 0 may change until it is frozen (docs/decisions.md); then these files must never change again, and only new ones
-come.
+Format 0 is frozen: they are rewritten only for a record or field that is appended. Those in `older` never change.
 """
 
 from __future__ import annotations
@@ -69,14 +68,21 @@ def test_the_golden_state_of_an_adjusted_quota_is_read():
     assert (state.quotas.as_set(row).limits, state.quotas.limits_of(row)) == ({0: 4000}, {0: 5000})
 
 
-def test_bytes_that_an_older_build_wrote_are_written_the_same_today():
+@pytest.mark.parametrize("name", ["state-2", "adjusted-2"])
+def test_a_state_that_an_older_build_wrote_is_written_the_same_today(name):
+    data = (GOLDEN / "older" / f"{name}.bin").read_bytes()
+    assert codec.encode_state(codec.decode_state(data)) == data
+
+
+@pytest.mark.parametrize("build", [1, 2])
+def test_bytes_that_an_older_build_wrote_are_written_the_same_today(build):
     """Fields that came since are left out where nobody uses them."""
     older = GOLDEN / "older"
-    entry = (older / "entry-1.bin").read_bytes()
+    entry = (older / f"entry-{build}.bin").read_bytes()
     assert codec.encode_entry(codec.decode_entry(entry)) == entry
-    happened = (older / "events-1.bin").read_bytes()
+    happened = (older / f"events-{build}.bin").read_bytes()
     assert codec.encode_events(codec.decode_events(happened)) == happened
-    block = codec.decode_block((older / "block-1.bin").read_bytes())
+    block = codec.decode_block((older / f"block-{build}.bin").read_bytes())
     assert codec.next_chain(bytes(32), block.index, entry, happened) == block.chain
 
 
