@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -39,6 +40,7 @@ def test_what_is_held_in_batches_is_missing_from_nodes_and_quotas(
 
     missing = PEERS[name].missing()
     if missing:
+        assert os.environ.get("CI") != "true", f"{missing}; .ci/run is to install it"
         pytest.skip(missing)
     # PostgreSQL does not run as root, and its user may not enter what pytest makes.
     with tempfile.TemporaryDirectory() as directory:
