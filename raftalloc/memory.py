@@ -42,6 +42,13 @@ def uncollected() -> Iterator[None]:
             gc.enable()
 
 
+def freeze_anew() -> None:
+    """Collect also what `gc.freeze` had put aside, and put aside what is left. A pause of a tenth of a second."""
+    gc.unfreeze()
+    gc.collect()
+    gc.freeze()
+
+
 def let_go(library: str) -> int:
     """Let go of the pages of a loaded library, which come back from its file where they are used again.
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import gc
 import subprocess
 import sys
+import weakref
 from contextlib import suppress
 
-from raftalloc.memory import keep_freed_memory, let_go, uncollected
+from raftalloc.core.state import State
+from raftalloc.memory import freeze_anew, keep_freed_memory, let_go, uncollected
 from tests.bench.machine import resident_mb
 
 PROGRAM = """
@@ -46,3 +48,17 @@ def test_the_collector_rests_and_goes_on_also_after_an_error():
         assert not gc.isenabled()
         raise ValueError("damaged")
     assert gc.isenabled()
+
+
+def test_a_state_that_was_put_aside_goes_when_it_is_replaced():
+    state = State()
+    fleet = weakref.ref(state.fleet)
+    gc.freeze()
+    try:
+        del state
+        gc.collect()
+        assert fleet() is not None
+        freeze_anew()
+        assert fleet() is None
+    finally:
+        gc.unfreeze()

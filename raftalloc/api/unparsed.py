@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+from google.protobuf.unknown_fields import UnknownFieldSet
 
 from raftalloc.api.v1 import allocator_pb2
 
@@ -16,6 +17,26 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
 _Field = descriptor_pb2.FieldDescriptorProto
+_SHORT_BYTES: Final = 2_048
+_TAG_BYTES_MAX: Final = 5
+
+
+def first_unknown(message: Message) -> int | None:
+    """The number of the first field that its type does not know; those of nested messages are not looked at."""
+    if message.ByteSize() <= _SHORT_BYTES:
+        unknown = UnknownFieldSet(message)
+        return unknown[0].field_number if len(unknown) else None
+    # That would make an object of each, and a message may have millions: seconds in which a replica hears nobody.
+    rest = type(message)()
+    rest.CopyFrom(message)
+    for field, _ in message.ListFields():
+        rest.ClearField(field.name)
+    tag = 0
+    for place, byte in enumerate(rest.SerializeToString()[:_TAG_BYTES_MAX]):
+        tag |= (byte & 127) << 7 * place
+        if byte <= 127:
+            return tag >> 3
+    return None
 
 
 def _unparsed(parsed: type[Message], *only: str) -> Any:

@@ -6,10 +6,11 @@ one; `codec.encode_events` writes the same bytes of either.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import accumulate, chain
 from typing import Any, get_args
 
 import numpy as np
@@ -85,15 +86,26 @@ class Outcomes(Lazy[Outcome]):
 
     def __init__(self, parts: Sequence[list[Outcome] | Answers]) -> None:
         """At least one."""
-        count = sum(len(part.status) if isinstance(part, Answers) else len(part) for part in parts)
+        sizes = (len(part.status) if isinstance(part, Answers) else len(part) for part in parts)
+        firsts = list(accumulate(sizes, initial=0))
+
+        def one(row: int) -> Outcome:
+            at = bisect_right(firsts, row) - 1
+            part, place = parts[at], row - firsts[at]
+            return (
+                part.part(place, place + 1).outcomes()[0]
+                if isinstance(part, Answers)
+                else part[place]
+            )
+
         super().__init__(
-            count,
+            firsts[-1],
             lambda: list(
                 chain.from_iterable(
                     part.outcomes() if isinstance(part, Answers) else part for part in parts
                 )
             ),
-            lambda row: _between(parts, row, row + 1).items[0],
+            one,
         )
         self.parts = tuple(parts)
 
@@ -104,18 +116,16 @@ class Outcomes(Lazy[Outcome]):
 
     def part(self, first: int, end: int) -> Outcomes:
         """Those of commands first .. end - 1, of which perhaps nobody makes objects either."""
-        return self if end - first == len(self) else _between(self.parts, first, end)
-
-
-def _between(parts: Sequence[list[Outcome] | Answers], first: int, end: int) -> Outcomes:
-    found: list[list[Outcome] | Answers] = []
-    for part in parts:
-        count = len(part.status) if isinstance(part, Answers) else len(part)
-        if first < count and end > 0:
-            low, high = max(first, 0), min(end, count)
-            found.append(part.part(low, high) if isinstance(part, Answers) else part[low:high])
-        first, end = first - count, end - count
-    return Outcomes(found)
+        if end - first == len(self):
+            return self
+        found: list[list[Outcome] | Answers] = []
+        for part in self.parts:
+            count = len(part.status) if isinstance(part, Answers) else len(part)
+            if first < count and end > 0:
+                low, high = max(first, 0), min(end, count)
+                found.append(part.part(low, high) if isinstance(part, Answers) else part[low:high])
+            first, end = first - count, end - count
+        return Outcomes(found)
 
 
 def of_types(happened: Iterable[Happened], *types: type[Event]) -> Iterator[Event]:

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import InvalidRequest, NoLeader, NotLeader, ReplicaFailed, Unavailable
-from raftalloc.server.packed import count_rows
+from raftalloc.server.packed import counted
 from raftalloc.server.rpc import HOP, READ, Call, Route, Rpc, parsed
 from raftalloc.server.status import LEADER
 from raftalloc.server.streams import Room, ordered
@@ -136,7 +136,7 @@ class Backend:
             raise InvalidRequest(
                 "columns", "is given beside other fields", "send them by themselves"
             )
-        return _Part(self.rpcs[_APPLY], columns, count_rows(parsed(unparsed.ApplyRequest, columns)))
+        return _Part(self.rpcs[_APPLY], *counted(columns))
 
     async def _routed(self, rpc: Rpc, data: bytes, call: Call) -> bytes:
         """Here where that is right, else one hop on."""

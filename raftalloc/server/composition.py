@@ -82,6 +82,10 @@ class RunningReplica:
         """Have it hear of every entry as it is decided (`Engine.subscribe`)."""
         self._engine.subscribe(callback)
 
+    def on_jump(self, callback: Callable[[], None]) -> None:
+        """Hear of it when the state was replaced by another replica's."""
+        self._engine.on_jump(callback)
+
     def health(self) -> str:
         """What is wrong for good, or empty."""
         if self.failure is not None:

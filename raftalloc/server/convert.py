@@ -11,8 +11,7 @@ from dataclasses import replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from google.protobuf.unknown_fields import UnknownFieldSet
-
+from raftalloc.api.unparsed import first_unknown
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core import commands
 from raftalloc.core.calendars import PERIOD_NAMES
@@ -61,9 +60,8 @@ _OPERATORS: Final = {
 
 def no_surplus(message: Message) -> None:
     """Refuse fields that this server does not know: they were meant, and would be ignored."""
-    unknown = UnknownFieldSet(message)
-    if len(unknown):
-        number = unknown[0].field_number
+    number = first_unknown(message)
+    if number is not None:
         known = message.DESCRIPTOR.full_name
         raise InvalidRequest(
             f"field {number}", f"is not known in {known}", "leave it out, or upgrade the server"

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.config import load_config
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
-from raftalloc.memory import keep_freed_memory
+from raftalloc.memory import freeze_anew, keep_freed_memory
 from raftalloc.security.inspection import check_own_files
 from raftalloc.server.compiling import LOADING
 from raftalloc.server.composition import installed_version, open_replica
@@ -115,6 +115,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
         await _listen(config, replica, grpc_server, http_server)
         # What is there now stays: the collector need not look through it again and again.
         gc.freeze()
+        running.on_jump(freeze_anew)  # but for the state, where another takes its place
         log.info("replica is up", grpc=str(replica.grpc), http=str(replica.http), data=directory)
         await _until(stop, running, grpc_server)
     finally:

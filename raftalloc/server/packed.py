@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 from google.protobuf.message import DecodeError
-from google.protobuf.unknown_fields import UnknownFieldSet
 
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
@@ -85,10 +84,22 @@ def read(request: Any, principal: str, forms: Forms, roles: Roles) -> Rows:
     return rows
 
 
-def count_rows(request: Any) -> int:
-    """Of an unparsed request; one that does not pack its columns is taken for longer than it is."""
-    return sum(len(piece.translate(None, _GO_ON)) for piece in request.form) + len(
-        UnknownFieldSet(request)
+def counted(data: bytes) -> tuple[bytes, int]:
+    """An ApplyRequest, written anew where it is not as protobuf would, and its rows. Raises InvalidRequest."""
+    request = parsed(unparsed.ApplyRequest, data)
+    if _is_usual(request):
+        return data, len(request.form[0].translate(None, _GO_ON))
+    message = parsed(allocator_pb2.ApplyRequest, data)
+    return message.SerializeToString(), len(message.form)
+
+
+def _is_usual(request: Any) -> bool:
+    """Whether an unparsed one has rows, each column packed in one piece, and nothing unknown or too long."""
+    return (
+        len(request.form) == 1
+        and all(len(getattr(request, name)) <= 1 for name in _COLUMNS)
+        and max(len(request.forms), len(request.agents)) <= BATCH_MAX
+        and unparsed.first_unknown(request) is None
     )
 
 
@@ -143,7 +154,7 @@ def _one_by_one(
 
 def _whole(request: Any, principal: str, forms: Forms) -> Rows | None:
     """Many rows as columns, of which no object is made; None where anything needs a look of its own."""
-    if len(UnknownFieldSet(request)) or max(len(request.forms), len(request.agents)) > BATCH_MAX:
+    if not _is_usual(request):
         return None
     try:
         kinds = _array(request.form)

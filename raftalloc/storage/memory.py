@@ -71,7 +71,7 @@ class MemoryStore:
 
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
         """Keep a snapshot. Answers a name for it, and its bytes."""
-        self._snapshots[index] = (state, manifest)
+        self._snapshots[index] = (bytes(state), manifest)
         for old in sorted(self._snapshots)[:-SNAPSHOTS_KEPT]:
             del self._snapshots[old]
         return f"memory:{index}", len(state)

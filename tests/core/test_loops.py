@@ -1,7 +1,8 @@
 """The loops over a column say the same, compiled or in steps."""
 
-import gc
 from collections.abc import Iterator
+from importlib import import_module
+from pkgutil import walk_packages
 
 import numpy as np
 import pytest
@@ -9,6 +10,7 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftalloc import core
 from raftalloc.api import unparsed
 from raftalloc.api.v1.allocator_pb2 import ApplyRequest
 from raftalloc.core import varints
@@ -31,7 +33,9 @@ def _either_way(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 def test_no_loop_is_left_uncompiled() -> None:
-    assert {each for each in gc.get_objects() if type(each) is Loop} == set(LOOPS)
+    modules = [import_module(each.name) for each in walk_packages(core.__path__, "raftalloc.core.")]
+    named = [each for module in modules for each in vars(module).values()]
+    assert {each for each in named if type(each) is Loop} == set(LOOPS)
 
 
 @st.composite

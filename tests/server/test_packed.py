@@ -190,4 +190,16 @@ def test_columns_may_come_in_any_form_that_protobuf_allows(more: bytes):
     asked, failures = read_as(WELL_FORMED + more, 1)
     assert (asked, failures) == read_as(usual.SerializeToString(), 1)
     assert len(asked) == len(usual.form) > 9
-    assert packed.count_rows(unparsed.ApplyRequest.FromString(WELL_FORMED + more)) >= len(asked)
+    assert packed.counted(WELL_FORMED + more) == (usual.SerializeToString(), len(asked))
+    assert packed.counted(usual.SerializeToString())[1] == len(asked)
+
+
+@pytest.mark.parametrize(
+    ("item", "said"),
+    [(b"\x18\x01", "form"), (b"\x78\x01", "field 15"), (b"\xa0\x06\x01", "field 100")],
+)
+def test_no_object_is_made_of_each_of_very_many_fields(item: bytes, said: str, monkeypatch):
+    """That took seconds, and a leader its place."""
+    monkeypatch.delattr(unparsed, "UnknownFieldSet")
+    data, _ = packed.counted(WELL_FORMED + item * 100_000)
+    assert read_as(data, 1).startswith(said)
