@@ -6,7 +6,8 @@ made of the copy only for who asks for them.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from array import array
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
@@ -15,6 +16,7 @@ import numpy as np
 from raftalloc.core.columns import Column, bounds, repeated
 from raftalloc.core.distinct import distinct, distinct_rows
 from raftalloc.core.places import COLUMNS, Place
+from raftalloc.core.quantities import Vector
 from raftalloc.core.records import Allocation
 from raftalloc.core.state import State
 
@@ -77,37 +79,54 @@ class Held:
     def record(self, position: int) -> Allocation:
         """One of them, whole."""
         numbers = dict(zip(_FLAT, self._numbers[:, position].tolist(), strict=True))
-        names = self._names
         place, count = self.places[self.place.item(position)], numbers["kind_count"]
         kinds, amounts = self._kinds[:count, position], self._amounts[:count, position]
         names_of_kinds = map(self._kind_names.__getitem__, kinds.tolist())
-        return Allocation(
-            allocation_id=numbers["id"],
-            request_id=numbers["request_id"],
-            agent_id=names[numbers["agent"]],
-            agent_type=names[numbers["agent_type"]],
-            workflow_id=names[numbers["workflow"]],
-            principal=names[numbers["principal"]],
-            priority=numbers["priority"],
-            demand=tuple(zip(names_of_kinds, amounts.tolist(), strict=True)),
-            node_id=place.node_id,
-            suppliers=place.suppliers,
-            devices=tuple((str(device), place.device_amount) for device in place.devices),
-            token=numbers["token"],
-            granted_ms=numbers["granted_ms"],
-            expires_ms=numbers["expires_ms"],
-            ends_ms=numbers["ends_ms"],
-            lease_ttl_ms=numbers["lease_ttl_ms"],
-            reservation_id=numbers["reservation_id"],
-            index=numbers["index"],
-            protected=bool(numbers["protected"]),
-            preempt_ms=numbers["preempt_ms"],
-            preemptor=max(0, numbers["preemptor"]),
-            requeue=bool(numbers["again"]),
-            replacement=numbers["replacement"],
-            migrate_ms=numbers["migrate_ms"],
-            replaces=numbers["replaces"],
-        )
+        demand = tuple(zip(names_of_kinds, amounts.tolist(), strict=True))
+        return _record(numbers, self._names.__getitem__, demand, place)
+
+
+def record_of(state: State, row: int) -> Allocation:
+    """One as it is now, without copying a column for one number."""
+    columns, parts = state.leases.table.columns, state.leases.parts(row)
+    numbers = {name: columns[name].item(row) for name in _FLAT}
+    where = array(
+        "q", [*map(numbers.__getitem__, COLUMNS), *(supplier for _, _, supplier in parts)]
+    )
+    demand = tuple((state.kinds.names[kind], amount) for kind, amount, _ in parts)
+    return _record(numbers, state.names.text, demand, state.fleet.places[where.tobytes()])
+
+
+def _record(
+    numbers: dict[str, int], text: Callable[[int], str], demand: Vector, place: Place
+) -> Allocation:
+    return Allocation(
+        allocation_id=numbers["id"],
+        request_id=numbers["request_id"],
+        agent_id=text(numbers["agent"]),
+        agent_type=text(numbers["agent_type"]),
+        workflow_id=text(numbers["workflow"]),
+        principal=text(numbers["principal"]),
+        priority=numbers["priority"],
+        demand=demand,
+        node_id=place.node_id,
+        suppliers=place.suppliers,
+        devices=tuple((str(device), place.device_amount) for device in place.devices),
+        token=numbers["token"],
+        granted_ms=numbers["granted_ms"],
+        expires_ms=numbers["expires_ms"],
+        ends_ms=numbers["ends_ms"],
+        lease_ttl_ms=numbers["lease_ttl_ms"],
+        reservation_id=numbers["reservation_id"],
+        index=numbers["index"],
+        protected=bool(numbers["protected"]),
+        preempt_ms=numbers["preempt_ms"],
+        preemptor=max(0, numbers["preemptor"]),
+        requeue=bool(numbers["again"]),
+        replacement=numbers["replacement"],
+        migrate_ms=numbers["migrate_ms"],
+        replaces=numbers["replaces"],
+    )
 
 
 NONE_HELD: Final = Held(State.genesis(), np.zeros(0, np.int64))

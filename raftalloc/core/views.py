@@ -13,8 +13,7 @@ from raftalloc.core.budgets import SECOND_MS, Account
 from raftalloc.core.columns import Column
 from raftalloc.core.delegations import Delegation
 from raftalloc.core.fleet import Mask
-from raftalloc.core.held import Held
-from raftalloc.core.leases import devices_of
+from raftalloc.core.held import Held, record_of
 from raftalloc.core.measures import FULL
 from raftalloc.core.periods import end_after
 from raftalloc.core.quantities import Vector
@@ -39,53 +38,10 @@ from raftalloc.core.state import State
 def allocation(state: State, allocation_id: int) -> Allocation | None:
     """A live allocation."""
     row = state.leases.row(allocation_id)
-    return _record(state, row) if row >= 0 else None
+    return record_of(state, row) if row >= 0 else None
 
 
 _RANGES: Final = 1_024
-_NUMBERS: Final = (
-    *("id", "request_id", "agent", "agent_type", "workflow", "principal", "priority", "node"),
-    *("devices", "device_amount", "token", "granted_ms", "expires_ms", "ends_ms", "lease_ttl_ms"),
-    *("reservation_id", "index", "protected", "preempt_ms", "preemptor", "again", "replacement"),
-    *("migrate_ms", "replaces"),
-)
-
-
-def _record(state: State, row: int) -> Allocation:
-    """As `Held.record` has it, without copying a column for one number."""
-    table, text, ids = state.leases.table.columns, state.names.text, state.fleet.ids
-    number = {name: table[name].item(row) for name in _NUMBERS}
-    parts, names = state.leases.parts(row), state.kinds.names
-    node = number["node"]
-    return Allocation(
-        allocation_id=number["id"],
-        request_id=number["request_id"],
-        agent_id=text(number["agent"]),
-        agent_type=text(number["agent_type"]),
-        workflow_id=text(number["workflow"]),
-        principal=text(number["principal"]),
-        priority=number["priority"],
-        demand=tuple((names[kind], amount) for kind, amount, _ in parts),
-        node_id=ids[node] if node >= 0 else "",
-        suppliers=tuple(ids[supplier] for _, _, supplier in parts),
-        devices=tuple(
-            (str(device), number["device_amount"]) for device in devices_of(number["devices"])
-        ),
-        token=number["token"],
-        granted_ms=number["granted_ms"],
-        expires_ms=number["expires_ms"],
-        ends_ms=number["ends_ms"],
-        lease_ttl_ms=number["lease_ttl_ms"],
-        reservation_id=number["reservation_id"],
-        index=number["index"],
-        protected=bool(number["protected"]),
-        preempt_ms=number["preempt_ms"],
-        preemptor=max(0, number["preemptor"]),
-        requeue=bool(number["again"]),
-        replacement=number["replacement"],
-        migrate_ms=number["migrate_ms"],
-        replaces=number["replaces"],
-    )
 
 
 class Wanted(TypedDict, total=False):

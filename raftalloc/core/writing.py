@@ -12,7 +12,7 @@ digest of the state.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from itertools import chain
 from typing import Any
@@ -222,12 +222,7 @@ def write_table(table: Table, still: Still) -> Pieces:
     for name, width in table.widths.items():
         columns, is_used = [], name not in table.appended
         for place in range(width):
-            for start in range(0, len(numbers), ROWS_A_STEP):
-                stop = min(start + ROWS_A_STEP, still.high)
-                numbers[start:stop] = still.read(name, place, start, stop)
-                yield b""
-            few = still.high <= ROWS_A_STEP
-            packed = pack_numbers(still.read(name, place, 0, still.high) if few else numbers)
+            packed = yield from _column(still, name, place, numbers)
             yield b""
             is_used = is_used or bool(packed)
             columns.append(pack(packed))
@@ -235,6 +230,21 @@ def write_table(table: Table, still: Still) -> Pieces:
             written.append([pack(name) + _PACKER.pack_array_header(width), *columns])
     yield _PACKER.pack_map_header(len(written))
     yield from chain.from_iterable(written)
+
+
+def _column(still: Still, name: str, place: int, room: Column) -> Generator[bytes, None, Any]:
+    """One of a table, packed. room: for all its rows, where these are read in steps; else empty."""
+    if not len(room):
+        return pack_numbers(still.read(name, place, 0, still.high))
+    filled = 0  # half of all columns have nothing but zeros, and are never copied
+    for start in range(0, still.high, ROWS_A_STEP):
+        some = still.read(name, place, start, min(start + ROWS_A_STEP, still.high))
+        if filled or np.count_nonzero(some):
+            room[filled:start] = 0
+            filled = start + len(some)
+            room[start:filled] = some
+        yield b""
+    return pack_numbers(room) if filled else 0
 
 
 def _of_columns(columns: Columns, strings: Strings) -> Pieces:

@@ -125,8 +125,11 @@ class _Caller:
 
     async def wait_expired(self) -> None:
         """Whoever is gone gives nothing back: it has to come back by itself. Raises AssertionError."""
-        await asyncio.sleep(LEASE_MS / 1000 + 1)
-        left = await self._client.usage.utilization(usage_pb2.UtilizationRequest())
+        for _ in range(5):  # a new leader would have given them more time
+            await asyncio.sleep(LEASE_MS / 1000 + 1)
+            left = await self._client.usage.utilization(usage_pb2.UtilizationRequest())
+            if not left.active_allocations:
+                break
         assert not left.active_allocations, f"{left.active_allocations} leases have not run out"
 
     def _message(self, back: list[Held], waves: deque[list[Held]]) -> allocator_pb2.ApplyRequest:

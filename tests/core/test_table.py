@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftalloc.core import writing
 from raftalloc.core.table import Table
 from raftalloc.core.writing import write_table
 
@@ -104,3 +105,13 @@ def test_numbers_that_no_row_can_hold_are_refused():
         table.restore(2, [0, b""], {"id": [1], "kinds": [0, 0, 1 << 31]})
     with pytest.raises(ValueError, match="speaks of"):
         Table(WIDTHS).restore(2, [1, 2], {"id": [1]})
+
+
+def test_columns_that_are_written_in_steps_are_the_same_wherever_their_zeros_are(monkeypatch):
+    table = Table(WIDTHS)
+    for number in range(1, 12):
+        table.columns["id"][table.add()] = number
+    table.columns["kinds"][9, 0] = table.columns["kinds"][1, 2] = 7
+    at_once = b"".join(writing.write_table(table, table.still()))
+    monkeypatch.setattr(writing, "ROWS_A_STEP", 4)
+    assert b"".join(writing.write_table(table, table.still())) == at_once
