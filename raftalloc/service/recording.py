@@ -8,12 +8,11 @@ index all the same (`core/writing.py`). Who asks at the same index gets the same
 from __future__ import annotations
 
 import asyncio
+import mmap
 from collections import deque
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, cast
-
-import numpy as np
 
 from raftalloc.core.codec import Writing
 
@@ -69,12 +68,9 @@ class _Recording:
         for _ in self._writing:
             yield True
         pieces = self._writing.pieces
-        # No bytearray, which is cleared at once, as long a pause as copying all: this takes memory as it is filled.
-        state, digest, end = (
-            np.empty(sum(map(len, pieces)), np.uint8).data,
-            blake2b(digest_size=32),
-            0,
-        )
+        # No bytearray: that is cleared at once, as long a pause as copying all, and its room stays with the process.
+        state = memoryview(mmap.mmap(-1, sum(map(len, pieces)), mmap.MAP_PRIVATE))
+        digest, end = blake2b(digest_size=32), 0
         for piece in pieces:
             for start in range(0, len(piece), PART_BYTES):
                 part = memoryview(piece)[start : start + PART_BYTES]
