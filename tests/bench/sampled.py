@@ -24,7 +24,7 @@ from tests.bench.parts import COUNTS, PARTS, part_of
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from types import FrameType
+    from types import CodeType, FrameType
 
 INTERVAL_NS: Final = 8_000_000
 _CLOCK_THREAD_CPUTIME_ID: Final = 3
@@ -53,6 +53,7 @@ class Sampler:
         with counts.open("r+b") as file:
             self._counts = memoryview(mmap.mmap(file.fileno(), COUNTS.size)).cast("q")
         self._places: dict[int, int | None] = {}
+        self._seen: list[CodeType] = []
         self._until = 0
 
     def start(self) -> None:
@@ -81,8 +82,9 @@ class Sampler:
     def _place(self, frame: FrameType) -> int | None:
         """Of the frame's part among PARTS; None: look at the caller."""
         code = frame.f_code
-        # By its id: its hash would go over all that it holds. What is called again and again stays where it is.
+        # By its id: its hash would go over all that it holds.
         if id(code) not in self._places:
+            self._seen.append(code)  # or another would get its id, and its part
             # A module that is run is called __main__; its spec knows better.
             spec = frame.f_globals.get("__spec__")
             module = spec.name if spec else frame.f_globals.get("__name__", "")
