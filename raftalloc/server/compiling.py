@@ -1,7 +1,7 @@
 """Loads the compiled loop that decides batches, beside whatever a replica does first.
 
 It takes half a second and some 30 MB where numba has it in its cache on the disk, as `scripts/install` leaves it, and
-several seconds where it is compiled first. Until then, and where numba is not installed
+up to a minute where it is compiled first. Until then, and where numba is not installed
 (`pip install raftalloc[fast]`), all is decided by the general path: more slowly, and the same.
 """
 
