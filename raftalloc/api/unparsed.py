@@ -6,7 +6,9 @@ knows a request by its bytes, or reads a column as an array, need not have proto
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Sized
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -14,22 +16,28 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 from raftalloc.api.v1 import allocator_pb2
 
 if TYPE_CHECKING:
+    from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
 
 _Field = descriptor_pb2.FieldDescriptorProto
+_Message = TypeVar("_Message", bound="Message")
 _SHORT_BYTES: Final = 2_048
 _TAG_BYTES_MAX: Final = 5
 
 
 def first_unknown(message: Message) -> int | None:
     """The number of the first field that its type does not know; those of nested messages are not looked at."""
-    if message.ByteSize() <= _SHORT_BYTES:
+    data = message.SerializeToString()
+    if len(data) <= _SHORT_BYTES:
         unknown = UnknownFieldSet(message)
         return unknown[0].field_number if len(unknown) else None
     # That would make an object of each, and a message may have millions: seconds in which a replica hears nobody.
-    rest = type(message)()
-    rest.CopyFrom(message)
-    for field, _ in message.ListFields():
+    # A copy of its own type would cost as much as parsing did.
+    rest = _unparsed(message.DESCRIPTOR).FromString(data)
+    for field, items in rest.ListFields():
+        # An entry of a map that has more than key and value is not in the map: it is unknown as a whole.
+        if field.is_repeated and len(items) > _items_in(getattr(message, field.name)):
+            return int(field.number)
         rest.ClearField(field.name)
     tag = 0
     for place, byte in enumerate(rest.SerializeToString()[:_TAG_BYTES_MAX]):
@@ -39,13 +47,23 @@ def first_unknown(message: Message) -> int | None:
     return None
 
 
-def _unparsed(parsed: type[Message], *only: str) -> Any:
+def _items_in(value: object) -> int:
+    return len(value) if isinstance(value, Sized) else 1
+
+
+def as_type(kind: type[_Message], message: Message) -> _Message:
+    """The same message, parsed or unparsed as `kind` is. Raises DecodeError."""
+    assert kind.DESCRIPTOR.full_name == message.DESCRIPTOR.full_name, f"no {kind}: {type(message)}"
+    return message if isinstance(message, kind) else kind.FromString(message.SerializeToString())
+
+
+@cache
+def _unparsed(known: Descriptor, *only: str) -> Any:
     """A type of the same name in which whatever is repeated or nested is `repeated bytes`; single values are as ever.
 
     A column is one item there, unless it was sent in pieces; one that was not packed is among the unknown fields, as is
     all but `only`, where any are named.
     """
-    known = parsed.DESCRIPTOR
     file = descriptor_pb2.FileDescriptorProto(
         name=known.file.name, package=known.file.package, syntax="proto3"
     )
@@ -57,12 +75,16 @@ def _unparsed(parsed: type[Message], *only: str) -> Any:
             )
             if each.is_repeated or each.message_type is not None:
                 field.type, field.label = _Field.TYPE_BYTES, _Field.LABEL_REPEATED
+            elif each.enum_type is not None:
+                field.type = _Field.TYPE_INT32
     pool = descriptor_pool.DescriptorPool()
     pool.AddSerializedFile(file.SerializeToString())
     return message_factory.GetMessageClass(pool.FindMessageTypeByName(known.full_name))
 
 
-ApplyRequest: Final = _unparsed(allocator_pb2.ApplyRequest)
-ApplyResponse: Final = _unparsed(allocator_pb2.ApplyResponse)
-StreamedRequest: Final = _unparsed(allocator_pb2.AllocateRequest, "columns")
-StreamedResponse: Final = _unparsed(allocator_pb2.AllocateResponse, "columns")
+ApplyRequest: Final = _unparsed(allocator_pb2.ApplyRequest.DESCRIPTOR)
+ApplyResponse: Final = _unparsed(allocator_pb2.ApplyResponse.DESCRIPTOR)
+StreamedRequest: Final = _unparsed(allocator_pb2.AllocateRequest.DESCRIPTOR, "columns")
+StreamedResponse: Final = _unparsed(allocator_pb2.AllocateResponse.DESCRIPTOR, "columns")
+BatchRequest: Final = _unparsed(allocator_pb2.AllocateBatchRequest.DESCRIPTOR)
+BatchResponse: Final = _unparsed(allocator_pb2.AllocateBatchResponse.DESCRIPTOR)

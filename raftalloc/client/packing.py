@@ -138,7 +138,7 @@ def answers(
     if len(answer.place) != len(form):
         raise OutcomeUnknown(f"{address}: {len(form)} operations, {len(answer.place)} answers")
     others = {other.row: other for other in answer.others}
-    grants = _Grants(forms, answer)
+    grants = Grants(forms, answer)
     released = allocator_pb2.ReleaseResponse(index=answer.index).SerializeToString()
     found: list[Message | RaftallocError] = []
     for row, (its, place) in enumerate(zip(form, answer.place[:], strict=True)):
@@ -161,7 +161,7 @@ def _other(other: allocator_pb2.RowOutcome | None, address: str) -> Message | Ra
     return cast("Message", getattr(other, name))
 
 
-class _Grants:
+class Grants:
     """The columns of what was granted.
 
     A message is put together from the bytes of its parts, since parsing them costs a fifth of setting the fields one by
@@ -181,14 +181,18 @@ class _Grants:
             index=answer.index,
         ).SerializeToString()
 
-    def answer(self, row: int, form: int, place: int) -> allocator_pb2.AllocateResponse:
-        """What a call of its own would have answered. form, place: from 0."""
+    def shared(self, form: int, place: int) -> bytes:
+        """An Allocation without its ids, token and ends. form, place: from 0."""
         sent = self._forms[form]
         said = _asked if len(sent) <= FORM_BYTES_MAX else _asked.__wrapped__  # too long to keep
         asked, kinds = said(sent, self._agent_types[form])
+        return asked + self._common + _where(self._places[place], kinds)
+
+    def answer(self, row: int, form: int, place: int) -> allocator_pb2.AllocateResponse:
+        """What a call of its own would have answered."""
         answer = allocator_pb2.AllocateResponse.FromString(self._empty)
         allocation = answer.granted.allocations.add()
-        allocation.MergeFromString(asked + self._common + _where(self._places[place], kinds))
+        allocation.MergeFromString(self.shared(form, place))
         allocation.id = allocation.request_id = self._ids[row]
         allocation.fencing_token = self._tokens[row]
         if self._expires_ms:

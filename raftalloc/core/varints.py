@@ -13,6 +13,7 @@ from raftalloc.core.loops import Column, Loop, Octets, Room
 
 BYTES_MAX: Final = 10
 """Of one number."""
+_LONGER_FROM: Final = np.array([1 << 7 * size for size in range(1, BYTES_MAX)], np.uint64)
 _SIGN: Final = -(1 << 63)
 _BELOW_SEVEN: Final = (1 << 57) - 1
 
@@ -30,6 +31,11 @@ def write(numbers: Column) -> bytes:
     """The inverse."""
     data = np.empty(BYTES_MAX * len(numbers), np.uint8)
     return data[: write_into.run(numbers, data)].tobytes()
+
+
+def sizes(numbers: Column) -> Column:
+    """How many bytes each takes."""
+    return _LONGER_FROM.searchsorted(numbers.astype(np.uint64), "right") + 1
 
 
 @Loop

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client import packing
 from raftalloc.core import varints, views
 from raftalloc.core.commands import Allocate, Asked, Release, Renew
 from raftalloc.core.distinct import distinct
@@ -97,22 +96,6 @@ def lacking(
             command = rows.asked[bisect_left(rows.places, other.row)].command
             assert isinstance(command, Renew), "it was answered as one"
             yield other, command.allocation_id
-
-
-def one_by_one(
-    state: State,
-    requests: Sequence[allocator_pb2.AllocateRequest],
-    asked: Sequence[Asked],
-    answer: Answer,
-) -> list[allocator_pb2.AllocateResponse]:
-    """A message for each of these requests. By way of the columns, as our client makes them: no record is made."""
-    agent_types = [cast("Allocate", each.command).agent_type for each in asked]
-    rows = Rows(len(asked), asked[0].origin.principal, agent_types, asked, range(len(asked)), {})
-    forms = list(map(packing.form_of, requests))
-    told = packing.answers(
-        forms, range(1, len(asked) + 1), answer_of(state, rows, answer), "this replica"
-    )
-    return cast("list[allocator_pb2.AllocateResponse]", told)
 
 
 class _Table:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from google.protobuf.message import Message
 
+from raftalloc.api.unparsed import as_type
 from raftalloc.config import embedded_config
 from raftalloc.config.options import Storage
 from raftalloc.errors import OutcomeUnknown, RaftallocError, ReplicaFailed
@@ -114,8 +115,7 @@ class LocalTransport:
             answer = await self._backend.unary_here(rpc, request, call)
         except Exception as error:
             raise _known(rpc, error) from error
-        assert isinstance(answer, response_type), f"{method} answers {type(answer)}"
-        return answer, call.trailing
+        return as_type(response_type, answer), call.trailing
 
     async def stream(
         self,

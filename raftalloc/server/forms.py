@@ -64,13 +64,17 @@ class Forms:
 
     def allocate(self, request: allocator_pb2.AllocateRequest) -> commands.Allocate:
         """The command. `request` must have no idempotency. Raises InvalidRequest."""
-        return self._command(request.SerializeToString())
+        return self._command(request.SerializeToString(), request)
 
-    def _command(self, data: bytes) -> commands.Allocate:
+    def _command(
+        self, data: bytes, request: allocator_pb2.AllocateRequest | None = None
+    ) -> commands.Allocate:
+        """request: what the bytes are the form of, where that is at hand."""
         command = self._known.get(data)
         if command is None:
-            request = allocator_pb2.AllocateRequest.FromString(data)
-            unnamed(request)
+            if request is None:
+                request = allocator_pb2.AllocateRequest.FromString(data)
+                unnamed(request)
             command = convert.allocate(request, self._default_policy)
             if len(data) <= FORM_BYTES_MAX:
                 if len(self._known) >= FORMS_MAX:
@@ -81,7 +85,7 @@ class Forms:
     def asked(self, request: allocator_pb2.AllocateRequest, principal: str) -> commands.Asked:
         """The command, who asks it, and which attempt it is. Raises InvalidRequest."""
         origin = convert.origin(principal, request.idempotency)
-        return commands.Asked(self._command(form_of(request)), origin)
+        return commands.Asked(self._command(form_of(request), request), origin)
 
     def batch(
         self, requests: Sequence[allocator_pb2.AllocateRequest], principal: str

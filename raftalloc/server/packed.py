@@ -74,9 +74,8 @@ def read(request: Any, principal: str, forms: Forms, roles: Roles) -> Rows:
 
     request: an ApplyRequest; `unparsed`, where it came by the wire.
     """
-    if not isinstance(request, unparsed.ApplyRequest):
-        request = unparsed.ApplyRequest.FromString(request.SerializeToString())
-    rows = _whole(request, principal, forms)
+    request = unparsed.as_type(unparsed.ApplyRequest, request)
+    rows = whole(request, principal, forms)
     if rows is None:
         message = parsed(allocator_pb2.ApplyRequest, request.SerializeToString())
         rows = _checked(message, principal, forms, roles)
@@ -152,7 +151,7 @@ def _one_by_one(
     return Rows(len(form), principal, agent_types, asked, places, failures)
 
 
-def _whole(request: Any, principal: str, forms: Forms) -> Rows | None:
+def whole(request: Any, principal: str, forms: Forms) -> Rows | None:
     """Many rows as columns, of which no object is made; None where anything needs a look of its own."""
     if not _is_usual(request):
         return None
@@ -182,8 +181,8 @@ def _whole(request: Any, principal: str, forms: Forms) -> Rows | None:
             found[number] = held
     if _ALLOCATE in numbers:
         places = kinds[kinds > 0] - 1
-        if not known.says_nothing("count"):
-            few_members("forms", int(known.column("count")[places].sum()))
+        if not known.says_nothing("count") and known.column("count")[places].sum() > BATCH_MAX:
+            return None
         found[_ALLOCATE] = known.take(places)
     who = {"principal": (repeated(0, len(kinds)),), "session": (session,), "sequence": (sequence,)}
     origins = Columns(ORIGINS, len(kinds), (principal,), who)

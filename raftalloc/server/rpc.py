@@ -94,7 +94,10 @@ _NOT_LEADER: Final = {
     "Admin/Snapshot": Route.LOCAL,
     "Admin/ReadState": Route.LOCAL,
 }
-_UNPARSED: Final = {"Allocator/Apply": unparsed.ApplyRequest}
+_UNPARSED: Final = {
+    "Allocator/Apply": unparsed.ApplyRequest,
+    "Allocator/AllocateBatch": unparsed.BatchRequest,
+}
 """Requests whose servicer reads the bytes of their fields itself."""
 Parsed = TypeVar("Parsed", bound="Message")
 

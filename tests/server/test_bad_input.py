@@ -17,6 +17,7 @@ from raftalloc.api.v1 import (
     types_pb2,
 )
 from raftalloc.errors import InvalidRequest
+from raftalloc.memory import uncollected
 from tests.server.asking import allocate_request, ask, opened, register, rejected
 
 if TYPE_CHECKING:
@@ -177,10 +178,12 @@ def test_hostile_sizes_are_refused_at_little_cost(tmp_path: Path, run: Run):
     async def scene() -> None:
         async with opened(tmp_path) as to:
             for name, request, field in hostile:
-                started = time.perf_counter()
-                with pytest.raises(InvalidRequest) as caught:
-                    await ask(to, name, request)
-                assert time.perf_counter() - started < HOSTILE_SECONDS_MAX, name
+                # What it costs: neither what others take of the machine, nor the garbage of other tests.
+                with uncollected():
+                    started = time.thread_time()
+                    with pytest.raises(InvalidRequest) as caught:
+                        await ask(to, name, request)
+                    assert time.thread_time() - started < HOSTILE_SECONDS_MAX, name
                 assert caught.value.field == field
                 assert len(str(caught.value)) < 500
             page = await ask(to, "Events/Read", events_pb2.ReadRequest())

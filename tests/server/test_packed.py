@@ -21,9 +21,7 @@ from raftalloc.core.state import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import packed
 from raftalloc.server.answering import answer_of
-from raftalloc.server.answering import one_by_one as messages_of
 from raftalloc.server.forms import Forms
-from raftalloc.server.outcomes import allocate_response
 from raftalloc.server.roles import Roles
 from raftalloc.server.rpc import parsed
 from raftalloc.service.engine import spoken_of_all
@@ -150,16 +148,6 @@ def test_a_brief_renewal_tells_the_new_times_and_a_refusal_all(columns: bool, mo
     assert [each.renew.allocation.id for each in told.others[:9]] == held.allocation_id[:9]
 
 
-def test_answers_of_a_batch_of_messages_are_those_of_single_calls():
-    side = Side(columns=True)
-    asking = list(next(requests(SeededDice(0), 0)).forms) * 6
-    asked = Forms(BEST_FIT).batch(asking, "me")
-    _, answer = side.enter(asked)
-    expected = [allocate_response(side.state, each, answer, row) for row, each in enumerate(asked)]
-    assert messages_of(side.state, asking, asked, answer) == expected
-    assert {each.WhichOneof("outcome") for each in expected} == {"granted", "rejected"}
-
-
 WELL_FORMED = allocator_pb2.ApplyRequest(
     forms=[allocate_request()], agents=["a_1"], form=[1, 0, -1] * 3, agent=[0] * 9, allocation_id=[300] * 9,
     fencing_token=[1] * 9, extension_ms=[5] * 9, session=[1] * 9, sequence=range(1, 10),
@@ -203,3 +191,23 @@ def test_no_object_is_made_of_each_of_very_many_fields(item: bytes, said: str, m
     monkeypatch.delattr(unparsed, "UnknownFieldSet")
     data, _ = packed.counted(WELL_FORMED + item * 100_000)
     assert read_as(data, 1).startswith(said)
+
+
+@pytest.mark.parametrize("models", [1, 1_000])
+@pytest.mark.parametrize(
+    ("more", "number"),
+    [
+        (b"", None),
+        (b"\xa0\x06\x01", 100),
+        (b"\x08\x01", 1),
+        (b"\x2a\x07\x0a\x01k\x10\x01\x18\x01", 5),
+    ],
+    ids=["none", "new field", "other type", "within a map"],
+)
+def test_what_is_unknown_is_found_in_short_and_long_messages(models: int, more: bytes, number):
+    known = allocate_request(
+        gpu_models=["model"] * models, priority=types_pb2.PRIORITY_LOW, terms={}
+    )
+    assert (
+        unparsed.first_unknown(type(known).FromString(known.SerializeToString() + more)) == number
+    )

@@ -8,7 +8,16 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core import records, views
 from raftalloc.core.commands import Asked, OpenSession
 from raftalloc.errors import InvalidRequest, Rejected
-from raftalloc.server import answering, checks, convert, explaining, listing, packed, render
+from raftalloc.server import (
+    answering,
+    checks,
+    convert,
+    explaining,
+    listing,
+    packed,
+    render,
+    repeated,
+)
 from raftalloc.server.forms import Forms
 from raftalloc.server.outcomes import allocate_response
 from raftalloc.server.roles import Roles
@@ -17,6 +26,8 @@ from raftalloc.server.status import INDEX, rejected
 from raftalloc.service.estimates import estimate_of
 
 if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
     from raftalloc.server.convert_terms import Preference
     from raftalloc.server.past import PastReads
     from raftalloc.server.rpc import Call
@@ -71,16 +82,13 @@ class AllocatorServicer:
         answer = await self._writer.submit([asked], call)
         return allocate_response(self._engine.state, asked, answer, 0)
 
-    async def AllocateBatch(
-        self, request: allocator_pb2.AllocateBatchRequest, call: Call
-    ) -> allocator_pb2.AllocateBatchResponse:
-        """Many requests in one entry of the log."""
-        convert.no_surplus(request)
-        self._roles.check(request.requests, call.principal, batch=True)
-        asked = self._forms.batch(request.requests, call.principal)
-        answer = await self._writer.submit(asked, call)
-        responses = answering.one_by_one(self._engine.state, request.requests, asked, answer)
-        return allocator_pb2.AllocateBatchResponse(responses=responses, index=answer.index)
+    async def AllocateBatch(self, request: Message, call: Call) -> object:
+        """Many requests in one entry of the log. Request and answer: as `repeated` has them."""
+        requests = repeated.read(request, call.principal, self._forms, self._roles)
+        answer = await self._writer.submit(requests.rows.asked, call)
+        return repeated.answer_of(
+            requests, answering.answer_of(self._engine.state, requests.rows, answer)
+        )
 
     async def Apply(self, request: object, call: Call) -> allocator_pb2.ApplyResponse:
         """Many operations as columns, in one entry of the log. request: as `packed.read` takes it."""
