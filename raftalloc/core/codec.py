@@ -39,6 +39,7 @@ __all__ = [
     "Block",
     "Writing",
     "content_digest",
+    "count_events",
     "decode_block",
     "decode_entry",
     "decode_events",
@@ -48,7 +49,6 @@ __all__ = [
     "encode_events",
     "encode_state",
     "next_chain",
-    "tells_of",
 ]
 
 CHAIN_START = bytes(32)
@@ -121,11 +121,11 @@ def decode_events(data: bytes) -> tuple[Happened, ...]:
     return tuple(map(Happened, found, caused))
 
 
-def tells_of(data: bytes, event_type: type[Event]) -> bool:
-    """Whether an event of this type is among the events in these bytes; no object is made of any. Raises ValueError."""
+def count_events(data: bytes, event_type: type[Event]) -> int:
+    """How many of the events in these bytes are of this type; no object is made of any. Raises ValueError."""
     _, _, packed, _ = unpack(data, 4, "event block")
     try:
-        return EVENTS.numbers[event_type] in packed[1]
+        return bytes.count(packed[0], EVENTS.numbers[event_type])
     except DAMAGE as error:
         raise ValueError(f"a damaged event block: {error!r}") from error
 

@@ -206,7 +206,7 @@ class Engine:
             ) from error
         except Exception as error:
             raise EntryFailed(index, error) from error
-        self._tail.add(applied.outcomes)
+        self._tail.add(applied)
         self._keep(index, entry.at_ms, data, applied.happened)
         decided = Decided(
             index=index,

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import numpy as np
+
 from raftalloc.core import batches, codec, machine
-from raftalloc.core.events import EntrySkipped
-from raftalloc.core.happenings import Answers, Outcomes
+from raftalloc.core.events import Ended, EntrySkipped, Happened
+from raftalloc.core.happenings import SETTLED, Answers, Happenings, Outcomes
 from raftalloc.core.kernel import KERNEL
 from raftalloc.core.members import wanted
 from raftalloc.core.records import GRANTED
@@ -21,11 +23,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftalloc.core.commands import Entry
-    from raftalloc.core.records import Outcome
     from raftalloc.core.state import State
 
 COMPILED_COMMANDS: Final = 5_000
 """In batches: to fold so many takes longer than to load the compiled loop, which decides them."""
+ENDED_MIN: Final = 64
+"""Where so many end in one entry, as leases that run out at a Tick do, that is a batch as well."""
 TAIL_COMMANDS: Final = 400_000
 """In batches: to carry out so many takes a second or two."""
 ALONE_COMMANDS: Final = 50
@@ -52,8 +55,10 @@ class Tail:
         """Nothing."""
         self._commands = 0
 
-    def add(self, outcomes: Sequence[Outcome]) -> None:
+    def add(self, applied: machine.Applied) -> None:
         """What came of another entry: of batches, too, some are decided one by one, as where others wait."""
+        self.add_unasked(applied.happened)
+        outcomes = applied.outcomes
         for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):
             if isinstance(part, Answers):
                 self._commands += ALONE_COMMANDS + int(part.count.sum())
@@ -64,6 +69,13 @@ class Tail:
     def add_alone(self, commands: int, members: int) -> None:
         """So many that were decided, or carried out, one by one. members: of arrays, those behind the first."""
         self._commands += commands * ALONE_COMMANDS + members * ALONE_MEMBERS
+
+    def add_unasked(self, happened: Sequence[Happened]) -> None:
+        """Those of an entry's events that no command caused: one Tick may end thousands."""
+        if isinstance(happened, Happenings):
+            self._commands += int(np.count_nonzero(happened.causes == SETTLED))
+        else:
+            self.add_alone(0, [each.cause for each in happened].count(SETTLED))
 
     def is_long(self, live: int) -> bool:
         """Whether it would take seconds; then another snapshot is due. live: allocations that are in it."""
@@ -87,11 +99,13 @@ class Folding:
         entry = _entry_in(block)
         asked = entry.asked if entry is not None else ()
         size = max(len(asked), wanted(asked))
-        is_batch = self._trusting and batches.is_batch(asked)
-        if entry is not None and is_batch and self._is_compiled(size):
+        together = 0
+        if entry is not None and self._trusting:
+            together = size if batches.is_batch(asked) else _ended_together(block)
+        if entry is not None and together and self._is_compiled(together):
             self.tail.add(_decide(self.state, entry, block))
         else:
-            _carry_out(self.state, block)
+            self.tail.add_unasked(_carry_out(self.state, block))
             self.tail.add_alone(len(asked), size - len(asked))
         self.chain = block.chain
 
@@ -137,23 +151,30 @@ def _entry_in(block: codec.Block) -> Entry | None:
     """What was asked, if that was decided."""
     try:
         return (
-            None if codec.tells_of(block.events, EntrySkipped) else codec.decode_entry(block.entry)
+            None
+            if codec.count_events(block.events, EntrySkipped)
+            else codec.decode_entry(block.entry)
         )
     except ValueError:
         return None  # an entry of another version: its events say what came of it
 
 
-def _decide(state: State, entry: Entry, block: codec.Block) -> Sequence[Outcome]:
+def _ended_together(block: codec.Block) -> int:
+    count = codec.count_events(block.events, Ended)
+    return count if count >= ENDED_MIN else 0
+
+
+def _decide(state: State, entry: Entry, block: codec.Block) -> machine.Applied:
     try:
         applied = machine.apply(state, entry, block.index)
     except Exception as error:
         raise DecidedOtherwise(block.index) from error
     if codec.encode_events(applied.happened) != block.events:
         raise DecidedOtherwise(block.index)
-    return applied.outcomes
+    return applied
 
 
-def _carry_out(state: State, block: codec.Block) -> None:
+def _carry_out(state: State, block: codec.Block) -> Sequence[Happened]:
     index = block.index
     try:
         happened = codec.decode_events(block.events)
@@ -171,3 +192,4 @@ def _carry_out(state: State, block: codec.Block) -> None:
             f"the event store contradicts itself at index {index} ({error!r}); "
             "move the events directory away and restart: it is made again from the journal"
         ) from error
+    return happened

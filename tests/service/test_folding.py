@@ -9,7 +9,7 @@ import pytest
 
 from raftalloc.core import kernel, machine
 from raftalloc.core.codec import decode_block, encode_block
-from raftalloc.core.commands import Release
+from raftalloc.core.commands import Release, Tick
 from raftalloc.core.kernel import KERNEL
 from raftalloc.errors import DataDirectoryError
 from raftalloc.service import folding
@@ -202,3 +202,25 @@ def test_a_snapshot_is_written_before_a_restart_would_take_long(
 
     with in_batches():
         run(story())
+
+
+@pytest.mark.parametrize(("tail", "snapshots", "decided"), [(700, [3], []), (10_000, [], [2, 3])])
+def test_what_runs_out_together_is_a_batch_to_a_restart(
+    run: Run, monkeypatch: pytest.MonkeyPatch, tail: int, snapshots: list[int], decided: list[int]
+):
+    async def story() -> None:
+        monkeypatch.setattr(folding, "TAIL_COMMANDS", tail)
+        store = MemoryStore()
+        replica = await Replica(store).open()
+        replica.engine.apply(1, entry_of(node(cpu=1000), ask(), at_ms=1_000))
+        replica.engine.apply(2, entry_of(*[ask(duration_ms=2_000)] * 400, at_ms=2_000))
+        replica.engine.apply(3, entry_of(Tick(), at_ms=9_000))
+        before = replica.engine.digests()
+        await replica.close()
+        assert await store.snapshots() == snapshots
+        watched = Watched(monkeypatch)
+        again = await Replica(store).open()
+        assert (again.engine.digests(), watched.decided) == (before, decided)
+        await again.close()
+
+    run(story())
