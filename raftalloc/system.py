@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from raftalloc.ports import StreamOwner
 
 READ_BUFFER_BYTES: Final = 256 << 10
+UNSYNCED_BYTES_MAX: Final = 1 << 20
+"""Of a long file: the journal's next sync, and with it every caller, waits behind all that the disk was given."""
 WRITE_BUFFER_BYTES: Final = 256 << 10
 """Of one connection; what is above waits with its owner."""
 UNACKNOWLEDGED_MILLISECONDS: Final = 10_000
@@ -97,8 +99,11 @@ class SystemDisk:
         """Replace the file in one step: written beside, synced, renamed, the directory synced."""
         beside = Path(path + ".tmp")
         with beside.open("wb") as file:
-            file.write(content)
-            file.flush()
+            for start in range(0, len(content), UNSYNCED_BYTES_MAX):
+                if start:
+                    os.fdatasync(file.fileno())
+                file.write(memoryview(content)[start : start + UNSYNCED_BYTES_MAX])
+                file.flush()
             os.fsync(file.fileno())
         beside.replace(path)
         sync_directory(str(Path(path).parent))

@@ -33,6 +33,7 @@ assert sys.byteorder == "little", (
 assert array("q").itemsize == 8, "int64 columns need an 8-byte 'q'"
 assert array("I").itemsize == 4, "columns of 4 bytes need a 4-byte 'I'"
 
+WIDE = 8
 _FEW = 32
 _ONE = Struct("<q")
 LEAST, MOST = -(1 << 63), (1 << 63) - 1
@@ -88,7 +89,7 @@ def _pack_few(numbers: Any) -> Any:
         if all(map(int.__eq__, numbers, evenly)):
             return [first, step]
     width = _width(high - low)
-    if width == 8:
+    if width == WIDE:
         return array("q", numbers).tobytes()
     above = [number - low for number in numbers]
     return [int(low), array(_NARROW[width][0], above).tobytes()]
@@ -96,19 +97,30 @@ def _pack_few(numbers: Any) -> Any:
 
 def _pack_many(numbers: Column) -> Any:
     low, high, step = extent.run(numbers)
-    if low == high:
-        return low
+    width = width_of(len(numbers), low, high, step)
+    if not width:
+        return low if low == high else [numbers.item(0), step]
+    data = narrowed(numbers, low, width)
+    return data if width == WIDE else [low, data]
+
+
+def width_of(count: int, low: int, high: int, step: int) -> int:
+    """Bytes for each number of a column of this `extent`; 0 where all are equal, or rise or fall evenly."""
     # What overflowed is not as far apart as it should be.
-    if 0 < abs(step) < _FAR and high - low == abs(step) * (len(numbers) - 1):
-        return [numbers.item(0), step]
-    width = _width(high - low)
-    if width == 8:
+    if abs(step) < _FAR and high - low == abs(step) * (count - 1):
+        return 0
+    return _width(high - low)
+
+
+def narrowed(numbers: Column, low: int, width: int) -> bytes:
+    """What each is above `low` in so many bytes; in WIDE ones, what it is."""
+    if width == WIDE:
         return numbers.tobytes()
     # Both lose their upper bytes, and the difference has none: so no copy is made that is as wide as the column.
     above = numbers.astype(_NARROW[width][1])
     if low:
         above -= low % (1 << 8 * width)
-    return [low, above.tobytes()]
+    return above.tobytes()
 
 
 def _extent(numbers: Column) -> tuple[int, int, int]:
@@ -123,9 +135,12 @@ def _extent(numbers: Column) -> tuple[int, int, int]:
 
 
 def _extent_in_steps(numbers: Column) -> tuple[int, int, int]:
+    # Not min, max and all: for a short column those take several times as long.
+    low, high = numbers.item(numbers.argmin()), numbers.item(numbers.argmax())
+    if low == high:
+        return low, high, 0
     steps = numbers[1:] - numbers[:-1]
-    step = steps.item(0) if len(steps) and (steps == steps[0]).all() else 0
-    return int(np.minimum.reduce(numbers)), int(np.maximum.reduce(numbers)), step
+    return low, high, steps.item(0) if steps.argmin() == steps.argmax() else 0
 
 
 extent = Loop(_extent, _extent_in_steps)

@@ -127,8 +127,9 @@ class Fleet:
         if mask is None:
             if len(self._standing_masks) >= _MASKS_MAX:
                 self._standing_masks.clear()
-            mask = self.is_node & self.is_ready & self.constraint_mask(constraints)
-            mask &= self.taints_minded(tolerations) == 0
+            mask = self.is_node & self.is_ready & (self.taints_minded(tolerations) == 0)
+            if constraints:
+                mask &= self.constraint_mask(constraints)
             mask.flags.writeable = False
             self._standing_masks[constraints, tolerations] = mask
         return mask

@@ -224,7 +224,8 @@ class Family:
 
 def pack(value: Any) -> bytes:
     """msgpack, with integer map keys allowed."""
-    return typing.cast("bytes", msgpack.packb(value, use_bin_type=True))
+    # Its buffer grows; to begin with 256 KB costs more than most values do.
+    return typing.cast("bytes", msgpack.Packer(buf_size=256).pack(value))
 
 
 def unpack(data: bytes, length: int, what: str) -> list[Any]:

@@ -77,6 +77,13 @@ class Still:
         if self._stands:
             return now
         found = now.copy()
+        if stop - start == self.high:
+            found[self.free] = 0
+            for block in self._blocks:
+                found[block.rows[: block.count]] = _numbers(block.columns[name], place)[
+                    : block.count
+                ]
+            return found
         free = self.free[(self.free >= start) & (self.free < stop)]
         found[free - start] = 0
         for block in self._blocks:

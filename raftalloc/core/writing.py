@@ -23,7 +23,16 @@ import numpy as np
 from raftalloc.core.allowance import QuotaBurst
 from raftalloc.core.attempts import Kept, Run
 from raftalloc.core.blocks import Columns
-from raftalloc.core.columns import Column, column_of, one_after_another, pack_numbers
+from raftalloc.core.columns import (
+    WIDE,
+    Column,
+    column_of,
+    extent,
+    narrowed,
+    one_after_another,
+    pack_numbers,
+    width_of,
+)
 from raftalloc.core.delegations import BudgetDelegated
 from raftalloc.core.drains import DrainTried
 from raftalloc.core.events import Answered, NodeRegistered, Queued, ReservationMade, WorkloadSet
@@ -153,6 +162,9 @@ def _parts(state: State, still: Still, strings: Strings) -> dict[str, Pieces]:
 
 
 _PACKER = msgpack.Packer()
+_ZEROS, _NO_ROWS = (pack(0),), (pack(b""),)
+_BIN_32, _BIN_32_FROM = b"\xc6", 1 << 16
+"""How so many bytes and more begin (MessagePack specification, "bin format family")."""
 
 
 def _of(value: Any) -> Pieces:
@@ -220,22 +232,26 @@ def write_table(table: Table, still: Still) -> Pieces:
     written: list[list[bytes]] = []
     numbers = np.zeros(still.high if still.high > ROWS_A_STEP else 0, np.int64)
     for name, width in table.widths.items():
-        columns, is_used = [], name not in table.appended
+        columns: list[bytes] = []
+        is_used = name not in table.appended
         for place in range(width):
             packed = yield from _column(still, name, place, numbers)
             yield b""
-            is_used = is_used or bool(packed)
-            columns.append(pack(packed))
+            is_used = is_used or packed not in (_ZEROS, _NO_ROWS)
+            columns += packed
         if is_used:
             written.append([pack(name) + _PACKER.pack_array_header(width), *columns])
     yield _PACKER.pack_map_header(len(written))
     yield from chain.from_iterable(written)
 
 
-def _column(still: Still, name: str, place: int, room: Column) -> Generator[bytes, None, Any]:
+def _column(
+    still: Still, name: str, place: int, room: Column
+) -> Generator[bytes, None, Sequence[bytes]]:
     """One of a table, packed. room: for all its rows, where these are read in steps; else empty."""
     if not len(room):
-        return pack_numbers(still.read(name, place, 0, still.high))
+        whole = still.read(name, place, 0, still.high)
+        return (pack(pack_numbers(whole)),) if np.count_nonzero(whole) or not still.high else _ZEROS
     filled = 0  # half of all columns have nothing but zeros, and are never copied
     for start in range(0, still.high, ROWS_A_STEP):
         some = still.read(name, place, start, min(start + ROWS_A_STEP, still.high))
@@ -244,7 +260,21 @@ def _column(still: Still, name: str, place: int, room: Column) -> Generator[byte
             filled = start + len(some)
             room[start:filled] = some
         yield b""
-    return pack_numbers(room) if filled else 0
+    return (yield from _in_parts(room)) if filled else _ZEROS
+
+
+def _in_parts(numbers: Column) -> Generator[bytes, None, Sequence[bytes]]:
+    """`pack(pack_numbers(numbers))`. At once that touches three times its bytes of new memory: 20 ms for a million."""
+    low, high, step = extent.run(numbers)
+    width = width_of(len(numbers), low, high, step)
+    if width * len(numbers) < _BIN_32_FROM:
+        return (pack(pack_numbers(numbers)),)
+    head = b"" if width == WIDE else _PACKER.pack_array_header(2) + pack(low)
+    parts = [head + _BIN_32 + (width * len(numbers)).to_bytes(4, "big")]
+    for start in range(0, len(numbers), ROWS_A_STEP):
+        yield b""
+        parts.append(narrowed(numbers[start : start + ROWS_A_STEP], low, width))
+    return parts
 
 
 def _of_columns(columns: Columns, strings: Strings) -> Pieces:

@@ -40,6 +40,10 @@ READ_BYTES_MAX: Final = 4 << 20
 """A page of blocks ends once it holds this much, whatever the limit; as JSON in an answer it is ten times that."""
 PRUNE_BLOCKS_MAX: Final = 1000
 _WRITE_BUFFER_BYTES: Final = 16 << 20
+_UNWRITTEN_BYTES: Final = 1 << 20
+"""Little by little: the journal's syncs wait behind all that the disk is given at once."""
+_BACKGROUND_BYTES_PER_S: Final = 64 << 20
+"""Of flushes and compaction together: several times the blocks of 200,000 allocations a second."""
 _BLOCK: Final = b"b"
 _KEY: Final = b"k"
 _NOTE: Final = b"n"
@@ -61,6 +65,7 @@ class RocksStore:
             disk.make_directory(path)
         self._path = path
         self._read_only = read_only
+        self._unsynced_bytes = 0
         self._snapshots = Snapshots(disk, f"{path}/snapshots")
         try:
             self._db: Rdict | None = Rdict(f"{path}/db", options=_options(), access_type=access)
@@ -76,7 +81,11 @@ class RocksStore:
         """Keep several (index, block, keys), in one step."""
         batch = WriteBatch(raw_mode=True)
         _put_all(batch, blocks)
+        self._unsynced_bytes += batch.size_in_bytes()
         self._open_db().write(batch)
+        if self._unsynced_bytes > _UNWRITTEN_BYTES:
+            self._unsynced_bytes = 0
+            await self.sync()
 
     async def read(self, from_index: int, limit: int) -> list[tuple[int, bytes]]:
         """Up to `limit` blocks (or READ_BYTES_MAX of them) from `from_index` on, in order."""
@@ -193,6 +202,8 @@ def _options() -> Options:
     options.set_compression_type(DBCompressionType.lz4())
     options.set_write_buffer_size(_WRITE_BUFFER_BYTES)
     options.set_max_background_jobs(2)
+    options.set_bytes_per_sync(_UNWRITTEN_BYTES)
+    options.set_ratelimiter(_BACKGROUND_BYTES_PER_S, refill_period_us=10_000, fairness=10)
     options.set_max_open_files(256)
     options.set_keep_log_file_num(2)
     return options

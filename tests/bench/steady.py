@@ -2,12 +2,14 @@
 
 `growing`: while they come, and its tables grow. `serving`: messages of 1,000 with leases, one at a time, beside them.
 `snapshot`: the same while its state is written down. `pause` is processor time; `pause_wall` has what the other
-replicas and the caller took of the same core meanwhile.
+replicas and the caller took of the same core meanwhile. `sync` is the journal's longest fdatasync. `even_work` is the
+same arithmetic again and again, while nobody calls: what its longest step has above its median is the machine's doing.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -19,7 +21,7 @@ from tests.bench.figures import quantiles_ms
 from tests.bench.job import record
 from tests.bench.registry import Bench, Context
 from tests.bench.restart import LIVE, QUICK_LIVE
-from tests.bench.stopwatch import pauses
+from tests.bench.stopwatch import SYNC, pauses
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
 
 NAME: Final = "steady"
 SIZE: Final = 1_000
+_EVEN_NUMBERS: Final = 100_000
 _SNAPSHOT: Final = "/raftalloc.api.v1.Admin/Snapshot"
 _SNAPSHOT_SECONDS: Final = 60.0
 
@@ -79,6 +82,17 @@ async def _serve(context: Context, group: ours.Group, caller: Child) -> None:
         await asyncio.gather(load("snapshot"), snapshot())
     with _watched(context, group, "serving"):
         await load("serving")
+    _even_work(context)
+
+
+def _even_work(context: Context) -> None:
+    steps: list[float] = []
+    while sum(steps) < context.seconds:
+        started = time.thread_time()
+        sum(number * number for number in range(_EVEN_NUMBERS))
+        steps.append(time.thread_time() - started)
+    context.figures.add(NAME, "even_work_p50", quantiles_ms(steps)[0], "ms")
+    context.figures.add(NAME, "even_work_pause", max(steps) * 1e3, "ms")
 
 
 @contextmanager
@@ -87,7 +101,10 @@ def _watched(context: Context, group: ours.Group, case: str) -> Iterator[None]:
     file = _file(group.group, group.leader)
     before = len(pauses(file))
     yield
-    found, add = pauses(file)[before:], context.figures.add
+    written, add = pauses(file)[before:], context.figures.add
+    if syncs := [each.wall_ms for each in written if each.what == SYNC]:
+        add(NAME, f"{case}_sync", max(syncs), "ms")
+    found = [each for each in written if each.what != SYNC]
     if found:
         context.say(f"{case}: the longest step was of {max(found).what}")
         add(NAME, f"{case}_pause", max(found).cpu_ms, "ms")

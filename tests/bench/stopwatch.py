@@ -3,12 +3,14 @@
     python -m tests.bench.stopwatch FILE MODULE ARGUMENT...
 
 A line of FILE: the processor's milliseconds, those of the clock, and what it was. The second has what other processes
-took of the same core as well. The collector of garbage runs within steps, and so counts.
+took of the same core as well. The collector of garbage runs within steps, and so counts. Long syncs of the journal are
+written down too: the loop goes on meanwhile, but nobody is granted anything.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import time
 from pathlib import Path
@@ -17,6 +19,7 @@ from typing import Any, Final, NamedTuple
 from tests.bench.sampled import run_as_main
 
 LONG_MS: Final = 1.0
+SYNC: Final = "fdatasync"
 
 
 class Pause(NamedTuple):
@@ -35,7 +38,13 @@ def pauses(file: Path) -> list[Pause]:
 
 def main(file: str, module: str, *arguments: str) -> None:
     """Replace this program by the module, in the same process."""
-    step = asyncio.Handle._run
+    step, sync = asyncio.Handle._run, os.fdatasync
+
+    def timed_sync(descriptor: Any, /) -> None:
+        wall = time.perf_counter()
+        sync(descriptor)
+        if (wall_ms := (time.perf_counter() - wall) * 1e3) > LONG_MS:
+            lines.write(f"0 {wall_ms:.2f} {SYNC}\n".encode())
 
     def timed(handle: Any) -> None:
         callback, cpu, wall = handle._callback, time.thread_time(), time.perf_counter()
@@ -45,9 +54,12 @@ def main(file: str, module: str, *arguments: str) -> None:
             task = getattr(callback, "__self__", None)
             what = task.get_coro() if isinstance(task, asyncio.Task) else callback
             cpu_ms = (time.thread_time() - cpu) * 1e3
-            lines.write(f"{cpu_ms:.2f} {wall_ms:.2f} {getattr(what, '__qualname__', 'other')}\n")
+            lines.write(
+                f"{cpu_ms:.2f} {wall_ms:.2f} {getattr(what, '__qualname__', 'other')}\n".encode()
+            )
 
-    with Path(file).open("w", buffering=1, encoding="utf-8") as lines:
+    with Path(file).open("wb", buffering=0) as lines:
+        os.fdatasync = timed_sync  # type: ignore[assignment]  # nobody names its argument
         asyncio.Handle._run = timed  # type: ignore[method-assign, assignment]  # asyncio has no hook for it
         run_as_main(module, arguments)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgpack
+import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -115,3 +116,20 @@ def test_columns_that_are_written_in_steps_are_the_same_wherever_their_zeros_are
     at_once = b"".join(writing.write_table(table, table.still()))
     monkeypatch.setattr(writing, "ROWS_A_STEP", 4)
     assert b"".join(writing.write_table(table, table.still())) == at_once
+
+
+@pytest.mark.parametrize("rows", [(1 << 16) - 1, 1 << 16])
+def test_long_columns_are_the_same_bytes_in_parts(rows: int, monkeypatch: pytest.MonkeyPatch):
+    each = np.arange(rows)
+    columns = {"zeros": 0, "equal": 7, "even": 9 - 3 * each}
+    columns |= {f"{bits} bits": (each % 5 << bits) - 300 for bits in (1, 9, 20, 50)}
+    table = Table(dict.fromkeys(columns, 1), appended=list(columns))
+    table.make_room(rows)
+    table.high = rows
+    for name, numbers in columns.items():
+        table.columns[name][:rows] = numbers
+    whole = b"".join(writing.write_table(table, table.still()))
+    monkeypatch.setattr(writing, "ROWS_A_STEP", 10_000)
+    pieces = list(writing.write_table(table, table.still()))
+    assert b"".join(pieces) == whole
+    assert max(map(len, pieces)) == 80_000
