@@ -6,6 +6,7 @@ Run         the commands of one such run, by the rows and columns of the state
 members     runs among which there are job arrays
 renewals    runs of renewals, which need no kernel
 expiring    runs of allocations whose time is over
+metered     limits per agent and budgets, around the kernel
 kernel      places and charges them and writes leases down, and stops at the first that does not fit
 bulk        changes what the kernel does not touch, and tells what happened
 """
@@ -19,7 +20,7 @@ from typing import Final
 
 import numpy as np
 
-from raftalloc.core import arrays, bulk, members, renewals
+from raftalloc.core import arrays, bulk, members, metered, renewals
 from raftalloc.core.blocks import Asks
 from raftalloc.core.columns import Column, are_within
 from raftalloc.core.commands import COUNT_MAX, Allocate, Asked, Command, Origin
@@ -225,7 +226,14 @@ def going_together(state: State, run: bulk.Run) -> int:
 
 def decide(state: State, run: bulk.Run) -> int:
     """Place, charge and write them down; how many, up to the first that does not fit."""
-    return run_kernel(state, run.asked, run.told, onlookers(state, run))
+    waiting = onlookers(state, run)
+    if not metered.is_on(state):
+        return run_kernel(state, run.asked, run.told, waiting)
+    admitted = metered.admit(state, run)
+    run = run.first(len(admitted))
+    done = run_kernel(state, run.asked, run.told, waiting) if admitted else 0
+    metered.conclude(state, admitted, done)
+    return done
 
 
 def run_kernel(

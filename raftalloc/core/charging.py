@@ -112,7 +112,7 @@ def beyond_limits(state: State, charge: Charge, chain: list[int]) -> Iterator[Sh
         yield from _not_lent(state, charge, chain)
     yield from _too_many(state, charge, chain)
     if state.quotas.holders.active:
-        yield from _too_much_for_an_agent(state, charge, chain)
+        yield from too_much_for_an_agent(state, charge, chain)
     if state.tell_runs_apart or charge.token:
         yield from over_budget(state, charge, chain)
 
@@ -217,7 +217,8 @@ def _too_many(state: State, charge: Charge, chain: list[int]) -> Iterator[Short]
             yield Short(ALLOCATIONS, row, -1, charge.members, free, most)
 
 
-def _too_much_for_an_agent(state: State, charge: Charge, chain: list[int]) -> Iterator[Short]:
+def too_much_for_an_agent(state: State, charge: Charge, chain: list[int]) -> Iterator[Short]:
+    """Limits for each agent that forbid it, at a chain from the leaf up."""
     quotas, asked = state.quotas, dict(charge.parts)
     for row, column, limit in quotas.holders.deciding(chain):
         if column in asked and row not in quotas.soft:

@@ -10,7 +10,7 @@ from typing import Final
 
 import numpy as np
 
-from raftalloc.core import arrays, batches, bulk
+from raftalloc.core import arrays, batches, bulk, metered
 from raftalloc.core.blocks import Rows
 from raftalloc.core.claims import order_changed
 from raftalloc.core.columns import Column, repeated
@@ -39,8 +39,12 @@ def carry_out(state: State, log: Log, most: int) -> int:
         columns[name][rows].astype(np.int64) for name in ("id", "token", "agent", "principal")
     ]
     asked, told = arrays.giving_back(holders), arrays.nothing_told(0, 0, len(rows))
+    uses = list(metered.given_back(state, rows)) if metered.is_on(state) else []
+    for use in uses:
+        metered.hold(state, use)
     done = batches.run_kernel(state, asked, told, arrays.NOBODY)
     assert done == len(rows), "what is plain can be given back"
+    metered.conclude(state, uses, done)
     wording = Wording((LEASE_EXPIRED, DURATION_ENDED))
     has_run_out = (told.was_to_end_ms > 0) & (told.was_to_end_ms <= state.now_ms)
     agents = wording.add(asked.agents, state.names.texts)

@@ -179,13 +179,15 @@ def _none_of(number: int) -> Columns:
 
 
 def is_plain(state: State) -> bool:
-    """Whether nothing but capacity, `limits` and `onlookers` has a say in what is plainly asked for.
+    """Whether nothing but capacity, `limits`, `metered` and `onlookers` has a say in what is plainly asked for.
 
     `settle` has run. Not done in batches: what is beside soft taints, soft rules of borrowing, a burst that a release
     may end, or anything that is still due.
     """
     return ends_plainly(state) and not (
         state.promises.unchecked
+        or state.budgets.to_look
+        or (state.budgets.by_row and state.budgets.deadlines.due(state.now_ms))
         or state.fleet.is_tainted(soft=True)
         or not state.quotas.soft.keys().isdisjoint(state.quotas.lending.ruled)
         or (state.quotas.soft and state.quotas.adjustments.forces)
@@ -197,13 +199,12 @@ def is_plain(state: State) -> bool:
 def ends_plainly(state: State) -> bool:
     """Whether an allocation that ends is only taken off its suppliers and quotas.
 
-    Not beside victims, migrations, budgets, quotas that know single agents or are overrun.
+    Not beside victims, migrations, budgets that are handed on, or quotas that are overrun.
     """
     return not (
         state.leases.victims
         or state.leases.bereft
-        or state.quotas.holders.active
-        or state.tell_runs_apart
+        or state.delegations.by_id
         or state.quotas.overruns
         # Over, since nothing was used in it: what is used first begins a new period.
         or 0 < state.quotas.past.ends_ms <= state.now_ms

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from raftalloc.core import promising
+from raftalloc.core import metered, promising
 from raftalloc.core.bulk import Run
 from raftalloc.core.lending import NO_LIMIT
 from raftalloc.core.onlookers import standing
@@ -26,6 +26,7 @@ def all_fit(state: State, run: Run) -> bool:
     if (
         state.quotas.lending.active
         or state.quotas.allocations_max
+        or metered.is_on(state)
         or state.reservations.any_booked()
     ):
         return False  # these may stop the kernel too, and are not counted here

@@ -9,6 +9,9 @@ without any quota. Processor time, one at a time.
 `ask and charge in a batch` is what the tree adds to a request of a batch of a thousand: what the compiled loop takes
 with the tree, without what it takes for the same requests with no quota above them.
 
+`batch` is a grant and its release among a thousand of a hundred agents, also where the team has a limit for each
+agent, or a budget.
+
 `a rule, an entry` is what each rule that adjusts a quota adds to an entry, and to the question when the next is wanted:
 of a hundred that are not due, on a fleet that is idle.
 """
@@ -16,7 +19,7 @@ of a hundred that are not due, on a fleet that is idle.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import count
 from math import inf
 from typing import Any, Final, cast
@@ -26,12 +29,14 @@ import numpy as np
 from raftalloc.core import arrays, charging, codec
 from raftalloc.core.adjustments import FLEET, LIMIT, WAITS, Adjustment, Condition
 from raftalloc.core.allowance import Allowance, QuotaNode
+from raftalloc.core.budgets import Budget
 from raftalloc.core.commands import (
     MEDIUM,
     PRIORITY_WITH_FAIR_TREE,
     Allocate,
     ApplyQuotas,
     Asked,
+    Command,
     Entry,
     RegisterNode,
     Release,
@@ -39,7 +44,7 @@ from raftalloc.core.commands import (
     Tick,
 )
 from raftalloc.core.kernel import KERNEL, Run
-from raftalloc.core.machine import apply, next_due_ms
+from raftalloc.core.machine import Applied, apply, next_due_ms
 from raftalloc.core.past import HALF_LIFE_MS
 from raftalloc.core.state import State
 from tests.bench.figures import Figures
@@ -55,6 +60,11 @@ DEMAND: Final = (("cpu", 1000), ("memory", 1024))
 PLENTY: Final = (("cpu", 1 << 40), ("memory", 1 << 40))
 HALF: Final = (("cpu", 1 << 39), ("memory", 1 << 39))
 LENDS: Final = Allowance(nominal=PLENTY, borrowing=HALF, lending=HALF)
+METERS: Final = {
+    "limits": Allowance(),
+    "per agent": Allowance(agent_limits=HALF),
+    "budget": Allowance(budgets=(Budget("cpu", 1 << 40),)),
+}
 
 
 def measure(context: Context) -> None:
@@ -66,6 +76,10 @@ def measure(context: Context) -> None:
         for name in ("none", "limits", "lent", "remembered"):
             context.say(f"a tree of {name}")
             _measure_tree(context.figures, name, times)
+        for name, allowance in METERS.items():
+            context.figures.add(
+                NAME, f"batch, {name}", _in_batches(allowance, times // 2_000), "us"
+            )
         context.say(f"{RULES} rules that adjust quotas")
         per_entry = _ticks(RULES, times // 20) - _ticks(0, times // 20)
         context.figures.add(NAME, "a rule, an entry", per_entry / RULES, "us")
@@ -158,6 +172,33 @@ def _added_in_a_batch(state: State, compiled: Run) -> float:
         KERNEL.run = compiled
     assert best["without"] < inf, "the batch went through the loop"
     return (best["with"] - best["without"]) / BATCH * 1e6
+
+
+def _in_batches(allowance: Allowance, times: int) -> float:
+    """A grant and its release, in us, where the team has these rules."""
+    state, spent = _made("limits"), list[float]()
+
+    def enter(commands: Sequence[Command]) -> Applied:
+        entry = codec.decode_entry(
+            codec.encode_entry(Entry(1, "bench", list(map(Asked, commands))))
+        )
+        start = time.process_time()
+        applied = apply(state, entry, state.index + 1)
+        spent.append(time.process_time() - start)
+        return applied
+
+    enter([ApplyQuotas((QuotaNode("team", "division", PLENTY, allowance=allowance),))])
+    agents = [f"bench_{row % 100}" for row in range(BATCH)]
+    for _ in range(times):
+        held = enter([Allocate(agent, "bench", "", MEDIUM, DEMAND) for agent in agents]).outcomes
+        assert state.live_count() == BATCH, "all of them fit"
+        enter(
+            [
+                Release(each.subject, each.token, agent)
+                for each, agent in zip(held, agents, strict=True)
+            ]
+        )
+    return sum(spent[1:]) / times / BATCH * 1e6
 
 
 def _ticks(rules: int, times: int) -> float:

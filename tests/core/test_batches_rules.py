@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from raftalloc.core import commands
 from raftalloc.core.allowance import NO_COUNT, Allowance, QuotaNode
+from raftalloc.core.budgets import PREEMPT, REFUSE, Budget
 from raftalloc.core.events import Granted
 from raftalloc.core.happenings import Outcomes
+from raftalloc.core.invariants import check
 from raftalloc.core.machine import Applied
+from raftalloc.core.periods import ROLLING
 from tests.core.asking import allocate, node, quota, vector
 from tests.core.dice import Dice, SeededDice
 from tests.core.test_batches_bounds import Twice
@@ -35,6 +40,21 @@ def rules(walk: Walk, dice: Dice) -> None:
     walk.ask(dice, commands.ApplyQuotas((QuotaNode(name, "", limits, allowance=allowance),)))
 
 
+def meters(walk: Walk, dice: Dice) -> None:
+    """Limits per agent and budgets, of that size too."""
+    kind, name = dice.pick(("cpu", "memory", "api_quota")), dice.pick((*QUOTAS, "root"))
+    budget = Budget(
+        kind, dice.pick((0, 50, 5000, 10**6)), ROLLING, 60_000, dice.pick((REFUSE, REFUSE, PREEMPT))
+    )
+    allowance = Allowance(
+        agent_limits=dice.pick(((), vector({kind: 40}), vector({kind: 900}))),
+        agent_allocations_max=dice.pick((NO_COUNT, NO_COUNT, 3, 20)),
+        budgets=dice.pick(((), (budget,))),
+        soft=dice.pick((True, False, False, False)),
+    )
+    walk.ask(dice, commands.ApplyQuotas((QuotaNode(name, "", allowance=allowance),)))
+
+
 def window(start_ms: int, agent_type: str = "a", **demand: int) -> commands.Reserve:
     return commands.Reserve("a", agent_type, "", commands.HIGH, vector(demand), start_ms, 4000)
 
@@ -46,7 +66,9 @@ def book(walk: Walk, dice: Dice) -> None:
     )
 
 
-def ruled_walk(seed: int, crowds: int) -> tuple[int, int]:
+def ruled_walk(
+    seed: int, crowds: int, rules: Callable[[Walk, Dice], None] = rules
+) -> tuple[int, int]:
     """How many commands went together under rules, and beside windows."""
     walk, dice = Walk(judged=False), SeededDice(seed)
     walk.begin(dice)
@@ -77,6 +99,11 @@ def ruled_walk(seed: int, crowds: int) -> tuple[int, int]:
 @pytest.mark.parametrize("seed", range(2))
 def test_crowds_go_on_in_batches_whatever_is_booked_and_ruled(seed):
     assert min(ruled_walk(seed, 30)) > 20
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_crowds_go_on_in_batches_under_budgets_and_limits_per_agent(seed):
+    assert ruled_walk(seed, 30, meters)[0] > 20
 
 
 def granted_together(twice: Twice, applied: Applied) -> int:
@@ -125,3 +152,35 @@ def test_a_provider_fits_best_by_what_a_window_leaves_of_it():
     twice.ask(1, [*providers, window(1000, api_quota=90)])
     granted = told(twice.ask(2, [allocate("a", api_quota=5)] * 4), Granted)
     assert [event.suppliers for event in granted] == [("p100",)] * 2 + [("p50",)] * 2
+
+
+def ruled_by(allowance: Allowance, cores: int = 100) -> Twice:
+    twice = Twice()
+    twice.ask(
+        1, [node("n", cpu=cores), commands.ApplyQuotas((QuotaNode("a", "", allowance=allowance),))]
+    )
+    return twice
+
+
+@pytest.mark.parametrize(
+    "own", [Allowance(agent_limits=cpu(5)), Allowance(agent_allocations_max=5)]
+)
+@pytest.mark.parametrize("cores", [100, 3])
+def test_an_agent_has_in_a_batch_what_it_may_and_what_it_gave_back(own, cores):
+    twice, asking = ruled_by(own, cores), [allocate("a", cpu=1)] * 9
+    first = twice.ask(2, asking)
+    assert granted_together(twice, first) == min(5, cores)
+    back = [commands.Release(each.subject, each.token, "a") for each in first.outcomes[:2]]
+    assert len(told(twice.ask(3, [*back, back[0], *asking]), Granted)) == 2
+    assert check(twice.together) == []
+
+
+def test_a_batch_spends_a_budget_until_it_has_run_out():
+    twice = ruled_by(Allowance(budgets=(Budget("cpu", 100),), agent_limits=cpu(50)))
+    short, long = (allocate("a", cpu=1, duration_ms=each) for each in (10_000, 11_000))
+    assert granted_together(twice, twice.ask(1_000, [short] * 9)) == 9
+    twice.ask(11_000, [commands.Tick()])
+    assert granted_together(twice, twice.ask(50_000, [short, short, long])) == 2, (
+        "90 of 100 are spent"
+    )
+    assert check(twice.together) == []
