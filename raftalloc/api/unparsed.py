@@ -43,7 +43,7 @@ def first_unknown(message: Message) -> int | None:
     for place, byte in enumerate(rest.SerializeToString()[:_TAG_BYTES_MAX]):
         tag |= (byte & 127) << 7 * place
         if byte <= 127:
-            return tag >> 3
+            return int(tag >> 3)
     return None
 
 

@@ -18,6 +18,7 @@ from raftalloc.core.bulk import Run
 from raftalloc.core.columns import Column
 from raftalloc.core.events import Queued
 from raftalloc.core.fleet import Mask
+from raftalloc.core.quantities import FLEET_AMOUNT_MAX
 from raftalloc.core.queues import OVERDUE
 from raftalloc.core.shares import Shares, compare
 from raftalloc.core.state import State
@@ -70,7 +71,7 @@ class _Order:
         mine, theirs = self._classes(priority, waits)
         if waits.behind or mine != theirs:
             return not waits.behind and mine > theirs
-        if mine == OVERDUE or not self._tells_by_share():
+        if mine == OVERDUE or not self._tells_by_share:
             return False
         return all(each < 0 for each in self._compared(quota, self._most, waits, self._least))
 
@@ -83,16 +84,20 @@ class _Order:
             return True
         if self._kinds == [fairness.ANY_KIND] and quota == self._state.quotas.row(waits.agent_type):
             return True
-        compared = self._compared(quota, self._least, waits, self._most)
-        return self._tells_by_share() and all(each >= 0 for each in compared)
+        if not self._tells_by_share:
+            return False
+        return all(each >= 0 for each in self._compared(quota, self._least, waits, self._most))
 
     def _classes(self, priority: int, waits: Queued) -> tuple[int, int]:
         state, waiting = self._state, self._state.queue.requests[waits.request_id]
         classes = ordering.class_of
         return classes(state, priority, None), classes(state, waits.priority, waiting)
 
+    @cached_property
     def _tells_by_share(self) -> bool:
         """Whether shares decide that only rise with what is granted: not those of past use."""
+        if sum(self._run.asked.amounts.tolist()) > FLEET_AMOUNT_MAX:
+            return False  # not checked against anything yet: charged all at once, it might not fit int64
         queue = self._state.queue
         return queue.by_share() and not queue.by_tree() and not self._state.quotas.past.on
 
@@ -118,7 +123,10 @@ class _Order:
     def _least(self) -> State:
         """Without all that is given back."""
         leases = self._state.leases
-        rows = [row for row in map(leases.row, self._run.asked.idents.tolist()) if row >= 0]
+        once = dict.fromkeys(
+            self._run.asked.idents.tolist()
+        )  # whatever callers say, none goes twice
+        rows = [row for row in map(leases.row, once) if row >= 0]
         given = (
             (leases.get(row, "quota"), kind, amount)
             for row in rows

@@ -18,7 +18,7 @@ from raftalloc.core.columns import Column, unpack_column
 from raftalloc.core.stills import Still
 
 _ROWS_MIN = 64
-_ROWS_FEW = 1 << 13
+_ROWS_FEW = 1 << 15
 _ROWS_MANY = 1 << 23
 """Room beyond _ROWS_FEW: 32 MB and more a column, which C libraries map instead of cutting it from their heap."""
 _STAGGER_BYTES = 3 * 64

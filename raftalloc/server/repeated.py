@@ -93,7 +93,7 @@ def _whole(requests: Sequence[bytes], principal: str, forms: Forms) -> Requests 
         sequence=[b"".join(sequences)],
     )
     rows = packed.whole(columns, principal, forms)
-    return rows and Requests(rows, list(places), form)
+    return None if rows is None else Requests(rows, list(places), form)
 
 
 def _apart(data: bytes) -> tuple[bytes, bytes, bytes]:

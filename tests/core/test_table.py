@@ -121,7 +121,7 @@ def test_columns_that_are_written_in_steps_are_the_same_wherever_their_zeros_are
 @pytest.mark.parametrize("rows", [(1 << 16) - 1, 1 << 16])
 def test_long_columns_are_the_same_bytes_in_parts(rows: int, monkeypatch: pytest.MonkeyPatch):
     each = np.arange(rows)
-    columns = {"zeros": 0, "equal": 7, "even": 9 - 3 * each}
+    columns = {"zeros": 0 * each, "equal": 0 * each + 7, "even": 9 - 3 * each}
     columns |= {f"{bits} bits": (each % 5 << bits) - 300 for bits in (1, 9, 20, 50)}
     table = Table(dict.fromkeys(columns, 1), appended=list(columns))
     table.make_room(rows)
