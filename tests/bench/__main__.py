@@ -79,6 +79,7 @@ BENCHES: Final[dict[str, Bench]] = {
 }
 STANDARD: Final = (
     "kernel", "raft", "unary", "batch", "stream", "mixed", "watch", "steady", "restart", "catchup", "scale", "replay",
+    "reads", "memory",
 )  # fmt: skip
 """What is measured where nothing is named; `floor` comes with most of them."""
 FAILURES: Final = (RaftallocError, ChildFailed, AssertionError, OSError)

@@ -1,9 +1,11 @@
 """How long a leader keeps everybody waiting: the longest steps of its event loop, with 1,000,000 live allocations.
 
 `growing`: while they come, and its tables grow. `serving`: messages of 1,000 with leases, one at a time, beside them.
-`snapshot`: the same while its state is written down. `pause` is processor time; `pause_wall` has what the other
-replicas and the caller took of the same core meanwhile. `sync` is the journal's longest fdatasync. `even_work` is the
-same arithmetic again and again, while nobody calls: what its longest step has above its median is the machine's doing.
+`snapshot`: the same while its state is written down. `full`: eight at a time, so that entries are as long as may be.
+
+`pause` is processor time; `pause_wall` has what the other replicas and the caller took of the same core meanwhile.
+`sync` is the journal's longest fdatasync. `even_work` is the same arithmetic again and again, while nobody calls: what
+its longest step has above its median is the machine's doing.
 """
 
 from __future__ import annotations
@@ -68,8 +70,10 @@ async def measure(context: Context) -> None:
 
 
 async def _serve(context: Context, group: ours.Group, caller: Child) -> None:
-    async def load(case: str) -> None:
-        found = await caller.ask("load", callers=1, seconds=context.seconds, lease_ms=LEASE_MS)
+    async def load(case: str, callers: int = 1) -> None:
+        found = await caller.ask(
+            "load", callers=callers, seconds=context.seconds, lease_ms=LEASE_MS
+        )
         record(context.figures, NAME, case, found, {})
 
     async def snapshot() -> None:
@@ -82,6 +86,8 @@ async def _serve(context: Context, group: ours.Group, caller: Child) -> None:
         await asyncio.gather(load("snapshot"), snapshot())
     with _watched(context, group, "serving"):
         await load("serving")
+    with _watched(context, group, "full"):
+        await load("full", callers=8)
     _even_work(context)
 
 

@@ -87,7 +87,7 @@ def of_a_holder(dice: Dice, twice: Twice, granted: list[Granted]) -> Command:
         [*known, (twice.alone.next_id, twice.alone.token + 1, "a"), ((1 << 63) - 1, 1, "a")]
     )
     token, agent = dice.pick([(token, agent)] * 6 + [(1, agent), (token, "nobody")])
-    return dice.pick([Release(ident, token, agent)] * 3 + [Renew(ident, token, agent)])
+    return Release(ident, token, agent) if dice.pick(range(4)) else Renew(ident, token, agent)
 
 
 def of_an_operator(dice: Dice, now_ms: int) -> Command:
