@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -42,7 +43,8 @@ class Process:
         """
         log.parent.mkdir(parents=True, exist_ok=True)
         appending = os.O_WRONLY | os.O_CREAT | os.O_APPEND
-        pid = os.posix_spawn(
+        start = partial(
+            os.posix_spawn,
             sys.executable,
             [sys.executable, "-m", module, *arguments],
             os.environ,
@@ -51,9 +53,13 @@ class Process:
                 (os.POSIX_SPAWN_OPEN, 1, str(log), appending, 0o644),
                 (os.POSIX_SPAWN_DUP2, 1, 2),
             ],
-            setsid=True,
             setsigdef=_RESET,
         )
+        try:
+            pid = start(setsid=True)
+        except NotImplementedError:
+            # A Python that was built for old C libraries, as conda's is. Ctrl-C reaches no other group either.
+            pid = start(setpgroup=0)
         return cls(pid, _started_ticks(pid))
 
     def alive(self) -> bool:
