@@ -57,15 +57,15 @@ async def _come_back(
     try:
         await group.wait_answering(follower)
         up = time.perf_counter()
-        spent = cpu_seconds(group.pid(follower), children=False)
         await _reach(group, follower, wanted)
         there = time.perf_counter()
     finally:
         is_back.set()
-    spent = cpu_seconds(group.pid(follower), children=False) - spent
+    spent = cpu_seconds(group.pid(follower), children=False)
     figures.add(NAME, "since its process began", there - started, "s")
     figures.add(NAME, "since it is up", there - up, "s")
-    figures.add(NAME, "events", events / (there - up), "1/s")
+    # Its start counts: it may have caught up with much before it answers for the first time.
+    figures.add(NAME, "events", events / (there - started), "1/s")
     figures.add(NAME, "processor", spent / events * 1e6, "us/event")
     await serving
 
