@@ -92,32 +92,27 @@ def of_a_holder(dice: Dice, twice: Twice, granted: list[Granted]) -> Command:
 
 def of_an_operator(dice: Dice, now_ms: int) -> Command:
     name = dice.pick(list(TREE))
-    return dice.pick(
-        (
-            commands.ApplyQuotas(
-                (
-                    QuotaNode(
-                        name, TREE[name], dice.pick(((), cpu(6))), allowance=dice.pick(ALLOWANCES)
-                    ),
-                )
-            ),
-            commands.SetQueue(
-                order=dice.pick(commands.ORDERS),
-                backfill=dice.pick(commands.BACKFILLS),
-                half_life_ms=dice.pick((0, 0, 60_000)),
-            ),
-            commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0, grace_ms=1000),
-            window(now_ms + dice.pick((0, 1000)), name, cpu=2),
-            node(
-                "m",
-                cpu=dice.pick((3, 30)),
-                memory=dice.pick((20, AMOUNT_MAX)),
-                disk=dice.pick((0, 5)),
-            ),
-            commands.Cordon("m"),
-            commands.RemoveNode("m"),
-        )
+    choices: tuple[Command, ...] = (
+        commands.ApplyQuotas(
+            (QuotaNode(name, TREE[name], dice.pick(((), cpu(6))), allowance=dice.pick(ALLOWANCES)),)
+        ),
+        commands.SetQueue(
+            order=dice.pick(commands.ORDERS),
+            backfill=dice.pick(commands.BACKFILLS),
+            half_life_ms=dice.pick((0, 0, 60_000)),
+        ),
+        commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0, grace_ms=1000),
+        window(now_ms + dice.pick((0, 1000)), name, cpu=2),
+        node(
+            "m",
+            cpu=dice.pick((3, 30)),
+            memory=dice.pick((20, AMOUNT_MAX)),
+            disk=dice.pick((0, 5)),
+        ),
+        commands.Cordon("m"),
+        commands.RemoveNode("m"),
     )
+    return dice.pick(choices)
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
