@@ -7,10 +7,13 @@ loop's clock, a socket, a file or a subprocess but through one of Clock, Disk, N
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
+
+UNSYNCED_BYTES_MAX: Final = 1 << 20
+"""Of a long file, and of the event store: the journal's next sync waits behind all that the disk was given."""
 
 
 class Timer(Protocol):

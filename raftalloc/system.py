@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.ports import UNSYNCED_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -25,8 +26,6 @@ if TYPE_CHECKING:
     from raftalloc.ports import StreamOwner
 
 READ_BUFFER_BYTES: Final = 256 << 10
-UNSYNCED_BYTES_MAX: Final = 1 << 20
-"""Of a long file: the journal's next sync, and with it every caller, waits behind all that the disk was given."""
 WRITE_BUFFER_BYTES: Final = 256 << 10
 """Of one connection; what is above waits with its owner."""
 UNACKNOWLEDGED_MILLISECONDS: Final = 10_000

@@ -4,7 +4,7 @@
     k + key + 0x00 + index       the block at `index` is found under `key`
     n                            the note of `set_note`
 
-A block and its keys are written in one batch. Writes go to RocksDB's log without a sync: what a power cut takes from
+A block and its keys are written in one batch. RocksDB's log is synced once a megabyte: what a power cut takes from
 the end comes back from the Raft journal, which has all that is not synced here. A torn end of that log is cut; damage
 before it is an error. Values are bytes (raw mode: rocksdict would pickle). Scans check the iterator's status, or a
 damaged block would look like the end of the data. rocksdict holds the GIL: a group runs this in a process of its own
@@ -27,6 +27,7 @@ from rocksdict import (
 )
 
 from raftalloc.errors import DataDirectoryError
+from raftalloc.ports import UNSYNCED_BYTES_MAX
 from raftalloc.storage.snapshots import Snapshots
 
 if TYPE_CHECKING:
@@ -40,8 +41,6 @@ READ_BYTES_MAX: Final = 4 << 20
 """A page of blocks ends once it holds this much, whatever the limit; as JSON in an answer it is ten times that."""
 PRUNE_BLOCKS_MAX: Final = 1000
 _WRITE_BUFFER_BYTES: Final = 16 << 20
-_UNWRITTEN_BYTES: Final = 1 << 20
-"""Little by little: the journal's syncs wait behind all that the disk is given at once."""
 _BACKGROUND_BYTES_PER_S: Final = 64 << 20
 """Of flushes and compaction together: several times the blocks of 200,000 allocations a second."""
 _BLOCK: Final = b"b"
@@ -83,7 +82,7 @@ class RocksStore:
         _put_all(batch, blocks)
         self._unsynced_bytes += batch.size_in_bytes()
         self._open_db().write(batch)
-        if self._unsynced_bytes > _UNWRITTEN_BYTES:
+        if self._unsynced_bytes > UNSYNCED_BYTES_MAX:
             self._unsynced_bytes = 0
             await self.sync()
 
@@ -202,7 +201,7 @@ def _options() -> Options:
     options.set_compression_type(DBCompressionType.lz4())
     options.set_write_buffer_size(_WRITE_BUFFER_BYTES)
     options.set_max_background_jobs(2)
-    options.set_bytes_per_sync(_UNWRITTEN_BYTES)
+    options.set_bytes_per_sync(UNSYNCED_BYTES_MAX)
     options.set_ratelimiter(_BACKGROUND_BYTES_PER_S, refill_period_us=10_000, fairness=10)
     options.set_max_open_files(256)
     options.set_keep_log_file_num(2)

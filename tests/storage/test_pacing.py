@@ -1,0 +1,33 @@
+"""The disk is given little at a time: the journal's syncs wait behind all of it."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from unittest.mock import patch
+
+from raftalloc.ports import UNSYNCED_BYTES_MAX
+from raftalloc.storage.rocks import RocksStore
+from raftalloc.system import SystemDisk
+from tests.conftest import Run
+
+
+def test_a_long_file_is_synced_part_by_part_and_is_whole(tmp_path: Path):
+    content, sizes = os.urandom(2 * UNSYNCED_BYTES_MAX + 1), list[int]()
+    with patch("os.fdatasync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size)):
+        SystemDisk().write(str(tmp_path / "state"), content)
+    assert sizes == [UNSYNCED_BYTES_MAX, 2 * UNSYNCED_BYTES_MAX]
+    assert (tmp_path / "state").read_bytes() == content
+
+
+def test_the_event_store_syncs_by_what_it_was_given(tmp_path: Path, run: Run):
+    async def story() -> list[int]:
+        store, counts = RocksStore(SystemDisk(), str(tmp_path)), []
+        with patch.object(store, "sync", wraps=store.sync) as sync:
+            for index in range(1, 6):
+                await store.append(index, bytes(UNSYNCED_BYTES_MAX // 2), ["key"])
+                counts.append(sync.await_count)
+        await store.close()
+        return counts
+
+    assert run(story()) == [0, 1, 1, 2, 2]
