@@ -123,9 +123,8 @@ class _Order:
     def _least(self) -> State:
         """Without all that is given back."""
         leases = self._state.leases
-        once = dict.fromkeys(
-            self._run.asked.idents.tolist()
-        )  # whatever callers say, none goes twice
+        # Whatever callers say, none goes twice.
+        once = dict.fromkeys(self._run.asked.idents.tolist())
         rows = [row for row in map(leases.row, once) if row >= 0]
         given = (
             (leases.get(row, "quota"), kind, amount)

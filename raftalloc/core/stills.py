@@ -80,9 +80,8 @@ class Still:
         if stop - start == self.high:
             found[self.free] = 0
             for block in self._blocks:
-                found[block.rows[: block.count]] = _numbers(block.columns[name], place)[
-                    : block.count
-                ]
+                before = _numbers(block.columns[name], place)[: block.count]
+                found[block.rows[: block.count]] = before
             return found
         free = self.free[(self.free >= start) & (self.free < stop)]
         found[free - start] = 0
