@@ -1,6 +1,7 @@
 """Batches of callers who mean no good, on a fleet so small that everything meets: the same as one by one.
 
 A batch reckons with all of its commands before it knows which are refused. An exception there would stop every replica.
+For a longer search: `HOSTILE_SEEDS=1000 ./scripts/test tests/core/test_batches_hostile.py`.
 """
 
 from __future__ import annotations
