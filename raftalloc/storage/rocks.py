@@ -42,7 +42,7 @@ READ_BYTES_MAX: Final = 4 << 20
 PRUNE_BLOCKS_MAX: Final = 1000
 _WRITE_BUFFER_BYTES: Final = 16 << 20
 _BACKGROUND_BYTES_PER_S: Final = 64 << 20
-"""Of flushes and compaction together: several times the blocks of 200,000 allocations a second."""
+"""Of flushes and compaction together: too little for a lasting 20 MB/s of blocks (docs/performance.md)."""
 _BLOCK: Final = b"b"
 _KEY: Final = b"k"
 _NOTE: Final = b"n"
