@@ -79,9 +79,7 @@ def test_a_lock_is_held_against_other_processes_and_goes_with_its_holder(tmp_pat
 def test_a_free_port_can_be_bound_and_a_taken_one_cannot(free_ports: Callable[[int], list[int]]):
     (port,) = free_ports(1)
     assert SystemNet().can_bind("127.0.0.1", port)
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", port))
-        taken.listen(1)
+    with socket.create_server(("127.0.0.1", port)):
         assert not SystemNet().can_bind("127.0.0.1", port)
 
 

@@ -45,9 +45,7 @@ def test_a_taken_port_is_named(tmp_path: Path, run: Run, free_ports: Callable[[i
     ports = free_ports(3)
 
     async def story() -> None:
-        with socket.socket() as other:
-            other.bind(("127.0.0.1", ports[0]))
-            other.listen(1)
+        with socket.create_server(("127.0.0.1", ports[0])):
             group = Group(tmp_path, 3, ports)
             with pytest.raises(ConfigError, match=f"port {ports[0]} on 127.0.0.1 is in use"):
                 await group.make("a").start()
