@@ -15,7 +15,7 @@ from typing import Any, get_args
 
 import numpy as np
 
-from raftalloc.core.blocks import Lazy, Rows
+from raftalloc.core.blocks import Columns, Lazy, Rows
 from raftalloc.core.columns import Column, says_one
 from raftalloc.core.distinct import distinct
 from raftalloc.core.events import Event, Happened
@@ -152,29 +152,46 @@ def count_types(happened: Iterable[Happened]) -> dict[type[Event], int]:
 
 
 def only(
-    happened: Iterable[Happened], of: type[Event], name: str, numbers: Collection[int]
+    happened: Iterable[Happened], of: type[Event], name: str, values: Collection[object]
 ) -> list[Any]:
-    """Events of a type that have one of these numbers in a field. Of columns, objects are made of no others."""
+    """Return the events of one type whose field `name` is in `values`, without decoding the others."""
     if not isinstance(happened, Happenings):
-        return [event for event in of_types(happened, of) if getattr(event, name) in numbers]
+        return [event for event in of_types(happened, of) if getattr(event, name) in values]
     columns = happened.rows.columns.get(EVENTS.numbers[of])
     if columns is None:
         return []
-    return columns.take(np.flatnonzero(np.isin(columns.column(name), list(numbers)))).records()
+    decoded, indices = _decode_field(columns, name)
+    matches = np.array([value in values for value in decoded], np.bool_)
+    return columns.take(np.flatnonzero(matches[indices])).records()
 
 
-def count_by(happened: Iterable[Happened], of: type[Event], name: str) -> dict[str, int]:
-    """How many events of a type there are, by a text of theirs."""
+def count_by(happened: Iterable[Happened], of: type[Event], name: str) -> dict[Any, int]:
+    """Count the events of one type by the value of field `name`."""
     if not isinstance(happened, Happenings):
         return dict(Counter(getattr(event, name) for event in of_types(happened, of)))
     columns = happened.rows.columns.get(EVENTS.numbers[of])
     if columns is None:
         return {}
-    found: Counter[str] = Counter()
-    places, which = distinct(columns.column(name))
-    for place, count in zip(places, np.bincount(which).tolist(), strict=True):
-        found[columns.texts[place]] += count
-    return dict(found)
+    counts: Counter[Any] = Counter()
+    decoded, indices = _decode_field(columns, name)
+    for value, count in zip(decoded, np.bincount(indices).tolist(), strict=True):
+        counts[value] += count
+    return dict(counts)
+
+
+def _decode_field(columns: Columns, name: str) -> tuple[list[Any], Column]:
+    """Return a field's values (possibly with duplicates) and each record's index into them.
+
+    A raw column holds integers, string table indices or list lengths, so only the field's type can decode it.
+    """
+    field, streams = columns.layout.field(name), columns.streams.get(name)
+    if streams is None:
+        return [field.default], np.zeros(columns.count, np.int64)
+    if field.type.widths:
+        lists = field.type.join([stream.tolist() for stream in streams], columns.texts)
+        return lists, np.arange(columns.count)
+    numbers, indices = distinct(streams[0])
+    return field.type.join([numbers], columns.texts), indices
 
 
 class Log:

@@ -5,10 +5,14 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 
+import numpy as np
+
 from raftalloc.core import events
 from raftalloc.core.adjustments import QuotaAdjusted
 from raftalloc.core.allowance import QuotaBurst, QuotaPassed
-from raftalloc.core.budgets import BudgetReached
+from raftalloc.core.blocks import Rows
+from raftalloc.core.events import BudgetReached
+from raftalloc.core.happenings import EVENTS, Happenings
 from raftalloc.core.records import KindUse
 from raftalloc.telemetry.metrics import Metrics, Sample
 
@@ -103,6 +107,14 @@ def test_what_happened_is_counted():
     assert found["raftalloc_rpcs_open"] == 0
     assert found['raftalloc_rpcs_total{code="OK",method="Allocator/Allocate"}'] == 1
     assert found["raftalloc_commit_seconds_count"] == 1
+
+
+def test_budget_threshold_in_a_batch_is_counted():
+    metrics = Metrics(replica_id="n1", cluster_id="c", version="1")
+    reached = BudgetReached("team", "cpu", 3, 0, 800, 10, 8, 0, 9)
+    metrics.decided(1, Happenings(Rows.of(EVENTS, [reached]), np.zeros(1, np.int64)))
+    found = values(metrics.render().decode())
+    assert found['raftalloc_budgets_reached_total{thousandths="800"}'] == 1
 
 
 def test_gauges_are_read_when_asked_for():
