@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from raftalloc.core import budget_events, delegating, profiles
+from raftalloc.core import budget_events, profiles
 from raftalloc.core.claims import leave_queue, order_changed, promise_dropped
 from raftalloc.core.events import Ended, Granted, LeaderTook, Renewed, Resized
 from raftalloc.core.formats import text_of_nested
@@ -135,7 +135,7 @@ def _charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
     if state.budgets.by_row:
         budget_events.used(state, quota)
     if state.delegations.by_id:
-        delegating.charged(state, row, sign)
+        budget_events.charge_delegation(state, row, sign)
     forget_shares(state, quota)
     for supplier in rows:
         state.fleet.allocations[supplier] += sign
@@ -171,7 +171,7 @@ def ended(state: State, event: Ended) -> None:
     order_changed(state)
     _charge(state, row, state.leases.parts(row), -1)
     if state.delegations.by_id:
-        delegating.left(state, row)
+        budget_events.prune_delegation(state, row)
     labels = state.leases.get(row, "labels")
     if labels:
         state.labelled.remove(row, labels_of_text(state.names.text(labels)))
@@ -211,10 +211,10 @@ def renewed(state: State, event: Renewed) -> None:
     state.leases.set(row, "expires_ms", event.expires_ms)
     longer = state.leases.get(row, "ends_ms") != event.ends_ms and bool(state.delegations.by_id)
     if longer:
-        delegating.charged(state, row, -1)
+        budget_events.charge_delegation(state, row, -1)
     state.leases.set(row, "ends_ms", event.ends_ms)
     if longer:
-        delegating.charged(state, row, +1)
+        budget_events.charge_delegation(state, row, +1)
     state.leases.watch(row)
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftalloc.core.adjustments import Adjustment
-from raftalloc.core.budgets import Budget
+from raftalloc.core.periods import MONTH, WARNINGS, longest_ms
 from raftalloc.core.quantities import Vector
 
 NO_COUNT: Final = -1
@@ -24,6 +24,44 @@ SAME_WEIGHT: Final = -1
 ANY_NUMBER: Final = 1 << 50
 """Of allocations: above any count."""
 
+REFUSE: Final = 1
+PREEMPT: Final = 2
+AT_ZERO_NAMES: Final = {REFUSE: "refuse", PREEMPT: "preempt"}
+WARNINGS_MAX: Final = 8
+BUDGETS_MAX: Final = 16
+"""Of one quota node."""
+SECOND_MS: Final = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """amount: unit-seconds in a period. length_ms: of a rolling one. warnings: thousandths at which an event says so.
+
+    at_zero: REFUSE what is new, or PREEMPT what runs as well, after its grace.
+    """
+
+    kind: str
+    amount: int
+    period: int = MONTH
+    length_ms: int = 0
+    at_zero: int = REFUSE
+    warnings: tuple[int, ...] = WARNINGS
+
+    @property
+    def key(self) -> tuple[str, int, int]:
+        """What tells the budgets of a node apart: it has one for each kind and period."""
+        return self.kind, self.period, self.length_ms
+
+    @property
+    def total(self) -> int:
+        """In unit-ms."""
+        return self.amount * SECOND_MS
+
+    @property
+    def longest_ms(self) -> int:
+        """What runs longer than this is asked for no more at once."""
+        return longest_ms(self.period, self.length_ms)
+
 
 @dataclass(frozen=True, slots=True)
 class Allowance:
@@ -33,7 +71,7 @@ class Allowance:
     the node; the nearest node above an agent type that names a kind decides. allocations_max, agent_allocations_max:
     live allocations at and below it, and of each agent there. soft: what this node's rules and limits forbid is granted
     and marked. refuse_unknown (of `default`): agent types that nobody set a quota for are refused.
-    budgets: see the module. grace_ms: how long holders have where the node has more than its rules allow (`overruns`).
+    budgets: see `Budget`. grace_ms: how long holders have where the node has more than its rules allow (`overruns`).
     burst: how far its limits may be passed, in thousandths of them, 0: not at all; for burst_ms at a time, by requests
     of burst_priority and above (`bursts`). adjustments: rules that change all this by themselves, each of another name.
     """

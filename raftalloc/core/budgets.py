@@ -7,8 +7,6 @@ is one canonical unit for one millisecond (UNIT-MS), as in the ledger; records t
 
 A ROLLING period goes on in STEPS: what counts is the step that runs and the STEPS before it, so that no span of its
 length holds more than the amount, and what was spent comes back a step late.
-
-Storage formats: append fields with defaults, never rename or reorder.
 """
 
 from __future__ import annotations
@@ -17,87 +15,18 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from raftalloc.core.allowance import PREEMPT, SECOND_MS, Budget
 from raftalloc.core.deadlines import Deadlines
+from raftalloc.core.events import BudgetReached, BudgetRenewed
 from raftalloc.core.periods import (
     ALL,
-    MONTH,
     ROLLING,
     STEPS,
-    WARNINGS,
     end_after,
-    longest_ms,
     step_ms,
 )
 
-REFUSE: Final = 1
-PREEMPT: Final = 2
-AT_ZERO_NAMES: Final = {REFUSE: "refuse", PREEMPT: "preempt"}
-WARNINGS_MAX: Final = 8
-BUDGETS_MAX: Final = 16
-"""Of one quota node."""
-SECOND_MS: Final = 1000
 _NUMBER_MAX: Final = (1 << 63) - 1
-
-
-@dataclass(frozen=True, slots=True)
-class Budget:
-    """amount: unit-seconds in a period. length_ms: of a rolling one. warnings: thousandths at which an event says so.
-
-    at_zero: REFUSE what is new, or PREEMPT what runs as well, after its grace.
-    """
-
-    kind: str
-    amount: int
-    period: int = MONTH
-    length_ms: int = 0
-    at_zero: int = REFUSE
-    warnings: tuple[int, ...] = WARNINGS
-
-    @property
-    def key(self) -> tuple[str, int, int]:
-        """What tells the budgets of a node apart: it has one for each kind and period."""
-        return self.kind, self.period, self.length_ms
-
-    @property
-    def total(self) -> int:
-        """In unit-ms."""
-        return self.amount * SECOND_MS
-
-    @property
-    def longest_ms(self) -> int:
-        """What runs longer than this is asked for no more at once."""
-        return longest_ms(self.period, self.length_ms)
-
-
-@dataclass(frozen=True, slots=True)
-class BudgetReached:
-    """So many thousandths of a budget are spent; ALL: nothing is left until the period ends at ends_ms.
-
-    amount, spent: unit-seconds; spent_ms: what is spent beyond those, in unit-ms.
-    """
-
-    quota: str
-    kind: str
-    period: int
-    length_ms: int
-    thousandths: int
-    amount: int
-    spent: int
-    spent_ms: int
-    ends_ms: int
-
-
-@dataclass(frozen=True, slots=True)
-class BudgetRenewed:
-    """A period (of a rolling one: a step) is over, with so much spent in it; the next one ends at ends_ms."""
-
-    quota: str
-    kind: str
-    period: int
-    length_ms: int
-    spent: int
-    spent_ms: int
-    ends_ms: int
 
 
 @dataclass(slots=True)

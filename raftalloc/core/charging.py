@@ -17,8 +17,7 @@ from functools import partial
 from typing import Final
 
 from raftalloc.core import adjusting, adjustments, bursts, rejections
-from raftalloc.core.allowance import ANY_NUMBER, QuotaPassed
-from raftalloc.core.budgets import SECOND_MS
+from raftalloc.core.allowance import ANY_NUMBER, SECOND_MS, QuotaPassed
 from raftalloc.core.delegating import left_beside
 from raftalloc.core.events import Granted
 from raftalloc.core.lending import NO_LIMIT, UNSET, Headroom

@@ -14,8 +14,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftalloc.core.allowance import QuotaNode
-from raftalloc.core.delegations import DelegateBudget, ReturnBudget
-from raftalloc.core.measures import MeasureNode
 from raftalloc.core.quantities import Vector
 from raftalloc.core.terms import NO_TERMS, Terms
 
@@ -364,6 +362,38 @@ class ApplyQuotas:
     nodes: tuple[QuotaNode, ...] = ()
     deleted: tuple[tuple[str, int], ...] = ()
     initial: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class MeasureNode:
+    """A node's own report: kind -> thousandths of its capacity in use. Counts for valid_ms; empty: takes it back."""
+
+    node_id: str
+    shares: Vector
+    valid_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class DelegateBudget:
+    """Hand on a part of a budget. token: digest of the new one. parent: digest of the one it is a part of, or empty.
+
+    quota: whose budget, where it has no parent: at or above the agent's type; empty: the nearest that has one.
+    """
+
+    token: str
+    agent_id: str
+    agent_type: str
+    amounts: Vector
+    ttl_ms: int
+    parent: str = ""
+    quota: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ReturnBudget:
+    """End a delegation, and all that were made of it."""
+
+    delegation_id: int
 
 
 Command = (

@@ -4,18 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
-from raftalloc.core import deadlines, rejections
-from raftalloc.core.budgets import SECOND_MS
-from raftalloc.core.delegations import (
-    DELEGATIONS_MAX,
-    RETURNED,
-    BudgetDelegated,
-    DelegateBudget,
-    Delegation,
-    DelegationEnded,
-    ReturnBudget,
-)
-from raftalloc.core.events import Event
+from raftalloc.core import rejections
+from raftalloc.core.allowance import SECOND_MS
+from raftalloc.core.commands import DelegateBudget, ReturnBudget
+from raftalloc.core.delegations import DELEGATIONS_MAX, RETURNED, Delegation
+from raftalloc.core.events import BudgetDelegated, DelegationEnded, Event
 from raftalloc.core.records import DONE, Outcome
 from raftalloc.core.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.state import State
@@ -28,9 +21,6 @@ def token_of(state: State, row: int) -> str:
     """The digest of the token that an allocation was asked for with; empty: none."""
     wish = state.leases.get(row, "wish")
     return wish_of_text(state.names.text(wish)).terms.budget if wish else ""
-
-
-# -- decisions -------------------------------------------------------------------------------------
 
 
 def delegate(state: State, command: DelegateBudget, principal: str) -> Decision:
@@ -136,58 +126,3 @@ def end(state: State, delegation_id: int, reason: str) -> Generator[Event, None,
         one = state.delegations.by_id[ident]
         left = tuple((kind, amount // SECOND_MS) for kind, amount in one.left.items())
         yield DelegationEnded(ident, reason, one.made.agent_id, left)
-
-
-# -- what events change ----------------------------------------------------------------------------
-
-
-def changed(state: State, event: BudgetDelegated | DelegationEnded) -> None:
-    """A delegation begins, and is taken off the one above; or it is over, and what is left goes back."""
-    table, ident = state.delegations, event.delegation_id
-    if isinstance(event, BudgetDelegated):
-        one = table.add(event)
-        table.give_back(event.parent, {kind: -amount for kind, amount in one.left.items()})
-        state.next_id = max(state.next_id, ident + 1)
-        state.deadlines.push(event.expires_ms, deadlines.DELEGATION, ident)
-        return
-    one = table.by_id[ident]
-    left, one.left, one.closed = one.left, dict.fromkeys(one.left, 0), True
-    table.give_back(one.made.parent, left)
-    table.forget_idle(ident)
-    state.freed.everything = True
-
-
-def charged(state: State, row: int, sign: int) -> None:
-    """An allocation takes off what it may use until its end, or gives back what of that is still to come."""
-    one = state.delegations.by_token.get(token_of(state, row))
-    ends_ms = state.leases.get(row, "ends_ms")
-    if one is None or not ends_ms:
-        return
-    span_ms, back = max(0, ends_ms - state.now_ms), dict[str, int]()
-    for column, amount, _ in state.leases.parts(row):
-        kind = state.kinds.names[column]
-        if kind in one.left:
-            back[kind] = -sign * amount * span_ms
-    link(state, row, sign)
-    state.delegations.give_back(one.made.delegation_id, back)
-
-
-def left(state: State, row: int) -> None:
-    """An allocation is gone: what it ran under may be over, with nothing under it any more."""
-    one = state.delegations.by_token.get(token_of(state, row))
-    if one is not None:
-        state.delegations.forget_idle(one.made.delegation_id)
-
-
-def link(state: State, row: int, sign: int) -> None:
-    """Count an allocation among what runs under its delegation, or no longer."""
-    one = state.delegations.by_token.get(token_of(state, row))
-    ends_ms = state.leases.get(row, "ends_ms")
-    if one is None or not ends_ms:
-        return
-    one.holders += sign
-    for column, amount, _ in state.leases.parts(row):
-        kind = state.kinds.names[column]
-        if kind in one.left:
-            one.rate[kind] = one.rate.get(kind, 0) + sign * amount
-            one.ends[kind] = one.ends.get(kind, 0) + sign * amount * ends_ms

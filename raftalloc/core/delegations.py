@@ -7,8 +7,6 @@ taken off it in the same way. When it is over, what is left goes back to where i
 runs under it when that ends.
 
 Amounts in records are unit-seconds, kept ones unit-ms (`budgets`).
-
-Storage formats: append fields with defaults, never rename or reorder.
 """
 
 from __future__ import annotations
@@ -17,62 +15,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftalloc.core.budgets import SECOND_MS
-from raftalloc.core.quantities import Vector
+from raftalloc.core.allowance import SECOND_MS
+from raftalloc.core.events import BudgetDelegated
 
 DELEGATIONS_MAX: Final = 4_096
 RETURNED: Final = "RETURNED"
 EXPIRED: Final = "EXPIRED"
-
-
-@dataclass(frozen=True, slots=True)
-class DelegateBudget:
-    """Hand on a part of a budget. token: digest of the new one. parent: digest of the one it is a part of, or empty.
-
-    quota: whose budget, where it has no parent: at or above the agent's type; empty: the nearest that has one.
-    """
-
-    token: str
-    agent_id: str
-    agent_type: str
-    amounts: Vector
-    ttl_ms: int
-    parent: str = ""
-    quota: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class ReturnBudget:
-    """End a delegation, and all that were made of it."""
-
-    delegation_id: int
-
-
-@dataclass(frozen=True, slots=True)
-class BudgetDelegated:
-    """A part of a budget is handed on until expires_ms, and is the token's with this digest.
-
-    parent: the delegation that it is a part of; 0: none.
-    """
-
-    delegation_id: int
-    digest: str
-    parent: int
-    quota: str
-    agent_id: str
-    principal: str
-    amounts: Vector
-    expires_ms: int
-
-
-@dataclass(frozen=True, slots=True)
-class DelegationEnded:
-    """It is over: RETURNED or EXPIRED. left: what goes back."""
-
-    delegation_id: int
-    reason: str
-    agent_id: str
-    left: Vector
 
 
 @dataclass(slots=True)

@@ -17,11 +17,8 @@ from raftalloc.core.allowance import (
     QuotaOverrun,
     QuotaPassed,
 )
-from raftalloc.core.budgets import BudgetReached, BudgetRenewed
 from raftalloc.core.commands import WEIGHT_ONE, Constraint
-from raftalloc.core.delegations import BudgetDelegated, DelegationEnded
 from raftalloc.core.drains import DrainTried
-from raftalloc.core.measures import NodeMeasured
 from raftalloc.core.quantities import Vector
 from raftalloc.core.queue_events import (
     Aged,
@@ -384,6 +381,77 @@ class Stayed:
     agent_id: str
     workflow_id: str
     node_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class NodeMeasured:
+    """What counts from here on until until_ms; without shares: nothing does.
+
+    beyond: by kind, in canonical units, what was in use beyond what was granted there at this index.
+    """
+
+    node_id: str
+    shares: Vector = ()
+    beyond: Vector = ()
+    until_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetReached:
+    """So many thousandths of a budget are spent; ALL: nothing is left until the period ends at ends_ms.
+
+    amount, spent: unit-seconds; spent_ms: what is spent beyond those, in unit-ms.
+    """
+
+    quota: str
+    kind: str
+    period: int
+    length_ms: int
+    thousandths: int
+    amount: int
+    spent: int
+    spent_ms: int
+    ends_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetRenewed:
+    """A period (of a rolling one: a step) is over, with so much spent in it; the next one ends at ends_ms."""
+
+    quota: str
+    kind: str
+    period: int
+    length_ms: int
+    spent: int
+    spent_ms: int
+    ends_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetDelegated:
+    """A part of a budget is handed on until expires_ms, and is the token's with this digest.
+
+    parent: the delegation that it is a part of; 0: none.
+    """
+
+    delegation_id: int
+    digest: str
+    parent: int
+    quota: str
+    agent_id: str
+    principal: str
+    amounts: Vector
+    expires_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class DelegationEnded:
+    """It is over: RETURNED or EXPIRED. left: what goes back."""
+
+    delegation_id: int
+    reason: str
+    agent_id: str
+    left: Vector
 
 
 Event = (

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import assert_never
 
-from raftalloc.core import budget_events, deadlines, delegating
+from raftalloc.core import budget_events, deadlines
 from raftalloc.core.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.allocations import (
     ended,
@@ -20,12 +20,14 @@ from raftalloc.core.allocations import (
     resized,
 )
 from raftalloc.core.allowance import QuotaBurst, QuotaOverrun, QuotaPassed
-from raftalloc.core.budgets import BudgetReached, BudgetRenewed
 from raftalloc.core.claims import ahead, leave_queue, moving, order_changed
-from raftalloc.core.delegations import BudgetDelegated, DelegationEnded
 from raftalloc.core.drains import DrainTried
 from raftalloc.core.events import (
     Answered,
+    BudgetDelegated,
+    BudgetReached,
+    BudgetRenewed,
+    DelegationEnded,
     Ended,
     EntrySkipped,
     Event,
@@ -33,6 +35,7 @@ from raftalloc.core.events import (
     KindDefined,
     LeaderTook,
     Migrating,
+    NodeMeasured,
     NodeRegistered,
     NodeRemoved,
     NodeStateChanged,
@@ -54,8 +57,7 @@ from raftalloc.core.events import (
     Withdrawn,
     WorkloadSet,
 )
-from raftalloc.core.measures import NodeMeasured
-from raftalloc.core.measuring import node_measured
+from raftalloc.core.measure_events import node_measured
 from raftalloc.core.past_events import past_reset, remember, time_passed
 from raftalloc.core.queue_events import (
     Aged,
@@ -195,7 +197,7 @@ def _fleet_or_quota(
         case BudgetReached() | BudgetRenewed():
             budget_events.told(state, event)
         case BudgetDelegated() | DelegationEnded():
-            delegating.changed(state, event)
+            budget_events.delegation_changed(state, event)
         case _:
             assert_never(event)
 

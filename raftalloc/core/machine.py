@@ -31,11 +31,13 @@ from raftalloc.core.commands import (
     CancelReservation,
     Command,
     Cordon,
+    DelegateBudget,
     DeleteQuota,
     Drain,
     Entry,
     MarkLost,
     MarkReturned,
+    MeasureNode,
     Migrate,
     OpenSession,
     Origin,
@@ -45,6 +47,7 @@ from raftalloc.core.commands import (
     Renew,
     Reserve,
     Resize,
+    ReturnBudget,
     SetQueue,
     SetQuota,
     SwitchRules,
@@ -53,12 +56,10 @@ from raftalloc.core.commands import (
     Uncordon,
 )
 from raftalloc.core.dedupe import answered, recall
-from raftalloc.core.delegations import DelegateBudget, ReturnBudget
 from raftalloc.core.events import Event, Happened, LeaderTook, Refused
 from raftalloc.core.evolve import begin, evolve
 from raftalloc.core.happenings import SETTLED as SETTLED
 from raftalloc.core.happenings import Log
-from raftalloc.core.measures import MeasureNode
 from raftalloc.core.measuring import measure_node
 from raftalloc.core.moving import migrate
 from raftalloc.core.plain import Batch

@@ -103,11 +103,6 @@ class Matrix:
         self.score[row] = score_of(self.free[row], self.weights)
         self._count_change(row)
 
-    def changed_run(self, rows: Column) -> None:
-        """These rows have changed, all at once."""
-        self.changes += 1
-        self.changed[rows] = self.changes
-
     def _count_change(self, row: int) -> None:
         self.changes += 1
         self.changed[row] = self.changes

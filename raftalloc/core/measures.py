@@ -4,47 +4,22 @@ A node reports for each kind that it can tell what share of its capacity is in u
 changes no capacity and admits nobody: policies that even the load out (`spread`, `worst_fit`) count what a node was
 busy with BEYOND what was granted there as if it were taken. So the load of a node is the greater of what was granted
 and what was measured, plus what was granted since. It counts until `until_ms`; then it is as if nothing had been said.
-
-Storage formats: append fields with defaults, never rename or reorder.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
+from raftalloc.core.events import NodeMeasured
 from raftalloc.core.matrix import Column
-from raftalloc.core.quantities import Vector
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 FULL: Final = 1000
 """All of a kind is in use."""
-
-
-@dataclass(frozen=True, slots=True)
-class MeasureNode:
-    """A node's own report: kind -> thousandths of its capacity in use. Counts for valid_ms; empty: takes it back."""
-
-    node_id: str
-    shares: Vector
-    valid_ms: int
-
-
-@dataclass(frozen=True, slots=True)
-class NodeMeasured:
-    """What counts from here on until until_ms; without shares: nothing does.
-
-    beyond: by kind, in canonical units, what was in use beyond what was granted there at this index.
-    """
-
-    node_id: str
-    shares: Vector = ()
-    beyond: Vector = ()
-    until_ms: int = 0
 
 
 class Measures:

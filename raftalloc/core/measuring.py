@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from raftalloc.core import deadlines, rejections
-from raftalloc.core.measures import FULL, MeasureNode, NodeMeasured
+from raftalloc.core import rejections
+from raftalloc.core.commands import MeasureNode
+from raftalloc.core.events import NodeMeasured
+from raftalloc.core.measures import FULL
 from raftalloc.core.records import DONE, Outcome
 from raftalloc.core.rejections import Rejection
 from raftalloc.core.requests import Decision
@@ -34,15 +36,3 @@ def measure_node(state: State, command: MeasureNode) -> Decision:
     elif row in fleet.measures.by_row:
         yield NodeMeasured(command.node_id)
     return Outcome(DONE)
-
-
-def node_measured(state: State, event: NodeMeasured) -> None:
-    """Evolve: the report counts, or none does."""
-    row, measures = state.fleet.row(event.node_id), state.fleet.measures
-    assert row >= 0, "only nodes that are there are measured"
-    if not event.shares:
-        measures.forget(row)
-        return
-    shape = state.fleet.matrix.free.shape
-    measures.keep(row, event, state.kinds.columns(event.beyond), shape)
-    state.deadlines.push(event.until_ms, deadlines.MEASURED, event.node_id)

@@ -9,8 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.core.allowance import NO_ALLOWANCE, Allowance
-from raftalloc.core.budgets import Budget
+from raftalloc.core.allowance import NO_ALLOWANCE, Allowance, Budget
 from raftalloc.core.commands import Constraint
 from raftalloc.core.quantities import Vector
 from raftalloc.core.rejections import Rejection

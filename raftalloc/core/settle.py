@@ -28,13 +28,13 @@ from raftalloc.core.events import (
     PREEMPTED,
     RESERVATION_ENDED,
     Event,
+    NodeMeasured,
     NodeStateChanged,
     SessionsExpired,
     WeightsSet,
     Withdrawn,
 )
 from raftalloc.core.matrix import WEIGHT_UNIT
-from raftalloc.core.measures import NodeMeasured
 from raftalloc.core.moving import drain_again, stayed
 from raftalloc.core.preemption import spared
 from raftalloc.core.promising import late, mend

@@ -14,13 +14,14 @@ import numpy as np
 
 from raftalloc.core.adjustments import Force
 from raftalloc.core.allowance import Allowance, QuotaBurst
+from raftalloc.core.budget_events import link_delegation
 from raftalloc.core.columns import Column
 from raftalloc.core.commands import WEIGHT_ONE
-from raftalloc.core.delegating import link
-from raftalloc.core.delegations import BudgetDelegated
 from raftalloc.core.drains import DrainTried
 from raftalloc.core.events import (
     Answered,
+    BudgetDelegated,
+    NodeMeasured,
     NodeRegistered,
     Queued,
     ReservationMade,
@@ -36,8 +37,7 @@ from raftalloc.core.layout import (
     unpack,
 )
 from raftalloc.core.leases import devices_of
-from raftalloc.core.measures import NodeMeasured
-from raftalloc.core.measuring import node_measured
+from raftalloc.core.measure_events import node_measured
 from raftalloc.core.names import Names
 from raftalloc.core.quantities import DEVICES_PER_NODE_MAX, KINDS_MAX, is_kind
 from raftalloc.core.queue_events import Promised, QueueSet
@@ -108,7 +108,7 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
         packed, parts = body["delegations"]
         state.delegations.restore(_unpack_records(BudgetDelegated, packed, strings), parts)
         for row in state.leases.rows.values():
-            link(state, row, +1)
+            link_delegation(state, row, +1)
     for row, accounts in body.get("budgets", []):
         budgets = state.quotas.allowances[row].budgets
         state.budgets.rule(row, budgets, state.kinds.column, state.now_ms)

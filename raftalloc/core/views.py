@@ -8,8 +8,8 @@ from typing import Final, TypedDict, Unpack
 import numpy as np
 
 from raftalloc.core import adjusting, bursts, fairness, ordering, queues, uses
-from raftalloc.core.allowance import NO_ALLOWANCE
-from raftalloc.core.budgets import SECOND_MS, Account
+from raftalloc.core.allowance import NO_ALLOWANCE, SECOND_MS
+from raftalloc.core.budgets import Account
 from raftalloc.core.columns import Column
 from raftalloc.core.delegations import Delegation
 from raftalloc.core.fleet import Mask

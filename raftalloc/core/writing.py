@@ -33,14 +33,20 @@ from raftalloc.core.columns import (
     pack_numbers,
     width_of,
 )
-from raftalloc.core.delegations import BudgetDelegated
 from raftalloc.core.drains import DrainTried
-from raftalloc.core.events import Answered, NodeRegistered, Queued, ReservationMade, WorkloadSet
+from raftalloc.core.events import (
+    Answered,
+    BudgetDelegated,
+    NodeMeasured,
+    NodeRegistered,
+    Queued,
+    ReservationMade,
+    WorkloadSet,
+)
 from raftalloc.core.fields import Strings
 from raftalloc.core.formats import text_of_nested
 from raftalloc.core.layout import FORMAT, Layout, pack
 from raftalloc.core.lending import NO_LIMIT
-from raftalloc.core.measures import NodeMeasured
 from raftalloc.core.past import Past
 from raftalloc.core.queue_events import Promised, QueueSet
 from raftalloc.core.records import EndedRecord

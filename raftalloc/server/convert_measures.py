@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.measures import FULL, MeasureNode
+from raftalloc.core.commands import MeasureNode
+from raftalloc.core.measures import FULL
 from raftalloc.core.quantities import KINDS_MAX, NODE, Vector, scope_of
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert

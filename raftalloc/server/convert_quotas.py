@@ -7,20 +7,18 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.core import commands
 from raftalloc.core.allowance import (
     ANY_VERSION,
+    BUDGETS_MAX,
     GRACE_UNSET,
     NO_COUNT,
+    REFUSE,
     SAME_WEIGHT,
+    WARNINGS_MAX,
     Allowance,
+    Budget,
     QuotaNode,
 )
-from raftalloc.core.budgets import (
-    BUDGETS_MAX,
-    REFUSE,
-    WARNINGS_MAX,
-    Budget,
-)
 from raftalloc.core.calendars import DAY_MS
-from raftalloc.core.delegations import DelegateBudget
+from raftalloc.core.commands import DelegateBudget
 from raftalloc.core.periods import (
     ALL,
     AMOUNT_S_MAX,

@@ -6,8 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.core.adjustments import Adjustment
-from raftalloc.core.allowance import GRACE_UNSET, NO_COUNT, Allowance, QuotaNode
-from raftalloc.core.budgets import Budget
+from raftalloc.core.allowance import GRACE_UNSET, NO_COUNT, Allowance, Budget, QuotaNode
 from raftalloc.core.holdings import NO_RULE, AgentUse
 from raftalloc.core.periods import ALL
 from raftalloc.core.quantities import scale_of

@@ -15,10 +15,16 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 import numpy as np
 
 from raftalloc.core.distinct import distinct, each_once
-from raftalloc.core.events import Event, NodeRegistered, NodeRemoved, NodeStateChanged, Resized
+from raftalloc.core.events import (
+    Event,
+    NodeMeasured,
+    NodeRegistered,
+    NodeRemoved,
+    NodeStateChanged,
+    Resized,
+)
 from raftalloc.core.fields import picked
 from raftalloc.core.happenings import Happenings
-from raftalloc.core.measures import NodeMeasured
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

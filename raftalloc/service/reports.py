@@ -17,7 +17,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.measures import FULL, MeasureNode
+from raftalloc.core.commands import MeasureNode
+from raftalloc.core.measures import FULL
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

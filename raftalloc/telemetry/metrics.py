@@ -21,7 +21,7 @@ from prometheus_client.registry import Collector
 from raftalloc.core import events
 from raftalloc.core.adjustments import QuotaAdjusted
 from raftalloc.core.allowance import QuotaBurst, QuotaPassed
-from raftalloc.core.budgets import BudgetReached
+from raftalloc.core.events import BudgetReached
 from raftalloc.core.happenings import count_by, count_types, of_types
 
 if TYPE_CHECKING:

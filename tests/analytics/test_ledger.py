@@ -10,8 +10,7 @@ from raftalloc.analytics import ledger as ledgers
 from raftalloc.analytics.ledger import GROUPINGS, IDLE, OUT_OF_SERVICE, RESERVED, USED, Ledger
 from raftalloc.analytics.opening import open_ledger
 from raftalloc.core import codec
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.budgets import Budget
+from raftalloc.core.allowance import Allowance, Budget, QuotaNode
 from raftalloc.core.commands import ApplyQuotas, Asked
 from raftalloc.core.machine import fold
 from raftalloc.core.periods import MONTH

@@ -28,8 +28,7 @@ import numpy as np
 
 from raftalloc.core import arrays, charging, codec
 from raftalloc.core.adjustments import FLEET, LIMIT, WAITS, Adjustment, Condition
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.budgets import Budget
+from raftalloc.core.allowance import Allowance, Budget, QuotaNode
 from raftalloc.core.commands import (
     MEDIUM,
     PRIORITY_WITH_FAIR_TREE,

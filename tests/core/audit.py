@@ -10,20 +10,22 @@ from __future__ import annotations
 import copy
 
 from raftalloc.core import commands, events, queue_events, rejections
-from raftalloc.core.budgets import BudgetReached, BudgetRenewed
 from raftalloc.core.calendars import next_start
 from raftalloc.core.commands import Asked, Entry
-from raftalloc.core.delegations import BudgetDelegated, DelegationEnded
 from raftalloc.core.drains import DrainTried
 from raftalloc.core.events import (
     CORDONED,
     DRAINING,
     LOST,
     READY,
+    BudgetDelegated,
+    BudgetReached,
+    BudgetRenewed,
+    DelegationEnded,
     Happened,
+    NodeMeasured,
 )
 from raftalloc.core.machine import Applied
-from raftalloc.core.measures import NodeMeasured
 from raftalloc.core.records import DONE, GRANTED, QUEUED, REJECTED, Outcome
 from tests.core.conditions import holds
 from tests.core.gangs import gangs_are_whole

@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from raftalloc.core.commands import MeasureNode
 from raftalloc.core.drains import DrainTried
-from raftalloc.core.measures import MeasureNode, NodeMeasured
+from raftalloc.core.events import NodeMeasured
 
 
 @dataclass

@@ -11,15 +11,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.core import rejections
-from raftalloc.core.commands import Asked
-from raftalloc.core.delegations import (
-    EXPIRED,
-    RETURNED,
-    BudgetDelegated,
-    DelegateBudget,
-    DelegationEnded,
-    ReturnBudget,
-)
+from raftalloc.core.commands import Asked, DelegateBudget, ReturnBudget
+from raftalloc.core.delegations import EXPIRED, RETURNED
+from raftalloc.core.events import BudgetDelegated, DelegationEnded
 
 if TYPE_CHECKING:
     from tests.core.reference import Wish

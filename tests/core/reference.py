@@ -12,16 +12,17 @@ from dataclasses import dataclass, field, replace
 
 from raftalloc.core import commands, events, queue_events
 from raftalloc.core.commands import Constraint
-from raftalloc.core.delegations import BudgetDelegated, DelegationEnded
 from raftalloc.core.drains import DrainTried
 from raftalloc.core.events import (
     READY,
+    BudgetDelegated,
+    DelegationEnded,
     Event,
     Granted,
+    NodeMeasured,
     Queued,
     ReservationMade,
 )
-from raftalloc.core.measures import NodeMeasured
 from raftalloc.core.terms import NO_TERMS, Terms, Typical
 from tests.core import promised
 from tests.core.busy import Busy, Report

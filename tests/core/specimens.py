@@ -13,21 +13,38 @@ from raftalloc.core.adjustments import (
     QuotaAdjusted,
     Reason,
 )
-from raftalloc.core.allowance import Allowance, QuotaBurst, QuotaNode, QuotaOverrun, QuotaPassed
-from raftalloc.core.budgets import PREEMPT, Budget, BudgetReached, BudgetRenewed
+from raftalloc.core.allowance import (
+    PREEMPT,
+    Allowance,
+    Budget,
+    QuotaBurst,
+    QuotaNode,
+    QuotaOverrun,
+    QuotaPassed,
+)
 from raftalloc.core.codec import Block, encode_entry, encode_events, next_chain
-from raftalloc.core.commands import Asked, Command, Constraint, Entry, Origin
-from raftalloc.core.delegations import (
-    EXPIRED,
-    BudgetDelegated,
+from raftalloc.core.commands import (
+    Asked,
+    Command,
+    Constraint,
     DelegateBudget,
-    DelegationEnded,
+    Entry,
+    MeasureNode,
+    Origin,
     ReturnBudget,
 )
+from raftalloc.core.delegations import EXPIRED
 from raftalloc.core.drains import DrainTried
-from raftalloc.core.events import Event, Happened
+from raftalloc.core.events import (
+    BudgetDelegated,
+    BudgetReached,
+    BudgetRenewed,
+    DelegationEnded,
+    Event,
+    Happened,
+    NodeMeasured,
+)
 from raftalloc.core.machine import apply
-from raftalloc.core.measures import MeasureNode, NodeMeasured
 from raftalloc.core.periods import ROLLING
 from raftalloc.core.state import State
 from raftalloc.core.terms import (

@@ -12,7 +12,8 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 from raftalloc.core import events, periods
-from raftalloc.core.budgets import PREEMPT, Budget, BudgetReached, BudgetRenewed
+from raftalloc.core.allowance import PREEMPT, Budget
+from raftalloc.core.events import BudgetReached, BudgetRenewed
 from raftalloc.core.periods import ALL
 from raftalloc.core.queue_events import Preempting
 from tests.core.handed_on import HandedOn

@@ -12,8 +12,7 @@ from dataclasses import replace
 import pytest
 
 from raftalloc.core import commands
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.budgets import PREEMPT, Budget
+from raftalloc.core.allowance import PREEMPT, Allowance, Budget, QuotaNode
 from raftalloc.core.commands import COUNT_MAX, Asked, Command, Origin, Release, Renew
 from raftalloc.core.events import Granted
 from raftalloc.core.invariants import check

@@ -7,8 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from raftalloc.core import commands
-from raftalloc.core.allowance import NO_COUNT, Allowance, QuotaNode
-from raftalloc.core.budgets import PREEMPT, REFUSE, Budget
+from raftalloc.core.allowance import NO_COUNT, PREEMPT, REFUSE, Allowance, Budget, QuotaNode
 from raftalloc.core.events import Granted
 from raftalloc.core.happenings import Outcomes
 from raftalloc.core.invariants import check

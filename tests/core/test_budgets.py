@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftalloc.core import budgeting, periods
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.budgets import PREEMPT, Account, Budget, BudgetReached, BudgetRenewed
+from raftalloc.core.allowance import PREEMPT, Allowance, Budget, QuotaNode
+from raftalloc.core.budgets import Account
 from raftalloc.core.calendars import DAY_MS
 from raftalloc.core.commands import ApplyQuotas, Release, Renew, SetQueue, Tick
-from raftalloc.core.events import Ended, Granted
+from raftalloc.core.events import BudgetReached, BudgetRenewed, Ended, Granted
 from raftalloc.core.periods import ALL, DAY, MONTH, ROLLING, WEEK
 from raftalloc.core.queue_events import Preempting, Spared
 from raftalloc.core.records import GRANTED, QUEUED

@@ -5,10 +5,19 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.core import commands
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.budgets import Budget
-from raftalloc.core.commands import ApplyQuotas, Origin, Release, Renew, Resize, TakeLead, Tick
-from raftalloc.core.delegations import DelegateBudget, DelegationEnded, ReturnBudget
+from raftalloc.core.allowance import Allowance, Budget, QuotaNode
+from raftalloc.core.commands import (
+    ApplyQuotas,
+    DelegateBudget,
+    Origin,
+    Release,
+    Renew,
+    Resize,
+    ReturnBudget,
+    TakeLead,
+    Tick,
+)
+from raftalloc.core.events import DelegationEnded
 from raftalloc.core.periods import DAY
 from raftalloc.core.rejections import describe
 from raftalloc.core.terms import Terms

@@ -7,10 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftalloc.core import codec, commands, rejections, views
-from raftalloc.core.commands import Asked, Command, Entry
-from raftalloc.core.events import Granted
+from raftalloc.core.commands import Asked, Command, Entry, MeasureNode
+from raftalloc.core.events import Granted, NodeMeasured
 from raftalloc.core.machine import apply, next_due_ms
-from raftalloc.core.measures import MeasureNode, NodeMeasured
 from raftalloc.core.state import State
 from tests.core.asking import Talk, allocate, code_of, node, provider, there, vector
 from tests.core.reference import Wish, World

@@ -7,10 +7,8 @@ from typing import Any
 import pytest
 
 from raftalloc.core import admission, booking, commands, dedupe, operations, queues, rejections
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.budgets import Budget
-from raftalloc.core.commands import Asked, Constraint, Origin
-from raftalloc.core.delegations import ReturnBudget
+from raftalloc.core.allowance import Allowance, Budget, QuotaNode
+from raftalloc.core.commands import Asked, Constraint, Origin, ReturnBudget
 from raftalloc.core.events import Refused
 from raftalloc.core.records import REJECTED
 from raftalloc.core.rejections import CODES, Rejection, describe, remedy_of

@@ -5,8 +5,7 @@ from __future__ import annotations
 import copy
 
 from raftalloc.core import commands, events, rejections
-from raftalloc.core.commands import Asked
-from raftalloc.core.delegations import DelegateBudget
+from raftalloc.core.commands import Asked, DelegateBudget
 from raftalloc.core.events import CORDONED, READY
 from tests.core.conditions import holds
 from tests.core.promised import ahead_of, keeping

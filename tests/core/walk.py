@@ -10,11 +10,16 @@ from dataclasses import replace
 from typing import Any
 
 from raftalloc.core import adjusting, commands
-from raftalloc.core.allowance import NO_COUNT, Allowance, QuotaNode
-from raftalloc.core.budgets import PREEMPT, REFUSE, Budget
-from raftalloc.core.commands import Asked, Command, Constraint, Origin
-from raftalloc.core.delegations import DelegateBudget, ReturnBudget
-from raftalloc.core.measures import MeasureNode
+from raftalloc.core.allowance import NO_COUNT, PREEMPT, REFUSE, Allowance, Budget, QuotaNode
+from raftalloc.core.commands import (
+    Asked,
+    Command,
+    Constraint,
+    DelegateBudget,
+    MeasureNode,
+    Origin,
+    ReturnBudget,
+)
 from raftalloc.core.periods import DAY, MONTH, WEEK
 from raftalloc.core.quantities import Vector
 from raftalloc.core.terms import Terms

@@ -44,12 +44,10 @@ from hashlib import blake2b
 from raftalloc.client.budgets import budget_of
 from raftalloc.core import commands, events, queue_events
 from raftalloc.core.adjustments import TARGET_NAMES, Adjustment, Reason
-from raftalloc.core.allowance import NO_ALLOWANCE, NO_COUNT, Allowance, QuotaNode
-from raftalloc.core.budgets import REFUSE, Budget
+from raftalloc.core.allowance import NO_ALLOWANCE, NO_COUNT, REFUSE, Allowance, Budget, QuotaNode
 from raftalloc.core.calendars import PERIOD_NAMES
-from raftalloc.core.commands import Asked, Command, Constraint, Origin
+from raftalloc.core.commands import Asked, Command, Constraint, MeasureNode, Origin
 from raftalloc.core.events import Event
-from raftalloc.core.measures import MeasureNode
 from raftalloc.core.periods import name_of, text_of_time
 from raftalloc.core.quantities import Vector, is_kind, scale_of, text_of
 from raftalloc.core.records import DONE, GRANTED, QUEUED, Outcome

@@ -13,11 +13,11 @@ from raftalloc.core.commands import (
     Allocate,
     Command,
     Drain,
+    MeasureNode,
     Migrate,
     Release,
     Uncordon,
 )
-from raftalloc.core.measures import MeasureNode
 from tests.simulation.dice import Dice
 from tests.simulation.workload import Caller
 

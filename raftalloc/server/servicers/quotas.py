@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.core import fair_tree, holdings, rejections, views
-from raftalloc.core.commands import DeleteQuota
-from raftalloc.core.delegations import ReturnBudget
+from raftalloc.core.commands import DeleteQuota, ReturnBudget
 from raftalloc.core.entitlement import entitlements
 from raftalloc.core.quotas import ROOT
 from raftalloc.core.rejections import Rejection
