@@ -19,7 +19,7 @@ from raftalloc.cli import (
 )
 from raftalloc.cli.connection import Connection, connected
 from raftalloc.cli.quota_options import RuleOptions, whole
-from raftalloc.client import quota_rules
+from raftalloc.client import quota_calls
 from raftalloc.client.adjustments import limit_now
 from raftalloc.client.budgets import new_token, unit_s
 from raftalloc.client.names import check_name
@@ -34,6 +34,9 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="What agent types may hold at once.")
 app.add_typer(quota_rule.app, name="rule")
+
+_NEED_RECLAIM = ("grace_period", "burst_allowance", "burst_period")
+"""Settings whose deadlines are enforced only if the queue reclaims."""
 
 Rows = list[tuple[str, str, str, str]]
 """Differences: quota, what, now, then."""
@@ -102,14 +105,14 @@ def set_quota(
     """
     given = quota_options.given(rules, limits, parent, weight)
     name = check_name(agent_type, field="TYPE")
-    if not given and connection.ask(lambda client: quota_rules.is_there(client.quotas, name)):
+    if not given and connection.ask(lambda client: quota_calls.is_there(client.quotas, name)):
         raise InvalidRequest("limits", "nothing is to be set", "give KIND=AMOUNT, or an option")
 
     if diff:
         return _show_change(connection, name, given)
-    answer = connection.ask(lambda client: quota_rules.set_rules(client.quotas, name, given))
+    answer = connection.ask(lambda client: quota_calls.set_rules(client.quotas, name, given))
     connection.show(answer, lambda: _draw(answer.quota))
-    if not connection.as_json and any(map(given.get, (*quota_rules.TIMES, quota_rules.BURST))):
+    if not connection.as_json and any(map(given.get, _NEED_RECLAIM)):
         _say_whether_anybody_ends(connection)
     return None
 
@@ -125,7 +128,7 @@ def _say_whether_anybody_ends(connection: Connection) -> None:
 def _show_change(connection: Connection, name: str, given: Mapping[str, Any]) -> None:
     """What would be otherwise of one quota."""
     node, known = connection.ask(
-        lambda client: quota_rules.changed_node(client.quotas, name, given)
+        lambda client: quota_calls.changed_node(client.quotas, name, given)
     )
     request = quotas_pb2.ApplyQuotasRequest(nodes=[node])
     rows = list(quota_file.differences(request, {name: known} if known is not None else {}))

@@ -15,11 +15,11 @@ from raftalloc.client.allocating import AllocatorService
 from raftalloc.client.calls import Caller, loop_time
 from raftalloc.client.events import EventsService
 from raftalloc.client.gathering import Gathering
-from raftalloc.client.queueing import QueueService
 from raftalloc.client.routing import Router, check_endpoint
 from raftalloc.client.services import (
     AdminService,
     FleetService,
+    QueueService,
     QuotasService,
     ReservationsService,
     UsageService,

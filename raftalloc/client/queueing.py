@@ -1,4 +1,4 @@
-"""How the queue is served: the service, and what callers of ResourceManager say and see in names and seconds."""
+"""How the queue is served: what callers of ResourceManager say and see in names and seconds."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import queue_pb2
-from raftalloc.client.service import Service
 from raftalloc.client.times import Length, length_ms
 from raftalloc.errors import InvalidRequest
 
@@ -146,45 +145,3 @@ def weight_of(weight: Amount, *, field: str = "weight") -> int:
     if thousandths != int(thousandths):
         raise InvalidRequest(field, f"{weight!r:.40} is too fine", remedy)
     return int(thousandths)
-
-
-class QueueService(Service):
-    """How requests that wait are served, and who waits."""
-
-    path = "Queue"
-
-    async def set_queue(
-        self, request: queue_pb2.SetQueueRequest, *, timeout: float | None = None
-    ) -> queue_pb2.SetQueueResponse:
-        """Serve the queue otherwise; absent fields stay as they are."""
-        return await self._caller.change(
-            self._method("SetQueue"), request, queue_pb2.SetQueueResponse, timeout=timeout
-        )
-
-    async def get_queue(
-        self, *, timeout: float | None = None, stale: bool = False
-    ) -> queue_pb2.GetQueueResponse:
-        """The settings, and how many wait."""
-        return await self._caller.read(
-            self._method("GetQueue"),
-            queue_pb2.GetQueueRequest(),
-            queue_pb2.GetQueueResponse,
-            timeout=timeout,
-            stale=stale,
-        )
-
-    async def list_queue(
-        self,
-        request: queue_pb2.ListQueueRequest | None = None,
-        *,
-        timeout: float | None = None,
-        stale: bool = False,
-    ) -> queue_pb2.ListQueueResponse:
-        """A page of who waits, next first."""
-        return await self._read(
-            "ListQueue",
-            request or queue_pb2.ListQueueRequest(),
-            queue_pb2.ListQueueResponse,
-            timeout=timeout,
-            stale=stale,
-        )

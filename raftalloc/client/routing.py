@@ -102,11 +102,6 @@ class Router:
         if self._endpoints[self._next % len(self._endpoints)] == address:
             self._next = (self._next + 1) % len(self._endpoints)
 
-    @property
-    def all_failed(self) -> bool:
-        """Whether every endpoint failed a moment ago: then it is time to pause."""
-        return all(self._avoided(endpoint) for endpoint in self._endpoints)
-
     async def close(self) -> None:
         """Close every transport."""
         transports, self._transports = list(self._transports.values()), {}

@@ -13,6 +13,7 @@ from raftalloc.api.v1 import (
     admin_pb2,
     fleet_pb2,
     ledger_pb2,
+    queue_pb2,
     quotas_pb2,
     reservations_pb2,
     usage_pb2,
@@ -286,6 +287,48 @@ class QuotasService(Service):
         """End a delegation. Raises Rejected (UNKNOWN_DELEGATION, WRONG_OWNER)."""
         return await self._caller.change(
             self._method("ReturnBudget"), request, quotas_pb2.ReturnBudgetResponse, timeout=timeout
+        )
+
+
+class QueueService(Service):
+    """How requests that wait are served, and who waits."""
+
+    path = "Queue"
+
+    async def set_queue(
+        self, request: queue_pb2.SetQueueRequest, *, timeout: float | None = None
+    ) -> queue_pb2.SetQueueResponse:
+        """Serve the queue otherwise; absent fields stay as they are."""
+        return await self._caller.change(
+            self._method("SetQueue"), request, queue_pb2.SetQueueResponse, timeout=timeout
+        )
+
+    async def get_queue(
+        self, *, timeout: float | None = None, stale: bool = False
+    ) -> queue_pb2.GetQueueResponse:
+        """The settings, and how many wait."""
+        return await self._caller.read(
+            self._method("GetQueue"),
+            queue_pb2.GetQueueRequest(),
+            queue_pb2.GetQueueResponse,
+            timeout=timeout,
+            stale=stale,
+        )
+
+    async def list_queue(
+        self,
+        request: queue_pb2.ListQueueRequest | None = None,
+        *,
+        timeout: float | None = None,
+        stale: bool = False,
+    ) -> queue_pb2.ListQueueResponse:
+        """A page of who waits, next first."""
+        return await self._read(
+            "ListQueue",
+            request or queue_pb2.ListQueueRequest(),
+            queue_pb2.ListQueueResponse,
+            timeout=timeout,
+            stale=stale,
         )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client import quota_rules
+from raftalloc.client import quota_calls
 from raftalloc.client.adjustments import adjustment_of
 from raftalloc.client.budgets import Delegation, new_token, unit_s
 from raftalloc.client.names import check_name
@@ -52,7 +52,7 @@ class QuotaCalls:
             name = check_name(agent_type, field="agent_type")
             given = {"limits": resources, "parent": parent, **rules}
             given |= {"weight": weight} if weight else {}
-            done = await quota_rules.set_rules(self.client.quotas, name, given)
+            done = await quota_calls.set_rules(self.client.quotas, name, given)
             return QuotaUsage(done.quota)
         request = quotas_pb2.SetQuotaRequest(
             agent_type=check_name(agent_type, field="agent_type"),
@@ -71,14 +71,14 @@ class QuotaCalls:
         message = adjustment_of(check_name(name, field="name"), rule, field="rule")
         quota = check_name(agent_type, field="agent_type")
         return QuotaUsage(
-            (await quota_rules.put_adjustment(self.client.quotas, quota, message)).quota
+            (await quota_calls.put_adjustment(self.client.quotas, quota, message)).quota
         )
 
     async def remove_quota_rule(self, agent_type: str, name: str) -> QuotaUsage:
         """Take a rule away; what it did is taken back at once. Raises as above."""
         quota = check_name(agent_type, field="agent_type")
         return QuotaUsage(
-            (await quota_rules.remove_adjustment(self.client.quotas, quota, name)).quota
+            (await quota_calls.remove_adjustment(self.client.quotas, quota, name)).quota
         )
 
     async def delegate_budget(

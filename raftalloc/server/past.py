@@ -11,7 +11,7 @@ from raftalloc.api.v1.allocator_pb2 import ExplainResponse
 from raftalloc.api.v1.ledger_pb2 import ReportRequest, ReportResponse
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks
-from raftalloc.server.still import error_of
+from raftalloc.server.worker_errors import error_of
 from raftalloc.service.forecast import Forecast
 from raftalloc.service.past import At, ReaderError
 

@@ -23,7 +23,8 @@ from raftalloc.core.codec import content_digest
 from raftalloc.server.convert_terms import Preference, preference_of
 from raftalloc.server.explaining import explain_decision
 from raftalloc.server.reporting import Report
-from raftalloc.server.still import StillReads, refusal_of
+from raftalloc.server.still import StillReads
+from raftalloc.server.worker_errors import refusal_of
 from raftalloc.service.forecast import forecast
 from raftalloc.service.past import ANSWERED
 from raftalloc.service.rewind import MissingBlocks, Rewound, SnapshotDirectory

@@ -6,14 +6,11 @@ same exception again on the other side.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
-from raftalloc.api.v1 import admin_pb2, types_pb2
-from raftalloc.core import views
-from raftalloc.core.codec import CHAIN_START, encode_state
-from raftalloc.core.rejections import UNKNOWN_ALLOCATION, Rejection
+from raftalloc.api.v1 import admin_pb2
+from raftalloc.core.codec import encode_state
 from raftalloc.core.state import State
-from raftalloc.errors import InvalidRequest, RaftallocError, Rejected, ReplicaFailed
 from raftalloc.server import checks, convert
 from raftalloc.server.rpc import Call, dated_table
 from raftalloc.server.servicers.allocator import AllocatorServicer
@@ -23,15 +20,13 @@ from raftalloc.server.servicers.quotas import QuotasServicer
 from raftalloc.server.servicers.reservations import ReservationsServicer
 from raftalloc.server.servicers.usage import UsageServicer
 from raftalloc.server.servicers.writes import Writer
-from raftalloc.server.status import detail_of
+from raftalloc.server.still_state import StillState
 from raftalloc.server.whatif import WhatIfServicer
 from raftalloc.service.estimates import StillEstimates
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Mapping
 
-    from raftalloc.core.commands import Asked
-    from raftalloc.core.records import Allocation, Waiting
     from raftalloc.server.convert_terms import Preference
     from raftalloc.server.rpc import Rpc
     from raftalloc.service.clock import ClusterClock
@@ -42,40 +37,6 @@ if TYPE_CHECKING:
 
 
 STATE_PART_BYTES: Final = 1 << 20
-
-
-class StillState:
-    """A state in the place of an engine, a clock, queries and a submitter. It knows what the state knows."""
-
-    def __init__(self) -> None:
-        """The state before the first entry."""
-        self.state = State.genesis()
-        self.clock_ms = 0
-        self.chain: bytes = CHAIN_START
-
-    @property
-    def index(self) -> int:
-        """The last that is in the state."""
-        return self.state.index
-
-    def now_ms(self) -> int:
-        """When that was, or what time it is by now where the state is that of now."""
-        return max(self.state.now_ms, self.clock_ms)
-
-    async def find(self, number: int) -> Allocation | Waiting | None:
-        """What was live or waiting."""
-        return views.allocation(self.state, number) or views.waiting(self.state, number)
-
-    async def unknown(self, field: str, number: int) -> Rejection:
-        """The state has nothing of this id."""
-        return Rejection(UNKNOWN_ALLOCATION, field, str(number))
-
-    async def decision_of(self, number: int) -> None:
-        """Here is a state, and no log."""
-
-    async def submit(self, asked: Sequence[Asked]) -> None:
-        """Nobody changes the past."""
-        raise AssertionError(f"{len(asked)} commands for a state that stands still")
 
 
 class StateServicer:
@@ -144,23 +105,3 @@ def _servicers(still: StillState, default_policy: Preference) -> Mapping[str, ob
         "Queue": QueueServicer(engine=engine, writer=writer, estimates=estimates),
         "Simulation": WhatIfServicer(still, default_policy=default_policy),
     }
-
-
-def refusal_of(error: Exception) -> tuple[str, tuple[str, bytes]]:
-    """An exception as a name, its text, and a Rejection in bytes where it says more."""
-    detail = detail_of(error)
-    return type(error).__name__, (str(error), detail.SerializeToString() if detail else b"")
-
-
-def error_of(name: str, detail: Any) -> RaftallocError:
-    """The exception again."""
-    text, data = detail
-    said = types_pb2.Rejection.FromString(data)
-    if name == "Rejected":
-        numbers = dict(said.numbers)
-        return Rejected(
-            said.code, said.message, field=said.field, remedy=said.remedy, numbers=numbers
-        )
-    if name == "InvalidRequest":
-        return InvalidRequest(said.field, said.message, said.remedy)
-    return ReplicaFailed(f"the reader of past states failed: {name}: {text}")

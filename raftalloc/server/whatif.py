@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftalloc.core.state import State
     from raftalloc.server.convert_terms import Preference
     from raftalloc.server.rpc import Call
-    from raftalloc.server.still import StillState
+    from raftalloc.server.still_state import StillState
     from raftalloc.service.whatif import Taken
 
 EVENTS_SHOWN_MAX: Final = 100

@@ -18,7 +18,7 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.errors import Compacted, InvalidRequest, Rejected, ReplicaFailed
 from raftalloc.server.rpc import SERVICES, dated_table
-from raftalloc.server.still import error_of, refusal_of
+from raftalloc.server.worker_errors import error_of, refusal_of
 from tests.server.asking import allocate_request, ask, opened, register, rejected
 
 if TYPE_CHECKING:
