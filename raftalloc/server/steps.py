@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2, quotas_pb2, reservations_pb2, types_pb2
+from raftalloc.api.v1 import allocator_pb2, quotas_pb2, types_pb2
 from raftalloc.core import commands, quota_changes, views
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import (
@@ -18,6 +18,7 @@ from raftalloc.server import (
     convert_quotas,
     render_quotas,
 )
+from raftalloc.server.write_rpcs import WRITE_RPCS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sized
@@ -32,7 +33,6 @@ Held = TypeVar(
     allocator_pb2.ResizeRequest,
     allocator_pb2.ReleaseRequest,
 )
-OfNode = fleet_pb2.CordonRequest | fleet_pb2.UncordonRequest | fleet_pb2.RemoveNodeRequest
 
 STEPS_MAX: Final = 1_000
 NOBODY: Final = "nobody"
@@ -76,10 +76,12 @@ class Steps:
         if isinstance(given, str):
             command = _HEARD[name](checks.required_name("node_id", given))
             return commands.Asked(command, commands.Origin(self._principal))
+        if name in _CUSTOM_STEPS:
+            command = _CUSTOM_STEPS[name](given, state)
+        else:
+            command = WRITE_RPCS[type(given)].to_command(given)
         attempt = getattr(given, "idempotency", _NO_ATTEMPT)
-        return commands.Asked(
-            _COMMANDS[name](given, state), convert.origin(self._principal, attempt)
-        )
+        return commands.Asked(command, convert.origin(self._principal, attempt))
 
 
 def _held(given: Held, state: State) -> Held:
@@ -98,23 +100,6 @@ def _cancel(given: allocator_pb2.CancelRequest, state: State) -> commands.Comman
     full.CopyFrom(given)
     full.agent_id = given.agent_id or (waiting.agent_id if waiting else NOBODY)
     return convert.cancel(full)
-
-
-def _cancel_reservation(
-    given: reservations_pb2.CancelReservationRequest, _: State
-) -> commands.Command:
-    convert.no_surplus(given)
-    return commands.CancelReservation(checks.required_identifier("id", given.id))
-
-
-def _node(given: OfNode) -> str:
-    convert.no_surplus(given)
-    return checks.required_name("node_id", given.node_id)
-
-
-def _delete_quota(given: quotas_pb2.DeleteQuotaRequest, _: State) -> commands.Command:
-    convert.no_surplus(given)
-    return commands.DeleteQuota(checks.required_name("agent_type", given.agent_type))
 
 
 def _adjust_quota(given: simulation_pb2.AdjustQuotaStep, state: State) -> commands.Command:
@@ -157,25 +142,16 @@ def _replace(at: str, name: str, node: quotas_pb2.QuotaNode, by: quotas_pb2.Quot
 
 
 _NOT_CHANGED: Final = ("name", "allowance", "version")
-_COMMANDS: Final[Mapping[str, Callable[[Any, State], commands.Command]]] = {
+# Steps that take defaults from the state or have no row in WRITE_RPCS.
+_CUSTOM_STEPS: Final[Mapping[str, Callable[[Any, State], commands.Command]]] = {
     "renew": lambda given, state: convert.renew(_held(given, state)),
     "resize": lambda given, state: convert.resize(_held(given, state)),
     "migrate": lambda given, _: convert.migrate(given),
     "release": lambda given, state: convert.release(_held(given, state)),
     "cancel": _cancel,
-    "reserve": lambda given, _: convert.reserve(given),
-    "cancel_reservation": _cancel_reservation,
     "register_node": lambda given, _: convert.register_node(given),
-    "cordon": lambda given, _: commands.Cordon(_node(given)),
-    "uncordon": lambda given, _: commands.Uncordon(_node(given)),
-    "drain": lambda given, _: convert.drain(given),
-    "remove_node": lambda given, _: commands.RemoveNode(_node(given), given.force),
-    "set_quota": lambda given, _: convert.set_quota(given),
-    "delete_quota": _delete_quota,
     "adjust_quota": _adjust_quota,
     "change_quota": _change_quota,
-    "apply_quotas": lambda given, _: convert_quotas.apply_quotas(given),
-    "set_queue": lambda given, _: convert.set_queue(given),
     "measure_node": lambda given, _: convert_measures.measure_node(given),
 }
 _HEARD: Final[Mapping[str, Callable[[str], commands.Command]]] = {

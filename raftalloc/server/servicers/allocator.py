@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.core import records, views
+from raftalloc.core import records
 from raftalloc.core.commands import Asked, OpenSession
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server import (
@@ -39,7 +39,7 @@ EVENTS_MAX: Final = 1 << 30
 
 
 class AllocatorServicer:
-    """See protos/raftalloc/api/v1/allocator.proto."""
+    """See protos/raftalloc/api/v1/allocator.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(
         self,
@@ -61,6 +61,7 @@ class AllocatorServicer:
         self._estimates = estimates
         self._past = past
         self._roles = roles or Roles()
+        writer.add_handlers(self, "Allocator")
 
     async def OpenSession(
         self, request: allocator_pb2.OpenSessionRequest, call: Call
@@ -132,22 +133,6 @@ class AllocatorServicer:
             replacement=await self._found(outcome.subject),
             index=outcome.index,
         )
-
-    async def Release(
-        self, request: allocator_pb2.ReleaseRequest, call: Call
-    ) -> allocator_pb2.ReleaseResponse:
-        """Give an allocation back."""
-        outcome = await self._writer.done(convert.release(request), request.idempotency, call)
-        ended = views.ended(self._engine.state, request.allocation_id)
-        replacement = ended.replacement if ended is not None else 0
-        return allocator_pb2.ReleaseResponse(index=outcome.index, replacement_id=replacement)
-
-    async def Cancel(
-        self, request: allocator_pb2.CancelRequest, call: Call
-    ) -> allocator_pb2.CancelResponse:
-        """Withdraw what still waits."""
-        outcome = await self._writer.done(convert.cancel(request), request.idempotency, call)
-        return allocator_pb2.CancelResponse(index=outcome.index, cancelled_count=outcome.count)
 
     async def Get(self, request: allocator_pb2.GetRequest, call: Call) -> allocator_pb2.GetResponse:
         """One allocation or waiting request, ended ones included; or many that are not."""

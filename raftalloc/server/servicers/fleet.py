@@ -6,15 +6,12 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.core import rejections, views
-from raftalloc.core.commands import Cordon, RemoveNode, Uncordon
 from raftalloc.core.rejections import Rejection
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert, convert_measures, render
 from raftalloc.server.status import rejected
 
 if TYPE_CHECKING:
-    from raftalloc.api.v1 import types_pb2
-    from raftalloc.core.commands import Command
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writes import Writer
     from raftalloc.service.engine import Engine
@@ -22,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class FleetServicer:
-    """See protos/raftalloc/api/v1/fleet.proto."""
+    """See protos/raftalloc/api/v1/fleet.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(
         self, *, engine: Engine, writer: Writer, ticker: Ticker, heartbeat_timeout_ms: int
@@ -32,6 +29,7 @@ class FleetServicer:
         self._writer = writer
         self._ticker = ticker
         self._heartbeat_timeout_ms = heartbeat_timeout_ms
+        writer.add_handlers(self, "Fleet")
 
     async def RegisterNode(
         self, request: fleet_pb2.RegisterNodeRequest, call: Call
@@ -60,43 +58,6 @@ class FleetServicer:
         unknown = self._ticker.heartbeat(node_ids, measured)
         return fleet_pb2.HeartbeatResponse(unknown_node_ids=unknown)
 
-    async def Cordon(
-        self, request: fleet_pb2.CordonRequest, call: Call
-    ) -> fleet_pb2.NodeChangeResponse:
-        """No new grants on the node."""
-        convert.no_surplus(request)
-        command = Cordon(checks.required_name("node_id", request.node_id))
-        return await self._changed(command, request.idempotency, call)
-
-    async def Uncordon(
-        self, request: fleet_pb2.UncordonRequest, call: Call
-    ) -> fleet_pb2.NodeChangeResponse:
-        """Grants again."""
-        convert.no_surplus(request)
-        command = Uncordon(checks.required_name("node_id", request.node_id))
-        answer = await self._changed(command, request.idempotency, call)
-        answer.moving_count, _ = views.moving(self._engine.state, command.node_id)
-        return answer
-
-    async def Drain(
-        self, request: fleet_pb2.DrainRequest, call: Call
-    ) -> fleet_pb2.NodeChangeResponse:
-        """Cordon, and end what is left at the deadline."""
-        command = convert.drain(request)
-        answer = await self._changed(command, request.idempotency, call)
-        answer.moving_count, answer.staying_count = views.moving(
-            self._engine.state, command.node_id
-        )
-        return answer
-
-    async def RemoveNode(
-        self, request: fleet_pb2.RemoveNodeRequest, call: Call
-    ) -> fleet_pb2.NodeChangeResponse:
-        """Forget a node."""
-        convert.no_surplus(request)
-        node_id = checks.required_name("node_id", request.node_id)
-        return await self._changed(RemoveNode(node_id, request.force), request.idempotency, call)
-
     async def ListNodes(
         self, request: fleet_pb2.ListNodesRequest, call: Call
     ) -> fleet_pb2.ListNodesResponse:
@@ -120,9 +81,3 @@ class FleetServicer:
             next_page_after=page[-1].node_id if len(found) > limit else "",
             index=index,
         )
-
-    async def _changed(
-        self, command: Command, attempt: types_pb2.Idempotency, call: Call
-    ) -> fleet_pb2.NodeChangeResponse:
-        outcome = await self._writer.done(command, attempt, call)
-        return fleet_pb2.NodeChangeResponse(index=outcome.index)

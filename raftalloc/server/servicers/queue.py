@@ -17,21 +17,13 @@ if TYPE_CHECKING:
 
 
 class QueueServicer:
-    """See protos/raftalloc/api/v1/queue.proto."""
+    """See protos/raftalloc/api/v1/queue.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(self, *, engine: Engine, writer: Writer, estimates: Estimating) -> None:
         """Reads the state, writes through `writer`; `estimates` tell when who waits would start."""
         self._estimates = estimates
         self._engine = engine
-        self._writer = writer
-
-    async def SetQueue(
-        self, request: queue_pb2.SetQueueRequest, call: Call
-    ) -> queue_pb2.SetQueueResponse:
-        """Serve the queue otherwise."""
-        outcome = await self._writer.done(convert.set_queue(request), request.idempotency, call)
-        settings = render.queue_settings(self._engine.state.queue.settings)
-        return queue_pb2.SetQueueResponse(settings=settings, index=outcome.index)
+        writer.add_handlers(self, "Queue")
 
     async def GetQueue(
         self, request: queue_pb2.GetQueueRequest, call: Call

@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.core import fair_tree, holdings, rejections, views
-from raftalloc.core.commands import DeleteQuota, ReturnBudget
 from raftalloc.core.entitlement import entitlements
 from raftalloc.core.quotas import ROOT
 from raftalloc.core.rejections import Rejection
-from raftalloc.server import checks, convert, convert_quotas, render_quotas
+from raftalloc.server import checks, convert, render_quotas
 from raftalloc.server.status import rejected
 from raftalloc.service.past import At
 
@@ -32,24 +31,13 @@ LIST_PATH: Final = "/raftalloc.api.v1.Quotas/ListQuotas"
 
 
 class QuotasServicer:
-    """See protos/raftalloc/api/v1/quotas.proto."""
+    """See protos/raftalloc/api/v1/quotas.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(self, *, engine: Engine, writer: Writer, past: PastReads | None = None) -> None:
         """Reads the state, writes through `writer`. past: None where this is a past state itself."""
         self._engine = engine
-        self._writer = writer
         self._past = past
-
-    async def SetQuota(
-        self, request: quotas_pb2.SetQuotaRequest, call: Call
-    ) -> quotas_pb2.SetQuotaResponse:
-        """Set the limits of one quota node."""
-        command = convert.set_quota(request)
-        outcome = await self._writer.done(command, request.idempotency, call)
-        quota = views.quota(self._engine.state, command.name)
-        return quotas_pb2.SetQuotaResponse(
-            quota=render_quotas.quota(quota) if quota else None, index=outcome.index
-        )
+        writer.add_handlers(self, "Quotas")
 
     async def GetQuotaUsage(
         self, request: quotas_pb2.GetQuotaUsageRequest, call: Call
@@ -95,40 +83,6 @@ class QuotasServicer:
             agents=[render_quotas.agent_use(each) for each in agents],
             agents_left_out=left_out,
         )
-
-    async def ApplyQuotas(
-        self, request: quotas_pb2.ApplyQuotasRequest, call: Call
-    ) -> quotas_pb2.ApplyQuotasResponse:
-        """Change many quota nodes, all or none."""
-        command = convert_quotas.apply_quotas(request)
-        outcome = await self._writer.done(command, request.idempotency, call)
-        return quotas_pb2.ApplyQuotasResponse(changed=outcome.count, index=outcome.index)
-
-    async def DeleteQuota(
-        self, request: quotas_pb2.DeleteQuotaRequest, call: Call
-    ) -> quotas_pb2.DeleteQuotaResponse:
-        """Forget one that nothing is charged to."""
-        convert.no_surplus(request)
-        command = DeleteQuota(checks.required_name("agent_type", request.agent_type))
-        outcome = await self._writer.done(command, request.idempotency, call)
-        return quotas_pb2.DeleteQuotaResponse(index=outcome.index)
-
-    async def DelegateBudget(
-        self, request: quotas_pb2.DelegateBudgetRequest, call: Call
-    ) -> quotas_pb2.DelegateBudgetResponse:
-        """Hand on a part of a budget."""
-        command = convert_quotas.delegate_budget(request)
-        outcome = await self._writer.done(command, request.idempotency, call)
-        return quotas_pb2.DelegateBudgetResponse(delegation_id=outcome.subject, index=outcome.index)
-
-    async def ReturnBudget(
-        self, request: quotas_pb2.ReturnBudgetRequest, call: Call
-    ) -> quotas_pb2.ReturnBudgetResponse:
-        """End a delegation before its time."""
-        convert.no_surplus(request)
-        command = ReturnBudget(checks.whole("delegation_id", request.delegation_id, 1, 1 << 62))
-        outcome = await self._writer.done(command, request.idempotency, call)
-        return quotas_pb2.ReturnBudgetResponse(index=outcome.index)
 
 
 def _is_long(state: State, request: quotas_pb2.ListQuotasRequest) -> bool:

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2
 from raftalloc.core import rejections, views
-from raftalloc.core.commands import CancelReservation
 from raftalloc.core.rejections import Rejection
 from raftalloc.server import checks, convert, render
 from raftalloc.server.status import rejected
@@ -18,33 +17,12 @@ if TYPE_CHECKING:
 
 
 class ReservationsServicer:
-    """See protos/raftalloc/api/v1/reservations.proto."""
+    """See protos/raftalloc/api/v1/reservations.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(self, *, engine: Engine, writer: Writer) -> None:
         """Reads the state, writes through `writer`."""
         self._engine = engine
-        self._writer = writer
-
-    async def Reserve(
-        self, request: reservations_pb2.ReserveRequest, call: Call
-    ) -> reservations_pb2.ReserveResponse:
-        """Book one window."""
-        outcome = await self._writer.done(convert.reserve(request), request.idempotency, call)
-        found = views.reservation(self._engine.state, outcome.subject)
-        if found is not None:
-            return reservations_pb2.ReserveResponse(reservation=render.reservation(found))
-        # A retry, and it has ended since.
-        ended = reservations_pb2.Reservation(
-            id=outcome.subject,
-            state=reservations_pb2.Reservation.STATE_ENDED,
-            workflow_id=request.workflow_id,
-            agent_id=request.agent_id,
-            resources=request.resources,
-            start_ms=request.start_ms,
-            end_ms=request.start_ms + request.duration_ms,
-            index=outcome.index,
-        )
-        return reservations_pb2.ReserveResponse(reservation=ended)
+        writer.add_handlers(self, "Reservations")
 
     async def Get(
         self, request: reservations_pb2.GetReservationRequest, call: Call
@@ -67,12 +45,3 @@ class ReservationsServicer:
         return reservations_pb2.ListReservationsResponse(
             reservations=[render.reservation(each) for each in found], index=self._engine.index
         )
-
-    async def Cancel(
-        self, request: reservations_pb2.CancelReservationRequest, call: Call
-    ) -> reservations_pb2.CancelReservationResponse:
-        """End one, and what was drawn from it."""
-        convert.no_surplus(request)
-        command = CancelReservation(checks.required_identifier("id", request.id))
-        outcome = await self._writer.done(command, request.idempotency, call)
-        return reservations_pb2.CancelReservationResponse(index=outcome.index)

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from google.protobuf.message_factory import GetMessageClass
 
 from raftalloc.core.commands import Asked
 from raftalloc.core.records import REJECTED
 from raftalloc.core.telling import as_told
 from raftalloc.server import convert
+from raftalloc.server.rpc import SERVICES
 from raftalloc.server.status import INDEX, rejected
+from raftalloc.server.write_rpcs import WRITE_RPCS, WriteRpc
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
+
+    from google.protobuf.message import Message
 
     from raftalloc.api.v1 import types_pb2
     from raftalloc.core.commands import Command
@@ -27,6 +34,23 @@ class Writer:
     def __init__(self, submitter: Submitter, engine: Engine) -> None:
         """Everything goes through this one; the state of the engine says more of a refusal."""
         self._submitter, self._engine = submitter, engine
+
+    def add_handlers(self, servicer: object, service: str) -> None:
+        """Add a method to `servicer` for each RPC of `service` that has a row in `WRITE_RPCS`."""
+        for method in SERVICES[f"raftalloc.api.v1.{service}"].methods:
+            rpc = WRITE_RPCS.get(GetMessageClass(method.input_type))
+            if rpc is not None:
+                assert not hasattr(servicer, method.name), f"{method.full_name} has two handlers"
+                response_type = GetMessageClass(method.output_type)
+                setattr(servicer, method.name, partial(self._handle, rpc, response_type))
+
+    async def _handle(
+        self, rpc: WriteRpc[Any], response_type: Callable[..., Message], request: Any, call: Call
+    ) -> Message:
+        outcome = await self.done(rpc.to_command(request), request.idempotency, call)
+        if rpc.to_response is None:
+            return response_type(index=outcome.index)
+        return rpc.to_response(request, outcome, self._engine.state)
 
     def asked(self, command: Command, attempt: types_pb2.Idempotency, call: Call) -> Asked:
         """A command, who asks it, and which attempt of theirs it is."""
