@@ -304,12 +304,16 @@ class QueueService(Service):
         )
 
     async def get_queue(
-        self, *, timeout: float | None = None, stale: bool = False
+        self,
+        request: queue_pb2.GetQueueRequest | None = None,
+        *,
+        timeout: float | None = None,
+        stale: bool = False,
     ) -> queue_pb2.GetQueueResponse:
         """The settings, and how many wait."""
-        return await self._caller.read(
-            self._method("GetQueue"),
-            queue_pb2.GetQueueRequest(),
+        return await self._read(
+            "GetQueue",
+            request or queue_pb2.GetQueueRequest(),
             queue_pb2.GetQueueResponse,
             timeout=timeout,
             stale=stale,

@@ -95,6 +95,8 @@ class SyncResourceManager:
     return_budget = _blocking(ResourceManager.return_budget)
     get_quota_usage = _blocking(ResourceManager.get_quota_usage)
     get_quota_tree = _blocking(ResourceManager.get_quota_tree)
+    set_queue = _blocking(ResourceManager.set_queue)
+    get_queue = _blocking(ResourceManager.get_queue)
     get_utilization_metrics = _blocking(ResourceManager.get_utilization_metrics)
     usage_report = _blocking(ResourceManager.usage_report)
     explain = _blocking(ResourceManager.explain)

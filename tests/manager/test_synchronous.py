@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import signal
 import threading
 from pathlib import Path
@@ -10,10 +11,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc import (
+    Allocation,
     InvalidRequest,
+    Reservation,
+    ResourceManager,
     ResourceRequest,
     SyncResourceManager,
 )
+from raftalloc.manager.synchronous import SyncAllocation, SyncReservation
 from tests.manager.fleet import START, asks, furnish, until_waiting, waiting
 
 if TYPE_CHECKING:
@@ -40,6 +45,46 @@ def test_the_synchronous_face_does_the_same_without_a_loop(make: Make) -> None:
         assert window.success, window.reason
         window.cancel()
         assert len(manager.get_allocation_history("1h", agent_id="plain")) >= 1
+
+
+def test_queue_settings_can_be_changed_and_read(embedded):
+    with embedded().sync as manager:
+        manager.set_queue(order="fifo")
+        assert manager.get_queue().order == "fifo"
+
+
+HANDLES = [(Allocation, SyncAllocation), (Reservation, SyncReservation)]
+
+
+def public_members(cls, predicate):
+    return {
+        name: member
+        for name, member in inspect.getmembers(cls, predicate)
+        if not name.startswith("_")
+    }
+
+
+def parameters(function):
+    return list(inspect.signature(function).parameters.values())
+
+
+@pytest.mark.parametrize(
+    ("async_class", "sync_class"), [(ResourceManager, SyncResourceManager), *HANDLES]
+)
+def test_every_coroutine_method_has_a_blocking_equivalent(async_class, sync_class):
+    for name, method in public_members(async_class, inspect.iscoroutinefunction).items():
+        blocking = getattr(sync_class, name)
+        assert blocking.__name__ == name
+        assert not inspect.iscoroutinefunction(blocking), name
+        assert parameters(blocking) == parameters(method), name
+
+
+@pytest.mark.parametrize(("async_class", "sync_class"), HANDLES)
+def test_forwarded_properties_are_declared_with_the_same_type(async_class, sync_class):
+    for name, member in public_members(
+        async_class, lambda each: isinstance(each, property)
+    ).items():
+        assert sync_class.__annotations__[name] == member.fget.__annotations__["return"], name
 
 
 @pytest.fixture
