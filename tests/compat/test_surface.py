@@ -1,0 +1,64 @@
+"""Compare this build with values recorded from the release. Additions pass; renames and reordering fail."""
+
+from __future__ import annotations
+
+import re
+from pkgutil import resolve_name
+
+import pytest
+
+import raftalloc
+from tests.compat import surface
+
+LOGS = surface.load("logs")
+
+
+def differences(released, current, path=""):
+    """Yield changes other than new dictionary keys and appended list items."""
+    if isinstance(released, list) and isinstance(current, list):
+        released, current = dict(enumerate(released)), dict(enumerate(current))
+    if isinstance(released, dict) and isinstance(current, dict):
+        for key, value in released.items():
+            if key in current:
+                yield from differences(value, current[key], f"{path}/{key}")
+            else:
+                yield f"{path}/{key} is missing"
+    elif released != current:
+        yield f"{path} changed from {released!r} to {current!r}"
+
+
+def test_only_additions_are_compatible():
+    released = {"a": ["x", "y"]}
+    assert not list(differences(released, {"a": ["x", "y", "z"], "b": 1}))
+    for changed in ({"b": ["x", "y"]}, {"a": ["y", "x"]}, {"a": ["x"]}, {"a": {0: "x", 1: "y"}}):
+        assert list(differences(released, changed))
+
+
+@pytest.mark.parametrize("section", surface.SECTIONS, ids=lambda section: section.__name__)
+def test_released_names_are_unchanged(section):
+    assert list(differences(surface.load(section.__name__), section())) == []
+
+
+@pytest.mark.parametrize("name", LOGS)
+def test_log_produces_the_released_events_and_snapshots(name):
+    """The logs use idempotency keys and sessions, and reach every snapshot section."""
+    assert surface.decide_log(LOGS[name]) == surface.load("log_digests")[name]
+
+
+def test_stored_rejection_strings_are_still_in_the_core():
+    """Fields, subjects and number names are stored, including those of limits too large for the logs to reach."""
+    current = surface.string_literals(surface.syntax_nodes(surface.PACKAGE / "core"))
+    assert set(surface.load("rejection_strings")) - current == set()
+
+
+def test_released_exports_resolve():
+    assert [name for name in surface.load("exports") if not hasattr(raftalloc, name)] == []
+
+
+def test_module_paths_in_strings_resolve():
+    """Lazy imports and child processes name modules in strings, which import checks do not see."""
+    literals = surface.string_literals(surface.syntax_nodes(surface.PACKAGE))
+    paths = [text for text in literals if re.fullmatch(r"raftalloc(?!\.api\.)(\.\w+)+", text)]
+    assert paths
+    for path in paths:
+        resolve_name(path)
