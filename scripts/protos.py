@@ -1,13 +1,14 @@
-"""Writes the generated half of raftalloc/api/v1: `python scripts/protos.py OUT`.
+"""Generate the Python modules in raftalloc/api/v1: `python scripts/protos.py OUT`.
 
-The generator is pinned low on purpose: code from an old one runs on newer grpcio and protobuf, never the reverse. The
-two versions are a pair (another mypy-protobuf fails with this grpcio-tools), so both are checked first.
+The generator is pinned to an old version because its output runs on newer grpcio and protobuf, but
+not the reverse. Other mypy-protobuf versions fail with this grpcio-tools, so both are checked.
 """
 
 from __future__ import annotations
 
 import sys
 from importlib.metadata import PackageNotFoundError, version
+from importlib.resources import files
 from pathlib import Path
 
 PINNED = {"grpcio-tools": "1.76.0", "mypy-protobuf": "5.1.0"}
@@ -16,7 +17,7 @@ PROTO_PATH = ROOT / "protos"
 
 
 def check_versions() -> None:
-    """Leave with a sentence where the pinned generator is not what is installed."""
+    """Exit with an error unless the pinned generator versions are installed."""
     for package, wanted in PINNED.items():
         try:
             found = version(package)
@@ -27,7 +28,7 @@ def check_versions() -> None:
 
 
 def generate(out: Path) -> int:
-    """Run protoc over every proto file, sorted, into `out`. Answers protoc's exit code."""
+    """Compile every proto file into `out` and return protoc's exit code."""
     from grpc_tools import protoc  # type: ignore[import-untyped]  # ships no types
 
     out.mkdir(parents=True, exist_ok=True)
@@ -35,6 +36,7 @@ def generate(out: Path) -> int:
     arguments = [
         "protoc",
         f"--proto_path={PROTO_PATH}",
+        f"--proto_path={files('grpc_tools') / '_proto'}",  # google/protobuf/descriptor.proto
         f"--python_out={out}",
         f"--grpc_python_out={out}",
         f"--mypy_out=quiet:{out}",

@@ -31,7 +31,6 @@ STREAM_CALLS_MAX: Final = 1_024
 STREAM_ROWS_MAX: Final = 10_000
 _ALLOCATE: Final = "/raftalloc.api.v1.Allocator/Allocate"
 _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
-_STATUS: Final = "Admin/Status"
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,9 +188,9 @@ class Backend:
             raise Unavailable("this replica goes down; go on at another") from error
 
     def _refuse_closed(self, rpc: Rpc) -> None:
-        """Another replica may answer; this one says only how it is."""
+        """Raise Unavailable if this replica has stopped serving, so the client tries another."""
         reason = self._closed()
-        if reason and rpc.name != _STATUS:
+        if reason and not rpc.always_available:
             raise Unavailable(f"{reason}; ask another")
 
     def _is_ours(self, rpc: Rpc, call: Call) -> bool:

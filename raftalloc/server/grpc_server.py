@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from contextlib import aclosing
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, assert_never, cast
 
 import grpc
 from grpc_health.v1 import (  # type: ignore[import-untyped]  # ships no types
@@ -23,7 +23,7 @@ from raftalloc.security.contexts import Reloading
 from raftalloc.security.names import REPLICA, Identity, identity_of
 from raftalloc.server import accepting
 from raftalloc.server.descriptors import CONNECTIONS_MAX
-from raftalloc.server.rpc import PRINCIPAL_KEY, SERVICES, Call
+from raftalloc.server.rpc import PRINCIPAL_KEY, SERVICES, Call, Permission
 from raftalloc.server.status import status_of
 
 if TYPE_CHECKING:
@@ -39,8 +39,6 @@ HANDSHAKE_MS: Final = 3_000
 METADATA_BYTES_MAX: Final = 16 << 10
 _NAMES: Final = "peer_spiffe_id"
 """What gRPC calls the URI in a certificate's names."""
-_BY_MANY: Final = ("Allocate", "Release", "Renew", "Apply", "Get")
-"""Methods of the Allocator that many call at the same time."""
 _Context = grpc.aio.ServicerContext[Any, Any]
 
 
@@ -114,8 +112,16 @@ class GrpcServer:
         if self._accepting is not None:
             await self._accepting.stopped()
 
-    async def _call_of(self, context: _Context) -> Call:
-        """The call, and whose it is. Ends it where its certificate is of another group."""
+    async def _authorize(self, rpc: Rpc, context: _Context) -> Call:
+        """Return the call, or abort it if the caller lacks the method's declared permission."""
+        match rpc.permission:
+            case Permission.AUTHENTICATED:
+                return await self._authenticate(context)
+            case _:
+                assert_never(rpc.permission)
+
+    async def _authenticate(self, context: _Context) -> Call:
+        """Identify the caller. Abort the call if its certificate is not for this cluster."""
         metadata = {str(key): value for key, value in context.invocation_metadata() or ()}
         seconds = context.time_remaining()
         if self._files is None:
@@ -137,8 +143,12 @@ class GrpcServer:
         if accepting.changed():
             return None
         service = allocator_pb2.DESCRIPTOR.services_by_name["Allocator"].full_name
-        rpcs = self._backend.rpcs
-        handlers = {name: self._handler(rpcs[f"/{service}/{name}"]) for name in _BY_MANY}
+        prefix = f"/{service}/"
+        handlers = {
+            path.removeprefix(prefix): self._handler(rpc)
+            for path, rpc in self._backend.rpcs.items()
+            if rpc.high_concurrency and path.startswith(prefix)
+        }
         return accepting.Accepting(self._server, service, handlers)
 
     def _service(self, service: str) -> grpc.GenericRpcHandler:
@@ -154,7 +164,7 @@ class GrpcServer:
         """Bytes in and out; without serializers gRPC leaves them as they are."""
 
         async def unary(data: bytes, context: _Context) -> bytes:
-            call = await self._call_of(context)
+            call = await self._authorize(rpc, context)
             try:
                 answer = await self._backend.unary(rpc, data, call)
             except Exception as error:  # noqa: BLE001 - the RPC boundary; bugs were logged by the gate
@@ -163,7 +173,7 @@ class GrpcServer:
             return answer
 
         async def stream(data: bytes, context: _Context) -> AsyncIterator[bytes]:
-            call = await self._call_of(context)
+            call = await self._authorize(rpc, context)
             try:
                 async with aclosing(self._backend.stream(rpc, data, call)) as answers:
                     async for answer in answers:
@@ -173,7 +183,7 @@ class GrpcServer:
             _set_trailing(context, call)
 
         async def duplex(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
-            call = await self._call_of(context)
+            call = await self._authorize(rpc, context)
             try:
                 async with aclosing(self._backend.duplex(rpc, requests, call)) as answers:
                     async for answer in answers:

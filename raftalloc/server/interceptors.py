@@ -108,9 +108,11 @@ class Gate:
         if isinstance(error, InvalidRequest):
             self._metrics.invalid_request()
         if isinstance(error, _EXPECTED):
-            log.debug("call refused", method=rpc.name, code=code.name, why=str(error))
+            log.debug(
+                "call refused", method=rpc.name, audit=rpc.audit, code=code.name, why=str(error)
+            )
         else:
-            log.exception("call failed", method=rpc.name)
+            log.exception("call failed", method=rpc.name, audit=rpc.audit)
         return code.name
 
     def _done(self, rpc: Rpc, code: str, started: float) -> None:
@@ -118,4 +120,10 @@ class Gate:
         seconds = self._clock.monotonic() - started
         self._metrics.rpc_done(rpc.name, code, seconds)
         if is_debug():
-            log.debug("call", method=rpc.name, code=code, milliseconds=round(seconds * 1000, 3))
+            log.debug(
+                "call",
+                method=rpc.name,
+                audit=rpc.audit,
+                code=code,
+                milliseconds=round(seconds * 1000, 3),
+            )

@@ -1,7 +1,7 @@
-"""The calls of the API as a table: path, messages, who may answer, and the servicer's method.
+"""The RPC table: path, message types, policy and handler of each method.
 
-The table is made from the protos' descriptors, so a server with a call that nobody handles cannot start. Whether bytes
-come from gRPC or a message from this very process makes no difference to what is behind it.
+The table is built from the proto descriptors, so the server cannot start if a method lacks a handler
+or a `policy` option (options.proto). Both gRPC and in-process calls use it.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from raftalloc.api.v1 import (
     allocator_pb2,
     events_pb2,
     fleet_pb2,
+    options_pb2,
     queue_pb2,
     quotas_pb2,
     reservations_pb2,
@@ -41,9 +42,9 @@ REQUEST_ID: Final = "raftalloc-request-id"
 """Request metadata: what to call this request in the logs."""
 
 PRINCIPAL: Final = "local"
+"""The principal of callers without TLS."""
 PRINCIPAL_KEY: Final = "raftalloc-principal"
-"""Whose call a replica hands on; believed only from who has a replica's certificate."""
-"""Who asks, until certificates say it (design 9.16)."""
+"""Request metadata: the original caller of a forwarded call. Trusted only from a replica."""
 
 _FILES: Final = (
     allocator_pb2,
@@ -64,41 +65,23 @@ SERVICES: Final[Mapping[str, ServiceDescriptor]] = {
 
 
 class Route(Enum):
-    """Who may answer a call."""
+    """The replica that serves a call."""
 
-    LEADER = "leader"  # it changes something, or speaks of the leader's memory
-    READ = "read"  # the leader, or any replica if the caller says so
-    LOCAL = "local"  # the replica that was asked
+    LEADER = options_pb2.MethodPolicy.ROUTE_LEADER
+    READ = options_pb2.MethodPolicy.ROUTE_READ
+    LOCAL = options_pb2.MethodPolicy.ROUTE_LOCAL
 
 
-_NOT_LEADER: Final = {
-    "Allocator/Get": Route.READ,
-    "Allocator/List": Route.READ,
-    "Allocator/Explain": Route.READ,
-    "Usage/Utilization": Route.READ,
-    "Usage/Report": Route.READ,
-    "Reservations/Get": Route.READ,
-    "Reservations/List": Route.READ,
-    "Fleet/ListNodes": Route.READ,
-    "Quotas/GetQuotaUsage": Route.READ,
-    "Quotas/ListQuotas": Route.READ,
-    "Queue/GetQueue": Route.READ,
-    "Queue/ListQueue": Route.READ,
-    "Simulation/WhatIf": Route.READ,
-    "Events/Watch": Route.LOCAL,
-    "Events/WatchMany": Route.LOCAL,
-    "Events/Read": Route.LOCAL,
-    "Events/ReadBlocks": Route.LOCAL,
-    "Events/History": Route.READ,
-    "Admin/Status": Route.LOCAL,
-    "Admin/Snapshot": Route.LOCAL,
-    "Admin/ReadState": Route.LOCAL,
-}
+class Permission(Enum):
+    """The permission needed to call a method."""
+
+    AUTHENTICATED = options_pb2.MethodPolicy.PERMISSION_AUTHENTICATED
+
+
 _UNPARSED: Final = {
-    "Allocator/Apply": unparsed.ApplyRequest,
-    "Allocator/AllocateBatch": unparsed.BatchRequest,
+    kind.DESCRIPTOR.full_name: kind for kind in (unparsed.ApplyRequest, unparsed.BatchRequest)
 }
-"""Requests whose servicer reads the bytes of their fields itself."""
+"""Request types whose servicer decodes the field bytes itself, by message name."""
 Parsed = TypeVar("Parsed", bound="Message")
 
 
@@ -115,9 +98,11 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class Rpc:
-    """One method of the API. handler: async (request, Call) -> answer; an async iterator where the server streams.
+    """One API method. options.proto documents the fields that come from its policy.
 
-    is_dated: its request may name a moment of the past, which any replica answers (server/past.py).
+    Attributes:
+        is_dated: Whether the request can select a historical state, which any replica can serve.
+        handler: Takes (request, Call). A coroutine function, or an async generator for a stream.
     """
 
     path: str
@@ -125,6 +110,10 @@ class Rpc:
     request_type: type[Message]
     response_type: type[Message]
     route: Route
+    permission: Permission
+    audit: str
+    always_available: bool
+    high_concurrency: bool
     client_streams: bool
     server_streams: bool
     is_dated: bool
@@ -162,18 +151,35 @@ def dated_table(servicers: Mapping[str, object]) -> dict[str, Rpc]:
 
 
 def _rpc(service: ServiceDescriptor, method: MethodDescriptor, servicer: object) -> Rpc:
-    name = f"{service.name}/{method.name}"
+    policy = _read_policy(method)
     return Rpc(
         path=f"/{service.full_name}/{method.name}",
-        name=name,
-        request_type=_UNPARSED.get(name) or GetMessageClass(method.input_type),
+        name=f"{service.name}/{method.name}",
+        request_type=_UNPARSED.get(method.input_type.full_name)
+        or GetMessageClass(method.input_type),
         response_type=GetMessageClass(method.output_type),
-        route=_NOT_LEADER.get(name, Route.LEADER),
+        route=Route(policy.route),
+        permission=Permission(policy.permission),
+        audit=options_pb2.MethodPolicy.Audit.Name(policy.audit).removeprefix("AUDIT_").lower(),
+        always_available=policy.always_available,
+        high_concurrency=policy.high_concurrency,
         client_streams=method.client_streaming,
         server_streams=method.server_streaming,
         is_dated=_is_dated(method),
         handler=getattr(servicer, method.name),
     )
+
+
+def _read_policy(method: MethodDescriptor) -> options_pb2.MethodPolicy:
+    """Return the method's policy option. Raises ValueError if it is missing or incomplete."""
+    policy: options_pb2.MethodPolicy = method.GetOptions().Extensions[options_pb2.policy]
+    missing = [name for name in ("route", "permission", "audit") if not getattr(policy, name)]
+    if missing:
+        raise ValueError(
+            f"RPC {method.full_name} does not declare {', '.join(missing)}; "
+            "set `option (policy)` in its proto file and run scripts/protos"
+        )
+    return policy
 
 
 def _is_dated(method: MethodDescriptor) -> bool:

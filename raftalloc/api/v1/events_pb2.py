@@ -22,9 +22,10 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from raftalloc.api.v1 import options_pb2 as raftalloc_dot_api_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1draftalloc/api/v1/events.proto\x12\x10raftalloc.api.v1\"\xa3\x01\n\x05\x45vent\x12\r\n\x05index\x18\x01 \x01(\x03\x12\x10\n\x08sequence\x18\x02 \x01(\x05\x12\r\n\x05\x61t_ms\x18\x03 \x01(\x03\x12\x0c\n\x04type\x18\x04 \x01(\t\x12\x0f\n\x07subject\x18\x05 \x01(\x03\x12\x10\n\x08\x61gent_id\x18\x06 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x07 \x01(\t\x12\x0f\n\x07node_id\x18\x08 \x01(\t\x12\x13\n\x0b\x64\x65tail_json\x18\t \x01(\t\"T\n\x0b\x45ventFilter\x12\r\n\x05types\x18\x01 \x03(\t\x12\x10\n\x08\x61gent_id\x18\x02 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x03 \x01(\t\x12\x0f\n\x07subject\x18\x04 \x01(\x03\"Q\n\x0cWatchRequest\x12\x12\n\nfrom_index\x18\x01 \x01(\x03\x12-\n\x06\x66ilter\x18\x02 \x01(\x0b\x32\x1d.raftalloc.api.v1.EventFilter\"G\n\rWatchResponse\x12\'\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x17.raftalloc.api.v1.Event\x12\r\n\x05index\x18\x02 \x01(\x03\"e\n\x10WatchManyRequest\x12\x12\n\nfrom_index\x18\x01 \x01(\x03\x12,\n\x05\x61\x64\x64\x65\x64\x18\x02 \x03(\x0b\x32\x1d.raftalloc.api.v1.EventFilter\x12\x0f\n\x07\x64ropped\x18\x03 \x03(\x03\"\xb2\x01\n\x11WatchManyResponse\x12:\n\x06\x65vents\x18\x01 \x03(\x0b\x32*.raftalloc.api.v1.WatchManyResponse.Passed\x12\r\n\x05index\x18\x02 \x01(\x03\x12\x0f\n\x07\x66ilters\x18\x03 \x01(\x03\x1a\x41\n\x06Passed\x12&\n\x05\x65vent\x18\x01 \x01(\x0b\x32\x17.raftalloc.api.v1.Event\x12\x0f\n\x07\x66ilters\x18\x02 \x03(\x03\"c\n\x0bReadRequest\x12\x12\n\nfrom_index\x18\x01 \x01(\x03\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12-\n\x06\x66ilter\x18\x03 \x01(\x0b\x32\x1d.raftalloc.api.v1.EventFilter\"u\n\x0cReadResponse\x12\'\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x17.raftalloc.api.v1.Event\x12\x12\n\nnext_index\x18\x02 \x01(\x03\x12\x12\n\nhead_index\x18\x03 \x01(\x03\x12\x14\n\x0clowest_index\x18\x04 \x01(\x03\"%\n\x05\x42lock\x12\r\n\x05index\x18\x01 \x01(\x03\x12\r\n\x05\x62lock\x18\x02 \x01(\x0c\":\n\x11ReadBlocksRequest\x12\x12\n\nfrom_index\x18\x01 \x01(\x03\x12\x11\n\tpage_size\x18\x02 \x01(\x05\"\x93\x01\n\x12ReadBlocksResponse\x12\'\n\x06\x62locks\x18\x01 \x03(\x0b\x32\x17.raftalloc.api.v1.Block\x12\x12\n\nnext_index\x18\x02 \x01(\x03\x12\x12\n\nhead_index\x18\x03 \x01(\x03\x12\x14\n\x0clowest_index\x18\x04 \x01(\x03\x12\x16\n\x0e\x66rom_the_first\x18\x05 \x01(\x08\"\x7f\n\x0eHistoryRequest\x12\x10\n\x08\x61gent_id\x18\x01 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x02 \x01(\t\x12\x0f\n\x07\x66rom_ms\x18\x03 \x01(\x03\x12\r\n\x05to_ms\x18\x04 \x01(\x03\x12\x11\n\tpage_size\x18\x05 \x01(\x05\x12\x13\n\x0bpage_before\x18\x06 \x01(\x03\"\x8e\x03\n\x0fHistoryResponse\x12\x33\n\x04rows\x18\x01 \x03(\x0b\x32%.raftalloc.api.v1.HistoryResponse.Row\x12\x18\n\x10next_page_before\x18\x02 \x01(\x03\x1a\xab\x02\n\x03Row\x12\x15\n\rallocation_id\x18\x01 \x01(\x03\x12\x10\n\x08\x61gent_id\x18\x02 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x03 \x01(\t\x12\x0f\n\x07node_id\x18\x04 \x01(\t\x12G\n\tresources\x18\x05 \x03(\x0b\x32\x34.raftalloc.api.v1.HistoryResponse.Row.ResourcesEntry\x12\x12\n\ngranted_ms\x18\x06 \x01(\x03\x12\x10\n\x08\x65nded_ms\x18\x07 \x01(\x03\x12\x12\n\nend_reason\x18\x08 \x01(\t\x12\r\n\x05index\x18\t \x01(\x03\x12\x11\n\twaited_ms\x18\n \x01(\x03\x1a\x30\n\x0eResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x32\x9e\x03\n\x06\x45vents\x12J\n\x05Watch\x12\x1e.raftalloc.api.v1.WatchRequest\x1a\x1f.raftalloc.api.v1.WatchResponse0\x01\x12X\n\tWatchMany\x12\".raftalloc.api.v1.WatchManyRequest\x1a#.raftalloc.api.v1.WatchManyResponse(\x01\x30\x01\x12\x45\n\x04Read\x12\x1d.raftalloc.api.v1.ReadRequest\x1a\x1e.raftalloc.api.v1.ReadResponse\x12W\n\nReadBlocks\x12#.raftalloc.api.v1.ReadBlocksRequest\x1a$.raftalloc.api.v1.ReadBlocksResponse\x12N\n\x07History\x12 .raftalloc.api.v1.HistoryRequest\x1a!.raftalloc.api.v1.HistoryResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1draftalloc/api/v1/events.proto\x12\x10raftalloc.api.v1\x1a\x1eraftalloc/api/v1/options.proto\"\xa3\x01\n\x05\x45vent\x12\r\n\x05index\x18\x01 \x01(\x03\x12\x10\n\x08sequence\x18\x02 \x01(\x05\x12\r\n\x05\x61t_ms\x18\x03 \x01(\x03\x12\x0c\n\x04type\x18\x04 \x01(\t\x12\x0f\n\x07subject\x18\x05 \x01(\x03\x12\x10\n\x08\x61gent_id\x18\x06 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x07 \x01(\t\x12\x0f\n\x07node_id\x18\x08 \x01(\t\x12\x13\n\x0b\x64\x65tail_json\x18\t \x01(\t\"T\n\x0b\x45ventFilter\x12\r\n\x05types\x18\x01 \x03(\t\x12\x10\n\x08\x61gent_id\x18\x02 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x03 \x01(\t\x12\x0f\n\x07subject\x18\x04 \x01(\x03\"Q\n\x0cWatchRequest\x12\x12\n\nfrom_index\x18\x01 \x01(\x03\x12-\n\x06\x66ilter\x18\x02 \x01(\x0b\x32\x1d.raftalloc.api.v1.EventFilter\"G\n\rWatchResponse\x12\'\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x17.raftalloc.api.v1.Event\x12\r\n\x05index\x18\x02 \x01(\x03\"e\n\x10WatchManyRequest\x12\x12\n\nfrom_index\x18\x01 \x01(\x03\x12,\n\x05\x61\x64\x64\x65\x64\x18\x02 \x03(\x0b\x32\x1d.raftalloc.api.v1.EventFilter\x12\x0f\n\x07\x64ropped\x18\x03 \x03(\x03\"\xb2\x01\n\x11WatchManyResponse\x12:\n\x06\x65vents\x18\x01 \x03(\x0b\x32*.raftalloc.api.v1.WatchManyResponse.Passed\x12\r\n\x05index\x18\x02 \x01(\x03\x12\x0f\n\x07\x66ilters\x18\x03 \x01(\x03\x1a\x41\n\x06Passed\x12&\n\x05\x65vent\x18\x01 \x01(\x0b\x32\x17.raftalloc.api.v1.Event\x12\x0f\n\x07\x66ilters\x18\x02 \x03(\x03\"c\n\x0bReadRequest\x12\x12\n\nfrom_index\x18\x01 \x01(\x03\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12-\n\x06\x66ilter\x18\x03 \x01(\x0b\x32\x1d.raftalloc.api.v1.EventFilter\"u\n\x0cReadResponse\x12\'\n\x06\x65vents\x18\x01 \x03(\x0b\x32\x17.raftalloc.api.v1.Event\x12\x12\n\nnext_index\x18\x02 \x01(\x03\x12\x12\n\nhead_index\x18\x03 \x01(\x03\x12\x14\n\x0clowest_index\x18\x04 \x01(\x03\"%\n\x05\x42lock\x12\r\n\x05index\x18\x01 \x01(\x03\x12\r\n\x05\x62lock\x18\x02 \x01(\x0c\":\n\x11ReadBlocksRequest\x12\x12\n\nfrom_index\x18\x01 \x01(\x03\x12\x11\n\tpage_size\x18\x02 \x01(\x05\"\x93\x01\n\x12ReadBlocksResponse\x12\'\n\x06\x62locks\x18\x01 \x03(\x0b\x32\x17.raftalloc.api.v1.Block\x12\x12\n\nnext_index\x18\x02 \x01(\x03\x12\x12\n\nhead_index\x18\x03 \x01(\x03\x12\x14\n\x0clowest_index\x18\x04 \x01(\x03\x12\x16\n\x0e\x66rom_the_first\x18\x05 \x01(\x08\"\x7f\n\x0eHistoryRequest\x12\x10\n\x08\x61gent_id\x18\x01 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x02 \x01(\t\x12\x0f\n\x07\x66rom_ms\x18\x03 \x01(\x03\x12\r\n\x05to_ms\x18\x04 \x01(\x03\x12\x11\n\tpage_size\x18\x05 \x01(\x05\x12\x13\n\x0bpage_before\x18\x06 \x01(\x03\"\x8e\x03\n\x0fHistoryResponse\x12\x33\n\x04rows\x18\x01 \x03(\x0b\x32%.raftalloc.api.v1.HistoryResponse.Row\x12\x18\n\x10next_page_before\x18\x02 \x01(\x03\x1a\xab\x02\n\x03Row\x12\x15\n\rallocation_id\x18\x01 \x01(\x03\x12\x10\n\x08\x61gent_id\x18\x02 \x01(\t\x12\x13\n\x0bworkflow_id\x18\x03 \x01(\t\x12\x0f\n\x07node_id\x18\x04 \x01(\t\x12G\n\tresources\x18\x05 \x03(\x0b\x32\x34.raftalloc.api.v1.HistoryResponse.Row.ResourcesEntry\x12\x12\n\ngranted_ms\x18\x06 \x01(\x03\x12\x10\n\x08\x65nded_ms\x18\x07 \x01(\x03\x12\x12\n\nend_reason\x18\x08 \x01(\t\x12\r\n\x05index\x18\t \x01(\x03\x12\x11\n\twaited_ms\x18\n \x01(\x03\x1a\x30\n\x0eResourcesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x32\xda\x03\n\x06\x45vents\x12V\n\x05Watch\x12\x1e.raftalloc.api.v1.WatchRequest\x1a\x1f.raftalloc.api.v1.WatchResponse\"\n\x8a\xb5\x18\x06\x08\x03\x10\x01\x18\x01\x30\x01\x12\x64\n\tWatchMany\x12\".raftalloc.api.v1.WatchManyRequest\x1a#.raftalloc.api.v1.WatchManyResponse\"\n\x8a\xb5\x18\x06\x08\x03\x10\x01\x18\x01(\x01\x30\x01\x12Q\n\x04Read\x12\x1d.raftalloc.api.v1.ReadRequest\x1a\x1e.raftalloc.api.v1.ReadResponse\"\n\x8a\xb5\x18\x06\x08\x03\x10\x01\x18\x01\x12\x63\n\nReadBlocks\x12#.raftalloc.api.v1.ReadBlocksRequest\x1a$.raftalloc.api.v1.ReadBlocksResponse\"\n\x8a\xb5\x18\x06\x08\x03\x10\x01\x18\x01\x12Z\n\x07History\x12 .raftalloc.api.v1.HistoryRequest\x1a!.raftalloc.api.v1.HistoryResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x01\x18\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,38 +34,48 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_HISTORYRESPONSE_ROW_RESOURCESENTRY']._loaded_options = None
   _globals['_HISTORYRESPONSE_ROW_RESOURCESENTRY']._serialized_options = b'8\001'
-  _globals['_EVENT']._serialized_start=52
-  _globals['_EVENT']._serialized_end=215
-  _globals['_EVENTFILTER']._serialized_start=217
-  _globals['_EVENTFILTER']._serialized_end=301
-  _globals['_WATCHREQUEST']._serialized_start=303
-  _globals['_WATCHREQUEST']._serialized_end=384
-  _globals['_WATCHRESPONSE']._serialized_start=386
-  _globals['_WATCHRESPONSE']._serialized_end=457
-  _globals['_WATCHMANYREQUEST']._serialized_start=459
-  _globals['_WATCHMANYREQUEST']._serialized_end=560
-  _globals['_WATCHMANYRESPONSE']._serialized_start=563
-  _globals['_WATCHMANYRESPONSE']._serialized_end=741
-  _globals['_WATCHMANYRESPONSE_PASSED']._serialized_start=676
-  _globals['_WATCHMANYRESPONSE_PASSED']._serialized_end=741
-  _globals['_READREQUEST']._serialized_start=743
-  _globals['_READREQUEST']._serialized_end=842
-  _globals['_READRESPONSE']._serialized_start=844
-  _globals['_READRESPONSE']._serialized_end=961
-  _globals['_BLOCK']._serialized_start=963
-  _globals['_BLOCK']._serialized_end=1000
-  _globals['_READBLOCKSREQUEST']._serialized_start=1002
-  _globals['_READBLOCKSREQUEST']._serialized_end=1060
-  _globals['_READBLOCKSRESPONSE']._serialized_start=1063
-  _globals['_READBLOCKSRESPONSE']._serialized_end=1210
-  _globals['_HISTORYREQUEST']._serialized_start=1212
-  _globals['_HISTORYREQUEST']._serialized_end=1339
-  _globals['_HISTORYRESPONSE']._serialized_start=1342
-  _globals['_HISTORYRESPONSE']._serialized_end=1740
-  _globals['_HISTORYRESPONSE_ROW']._serialized_start=1441
-  _globals['_HISTORYRESPONSE_ROW']._serialized_end=1740
-  _globals['_HISTORYRESPONSE_ROW_RESOURCESENTRY']._serialized_start=1692
-  _globals['_HISTORYRESPONSE_ROW_RESOURCESENTRY']._serialized_end=1740
-  _globals['_EVENTS']._serialized_start=1743
-  _globals['_EVENTS']._serialized_end=2157
+  _globals['_EVENTS'].methods_by_name['Watch']._loaded_options = None
+  _globals['_EVENTS'].methods_by_name['Watch']._serialized_options = b'\212\265\030\006\010\003\020\001\030\001'
+  _globals['_EVENTS'].methods_by_name['WatchMany']._loaded_options = None
+  _globals['_EVENTS'].methods_by_name['WatchMany']._serialized_options = b'\212\265\030\006\010\003\020\001\030\001'
+  _globals['_EVENTS'].methods_by_name['Read']._loaded_options = None
+  _globals['_EVENTS'].methods_by_name['Read']._serialized_options = b'\212\265\030\006\010\003\020\001\030\001'
+  _globals['_EVENTS'].methods_by_name['ReadBlocks']._loaded_options = None
+  _globals['_EVENTS'].methods_by_name['ReadBlocks']._serialized_options = b'\212\265\030\006\010\003\020\001\030\001'
+  _globals['_EVENTS'].methods_by_name['History']._loaded_options = None
+  _globals['_EVENTS'].methods_by_name['History']._serialized_options = b'\212\265\030\006\010\002\020\001\030\001'
+  _globals['_EVENT']._serialized_start=84
+  _globals['_EVENT']._serialized_end=247
+  _globals['_EVENTFILTER']._serialized_start=249
+  _globals['_EVENTFILTER']._serialized_end=333
+  _globals['_WATCHREQUEST']._serialized_start=335
+  _globals['_WATCHREQUEST']._serialized_end=416
+  _globals['_WATCHRESPONSE']._serialized_start=418
+  _globals['_WATCHRESPONSE']._serialized_end=489
+  _globals['_WATCHMANYREQUEST']._serialized_start=491
+  _globals['_WATCHMANYREQUEST']._serialized_end=592
+  _globals['_WATCHMANYRESPONSE']._serialized_start=595
+  _globals['_WATCHMANYRESPONSE']._serialized_end=773
+  _globals['_WATCHMANYRESPONSE_PASSED']._serialized_start=708
+  _globals['_WATCHMANYRESPONSE_PASSED']._serialized_end=773
+  _globals['_READREQUEST']._serialized_start=775
+  _globals['_READREQUEST']._serialized_end=874
+  _globals['_READRESPONSE']._serialized_start=876
+  _globals['_READRESPONSE']._serialized_end=993
+  _globals['_BLOCK']._serialized_start=995
+  _globals['_BLOCK']._serialized_end=1032
+  _globals['_READBLOCKSREQUEST']._serialized_start=1034
+  _globals['_READBLOCKSREQUEST']._serialized_end=1092
+  _globals['_READBLOCKSRESPONSE']._serialized_start=1095
+  _globals['_READBLOCKSRESPONSE']._serialized_end=1242
+  _globals['_HISTORYREQUEST']._serialized_start=1244
+  _globals['_HISTORYREQUEST']._serialized_end=1371
+  _globals['_HISTORYRESPONSE']._serialized_start=1374
+  _globals['_HISTORYRESPONSE']._serialized_end=1772
+  _globals['_HISTORYRESPONSE_ROW']._serialized_start=1473
+  _globals['_HISTORYRESPONSE_ROW']._serialized_end=1772
+  _globals['_HISTORYRESPONSE_ROW_RESOURCESENTRY']._serialized_start=1724
+  _globals['_HISTORYRESPONSE_ROW_RESOURCESENTRY']._serialized_end=1772
+  _globals['_EVENTS']._serialized_start=1775
+  _globals['_EVENTS']._serialized_end=2249
 # @@protoc_insertion_point(module_scope)

@@ -25,6 +25,7 @@ _sym_db = _symbol_database.Default()
 from raftalloc.api.v1 import allocator_pb2 as raftalloc_dot_api_dot_v1_dot_allocator__pb2
 from raftalloc.api.v1 import events_pb2 as raftalloc_dot_api_dot_v1_dot_events__pb2
 from raftalloc.api.v1 import fleet_pb2 as raftalloc_dot_api_dot_v1_dot_fleet__pb2
+from raftalloc.api.v1 import options_pb2 as raftalloc_dot_api_dot_v1_dot_options__pb2
 from raftalloc.api.v1 import queue_pb2 as raftalloc_dot_api_dot_v1_dot_queue__pb2
 from raftalloc.api.v1 import quotas_pb2 as raftalloc_dot_api_dot_v1_dot_quotas__pb2
 from raftalloc.api.v1 import reservations_pb2 as raftalloc_dot_api_dot_v1_dot_reservations__pb2
@@ -32,7 +33,7 @@ from raftalloc.api.v1 import types_pb2 as raftalloc_dot_api_dot_v1_dot_types__pb
 from raftalloc.api.v1 import usage_pb2 as raftalloc_dot_api_dot_v1_dot_usage__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!raftalloc/api/v1/simulation.proto\x12\x10raftalloc.api.v1\x1a raftalloc/api/v1/allocator.proto\x1a\x1draftalloc/api/v1/events.proto\x1a\x1craftalloc/api/v1/fleet.proto\x1a\x1craftalloc/api/v1/queue.proto\x1a\x1draftalloc/api/v1/quotas.proto\x1a#raftalloc/api/v1/reservations.proto\x1a\x1craftalloc/api/v1/types.proto\x1a\x1craftalloc/api/v1/usage.proto\"\xc4\t\n\nWhatIfStep\x12\x35\n\x08\x61llocate\x18\x01 \x01(\x0b\x32!.raftalloc.api.v1.AllocateRequestH\x00\x12/\n\x05renew\x18\x02 \x01(\x0b\x32\x1e.raftalloc.api.v1.RenewRequestH\x00\x12\x33\n\x07release\x18\x03 \x01(\x0b\x32 .raftalloc.api.v1.ReleaseRequestH\x00\x12\x31\n\x06\x63\x61ncel\x18\x04 \x01(\x0b\x32\x1f.raftalloc.api.v1.CancelRequestH\x00\x12\x33\n\x07reserve\x18\x05 \x01(\x0b\x32 .raftalloc.api.v1.ReserveRequestH\x00\x12H\n\x12\x63\x61ncel_reservation\x18\x06 \x01(\x0b\x32*.raftalloc.api.v1.CancelReservationRequestH\x00\x12>\n\rregister_node\x18\x07 \x01(\x0b\x32%.raftalloc.api.v1.RegisterNodeRequestH\x00\x12\x31\n\x06\x63ordon\x18\x08 \x01(\x0b\x32\x1f.raftalloc.api.v1.CordonRequestH\x00\x12\x35\n\x08uncordon\x18\t \x01(\x0b\x32!.raftalloc.api.v1.UncordonRequestH\x00\x12/\n\x05\x64rain\x18\n \x01(\x0b\x32\x1e.raftalloc.api.v1.DrainRequestH\x00\x12:\n\x0bremove_node\x18\x0b \x01(\x0b\x32#.raftalloc.api.v1.RemoveNodeRequestH\x00\x12\x13\n\tlose_node\x18\x0c \x01(\tH\x00\x12\x15\n\x0breturn_node\x18\r \x01(\tH\x00\x12\x36\n\tset_quota\x18\x0e \x01(\x0b\x32!.raftalloc.api.v1.SetQuotaRequestH\x00\x12<\n\x0c\x64\x65lete_quota\x18\x0f \x01(\x0b\x32$.raftalloc.api.v1.DeleteQuotaRequestH\x00\x12\x31\n\x06resize\x18\x12 \x01(\x0b\x32\x1f.raftalloc.api.v1.ResizeRequestH\x00\x12\x33\n\x07migrate\x18\x13 \x01(\x0b\x32 .raftalloc.api.v1.MigrateRequestH\x00\x12\x36\n\tset_queue\x18\x11 \x01(\x0b\x32!.raftalloc.api.v1.SetQueueRequestH\x00\x12<\n\x0c\x61pply_quotas\x18\x14 \x01(\x0b\x32$.raftalloc.api.v1.ApplyQuotasRequestH\x00\x12<\n\x0cmeasure_node\x18\x15 \x01(\x0b\x32$.raftalloc.api.v1.MeasureNodeRequestH\x00\x12\x39\n\x0c\x61\x64just_quota\x18\x1e \x01(\x0b\x32!.raftalloc.api.v1.AdjustQuotaStepH\x00\x12\x39\n\x0c\x63hange_quota\x18\x1f \x01(\x0b\x32!.raftalloc.api.v1.ChangeQuotaStepH\x00\x12\x14\n\nadvance_ms\x18\x10 \x01(\x03H\x00\x42\x06\n\x04what\"W\n\x0f\x41\x64justQuotaStep\x12\x12\n\nagent_type\x18\x01 \x01(\t\x12\x30\n\nadjustment\x18\x02 \x01(\x0b\x32\x1c.raftalloc.api.v1.Adjustment\"K\n\x0f\x43hangeQuotaStep\x12)\n\x04node\x18\x01 \x01(\x0b\x32\x1b.raftalloc.api.v1.QuotaNode\x12\r\n\x05given\x18\x02 \x03(\t\"b\n\rWhatIfRequest\x12+\n\x05steps\x18\x01 \x03(\x0b\x32\x1c.raftalloc.api.v1.WhatIfStep\x12\x10\n\x08\x61t_index\x18\x02 \x01(\x03\x12\x12\n\nat_time_ms\x18\x03 \x01(\x03\"\x84\x02\n\rWhatIfOutcome\x12\x35\n\tallocated\x18\x01 \x01(\x0b\x32\".raftalloc.api.v1.AllocateResponse\x12-\n\x08rejected\x18\x02 \x01(\x0b\x32\x1b.raftalloc.api.v1.Rejection\x12\x0f\n\x07subject\x18\x03 \x01(\x03\x12\r\n\x05\x61t_ms\x18\x04 \x01(\x03\x12.\n\x03why\x18\x05 \x01(\x0b\x32!.raftalloc.api.v1.ExplainResponse\x12\'\n\x06\x65vents\x18\x06 \x03(\x0b\x32\x17.raftalloc.api.v1.Event\x12\x14\n\x0c\x65vents_count\x18\x07 \x01(\x03\"d\n\x0bQueueChange\x12\x12\n\nrequest_id\x18\x01 \x01(\x03\x12\x10\n\x08\x61gent_id\x18\x02 \x01(\t\x12\x17\n\x0fposition_before\x18\x03 \x01(\x03\x12\x16\n\x0eposition_after\x18\x04 \x01(\x03\"\x9e\x03\n\x0eWhatIfResponse\x12\r\n\x05index\x18\x01 \x01(\x03\x12\r\n\x05\x61t_ms\x18\x02 \x01(\x03\x12\x0e\n\x06\x65nd_ms\x18\x03 \x01(\x03\x12\x31\n\x08outcomes\x18\x04 \x03(\x0b\x32\x1f.raftalloc.api.v1.WhatIfOutcome\x12\x35\n\x06\x62\x65\x66ore\x18\x05 \x01(\x0b\x32%.raftalloc.api.v1.UtilizationResponse\x12\x34\n\x05\x61\x66ter\x18\x06 \x01(\x0b\x32%.raftalloc.api.v1.UtilizationResponse\x12,\n\x05queue\x18\x07 \x03(\x0b\x32\x1d.raftalloc.api.v1.QueueChange\x12\x13\n\x0bqueue_count\x18\x08 \x01(\x03\x12G\n\x0c\x65vent_counts\x18\t \x03(\x0b\x32\x31.raftalloc.api.v1.WhatIfResponse.EventCountsEntry\x1a\x32\n\x10\x45ventCountsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x32Y\n\nSimulation\x12K\n\x06WhatIf\x12\x1f.raftalloc.api.v1.WhatIfRequest\x1a .raftalloc.api.v1.WhatIfResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!raftalloc/api/v1/simulation.proto\x12\x10raftalloc.api.v1\x1a raftalloc/api/v1/allocator.proto\x1a\x1draftalloc/api/v1/events.proto\x1a\x1craftalloc/api/v1/fleet.proto\x1a\x1eraftalloc/api/v1/options.proto\x1a\x1craftalloc/api/v1/queue.proto\x1a\x1draftalloc/api/v1/quotas.proto\x1a#raftalloc/api/v1/reservations.proto\x1a\x1craftalloc/api/v1/types.proto\x1a\x1craftalloc/api/v1/usage.proto\"\xc4\t\n\nWhatIfStep\x12\x35\n\x08\x61llocate\x18\x01 \x01(\x0b\x32!.raftalloc.api.v1.AllocateRequestH\x00\x12/\n\x05renew\x18\x02 \x01(\x0b\x32\x1e.raftalloc.api.v1.RenewRequestH\x00\x12\x33\n\x07release\x18\x03 \x01(\x0b\x32 .raftalloc.api.v1.ReleaseRequestH\x00\x12\x31\n\x06\x63\x61ncel\x18\x04 \x01(\x0b\x32\x1f.raftalloc.api.v1.CancelRequestH\x00\x12\x33\n\x07reserve\x18\x05 \x01(\x0b\x32 .raftalloc.api.v1.ReserveRequestH\x00\x12H\n\x12\x63\x61ncel_reservation\x18\x06 \x01(\x0b\x32*.raftalloc.api.v1.CancelReservationRequestH\x00\x12>\n\rregister_node\x18\x07 \x01(\x0b\x32%.raftalloc.api.v1.RegisterNodeRequestH\x00\x12\x31\n\x06\x63ordon\x18\x08 \x01(\x0b\x32\x1f.raftalloc.api.v1.CordonRequestH\x00\x12\x35\n\x08uncordon\x18\t \x01(\x0b\x32!.raftalloc.api.v1.UncordonRequestH\x00\x12/\n\x05\x64rain\x18\n \x01(\x0b\x32\x1e.raftalloc.api.v1.DrainRequestH\x00\x12:\n\x0bremove_node\x18\x0b \x01(\x0b\x32#.raftalloc.api.v1.RemoveNodeRequestH\x00\x12\x13\n\tlose_node\x18\x0c \x01(\tH\x00\x12\x15\n\x0breturn_node\x18\r \x01(\tH\x00\x12\x36\n\tset_quota\x18\x0e \x01(\x0b\x32!.raftalloc.api.v1.SetQuotaRequestH\x00\x12<\n\x0c\x64\x65lete_quota\x18\x0f \x01(\x0b\x32$.raftalloc.api.v1.DeleteQuotaRequestH\x00\x12\x31\n\x06resize\x18\x12 \x01(\x0b\x32\x1f.raftalloc.api.v1.ResizeRequestH\x00\x12\x33\n\x07migrate\x18\x13 \x01(\x0b\x32 .raftalloc.api.v1.MigrateRequestH\x00\x12\x36\n\tset_queue\x18\x11 \x01(\x0b\x32!.raftalloc.api.v1.SetQueueRequestH\x00\x12<\n\x0c\x61pply_quotas\x18\x14 \x01(\x0b\x32$.raftalloc.api.v1.ApplyQuotasRequestH\x00\x12<\n\x0cmeasure_node\x18\x15 \x01(\x0b\x32$.raftalloc.api.v1.MeasureNodeRequestH\x00\x12\x39\n\x0c\x61\x64just_quota\x18\x1e \x01(\x0b\x32!.raftalloc.api.v1.AdjustQuotaStepH\x00\x12\x39\n\x0c\x63hange_quota\x18\x1f \x01(\x0b\x32!.raftalloc.api.v1.ChangeQuotaStepH\x00\x12\x14\n\nadvance_ms\x18\x10 \x01(\x03H\x00\x42\x06\n\x04what\"W\n\x0f\x41\x64justQuotaStep\x12\x12\n\nagent_type\x18\x01 \x01(\t\x12\x30\n\nadjustment\x18\x02 \x01(\x0b\x32\x1c.raftalloc.api.v1.Adjustment\"K\n\x0f\x43hangeQuotaStep\x12)\n\x04node\x18\x01 \x01(\x0b\x32\x1b.raftalloc.api.v1.QuotaNode\x12\r\n\x05given\x18\x02 \x03(\t\"b\n\rWhatIfRequest\x12+\n\x05steps\x18\x01 \x03(\x0b\x32\x1c.raftalloc.api.v1.WhatIfStep\x12\x10\n\x08\x61t_index\x18\x02 \x01(\x03\x12\x12\n\nat_time_ms\x18\x03 \x01(\x03\"\x84\x02\n\rWhatIfOutcome\x12\x35\n\tallocated\x18\x01 \x01(\x0b\x32\".raftalloc.api.v1.AllocateResponse\x12-\n\x08rejected\x18\x02 \x01(\x0b\x32\x1b.raftalloc.api.v1.Rejection\x12\x0f\n\x07subject\x18\x03 \x01(\x03\x12\r\n\x05\x61t_ms\x18\x04 \x01(\x03\x12.\n\x03why\x18\x05 \x01(\x0b\x32!.raftalloc.api.v1.ExplainResponse\x12\'\n\x06\x65vents\x18\x06 \x03(\x0b\x32\x17.raftalloc.api.v1.Event\x12\x14\n\x0c\x65vents_count\x18\x07 \x01(\x03\"d\n\x0bQueueChange\x12\x12\n\nrequest_id\x18\x01 \x01(\x03\x12\x10\n\x08\x61gent_id\x18\x02 \x01(\t\x12\x17\n\x0fposition_before\x18\x03 \x01(\x03\x12\x16\n\x0eposition_after\x18\x04 \x01(\x03\"\x9e\x03\n\x0eWhatIfResponse\x12\r\n\x05index\x18\x01 \x01(\x03\x12\r\n\x05\x61t_ms\x18\x02 \x01(\x03\x12\x0e\n\x06\x65nd_ms\x18\x03 \x01(\x03\x12\x31\n\x08outcomes\x18\x04 \x03(\x0b\x32\x1f.raftalloc.api.v1.WhatIfOutcome\x12\x35\n\x06\x62\x65\x66ore\x18\x05 \x01(\x0b\x32%.raftalloc.api.v1.UtilizationResponse\x12\x34\n\x05\x61\x66ter\x18\x06 \x01(\x0b\x32%.raftalloc.api.v1.UtilizationResponse\x12,\n\x05queue\x18\x07 \x03(\x0b\x32\x1d.raftalloc.api.v1.QueueChange\x12\x13\n\x0bqueue_count\x18\x08 \x01(\x03\x12G\n\x0c\x65vent_counts\x18\t \x03(\x0b\x32\x31.raftalloc.api.v1.WhatIfResponse.EventCountsEntry\x1a\x32\n\x10\x45ventCountsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x32\x65\n\nSimulation\x12W\n\x06WhatIf\x12\x1f.raftalloc.api.v1.WhatIfRequest\x1a .raftalloc.api.v1.WhatIfResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x01\x18\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,22 +42,24 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_WHATIFRESPONSE_EVENTCOUNTSENTRY']._loaded_options = None
   _globals['_WHATIFRESPONSE_EVENTCOUNTSENTRY']._serialized_options = b'8\001'
-  _globals['_WHATIFSTEP']._serialized_start=309
-  _globals['_WHATIFSTEP']._serialized_end=1529
-  _globals['_ADJUSTQUOTASTEP']._serialized_start=1531
-  _globals['_ADJUSTQUOTASTEP']._serialized_end=1618
-  _globals['_CHANGEQUOTASTEP']._serialized_start=1620
-  _globals['_CHANGEQUOTASTEP']._serialized_end=1695
-  _globals['_WHATIFREQUEST']._serialized_start=1697
-  _globals['_WHATIFREQUEST']._serialized_end=1795
-  _globals['_WHATIFOUTCOME']._serialized_start=1798
-  _globals['_WHATIFOUTCOME']._serialized_end=2058
-  _globals['_QUEUECHANGE']._serialized_start=2060
-  _globals['_QUEUECHANGE']._serialized_end=2160
-  _globals['_WHATIFRESPONSE']._serialized_start=2163
-  _globals['_WHATIFRESPONSE']._serialized_end=2577
-  _globals['_WHATIFRESPONSE_EVENTCOUNTSENTRY']._serialized_start=2527
-  _globals['_WHATIFRESPONSE_EVENTCOUNTSENTRY']._serialized_end=2577
-  _globals['_SIMULATION']._serialized_start=2579
-  _globals['_SIMULATION']._serialized_end=2668
+  _globals['_SIMULATION'].methods_by_name['WhatIf']._loaded_options = None
+  _globals['_SIMULATION'].methods_by_name['WhatIf']._serialized_options = b'\212\265\030\006\010\002\020\001\030\001'
+  _globals['_WHATIFSTEP']._serialized_start=341
+  _globals['_WHATIFSTEP']._serialized_end=1561
+  _globals['_ADJUSTQUOTASTEP']._serialized_start=1563
+  _globals['_ADJUSTQUOTASTEP']._serialized_end=1650
+  _globals['_CHANGEQUOTASTEP']._serialized_start=1652
+  _globals['_CHANGEQUOTASTEP']._serialized_end=1727
+  _globals['_WHATIFREQUEST']._serialized_start=1729
+  _globals['_WHATIFREQUEST']._serialized_end=1827
+  _globals['_WHATIFOUTCOME']._serialized_start=1830
+  _globals['_WHATIFOUTCOME']._serialized_end=2090
+  _globals['_QUEUECHANGE']._serialized_start=2092
+  _globals['_QUEUECHANGE']._serialized_end=2192
+  _globals['_WHATIFRESPONSE']._serialized_start=2195
+  _globals['_WHATIFRESPONSE']._serialized_end=2609
+  _globals['_WHATIFRESPONSE_EVENTCOUNTSENTRY']._serialized_start=2559
+  _globals['_WHATIFRESPONSE_EVENTCOUNTSENTRY']._serialized_end=2609
+  _globals['_SIMULATION']._serialized_start=2611
+  _globals['_SIMULATION']._serialized_end=2712
 # @@protoc_insertion_point(module_scope)
