@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class AdminStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Inspects replicas and manages cluster membership, leadership and the rules version.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -82,68 +83,74 @@ class AdminStub(object):
 
 
 class AdminServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Inspects replicas and manages cluster membership, leadership and the rules version.
+    """
 
     def Status(self, request, context):
-        """This replica, whoever leads: never forwarded.
+        """Returns the status of the receiving replica. The call is never forwarded to the leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """Asks the leader to stand back in favour of another replica. FAILED_PRECONDITION if it is alone.
+        """Transfers leadership to another replica.
+
+        Errors: FAILED_PRECONDITION if there is no other voter.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadState(self, request, context):
-        """The state as bytes, in the format of snapshots, at a moment that is still kept: a part of it that begins at `offset`.
+        """Reads one chunk of a retained historical state, in snapshot format.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Snapshot(self, request, context):
-        """Writes a state snapshot on this replica now.
+        """Writes a state snapshot on the receiving replica immediately.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RaiseRules(self, request, context):
-        """From its entry on the group decides by these rules (rules_version), on every replica. FAILED_PRECONDITION unless every
-        replica has said that it knows them. They never go back.
+        """Raises the version of the decision rules that the cluster uses. Every replica applies the new
+        rules from this log entry onward. The version cannot be lowered.
+
+        Errors: FAILED_PRECONDITION unless every replica has reported that it supports the version.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListReplicas(self, request, context):
-        """The members of the group, as the leader knows them.
+        """Lists the cluster members and their replication progress, as seen by the leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AddReplica(self, request, context):
-        """Takes a replica into the group. It learns first, and votes once it has caught up: ListReplicas shows how far it is.
+        """Adds a replica to the cluster. It joins as a learner and becomes a voter once it has caught up.
+        Use ListReplicas to follow its progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveReplica(self, request, context):
-        """Lets a replica go; a leader that goes hands over.
+        """Removes a replica from the cluster. A leader that is removed transfers leadership.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReplaceReplica(self, request, context):
-        """Gives a replica's seat to the empty data directory that it comes back with, which learns first. Refused for the
-        leader (REPLICA_LEADS): it has lost nothing.
+        """Readmits a replica that has restarted with an empty data directory. It rejoins as a learner.
+        The call is rejected for the leader (REPLICA_LEADS), which has lost no data.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -206,7 +213,8 @@ def add_AdminServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Admin(object):
-    """Missing associated documentation comment in .proto file."""
+    """Inspects replicas and manages cluster membership, leadership and the rules version.
+    """
 
     @staticmethod
     def Status(request,

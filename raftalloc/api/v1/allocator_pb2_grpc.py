@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class AllocatorStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Allocates, renews and releases resources, and explains scheduling decisions.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -102,102 +103,129 @@ class AllocatorStub(object):
 
 
 class AllocatorServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Allocates, renews and releases resources, and explains scheduling decisions.
+    """
 
     def OpenSession(self, request, context):
-        """Opens an idempotency session. A lost answer costs an unused session, which goes by itself after 10 idle minutes of log time.
+        """Opens an idempotency session. If the response is lost, the unused session expires after 10 idle
+        minutes of log time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Allocate(self, request, context):
-        """Grants, queues or rejects one request. Granted whole, over node resources and cluster-wide providers at once, or not at all.
+        """Grants, queues or rejects one request. A grant is atomic across node resources and cluster-wide
+        providers.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AllocateBatch(self, request, context):
-        """Many requests in one entry of the log (1..10000), decided in order, each with its own outcome.
+        """Decides up to 10,000 allocation requests in one log entry. Requests are decided in order, and
+        each has its own outcome.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Apply(self, request, context):
-        """Many operations as columns, for speed: 1..10000 in one entry of the log, decided in order, each with its own outcome. What is
-        wrong with one row is the answer to that row alone. The Python client sends calls that are made at the same time this way.
+        """Applies up to 10,000 allocations, releases and renewals in one log entry, using a fast columnar
+        encoding. Rows are decided in order, and each has its own outcome. An invalid row does not
+        affect the others. The Python client batches concurrent calls with this method.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AllocateStream(self, request_iterator, context):
-        """Requests as they come, answers in the order of the requests, each when it is durable. A message is one request, or for speed many
-        operations as `columns`. At most 1024 messages and 10000 operations are under way; then reading pauses, and by HTTP/2 the sender.
+        """Decides a stream of requests and returns each response, in request order, once it is durable. A
+        message holds one request or, for throughput, many operations in `columns`.
+
+        At most 1,024 messages and 10,000 operations can be in flight. At either limit, the server
+        stops reading and HTTP/2 flow control pauses the sender.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """Extends the lease to now + lease_ttl, never past the end of the duration unless `extension_ms` is granted.
-        Errors: NOT_FOUND, FAILED_PRECONDITION (LEASE_EXPIRED, ALREADY_ENDED), ABORTED (STALE_TOKEN), PERMISSION_DENIED (WRONG_OWNER).
+        """Renews an allocation's lease and optionally extends its duration. The lease then expires
+        `lease_ttl_ms` from now, but no later than the end of the duration, including any granted
+        `extension_ms`.
+
+        Errors: NOT_FOUND, FAILED_PRECONDITION (LEASE_EXPIRED, ALREADY_ENDED), ABORTED (STALE_TOKEN),
+        PERMISSION_DENIED (WRONG_OWNER).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Resize(self, request, context):
-        """Another size for a live allocation, where it is: all of it or nothing. Errors as Renew; RESOURCE_EXHAUSTED (QUOTA_EXCEEDED,
-        NO_CAPACITY), FAILED_PRECONDITION (NOT_RESIZABLE, NODE_STATE).
+        """Atomically resizes a live allocation in place.
+
+        Errors: those of Renew, RESOURCE_EXHAUSTED (QUOTA_EXCEEDED, NO_CAPACITY), FAILED_PRECONDITION
+        (NOT_RESIZABLE, NODE_STATE).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Migrate(self, request, context):
-        """Another place for a live allocation: a replacement is granted at once, away from its node, under the same terms, with a fencing
-        token of its own; the old one is MIGRATING, and ends when its holder releases it, or at the deadline. Room and quotas must
-        allow both at a time, else nothing changes. Asked again while it migrates, it answers the same.
-        Errors: NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED, NOT_MIGRATABLE, NODE_STATE), RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
+        """Migrates a live allocation to another node. A replacement is granted immediately, with the same
+        placement spec and a new fencing token. The original becomes MIGRATING and ends when its holder
+        releases it or the grace period expires.
+
+        Capacity and quotas must accommodate both allocations at once; otherwise nothing changes.
+        Repeating the call during the migration returns the same result.
+
+        Errors: NOT_FOUND, FAILED_PRECONDITION (ALREADY_ENDED, NOT_MIGRATABLE, NODE_STATE),
+        RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """Gives an allocation back. Errors as Renew.
+        """Releases an allocation.
+
+        Errors: those of Renew.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Cancel(self, request, context):
-        """Withdraws what still waits of a request; members that were granted stay. Errors: NOT_FOUND, WRONG_OWNER.
+        """Cancels the pending members of a request. Members that were already granted are unaffected.
+
+        Errors: NOT_FOUND, PERMISSION_DENIED (WRONG_OWNER).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """One allocation or waiting request by id. NOT_FOUND if the id was never given or its end has left the event store.
-        Or many by `ids`, for speed: what lives or waits of them, as columns.
+        """Gets one or more allocations or pending requests by ID. A bulk lookup with `ids` returns only
+        those that are live or pending, in columnar form.
+
+        Errors: NOT_FOUND if `id` was never issued, or if the record of its end is no longer in the
+        event store.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Live allocations and waiting requests, in order of id, by page.
+        """Lists live allocations and pending requests in ID order, one page at a time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Explain(self, request, context):
-        """Why a waiting request waits, or what would become of a request if it were made now. Changes nothing.
+        """Explains a pending request, a past decision or the outcome of a hypothetical request. The call
+        changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -280,7 +308,8 @@ def add_AllocatorServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Allocator(object):
-    """Missing associated documentation comment in .proto file."""
+    """Allocates, renews and releases resources, and explains scheduling decisions.
+    """
 
     @staticmethod
     def OpenSession(request,

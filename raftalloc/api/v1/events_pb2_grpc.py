@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class EventsStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Reads and watches the event log.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -62,42 +63,48 @@ class EventsStub(object):
 
 
 class EventsServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Reads and watches the event log.
+    """
 
     def Watch(self, request, context):
-        """Events from `from_index` on, and then as they happen, each once, in order; resume with the last (index, sequence) seen.
-        OUT_OF_RANGE (COMPACTED, with the lowest index there is) if the index has left the store. A watcher that reads too slowly is ended with
-        RESOURCE_EXHAUSTED and can resume. A message without events is a sign of life and says how far the stream is.
+        """Streams stored events from a log index, followed by new events as they occur. Each event is
+        delivered once, in order. Resume from the last (index, sequence) received. A response without
+        events is a keepalive that reports the stream's progress.
+
+        Errors: OUT_OF_RANGE (COMPACTED, with the lowest retained index) if `from_index` is no longer
+        stored; RESOURCE_EXHAUSTED if the client reads too slowly, in which case it can resume.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchMany(self, request_iterator, context):
-        """The same for many filters on one stream, which may come and go: an event that passes several is sent once. Errors and signs of life are
-        those of Watch; resume at the index behind the last answer's.
+        """Streams events for a changing set of filters. An event that matches several filters is sent
+        once. Errors and keepalives are the same as for Watch. Resume at the last response's `index` +
+        1.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Read(self, request, context):
-        """A page of events by index.
+        """Reads a page of events by log index.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadBlocks(self, request, context):
-        """A page of blocks, as they are stored: what was asked and what was decided, of every entry, in the format of the log. For replays and
-        audits by code that reads it (core/codec.py); the chain of each block is the hash of all up to it.
+        """Reads a page of stored log blocks, for replay and audit. A block holds one entry's commands and
+        events in the log format, which `raftalloc.core.codec` decodes. Its chain digest covers all
+        blocks up to and including it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def History(self, request, context):
-        """Allocations of an agent or workflow over a time range, ended ones included, newest first.
+        """Lists the live and ended allocations of an agent or workflow in a time range, newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -140,7 +147,8 @@ def add_EventsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Events(object):
-    """Missing associated documentation comment in .proto file."""
+    """Reads and watches the event log.
+    """
 
     @staticmethod
     def Watch(request,

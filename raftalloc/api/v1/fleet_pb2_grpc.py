@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class FleetStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Manages nodes and cluster-wide providers.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -72,55 +73,69 @@ class FleetStub(object):
 
 
 class FleetServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Manages nodes and cluster-wide providers.
+    """
 
     def RegisterNode(self, request, context):
-        """Adds a node or provider, or brings one up to date (capacity, devices, attributes); the same call twice changes nothing.
-        Capacity may be lowered under what is used: then nothing more is granted there until enough is given back.
-        Errors: INVALID_ARGUMENT, FAILED_PRECONDITION (WRONG_SCOPE: a kind that lives on providers offered by a node or the other way round).
+        """Registers a node or provider, or updates its capacity, devices and attributes. Repeating the
+        same call has no effect. Capacity can be lowered below current usage; nothing more is granted
+        there until enough is released.
+
+        Errors: INVALID_ARGUMENT, FAILED_PRECONDITION (WRONG_SCOPE, if a node offers a provider kind or
+        vice versa).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Heartbeat(self, request, context):
-        """Says that a node lives. Kept in the leader's memory: not an entry of the log. NOT_FOUND: register again.
+        """Reports that nodes are alive, optionally with their measured utilization. Heartbeats are kept
+        in the leader's memory and are not written to the log. Nodes returned in `unknown_node_ids`
+        must register again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Cordon(self, request, context):
-        """No new grants on the node; what runs there stays.
+        """Stops new grants on a node. Existing allocations are unaffected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Uncordon(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Resumes grants on a node and ends any drain.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Drain(self, request, context):
-        """Cordons, migrates what finds room elsewhere (Allocator.Migrate, with this deadline), and at the deadline ends what is still
-        there (end_reason DRAINED). No deadline: waits for the holders. What found no room is tried again by itself, after 30 s, then
-        after twice as long each time that nothing moved, 8 minutes at most; at most 1,000 move in one try.
+        """Cordons a node and migrates its allocations elsewhere. Allocations that fit on another node are
+        migrated as by Allocator.Migrate, with the drain's deadline. Those remaining at the deadline
+        end with the reason DRAINED. Without a deadline, the drain waits for the holders to release
+        them.
+
+        Allocations that did not fit are retried after 30 seconds. The interval doubles after each
+        attempt that moves nothing, up to 8 minutes. One attempt moves at most 1,000 allocations.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveNode(self, request, context):
-        """FAILED_PRECONDITION (NODE_IN_USE) while allocations are there, unless `force`, which ends them (NODE_REMOVED).
+        """Removes a node or provider from the fleet.
+
+        Errors: FAILED_PRECONDITION (NODE_IN_USE) if it has allocations and `force` is not set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListNodes(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists nodes and providers in registration order, one page at a time.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -172,7 +187,8 @@ def add_FleetServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Fleet(object):
-    """Missing associated documentation comment in .proto file."""
+    """Manages nodes and cluster-wide providers.
+    """
 
     @staticmethod
     def RegisterNode(request,

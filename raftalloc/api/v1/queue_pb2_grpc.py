@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class QueueStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Configures the scheduling queue and lists pending requests.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -52,24 +53,26 @@ class QueueStub(object):
 
 
 class QueueServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Configures the scheduling queue and lists pending requests.
+    """
 
     def SetQueue(self, request, context):
-        """Changes how the queue is served, for the whole group, from the next decision on. A field that is absent stays as it is.
+        """Updates the cluster's queue settings. Changes apply from the next decision. Unset fields are
+        unchanged.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetQueue(self, request, context):
-        """The settings as they are.
+        """Gets the queue settings and the number of pending requests.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListQueue(self, request, context):
-        """Waiting requests, next first, by page.
+        """Lists pending requests in scheduling order, one page at a time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -102,7 +105,8 @@ def add_QueueServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Queue(object):
-    """Missing associated documentation comment in .proto file."""
+    """Configures the scheduling queue and lists pending requests.
+    """
 
     @staticmethod
     def SetQueue(request,

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class QuotasStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Manages the quota tree and budget delegations.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -72,58 +73,78 @@ class QuotasStub(object):
 
 
 class QuotasServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Manages the quota tree and budget delegations.
+    """
 
     def SetQuota(self, request, context):
-        """Sets the limits of one quota node. Its name is the `agent_type` whose requests it is charged with; a request is charged there
-        and at every ancestor. `root` is the fleet; `default` is the parent of agent types that nobody set a quota for.
-        A limit below what is used is taken: nothing more is granted until use has fallen.
-        Errors: NOT_FOUND (UNKNOWN_QUOTA: the parent), FAILED_PRECONDITION (QUOTA_CYCLE).
+        """Creates a quota or replaces its limits and parent. A request is charged to the quota named by
+        its `agent_type` and to all its ancestors. `root` represents the fleet, and `default` is the
+        parent of agent types without a configured quota.
+
+        A limit below current usage is accepted; nothing more is granted until usage falls.
+
+        Errors: NOT_FOUND (UNKNOWN_QUOTA, for the parent), FAILED_PRECONDITION (QUOTA_CYCLE).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetQuotaUsage(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Gets the limits and usage of one quota.
+
+        Errors: NOT_FOUND (UNKNOWN_QUOTA).
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListQuotas(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists quotas with their limits and usage.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ApplyQuotas(self, request, context):
-        """Changes a number of quota nodes, all of them or none: each is then as it stands here, but for a weight that is absent.
-        A node that names a version is changed only if it is at that one. What is charged below a node moves with it.
-        Errors: NOT_FOUND (UNKNOWN_QUOTA), ABORTED (QUOTA_CHANGED: somebody else was there first), FAILED_PRECONDITION (QUOTA_CYCLE,
-        QUOTA_IN_USE), RESOURCE_EXHAUSTED (LIMIT_REACHED).
+        """Atomically creates, replaces and deletes multiple quotas. Each quota is replaced in full,
+        except that an unset weight is unchanged. If a version is given, the quota must be at that
+        version. When a quota changes parent, the usage of its subtree moves with it.
+
+        Errors: NOT_FOUND (UNKNOWN_QUOTA), ABORTED (QUOTA_CHANGED, after a concurrent update),
+        FAILED_PRECONDITION (QUOTA_CYCLE, QUOTA_IN_USE), RESOURCE_EXHAUSTED (LIMIT_REACHED).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteQuota(self, request, context):
-        """FAILED_PRECONDITION (QUOTA_IN_USE) while anything is charged to it or below it.
+        """Deletes an unused quota.
+
+        Errors: FAILED_PRECONDITION (QUOTA_IN_USE) if anything is charged to the quota or its
+        descendants.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DelegateBudget(self, request, context):
-        """Hands on a part of a budget to whoever presents the token in `terms.budget_token`: set aside at once, spent only there. What a request
-        may use until its end is taken off at the grant; what it does not use comes back, and what is left at the end goes back to the budget.
-        Errors: RESOURCE_EXHAUSTED (BUDGET_EXCEEDED: less is left), NOT_FOUND (UNKNOWN_DELEGATION).
+        """Delegates part of a budget to the bearers of a token. The amount is set aside immediately and
+        can be spent only by requests with that token in `terms.budget_token`.
+
+        A grant deducts the most that the allocation can use over its duration, and the unused part is
+        refunded. When the delegation ends, its balance returns to the budget.
+
+        Errors: RESOURCE_EXHAUSTED (BUDGET_EXCEEDED, if too little remains), NOT_FOUND
+        (UNKNOWN_DELEGATION).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReturnBudget(self, request, context):
-        """Ends a delegation before its time, and all that were made of it. What runs under it goes on to its end.
+        """Ends a budget delegation and its sub-delegations early. Their live allocations run to
+        completion.
+
         Errors: NOT_FOUND (UNKNOWN_DELEGATION), PERMISSION_DENIED (WRONG_OWNER).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -177,7 +198,8 @@ def add_QuotasServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Quotas(object):
-    """Missing associated documentation comment in .proto file."""
+    """Manages the quota tree and budget delegations.
+    """
 
     @staticmethod
     def SetQuota(request,

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class ReservationsStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Manages reservations of capacity for future time windows.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -57,31 +58,41 @@ class ReservationsStub(object):
 
 
 class ReservationsServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Manages reservations of capacity for future time windows.
+    """
 
     def Reserve(self, request, context):
-        """Books one window. While it is open, Allocate with `reservation_id` draws from it; what is not drawn stays held until
-        the window ends. Allocations drawn from it end with it at the latest.
-        Errors: INVALID_ARGUMENT (start in the past, duration 0), RESOURCE_EXHAUSTED (NO_CAPACITY, QUOTA_EXCEEDED with the numbers of the fullest moment).
+        """Reserves guaranteed capacity for one time window. The node and providers are chosen at booking.
+        While the window is open, Allocate with `reservation_id` draws from it, and undrawn capacity
+        stays held. Allocations drawn from a reservation end no later than its window.
+
+        Errors: INVALID_ARGUMENT if the start is in the past or the duration is 0; RESOURCE_EXHAUSTED
+        (NO_CAPACITY or QUOTA_EXCEEDED, with the quantities at the time of peak usage).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Gets a booked or open reservation.
+
+        Errors: NOT_FOUND (UNKNOWN_RESERVATION).
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Missing associated documentation comment in .proto file."""
+        """Lists booked and open reservations in ID order.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Cancel(self, request, context):
-        """Ends a reservation; what was drawn from it ends too.
+        """Cancels a reservation and ends the allocations drawn from it.
+
+        Errors: NOT_FOUND (UNKNOWN_RESERVATION), PERMISSION_DENIED (WRONG_OWNER).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -119,7 +130,8 @@ def add_ReservationsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Reservations(object):
-    """Missing associated documentation comment in .proto file."""
+    """Manages reservations of capacity for future time windows.
+    """
 
     @staticmethod
     def Reserve(request,

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class SimulationStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Simulates commands without changing the cluster's state.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -42,13 +43,17 @@ class SimulationStub(object):
 
 
 class SimulationServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Simulates commands without changing the cluster's state.
+    """
 
     def WhatIf(self, request, context):
-        """Carries the steps out on a copy of the state as it is now, or was at a moment that is still kept, by the same code that the
-        log is decided by, and tells what came of each. Applied to the group at the same times, the same steps would come to the same.
-        Errors: INVALID_ARGUMENT (names the step; also for one that lets too much happen), OUT_OF_RANGE (COMPACTED), RESOURCE_EXHAUSTED
-        when too many ask, UNAVAILABLE after a minute. A step that the state refuses is no error: its outcome says so.
+        """Runs a sequence of steps on a copy of the current or a retained historical state. The
+        simulation uses the same code as the cluster, so the same steps applied at the same times would
+        have the same outcomes. A rejected step is reported in its outcome and is not an error.
+
+        Errors: INVALID_ARGUMENT, naming the step, if a step is malformed or causes more than 50,000
+        entries or 200,000 events; OUT_OF_RANGE (COMPACTED); RESOURCE_EXHAUSTED if too many callers are
+        waiting; UNAVAILABLE after one minute.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -71,7 +76,8 @@ def add_SimulationServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Simulation(object):
-    """Missing associated documentation comment in .proto file."""
+    """Simulates commands without changing the cluster's state.
+    """
 
     @staticmethod
     def WhatIf(request,

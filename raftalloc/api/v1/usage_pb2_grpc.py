@@ -27,7 +27,8 @@ if _version_not_supported:
 
 
 class UsageStub(object):
-    """Missing associated documentation comment in .proto file."""
+    """Reports utilization, historical usage and costs.
+    """
 
     def __init__(self, channel):
         """Constructor.
@@ -48,18 +49,20 @@ class UsageStub(object):
 
 
 class UsageServicer(object):
-    """Missing associated documentation comment in .proto file."""
+    """Reports utilization, historical usage and costs.
+    """
 
     def Utilization(self, request, context):
-        """The whole fleet, per kind.
+        """Returns the fleet's capacity and utilization for each resource kind.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Report(self, request, context):
-        """Who had which part of the fleet over a stretch of time, and what it costs. Fails with COMPACTED where the
-        log no longer reaches back so far.
+        """Reports resource usage and costs by group over a time range.
+
+        Errors: OUT_OF_RANGE (COMPACTED) if the range starts before the retained log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -87,7 +90,8 @@ def add_UsageServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Usage(object):
-    """Missing associated documentation comment in .proto file."""
+    """Reports utilization, historical usage and costs.
+    """
 
     @staticmethod
     def Utilization(request,
