@@ -22,6 +22,9 @@ _CALLS_END_S = 10.0
 _GIVEN: set[int] = set()
 """No port twice in one process: what an earlier test closed there may not be forgotten yet."""
 
+# Observer errors are fatal in tests. Daemons that tests start inherit the variable.
+os.environ["RAFTALLOC_STRICT_OBSERVERS"] = "1"
+
 # No deadline: the machines that run this are shared. In CI the same examples every time, so that a
 # red run can be repeated; elsewhere new ones, with the failing one printed as a line to paste.
 _SHARED = {"deadline": None, "print_blob": True, "suppress_health_check": [HealthCheck.too_slow]}

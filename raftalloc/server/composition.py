@@ -5,6 +5,7 @@ parts -> servicers -> gate, routing (backend.py) -> gRPC and HTTP ports (main.py
 
 from __future__ import annotations
 
+import os
 from contextlib import AsyncExitStack
 from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING, Final
@@ -39,12 +40,13 @@ if TYPE_CHECKING:
     from raftalloc.config import Config
     from raftalloc.ports import Clock
     from raftalloc.server.parts import Parts, Ports
-    from raftalloc.service.engine import Decided
 
 APPLY_LAG_MAX: Final = 1_000
 """Entries that may be committed and not applied yet while the replica still calls itself ready."""
 LEAD_POLL_SECONDS: Final = 0.002
 REMOVED: Final = "this replica was removed from the group"
+STRICT_OBSERVERS: Final = "RAFTALLOC_STRICT_OBSERVERS"
+"""Environment variable for tests: if "1", an observer error stops the replica."""
 log = get_logger(__name__)
 
 
@@ -78,13 +80,9 @@ class RunningReplica:
         self._quarantine = parts.quarantine
         self._opened = AsyncExitStack()
 
-    def observe(self, callback: Callable[[Decided], None]) -> None:
-        """Have it hear of every entry as it is decided (`Engine.subscribe`)."""
-        self._engine.subscribe(callback)
-
-    def on_jump(self, callback: Callable[[], None]) -> None:
-        """Hear of it when the state was replaced by another replica's."""
-        self._engine.on_jump(callback)
+    def on_jump(self, name: str, callback: Callable[[], None]) -> None:
+        """Call the observer `name` after a snapshot from another replica has replaced the state."""
+        self._engine.on_jump(self._engine.guard.wrap(name, callback))
 
     def health(self) -> str:
         """What is wrong for good, or empty."""
@@ -194,9 +192,7 @@ async def open_replica(
 
     `on_fatal` hears, once, what stopped the replica for good. Raises ConfigError, DataDirectoryError.
     """
-    metrics = Metrics(
-        replica_id=replica_id, cluster_id=config.cluster_id, version=installed_version()
-    )
+    strict = os.environ.get(STRICT_OBSERVERS) == "1"
     failures: list[BaseException] = []
 
     def failed(error: BaseException) -> None:
@@ -206,6 +202,17 @@ async def open_replica(
         if len(failures) == 1:
             on_fatal(error)
 
+    def escalate(error: Exception) -> None:
+        if strict:
+            failed(error)
+            raise error
+
+    metrics = Metrics(
+        replica_id=replica_id,
+        cluster_id=config.cluster_id,
+        version=installed_version(),
+        escalate=escalate,
+    )
     replica: RunningReplica | None = None
     async with AsyncExitStack() as opening:
         parts = await Opener(

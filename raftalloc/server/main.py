@@ -115,7 +115,8 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
         await _listen(config, replica, grpc_server, http_server)
         # What is there now stays: the collector need not look through it again and again.
         gc.freeze()
-        running.on_jump(freeze_anew)  # but for the state, where another takes its place
+        # Installing a snapshot replaces the state, so the old one must become collectable.
+        running.on_jump("gc", freeze_anew)
         log.info("replica is up", grpc=str(replica.grpc), http=str(replica.http), data=directory)
         await _until(stop, running, grpc_server)
     finally:

@@ -211,6 +211,7 @@ class Opener:
             cluster_id=self.config.cluster_id,
             snapshot_entries=storage.snapshot_entries,
             on_fatal=self.failed,
+            guard=self.metrics.guard,
             retention=Retention(
                 store,
                 age_ms_max=storage.retention_days * DAY_MS,
@@ -219,8 +220,8 @@ class Opener:
         )
         self.opening.push_async_callback(engine.close)
         await engine.recover()
-        decided = self.metrics.decided
-        engine.subscribe(lambda entry: decided(len(entry.asked), entry.happened))
+        decided = self.metrics.decided  # guards itself, like every recording method
+        engine.subscribe(lambda entry: decided(len(entry.asked), entry.happened, entry.outcomes))
         return engine
 
     def _stopped(self, directory: DataDirectory, gossip: Gossip, error: BaseException) -> None:

@@ -53,6 +53,12 @@ class Backlog:
         self._error = self._error or error
         self._wake.set()
 
+    def abort(self, index: int, error: Exception) -> None:
+        """End the stream before entry `index`, dropping any part of it so that the client resumes there."""
+        if self._heard and self._heard[-1].index == index:
+            self._heard.pop()
+        self.end(error)
+
     def close(self) -> None:
         """Nobody reads any more."""
         self._heard.clear()

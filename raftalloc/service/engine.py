@@ -35,6 +35,7 @@ from raftalloc.service.indexing import keys_of
 from raftalloc.service.recording import UNHURRIED, Pace, Recorder
 from raftalloc.service.recovery import Manifest, recover
 from raftalloc.telemetry.logs import get_logger
+from raftalloc.telemetry.observers import ObserverGuard
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -115,6 +116,7 @@ class Engine:
         retention: Retention | None = None,
         backlog_blocks: int = BACKLOG_BLOCKS_MAX,
         pace: Pace = UNHURRIED,
+        guard: ObserverGuard | None = None,
     ) -> None:
         """`on_fatal` hears of a store that failed: the replica must stop. Without `retention` events stay for ever."""
         assert snapshot_entries > 0
@@ -134,6 +136,7 @@ class Engine:
         """Whether some came lately: then more have, while this replica was away."""
         self.on_durable: Callable[[int], None] = lambda _index: None
         """Hears the index up to which snapshot and blocks are on the disk, and looked at: the log may forget it."""
+        self.guard = guard or ObserverGuard()
         self._store = store
         self._replica_id = replica_id
         self._cluster_id = cluster_id
@@ -147,8 +150,8 @@ class Engine:
         self._queue_bytes = 0
         self._queued = asyncio.Event()
         self._progress = asyncio.Event()
-        self._observers: list[Callable[[Decided], None]] = []
-        self._jump_observers: list[Callable[[], None]] = []
+        self._subscribers: list[Callable[[Decided], None]] = []
+        self._jump_subscribers: list[Callable[[], None]] = []
         self._drainer: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
         self._recorder = Recorder(clock, failed=self.fail, pace=pace)
@@ -217,8 +220,8 @@ class Engine:
             outcomes=applied.outcomes,
             granted=self._granted(entry, applied.outcomes),
         )
-        for observer in self._observers:
-            observer(decided)
+        for subscriber in self._subscribers:
+            subscriber(decided)
         return decided
 
     def skip(self, index: int, data: bytes) -> Decided | None:
@@ -234,18 +237,26 @@ class Engine:
         self._keep(index, now_ms, data, happened)
         logger.warning("an entry was skipped", index=index, digest=digest)
         decided = Decided(index, now_ms, "", (), happened, (), NOTHING)
-        for observer in self._observers:
-            observer(decided)
+        for subscriber in self._subscribers:
+            subscriber(decided)
         return decided
 
+    def observe(self, name: str, callback: Callable[[Decided], None]) -> Callable[[], None]:
+        """Subscribe an observer. Its errors go to `guard` under `name`, and it stays subscribed."""
+        return self.subscribe(self.guard.wrap(name, callback))
+
     def subscribe(self, callback: Callable[[Decided], None]) -> Callable[[], None]:
-        """Hear of every entry as it is decided, in order, synchronously; call the answer to stop. It must not raise."""
-        self._observers.append(callback)
-        return lambda: self._observers.remove(callback)
+        """Call `callback` synchronously after each entry, and return a function that unsubscribes.
+
+        An exception stops the replica. Use `observe` unless correctness depends on the callback, as it does for
+        timers and divergence checks.
+        """
+        self._subscribers.append(callback)
+        return lambda: self._subscribers.remove(callback)
 
     def on_jump(self, callback: Callable[[], None]) -> None:
         """Hear of it when the state was replaced by another replica's, so that entries were never decided here."""
-        self._jump_observers.append(callback)
+        self._jump_subscribers.append(callback)
 
     def begin(self, first_index: int) -> None:
         """Consensus brings nothing from below this index: it is not waited for."""
@@ -263,8 +274,8 @@ class Engine:
         self._snapshot_due_index, self._tail = self._due_after(state.index), Tail()
         self._unconfirmed.clear()
         logger.info("took the state of another replica", index=state.index)
-        for observer in self._jump_observers:
-            observer()
+        for subscriber in self._jump_subscribers:
+            subscriber()
 
     async def stored(self, index: int) -> None:
         """Wait until the store has taken every block up to `index`. Raises ReplicaFailed."""

@@ -89,7 +89,7 @@ class Estimates:
         self._reused_until = 0.0
         self._work: asyncio.Task[None] | None = None
         self._given: dict[int, int] = {}
-        engine.subscribe(self._decided)
+        engine.observe("estimates", self._decided)
         engine.on_jump(self._given.clear)
 
     async def newest(self, request_ids: Sequence[int]) -> Forecast | None:

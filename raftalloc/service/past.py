@@ -40,6 +40,7 @@ SECONDS_MAX: Final = 60.0
 """Of one piece of work; then its reader is ended."""
 IDLE_SECONDS: Final = 60.0
 """A reader that nobody asks for so long is ended: it holds a whole state."""
+_CALLER_ERRORS: Final = ("Rejected", "InvalidRequest")
 ANSWERED: Final = "answered"
 """What a reader says first where a result follows; else it is the name of an error, and its details."""
 
@@ -229,6 +230,11 @@ class PastStates:
                 await self._go_on(reader, index, question.until_index)
                 answer = await reader.call("close_report", question.until_ms)
             return answer
+        except ReaderError as error:
+            if error.name not in _CALLER_ERRORS:
+                error.add_note(f"in the query worker, during {question.name}: {error.detail[0]}")
+                self._engine.guard.report("analytics", error)
+            raise
         except EOFError as gone:
             self._end(reader)
             self._refuse_closed()

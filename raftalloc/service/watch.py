@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 
     from raftalloc.ports import Clock, EventReader
-    from raftalloc.service.engine import Engine
+    from raftalloc.service.engine import Decided, Engine
     from raftalloc.service.watching import EventFilter, Part, Seen
 
 PAGE_ENTRIES: Final = 64
@@ -32,6 +32,7 @@ REST_SECONDS_MAX: Final = 1.0
 JUMPED: Final = (
     "this replica was far behind and took its state from another; go on there from the last index"
 )
+DELIVERY_FAILED: Final = "event delivery failed; resume the watch after the last index received"
 STOPPING: Final = "this replica is stopping"
 
 
@@ -105,7 +106,7 @@ class Watches:
         self._audience = Audience()
         self._closed = False
         self._jumps = 0
-        self._unsubscribe = engine.subscribe(self._audience.tell)
+        self._unsubscribe = engine.observe("watch", self._deliver)
         engine.on_jump(self._jumped)
 
     @property
@@ -207,6 +208,15 @@ class Watches:
             self._unsubscribe()
             for backlog in self._streams:
                 backlog.end(ReplicaFailed(STOPPING))
+
+    def _deliver(self, decided: Decided) -> None:
+        try:
+            self._audience.tell(decided)
+        except Exception:
+            # Any stream may have missed events. Clients reconnect and read them from the store.
+            for backlog in self._streams:
+                backlog.abort(decided.index, Unavailable(DELIVERY_FAILED))
+            raise
 
     async def _heard(self, backlog: Backlog, position: int, filters: int) -> Seens:
         """What was heard from `position` on; without events: nothing that is wanted, for a while."""

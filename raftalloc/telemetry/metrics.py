@@ -10,7 +10,8 @@ that the replica makes: a scrape costs one sample, and between scrapes they cost
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from functools import wraps
+from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector
 from prometheus_client.core import GaugeMetricFamily
@@ -22,19 +23,24 @@ from raftalloc.core import events
 from raftalloc.core.adjustments import QuotaAdjusted
 from raftalloc.core.allowance import QuotaBurst, QuotaPassed
 from raftalloc.core.events import BudgetReached
-from raftalloc.core.happenings import count_by, count_types, of_types
+from raftalloc.core.happenings import Outcomes, count_by, count_types, of_types
+from raftalloc.telemetry.observers import ObserverGuard, reraise
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from raftalloc.core.events import Happened
-    from raftalloc.core.records import KindUse
+    from raftalloc.core.records import KindUse, Outcome
+
+P = ParamSpec("P")
 
 CONTENT_TYPE: Final = CONTENT_TYPE_LATEST
 
 _LATENCY_SECONDS: Final = (
     0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0,
 )  # fmt: skip
+# Exported as 0 from the start, so that increase() detects the first error.
+_OBSERVERS: Final = ("metrics", "watch", "estimates", "analytics", "gc")
 _ESTIMATE_SECONDS: Final = (1, 10, 60, 300, 900, 3_600, 14_400, 43_200, 86_400, 604_800)
 _BATCH_COMMANDS: Final = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000)
 
@@ -161,11 +167,33 @@ _EVENTS: Final = (
 )
 
 
+def _guarded(
+    method: Callable[Concatenate[Metrics, P], None],
+) -> Callable[Concatenate[Metrics, P], None]:
+    """Isolate a recording method's errors from its callers: Raft, the event store and RPC handlers."""
+
+    @wraps(method)
+    def guarded(self: Metrics, /, *args: P.args, **kwargs: P.kwargs) -> None:
+        try:
+            method(self, *args, **kwargs)
+        except Exception as error:  # noqa: BLE001 - an observer must not stop the replica
+            self.guard.report("metrics", error)
+
+    return guarded
+
+
 class Metrics:
     """What one replica counts. Methods are called on its event loop and cost microseconds."""
 
-    def __init__(self, *, replica_id: str, cluster_id: str, version: str) -> None:
-        """Gauges appear once `observe` has said where samples come from."""
+    def __init__(
+        self,
+        *,
+        replica_id: str,
+        cluster_id: str,
+        version: str,
+        escalate: Callable[[Exception], None] = reraise,
+    ) -> None:
+        """Register the counters and histograms; `observe` adds the gauges. See ObserverGuard for `escalate`."""
         self._registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._registry)
         info = self._gauge(
@@ -230,19 +258,32 @@ class Metrics:
         self._invalid = self._counter(
             "raftalloc_invalid_requests", "Requests refused as malformed before the log."
         )
+        self._fast_path = self._counter(
+            "raftalloc_fast_path_commands", "Commands decided by the compiled fast path."
+        )
+        errors = self._counter(
+            "raftalloc_observer_errors", "Exceptions raised by observers.", "observer"
+        )
+        for observer in _OBSERVERS:
+            errors.labels(observer)
+        self.guard = ObserverGuard(
+            count=lambda observer: errors.labels(observer).inc(), escalate=escalate
+        )
 
     def observe(self, sample: Callable[[], Sample]) -> None:
         """Where the gauges come from: called at each scrape."""
-        self._registry.register(_Gauges(sample))
+        self._registry.register(_Gauges(sample, self.guard))
 
     def render(self) -> bytes:
         """All of it in Prometheus' text format (CONTENT_TYPE)."""
         return generate_latest(_WithoutCreated(self._registry))
 
+    @_guarded
     def rpc_started(self) -> None:
         """A call came in."""
         self._rpcs_open.inc()
 
+    @_guarded
     def rpc_done(self, method: str, code: str, seconds: float) -> None:
         """A call was answered; `method` is one of ours, never what a caller made up."""
         self._rpcs_open.dec()
@@ -254,41 +295,54 @@ class Metrics:
         answered.inc()
         taken.observe(seconds)
 
+    @_guarded
     def rpc_forwarded(self, method: str) -> None:
         """A call goes on to the leader."""
         self._forwarded.labels(method).inc()
 
+    @_guarded
     def handshake_began(self) -> None:
         """Somebody connected to the gRPC port. May be called in any thread."""
         self._handshakes.inc()
 
+    @_guarded
     def invalid_request(self) -> None:
         """A request was malformed."""
         self._invalid.inc()
 
+    @_guarded
     def committed(self, seconds: float) -> None:
         """An entry that we proposed has been applied."""
         self._commit_seconds.observe(seconds)
 
+    @_guarded
     def link(self, kind: str, reason: str) -> None:
         """A link of the members' network was refused or lost, or a message dropped; both words are the wire's own."""
         self._links[kind].labels(reason).inc()
 
+    @_guarded
     def journal_synced(self, seconds: float) -> None:
         """The Raft log has been written and synced."""
         self._journal_seconds.observe(seconds)
 
+    @_guarded
     def stored(self, operation: str, seconds: float) -> None:
         """The event store has done an `append`, `fsync` or `snapshot`."""
         self._store_seconds.labels(operation).observe(seconds)
 
+    @_guarded
     def started_off_estimate(self, error_ms: int) -> None:
         """A request started so much later than was said; below 0: earlier."""
         self._estimates["early" if error_ms < 0 else "late"].observe(abs(error_ms) / 1000)
 
-    def decided(self, commands: int, happened: Sequence[Happened]) -> None:
+    @_guarded
+    def decided(
+        self, commands: int, happened: Sequence[Happened], outcomes: Sequence[Outcome] = ()
+    ) -> None:
         """An entry was applied here."""
         self._entry_commands.observe(commands)
+        if isinstance(outcomes, Outcomes):
+            self._fast_path.inc(len(outcomes) - outcomes.alone)
         counts = count_types(happened)
         if events.Granted in counts:
             self._grants.inc(counts[events.Granted])
@@ -320,11 +374,19 @@ class Metrics:
 class _Gauges(Collector):
     """Turns one Sample into gauges."""
 
-    def __init__(self, sample: Callable[[], Sample]) -> None:
+    def __init__(self, sample: Callable[[], Sample], guard: ObserverGuard) -> None:
         self._sample = sample
+        self._guard = guard
 
     def collect(self) -> Iterable[GaugeMetricFamily]:
-        """Every gauge, all of the same moment."""
+        """Return all gauges, or none if sampling fails: the error counter must still be scraped."""
+        try:
+            return list(self._families())
+        except Exception as error:  # noqa: BLE001 - an observer must not stop the replica
+            self._guard.report("metrics", error)
+            return []
+
+    def _families(self) -> Iterable[GaugeMetricFamily]:
         sample = self._sample()
         for name, text, field in _PLAIN:
             yield GaugeMetricFamily(name, text, value=float(getattr(sample, field)))

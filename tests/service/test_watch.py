@@ -10,11 +10,13 @@ import pytest
 
 from raftalloc.core.commands import Release
 from raftalloc.core.events import Granted
-from raftalloc.errors import Compacted, Overloaded, ReplicaFailed
+from raftalloc.errors import Compacted, Overloaded, ReplicaFailed, Unavailable
+from raftalloc.service.filters import Change
 from raftalloc.service.watch import Watches
-from raftalloc.service.watching import EventFilter
+from raftalloc.service.watching import EventFilter, Listener
 from raftalloc.storage.memory import MemoryStore
 from raftalloc.system import SystemClock
+from raftalloc.telemetry.observers import ObserverGuard
 from tests.service.fakes import Replica, ask, node, settle
 
 if TYPE_CHECKING:
@@ -376,3 +378,32 @@ def test_the_store_of_an_empty_log_reads_as_an_empty_page(run: Run):
         await replica.close()
 
     run(story())
+
+
+def test_partly_delivered_entry_is_withheld_and_ends_the_stream(run, monkeypatch):
+    deliver = Listener.hear
+
+    def fail_second_filter(listener, index, events):
+        if listener.wanted.agent_id == "b":
+            raise RuntimeError("injected")
+        deliver(listener, index, events)
+
+    async def scenario():
+        replica, errors = await Replica().open(), []
+        replica.engine.guard = ObserverGuard(escalate=errors.append)
+        await replica.submit(node())
+        filters = Change([EventFilter(agent_id="a"), EventFilter(agent_id="b")])
+        async with aclosing(watches_of(replica).watch_many(0, filters, None)) as stream:
+            await anext(stream)
+            await replica.submit(ask("a"))
+            last_complete = replica.engine.index
+            await replica.submit(ask("a"), ask("b"))
+            await replica.submit(ask("a"))
+            assert (await anext(stream)).index == last_complete
+            with pytest.raises(Unavailable):
+                await anext(stream)
+        assert len(errors) == 1
+        await replica.close()
+
+    monkeypatch.setattr(Listener, "hear", fail_second_filter)
+    run(scenario())
