@@ -19,21 +19,21 @@ then it is its `[limits.global]`, `[limits.agent_types.X]` and so on.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, assert_never
 
+from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.cli import output
 from raftalloc.client import quota_rules
 from raftalloc.client.adjustments import by_name
 from raftalloc.client.budgets import by_kind
-from raftalloc.client.quota_rules import VECTORS
 from raftalloc.config.quotas import QuotaSection, limits_of, nodes_of
 from raftalloc.config.source import Source
 from raftalloc.core.quantities import text_of
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
 Known = dict[str, quotas_pb2.QuotaUsage]
@@ -113,27 +113,38 @@ def rules_told(allowance: quotas_pb2.Allowance) -> list[tuple[str, str]]:
 
 
 def _rules(limits: Mapping[str, int], allowance: quotas_pb2.Allowance) -> dict[str, str]:
-    told = {f"limit {kind}": text_of(kind, amount) for kind, amount in sorted(limits.items())}
-    for key, word in zip(
-        VECTORS, ("nominal", "borrowing limit", "lending limit", "per agent"), strict=True
-    ):
-        vector: Iterable[tuple[str, int]] = getattr(allowance, key).items()
-        told.update({f"{word} {kind}": text_of(kind, amount) for kind, amount in sorted(vector)})
-    if allowance.HasField("allocations_max"):
-        told["allocations"] = str(allowance.allocations_max)
-    if allowance.HasField("agent_allocations_max"):
-        told["allocations per agent"] = str(allowance.agent_allocations_max)
-    if allowance.HasField("grace_ms"):
-        told["grace"] = output.span(allowance.grace_ms)
-    if allowance.burst:
-        told["burst"] = f"{allowance.burst / 1000:g} for {output.span(allowance.burst_ms)}"
-    if allowance.burst_priority:
-        told["burst priority"] = types_pb2.Priority.Name(allowance.burst_priority)[9:].lower()
-    told["enforcement"] = "soft" if allowance.soft else "strict"
-    told.update({f"budget {kind}": text for kind, text in by_kind(allowance.budgets).items()})
-    told.update(
-        {f"adjustment {name}": text for name, text in by_name(allowance.adjustments).items()}
-    )
-    if allowance.refuse_unknown:
-        told["unknown agent types"] = "refused"
-    return told
+    """Return the display text of each setting, by row label."""
+    rows = _amount_rows("limit", limits)
+    present = {descriptor.name for descriptor, _ in allowance.ListFields()}
+    for spec in FIELDS:
+        # Unset enforcement means "strict", which a diff should name.
+        if spec.name in present or spec.type is FieldType.ENFORCEMENT:
+            rows.update(_field_rows(spec, getattr(allowance, spec.name)))
+    return rows
+
+
+def _field_rows(spec: QuotaField, value: Any) -> dict[str, str]:
+    match spec.type:
+        case FieldType.AMOUNTS:
+            return _amount_rows(spec.label, value)
+        case FieldType.BUDGETS:
+            return {f"{spec.label} {kind}": text for kind, text in by_kind(value).items()}
+        case FieldType.ADJUSTMENTS:
+            return {f"{spec.label} {name}": text for name, text in by_name(value).items()}
+        case FieldType.COUNT | FieldType.BOOLEAN:
+            text = str(value).lower()
+        case FieldType.DURATION:
+            text = output.span(value)
+        case FieldType.MULTIPLIER:
+            text = f"{value / 1000:g}"
+        case FieldType.PRIORITY:
+            text = types_pb2.Priority.Name(value).removeprefix("PRIORITY_").lower()
+        case FieldType.ENFORCEMENT:
+            text = "soft" if value else "strict"
+        case _:
+            assert_never(spec.type)
+    return {spec.label: text}
+
+
+def _amount_rows(label: str, amounts: Mapping[str, int]) -> dict[str, str]:
+    return {f"{label} {kind}": text_of(kind, amount) for kind, amount in sorted(amounts.items())}

@@ -1,22 +1,14 @@
-"""An option for every rule of a quota node beyond its limits."""
+"""Command-line options for quota settings, generated from the quota field table."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import make_dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from raftalloc.client.quota_rules import (
-    ADJUSTMENTS,
-    BUDGETS,
-    BURST,
-    BURST_PRIORITY,
-    COUNTS,
-    TIMES,
-    VECTORS,
-)
+from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -34,119 +26,54 @@ class Enforcement(StrEnum):
     SOFT = "soft"
 
 
-def _amounts(flag: str, help_text: str) -> Any:
-    return typer.Option(flag, metavar="KIND=AMOUNT", help=help_text, rich_help_panel=_PANEL)
+# The parameter type, default and metavar that Typer uses for each field type.
+_SYNTAX: Final[dict[FieldType, tuple[object, str | None, str | None]]] = {
+    FieldType.AMOUNTS: (list[str] | None, None, "KIND=AMOUNT"),
+    FieldType.COUNT: (str, "", "N"),
+    FieldType.DURATION: (str, "", "DURATION"),
+    FieldType.MULTIPLIER: (str, "", "N"),
+    FieldType.PRIORITY: (str, "", "PRIORITY"),
+    FieldType.ENFORCEMENT: (Enforcement | None, None, None),
+    FieldType.BOOLEAN: (bool | None, None, None),
+    FieldType.BUDGETS: (list[str] | None, None, "KIND=AMOUNT/PERIOD"),
+    FieldType.ADJUSTMENTS: (list[str] | None, None, "NAME=RULE"),
+}
 
 
-def _length(flag: str, help_text: str) -> Any:
-    return typer.Option(flag, metavar="DURATION", help=help_text, rich_help_panel=_PANEL)
+def _declare_option(spec: QuotaField) -> tuple[str, Any, str | None]:
+    """Return the name, annotation and default of the dataclass field for one option."""
+    value_type, default, metavar = _SYNTAX[spec.type]
+    option = typer.Option(spec.flag, metavar=metavar, help=spec.help, rich_help_panel=_PANEL)
+    return spec.key, Annotated[value_type, option], default
 
 
-def _number(flag: str, help_text: str) -> Any:
-    return typer.Option(flag, metavar="N", help=help_text, rich_help_panel=_PANEL)
+_Options: Any = make_dataclass("_Options", map(_declare_option, FIELDS), frozen=True)
 
 
-Nominal = Annotated[list[str] | None, _amounts("--nominal", "Own quota; repeat for more kinds.")]
-Borrowing = Annotated[
-    list[str] | None, _amounts("--borrowing-limit", "How far it may go beyond its own.")
-]
-Lending = Annotated[
-    list[str] | None, _amounts("--lending-limit", "How much of its own others may use, idle.")
-]
-PerAgent = Annotated[
-    list[str] | None, _amounts("--agent-limit", "What each agent may hold of what is charged here.")
-]
-Allocations = Annotated[str, _number("--allocations", "Live allocations here at a time.")]
-AgentAllocations = Annotated[
-    str, _number("--agent-allocations", "Live allocations of each agent here at a time.")
-]
-Enforced = Annotated[
-    Enforcement | None,
-    typer.Option(
-        "--enforcement", help="soft: grant what is forbidden, and mark it.", rich_help_panel=_PANEL
-    ),
-]
-RefuseUnknown = Annotated[
-    bool | None,
-    typer.Option(
-        "--refuse-unknown/--accept-unknown",
-        help="Of `default`: agent types that nobody set a quota for.",
-        rich_help_panel=_PANEL,
-    ),
-]
-
-Budgets = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--budget",
-        metavar="KIND=AMOUNT/PERIOD",
-        help="What may be used in a day, week, month, or any 5h: gpu=100h/month, api_quota=50000/day;"
-        " with ,preempt what runs ends when it is spent.",
-        rich_help_panel=_PANEL,
-    ),
-]
-
-
-Adjustments = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--adjustment",
-        metavar="NAME=RULE",
-        help="What changes it by itself: busy='waits>5m: nominal+20%, for=10m' (see quota rule add).",
-        rich_help_panel=_PANEL,
-    ),
-]
-
-
-@dataclass(frozen=True, slots=True)
-class RuleOptions:
-    """The rules that were named; the names of the fields are those of `quota_rules`."""
-
-    nominal: Nominal = None
-    borrowing_limits: Borrowing = None
-    lending_limits: Lending = None
-    agent_limits: PerAgent = None
-    allocations_max: Allocations = ""
-    agent_allocations_max: AgentAllocations = ""
-    enforcement: Enforced = None
-    refuse_unknown: RefuseUnknown = None
-    budgets: Budgets = None
-    adjustments: Adjustments = None
-    grace_period: Annotated[
-        str, _length("--grace", "For holders where it has too much, such as 5m.")
-    ] = ""
-    burst_allowance: Annotated[
-        str, _number("--burst", "How far limits may be passed: 1.5 is half as much again.")
-    ] = ""
-    burst_period: Annotated[str, _length("--burst-for", "For how long at a time.")] = ""
-    burst_priority: Annotated[
-        str, _number("--burst-priority", "By requests of this priority and above.")
-    ] = ""
+class RuleOptions(_Options):  # type: ignore[misc]  # the base class is generated
+    """An option group with one attribute per quota field, named by its file key."""
 
     def given(self) -> dict[str, Any]:
-        """As `quota_rules.change` takes them. Raises InvalidRequest."""
-        found: dict[str, Any] = {}
-        for key in VECTORS:
-            words = getattr(self, key)
-            if words:
-                found[key] = whole(words, field=key)
-        for key in COUNTS:
-            word = getattr(self, key)
-            if word:
-                found[key] = None if word == NONE else _whole_number(word, field=key)
-        if self.enforcement is not None:
-            found["enforcement"] = self.enforcement.value
-        if self.refuse_unknown is not None:
-            found["refuse_unknown"] = self.refuse_unknown
-        for key in (*TIMES, BURST, BURST_PRIORITY):
-            word = getattr(self, key)
-            if word:
-                found[key] = None if word == NONE else word
-        if self.budgets:
-            found[BUDGETS] = _of_kinds(self.budgets, field=BUDGETS)
-        if self.adjustments:
-            found[ADJUSTMENTS] = whole(self.adjustments, field=ADJUSTMENTS)
-        return found
+        """Return the options that were passed, in the form of a quota file section. Raises InvalidRequest."""
+        return {
+            spec.key: _parse_option(spec, value)
+            for spec in FIELDS
+            if (value := getattr(self, spec.key)) not in (None, "", [])
+        }
+
+
+def _parse_option(spec: QuotaField, value: Any) -> object:
+    if value == NONE:
+        return None
+    match spec.type:
+        case FieldType.AMOUNTS | FieldType.ADJUSTMENTS:
+            return whole(value, field=spec.key)
+        case FieldType.BUDGETS:
+            return _of_kinds(value, field=spec.key)
+        case FieldType.COUNT:
+            return _whole_number(value, field=spec.key)
+        case _:
+            return value
 
 
 def given(

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, assert_never
 
+from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.core import commands
 from raftalloc.core.allowance import (
     ANY_VERSION,
     BUDGETS_MAX,
-    GRACE_UNSET,
-    NO_COUNT,
     REFUSE,
     SAME_WEIGHT,
     WARNINGS_MAX,
@@ -29,7 +28,6 @@ from raftalloc.core.periods import (
     WARNINGS,
 )
 from raftalloc.core.quantities import (
-    DURATION_MS_MAX,
     KINDS_MAX,
     KINDS_PER_REQUEST_MAX,
     is_kind,
@@ -43,8 +41,6 @@ if TYPE_CHECKING:
 
     from raftalloc.api.v1 import quotas_pb2
 
-BURST_MAX: Final = 100_000
-"""Thousandths of a limit."""
 NODES_MAX: Final = 10_000
 """Of one change."""
 _INDEX_MAX: Final = 1 << 62
@@ -121,41 +117,36 @@ def _allowance(field: str, name: str, message: quotas_pb2.Allowance) -> Allowanc
             f"says nothing of {checks.shown(name)}",
             f"set it on {DEFAULT}",
         )
-    return Allowance(
-        nominal=checks.vector(f"{field}.nominal", message.nominal, KINDS_MAX, 0),
-        borrowing=checks.vector(
-            f"{field}.borrowing_limits", message.borrowing_limits, KINDS_MAX, 0
-        ),
-        lending=checks.vector(f"{field}.lending_limits", message.lending_limits, KINDS_MAX, 0),
-        agent_limits=checks.vector(f"{field}.agent_limits", message.agent_limits, KINDS_MAX, 0),
-        allocations_max=_count(field, "allocations_max", message),
-        agent_allocations_max=_count(field, "agent_allocations_max", message),
-        soft=message.soft,
-        refuse_unknown=message.refuse_unknown,
-        budgets=_budgets(f"{field}.budgets", message.budgets),
-        adjustments=convert_adjustments.adjustments(f"{field}.adjustments", message.adjustments),
-        **_times(field, message),
-    )
-
-
-def _times(field: str, message: quotas_pb2.Allowance) -> dict[str, Any]:
-    """Grace and burst."""
     if message.burst and not message.burst_ms:
         raise InvalidRequest(f"{field}.burst_ms", "is absent", "say for how long a burst may last")
-    if 0 < message.burst < commands.WEIGHT_ONE:
-        remedy = f"write more than {commands.WEIGHT_ONE}, which is the limits themselves, or 0"
-        raise InvalidRequest(f"{field}.burst", f"{message.burst} is too little", remedy)
-    grace_ms = GRACE_UNSET
-    if message.HasField("grace_ms"):
-        grace_ms = checks.whole(f"{field}.grace_ms", message.grace_ms, 0, DURATION_MS_MAX)
-    return {
-        "grace_ms": grace_ms,
-        "burst": checks.whole(f"{field}.burst", message.burst, 0, BURST_MAX),
-        "burst_ms": checks.whole(f"{field}.burst_ms", message.burst_ms, 0, DURATION_MS_MAX),
-        "burst_priority": checks.whole(
-            f"{field}.burst_priority", message.burst_priority, 0, commands.CRITICAL
-        ),
+    # Unset fields keep the defaults of the record.
+    present = {descriptor.name: value for descriptor, value in message.ListFields()}
+    values = {
+        spec.attribute: _record_value(f"{field}.{spec.name}", spec, present[spec.name])
+        for spec in FIELDS
+        if spec.name in present
     }
+    return Allowance(**values)
+
+
+def _record_value(field: str, spec: QuotaField, value: Any) -> Any:
+    """Validate one message field and convert it to its stored form."""
+    match spec.type:
+        case FieldType.AMOUNTS:
+            return checks.vector(field, value, KINDS_MAX, 0)
+        case FieldType.MULTIPLIER if 0 < value < commands.WEIGHT_ONE:
+            remedy = f"use at least {commands.WEIGHT_ONE} (100% of the limits), or 0 to disable"
+            raise InvalidRequest(field, f"{value} is too small", remedy)
+        case FieldType.COUNT | FieldType.DURATION | FieldType.MULTIPLIER | FieldType.PRIORITY:
+            return checks.whole(field, value, 0, spec.maximum)
+        case FieldType.ENFORCEMENT | FieldType.BOOLEAN:
+            return value
+        case FieldType.BUDGETS:
+            return _budgets(field, value)
+        case FieldType.ADJUSTMENTS:
+            return convert_adjustments.adjustments(field, value)
+        case _:
+            assert_never(spec.type)
 
 
 def _budgets(field: str, messages: Sequence[quotas_pb2.Budget]) -> tuple[Budget, ...]:
@@ -216,8 +207,3 @@ def _budget(field: str, message: quotas_pb2.Budget) -> Budget:
         at_zero=message.at_zero or REFUSE,
         warnings=warnings if message.warnings else WARNINGS,
     )
-
-
-def _count(field: str, name: str, message: quotas_pb2.Allowance) -> int:
-    given: int | None = getattr(message, name) if message.HasField(name) else None  # type: ignore[arg-type]
-    return NO_COUNT if given is None else checks.whole(f"{field}.{name}", given, 0, _INDEX_MAX)

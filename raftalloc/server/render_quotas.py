@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from raftalloc.api.v1 import quotas_pb2, types_pb2
+from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
+from raftalloc.api.v1 import quotas_pb2
 from raftalloc.core.adjustments import Adjustment
-from raftalloc.core.allowance import GRACE_UNSET, NO_COUNT, Allowance, Budget, QuotaNode
+from raftalloc.core.allowance import (
+    NO_ALLOWANCE,
+    Allowance,
+    Budget,
+    QuotaNode,
+)
 from raftalloc.core.holdings import NO_RULE, AgentUse
 from raftalloc.core.periods import ALL
 from raftalloc.core.quantities import scale_of
@@ -17,27 +23,25 @@ if TYPE_CHECKING:
 
 
 def allowance(record: Allowance) -> quotas_pb2.Allowance:
-    """The rules of a quota node beyond limits."""
-    message = quotas_pb2.Allowance(
-        nominal=dict(record.nominal),
-        borrowing_limits=dict(record.borrowing),
-        lending_limits=dict(record.lending),
-        agent_limits=dict(record.agent_limits),
-        soft=record.soft,
-        refuse_unknown=record.refuse_unknown,
-        budgets=map(budget, record.budgets),
-        adjustments=map(adjustment, record.adjustments),
-        burst=record.burst,
-        burst_ms=record.burst_ms,
-        burst_priority=types_pb2.Priority.ValueType(record.burst_priority),
-    )
-    if record.grace_ms != GRACE_UNSET:
-        message.grace_ms = record.grace_ms
-    if record.allocations_max != NO_COUNT:
-        message.allocations_max = record.allocations_max
-    if record.agent_allocations_max != NO_COUNT:
-        message.agent_allocations_max = record.agent_allocations_max
-    return message
+    """Convert a quota spec to its message. Fields that have their default value stay unset."""
+    values = {}
+    for spec in FIELDS:
+        value = getattr(record, spec.attribute)
+        if value != getattr(NO_ALLOWANCE, spec.attribute):
+            values[spec.name] = _message_value(spec, value)
+    return quotas_pb2.Allowance(**values)
+
+
+def _message_value(spec: QuotaField, value: Any) -> Any:
+    match spec.type:
+        case FieldType.AMOUNTS:
+            return dict(value)
+        case FieldType.BUDGETS:
+            return map(budget, value)
+        case FieldType.ADJUSTMENTS:
+            return map(adjustment, value)
+        case _:
+            return value
 
 
 def node(record: QuotaNode) -> quotas_pb2.QuotaNode:

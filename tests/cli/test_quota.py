@@ -7,10 +7,12 @@ from dataclasses import fields
 
 import pytest
 
+from raftalloc.api.quota_fields import FIELDS
 from raftalloc.api.v1 import queue_pb2, quotas_pb2
 from raftalloc.cli.output import Exit
 from raftalloc.cli.quota_options import RuleOptions
 from raftalloc.client import quota_rules
+from raftalloc.core.allowance import Allowance
 from raftalloc.errors import Rejected
 
 
@@ -60,9 +62,11 @@ def test_every_rule_has_an_option_and_is_replaced_as_a_whole(group, raftalloc):
 
 def test_every_rule_of_an_allowance_can_be_written_in_a_file_and_set_by_an_option():
     named = {field.name for field in quotas_pb2.Allowance.DESCRIPTOR.fields}
-    called = {"enforcement": "soft", quota_rules.BURST: "burst", **quota_rules.TIMES}
-    assert {called.get(each, each) for each in quota_rules.RULES} == named
-    assert {field.name for field in fields(RuleOptions)} == set(quota_rules.RULES)
+    assert {spec.name for spec in FIELDS} == named
+    assert {spec.attribute for spec in FIELDS} == {field.name for field in fields(Allowance)}
+    keys = {field.name for field in fields(RuleOptions)}
+    assert {quota_rules.api_name(key) for key in keys} == named
+    assert {"parent", "limits", "weight", *keys} == set(quota_rules.KEYS)
 
 
 @pytest.mark.parametrize(
