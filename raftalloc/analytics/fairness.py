@@ -7,11 +7,12 @@ where one of n has everything.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from raftalloc.core.events import Ended, Granted, Happened, Resized
+from raftalloc.analytics.changes import UsageStream
+from raftalloc.core.events import Happened
 from raftalloc.core.quantities import Vector
 
 MILLION: Final = 1_000_000
@@ -21,23 +22,15 @@ class Shares:
     """Fed with `advance` to the time of the next change, then with the change."""
 
     def __init__(self) -> None:
-        self._held: dict[str, Counter[str]] = {}
+        self._held: dict[str, Counter[str]] = defaultdict(Counter)
         self._sums: dict[str, Counter[str]] = {}
-        self._live: dict[int, tuple[str, Vector]] = {}
+        self._stream = UsageStream()
         self._at_ms = 0
 
     def begin(self, allocation_id: int, agent_type: str, demand: Vector) -> None:
-        """An allocation is live from now on."""
-        self._live[allocation_id] = (agent_type, demand)
-        held = self._held.setdefault(agent_type, Counter())
-        for kind, amount in demand:
-            held[kind] += amount
-
-    def end(self, allocation_id: int) -> None:
-        """It is live no more."""
-        agent_type, demand = self._live.pop(allocation_id, ("", ()))
-        for kind, amount in demand:
-            self._held[agent_type][kind] -= amount
+        """Count an allocation that was granted before the first event."""
+        self._stream.seed(allocation_id, demand, agent_type)
+        self._update(agent_type, (), demand)
 
     def advance(self, at_ms: int) -> None:
         """Nothing changed until now; the first call begins."""
@@ -54,15 +47,16 @@ class Shares:
         """The events of one entry."""
         self.advance(at_ms)
         for one in happened:
-            event = one.event
-            if type(event) is Granted:
-                self.begin(event.allocation_id, event.agent_type, event.demand)
-            elif type(event) is Resized and event.allocation_id in self._live:
-                agent_type, _ = self._live[event.allocation_id]
-                self.end(event.allocation_id)
-                self.begin(event.allocation_id, agent_type, event.demand)
-            elif type(event) is Ended:
-                self.end(event.allocation_id)
+            change = self._stream.apply(one.event)
+            if change is not None and change.agent_type is not None:
+                self._update(change.agent_type, change.before, change.after)
+
+    def _update(self, agent_type: str, before: Vector, after: Vector) -> None:
+        held = self._held[agent_type]
+        for kind, amount in before:
+            held[kind] -= amount
+        for kind, amount in after:
+            held[kind] += amount
 
     def dominant_ppm(self, capacity_ms: Mapping[str, int]) -> dict[str, int]:
         """Type -> its dominant share in parts per million. capacity_ms: kind -> capacity x ms over the same time."""

@@ -22,6 +22,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from raftalloc.analytics.changes import UsageStream
 from raftalloc.analytics.payers import Payers
 from raftalloc.analytics.rates import SUM, Part, Rates, in_micros
 from raftalloc.core.events import (
@@ -39,7 +40,6 @@ from raftalloc.core.events import (
     ReservationMade,
     ReservationMoved,
     ReservationOpened,
-    Resized,
 )
 from raftalloc.core.quantities import Vector
 
@@ -138,6 +138,7 @@ class Ledger:
         self._billed: Counter[tuple[str, str]] = Counter()
         self._groups: dict[str, None] = {}
         self._rows: dict[str, _Row] = {}
+        self._stream = UsageStream()
         self._holders: dict[int, _Holder] = {}
         self._windows: dict[int, _Holder] = {}
         self._booked: dict[int, ReservationMade] = {}
@@ -158,22 +159,26 @@ class Ledger:
         known.node_class, known.capacity = node_class, capacity
 
     def begin(self, allocation_id: int, holding: Holding) -> None:
-        """An allocation is live from now on."""
+        """Count an allocation that was granted before the first event."""
+        demand = tuple((kind, amount) for kind, (_, amount) in holding.parts.items())
+        self._stream.seed(allocation_id, demand, holding.agent_type)
+        self._add_holder(allocation_id, holding)
+        self._set_parts(allocation_id, dict(holding.parts))
+
+    def _add_holder(self, allocation_id: int, holding: Holding | Granted) -> None:
+        """Record the payer and cause of an allocation, with no resources yet."""
         booked = self._booked.get(holding.reservation_id)
         cause = DRAWN if holding.reservation_id else REQUESTED
-        parts = dict(holding.parts)
         self._holders[allocation_id] = _Holder(
             USED,
             holding.agent_id,
             booked.agent_type if booked else holding.agent_type,
             holding.workflow_id,
             MIGRATION if holding.replaces else cause,
-            parts,
+            {},
             self.now_ms,
             holding.reservation_id,
         )
-        self._charge(parts, +1)
-        self._draw(holding.reservation_id, parts, +1)
 
     def book(self, made: ReservationMade) -> None:
         """A window that may open."""
@@ -199,16 +204,19 @@ class Ledger:
         """The events of one entry."""
         self.now_ms = max(self.now_ms, at_ms)
         for one in happened:
+            self._apply_usage(one.event)
             self._take(one.event)
+
+    def _apply_usage(self, event: Event) -> None:
+        if type(event) is Granted:
+            self._add_holder(event.allocation_id, event)
+        if change := self._stream.apply(event):
+            self._set_parts(change.allocation_id, _parts(change.after, change.suppliers))
+        if type(event) is Ended:
+            del self._holders[event.allocation_id]
 
     def _take(self, event: Event) -> None:
         match event:
-            case Granted():
-                self.begin(event.allocation_id, _holding(event))
-            case Ended():
-                self._end(event.allocation_id)
-            case Resized():
-                self._resize(event)
             case NodeRegistered():
                 self.register(event.node_id, event.capacity, dict(event.attributes).get(CLASS, ""))
             case NodeStateChanged():
@@ -222,7 +230,7 @@ class Ledger:
             case ReservationMade() | ReservationMoved() | ReservationOpened() | ReservationEnded():
                 self._take_window(event)
             case _:
-                pass  # of no account here
+                pass
 
     def _take_window(
         self, event: ReservationMade | ReservationMoved | ReservationOpened | ReservationEnded
@@ -245,18 +253,13 @@ class Ledger:
                     self._hold(window.parts, -1)
                 self._booked.pop(ident, None)
 
-    def _end(self, allocation_id: int) -> None:
-        holder = self._holders.pop(allocation_id)
+    def _set_parts(self, allocation_id: int, parts: dict[str, tuple[str, int]]) -> None:
+        """Post an allocation's usage so far, then replace its resources."""
+        holder = self._holders[allocation_id]
         self._post(holder)
         self._charge(holder.parts, -1)
         self._draw(holder.window, holder.parts, -1)
-
-    def _resize(self, event: Resized) -> None:
-        holder = self._holders[event.allocation_id]
-        self._post(holder)
-        self._charge(holder.parts, -1)
-        self._draw(holder.window, holder.parts, -1)
-        holder.parts = _parts(event.demand, event.suppliers)
+        holder.parts = parts
         self._charge(holder.parts, +1)
         self._draw(holder.window, holder.parts, +1)
 
@@ -422,14 +425,3 @@ class Ledger:
 
 def _parts(demand: Vector, suppliers: Sequence[str]) -> dict[str, tuple[str, int]]:
     return {kind: (row, amount) for (kind, amount), row in zip(demand, suppliers, strict=True)}
-
-
-def _holding(event: Granted) -> Holding:
-    return Holding(
-        event.agent_id,
-        event.agent_type,
-        event.workflow_id,
-        event.reservation_id,
-        event.replaces,
-        _parts(event.demand, event.suppliers),
-    )

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
+from raftalloc.analytics.changes import UsageStream
 from raftalloc.analytics.usage import Usage
 from raftalloc.analytics.waits import Waits
 from raftalloc.core.events import (
@@ -21,7 +22,6 @@ from raftalloc.core.events import (
     NodeRegistered,
     NodeRemoved,
     Refused,
-    Resized,
     Withdrawn,
 )
 from raftalloc.core.quantities import Vector
@@ -44,7 +44,7 @@ class Tally:
         self.withdrawn: Counter[str] = Counter()
         self.waits = Waits()
         self.usage = Usage()
-        self._live: dict[int, Vector] = {}
+        self._stream = UsageStream()
 
     @property
     def preempted(self) -> int:
@@ -53,28 +53,27 @@ class Tally:
 
     def begin(self, allocation_id: int, demand: Vector) -> None:
         """This allocation was live before the first event we are given."""
-        self._live[allocation_id] = demand
+        self._stream.seed(allocation_id, demand)
         self.usage.take(demand)
 
     def missing(self, allocation_ids: range) -> int:
         """How many of these are not live: never granted, as far as the events go, or ended."""
-        return sum(1 for allocation_id in allocation_ids if allocation_id not in self._live)
+        return sum(1 for allocation_id in allocation_ids if allocation_id not in self._stream.live)
 
     @property
     def live(self) -> int:
         """Allocations that were granted and have not ended."""
-        return len(self._live)
+        return len(self._stream.live)
 
     def add(self, at_ms: int, happened: Sequence[Happened], counts: Sequence[int] = ()) -> None:
         """The events of one entry; counts: members asked for by each row of it (absent: 1)."""
         self.usage.advance(at_ms)
         run: Granted | None = None
         length = 0
-        live = self._live
         for one in happened:
             event = one.event
+            change = self._stream.apply(event)
             if type(event) is Granted:
-                live[event.allocation_id] = event.demand
                 if (
                     run is not None
                     and event.request_id == run.request_id
@@ -84,12 +83,11 @@ class Tally:
                     continue
                 self._grant(run, length)
                 run, length = event, 1
-            elif type(event) is Ended:
-                self._end(event)
-            elif type(event) is Resized:
-                self.usage.take(live.get(event.allocation_id, ()), -1)
-                self.usage.take(event.demand)
-                live[event.allocation_id] = event.demand
+            elif change is not None:
+                self.usage.take(change.before, -1)
+                self.usage.take(change.after)
+                if type(event) is Ended:
+                    self.ended[event.reason] += 1
             else:
                 members = counts[one.cause] if 0 <= one.cause < len(counts) else 1
                 self._other(event, members)
@@ -103,12 +101,6 @@ class Tally:
         self.placed += length
         self.waits.add(run.priority, run.waited_ms, length)
         self.usage.take(run.demand, length)
-
-    def _end(self, event: Ended) -> None:
-        demand = self._live.pop(event.allocation_id, None)
-        if demand is not None:  # granted before the first event we were given
-            self.ended[event.reason] += 1
-            self.usage.take(demand, -1)
 
     def _other(self, event: Event, members: int) -> None:
         match event:

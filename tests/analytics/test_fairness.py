@@ -6,6 +6,7 @@ import pytest
 
 from raftalloc.analytics.fairness import MILLION, Shares, jain_ppm
 from raftalloc.core.events import Happened, Resized
+from tests.analytics.test_tally import ended
 
 
 def test_the_dominant_share_is_the_most_of_any_kind_in_the_mean_over_time():
@@ -13,8 +14,7 @@ def test_the_dominant_share_is_the_most_of_any_kind_in_the_mean_over_time():
     shares.advance(1_000)
     shares.begin(1, "a", (("cpu", 2_000), ("memory", 1_024)))
     shares.begin(2, "b", (("cpu", 1_000),))
-    shares.advance(2_000)
-    shares.end(1)
+    shares.add(2_000, [Happened(ended(1), 0)])
     shares.advance(3_000)
     capacity_ms = {"cpu": 4_000 * 2_000, "memory": 1_024 * 2_000}
     # a held all memory for half of the time, and half of the cpu; b a quarter of the cpu all the time.
@@ -33,10 +33,10 @@ def test_what_is_resized_counts_with_what_it_holds_then():
 def test_what_ends_twice_or_was_never_there_changes_nothing():
     shares = Shares()
     shares.advance(1)
-    shares.end(7)
+    shares.add(1, [Happened(ended(7), 0)])
     shares.begin(1, "a", (("cpu", 1),))
-    shares.end(1)
-    shares.end(1)
+    shares.add(1, [Happened(ended(1), 0)])
+    shares.add(1, [Happened(ended(1), 0)])
     shares.advance(11)
     assert shares.dominant_ppm({"cpu": 10}) == {"a": 0}
 
