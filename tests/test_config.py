@@ -61,6 +61,24 @@ def test_the_example_documents_every_option_with_its_default():
             assert re.search(line, section[1], re.M), f"{name}.{option.name} = {shown} is missing"
 
 
+def test_the_example_describes_every_option_with_its_unit_and_allowed_values():
+    text = EXAMPLE.read_text()
+    for name, kind in SECTIONS.items():
+        section = text.partition(f"\n[{name}]\n")[2].partition("\n[")[0]
+        _summary, *blocks = (block.splitlines() for block in section.split("\n\n"))
+        comments = {lines[-1].removeprefix("# ").split()[0]: lines[:-1] for lines in blocks}
+        for option in fields(kind):
+            description, *lines = comments[option.name]
+            assert not re.match(r"# \w+: ", description), option.name
+            low, high, choices = (option.metadata[key] for key in ("low", "high", "choices"))
+            if option.type == "int":
+                upper = "or more" if high == 1 << 50 else f"to {high}"
+                assert f"# Range: {low} {upper}" in lines, option.name
+                assert any(line.startswith("# Unit: ") for line in lines), option.name
+            elif choices:
+                assert "# Values: " + ", ".join(f'"{each}"' for each in choices) in lines
+
+
 def test_an_example_with_everything_uncommented_is_the_same_configuration(tmp_path: Path):
     text = re.sub(r"^# ([a-z_]+ = )", r"\1", EXAMPLE.read_text(), flags=re.M)
     full, plain = load_config(written(tmp_path, text), {}), load_config(EXAMPLE, {})
