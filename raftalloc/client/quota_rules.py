@@ -1,14 +1,10 @@
-"""The rules of one quota node, as files and people write them, and as messages.
-
-A rule is a key: a table of amounts by kind (VECTORS), a number of allocations (COUNTS), one of WORDS, a table of
-budgets by kind (BUDGETS; `client.budgets`), or one of adjustments by name (ADJUSTMENTS; `client.adjustments`). All that
-reads or tells rules goes by these names, which are those of the API's Allowance; a new rule is added to one of them.
-"""
+"""Parse quota settings from files, CLI options and Python arguments into API messages."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.adjustments import adjustments_of
 from raftalloc.client.budgets import budgets_of
@@ -18,21 +14,11 @@ from raftalloc.client.times import length_ms
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
 
-VECTORS: Final = ("nominal", "borrowing_limits", "lending_limits", "agent_limits")
-COUNTS: Final = ("allocations_max", "agent_allocations_max")
-BUDGETS: Final = "budgets"
-ADJUSTMENTS: Final = "adjustments"
-WORDS: Final = ("enforcement", "refuse_unknown")
-TIMES: Final = {"grace_period": "grace_ms", "burst_period": "burst_ms"}
-"""Lengths of time, and how the API calls them."""
-BURST: Final = "burst_allowance"
-BURST_PRIORITY: Final = "burst_priority"
-RULES: Final = (*VECTORS, *COUNTS, *WORDS, BUDGETS, ADJUSTMENTS, *TIMES, BURST, BURST_PRIORITY)
-"""Those of an Allowance."""
-KEYS: Final = ("parent", "limits", "weight", *RULES)
+_BY_KEY: Final = {spec.key: spec for spec in FIELDS}
+KEYS: Final = ("parent", "limits", "weight", *_BY_KEY)
 ENFORCEMENTS: Final = ("strict", "soft")
 
 
@@ -59,27 +45,18 @@ def change(node: quotas_pb2.QuotaNode, given: Mapping[str, Any], *, at: str = ""
             node.weight = weight_of(value)
         elif key == "limits":
             _replace(node.limits, limits_of(value, field=field))
-        elif key in VECTORS:
-            _replace(getattr(node.allowance, key), limits_of(value, field=field))
-        elif key in COUNTS:
-            _count(node.allowance, key, field, value)
-        elif key in (BUDGETS, ADJUSTMENTS):
-            read = budgets_of if key == BUDGETS else adjustments_of
-            found = read(value, field=field)
-            node.allowance.ClearField(key)  # type: ignore[arg-type]  # one of the two
-            getattr(node.allowance, key).extend(found)
-        elif key in (*TIMES, BURST, BURST_PRIORITY):
-            _timed(node.allowance, key, field, value)
         else:
-            _word(node.allowance, key, field, value)
+            spec = _BY_KEY[key]
+            update = quotas_pb2.Allowance(**{spec.name: _PARSERS[spec.type](value, field=field)})
+            node.allowance.ClearField(spec.name)  # type: ignore[arg-type]  # the stub wants a literal
+            node.allowance.MergeFrom(update)
     if node.allowance.burst and not node.allowance.burst_ms:
         raise InvalidRequest(f"{prefix}burst_period", "is absent", "say for how long: 1h")
 
 
 def api_name(key: str) -> str:
     """How the API calls what a key of KEYS sets, of a QuotaNode or its Allowance."""
-    others = {**TIMES, BURST: "burst", "enforcement": "soft"}
-    return others.get(key, key)
+    return _BY_KEY[key].name if key in _BY_KEY else key
 
 
 def node_as_it_is(usage: quotas_pb2.QuotaUsage | None, name: str) -> quotas_pb2.QuotaNode:
@@ -107,42 +84,57 @@ def _name(field: str, value: Any) -> str:
     return value
 
 
-def _count(allowance: quotas_pb2.Allowance, key: str, field: str, value: Any) -> None:
-    """A number of allocations; None: any number."""
-    if value is None:
-        allowance.ClearField(key)  # type: ignore[arg-type]  # one of COUNTS
-        return
-    if type(value) is not int or value < 0:
-        problem = f"{value!r:.40} is no number of allocations"
-        raise InvalidRequest(field, problem, "write 0 or more")
-    setattr(allowance, key, value)
+def _parse_count(value: Any, *, field: str) -> int | None:
+    if value is None or (type(value) is int and value >= 0):
+        return value
+    raise InvalidRequest(field, f"{value!r:.40} is no number of allocations", "write 0 or more")
 
 
-def _timed(allowance: quotas_pb2.Allowance, key: str, field: str, value: Any) -> None:
-    """Grace and burst; None: as if nothing had been said."""
-    name = api_name(key)
+def _parse_duration(value: Any, *, field: str) -> int | None:
+    return None if value is None else length_ms(value, field=field)
+
+
+def _parse_multiplier(value: Any, *, field: str) -> int | None:
     if value is None:
-        allowance.ClearField(name)  # type: ignore[arg-type]  # one of its own
-    elif key in TIMES:
-        setattr(allowance, name, length_ms(value, field=field))
-    elif key == BURST:
-        allowance.burst = weight_of(value, field=field)
-        if 0 < allowance.burst < 1000:
-            remedy = "write 1.5 for half as much again, or none"
-            raise InvalidRequest(field, f"{value!s:.40} is less than the limits themselves", remedy)
-    elif f"PRIORITY_{str(value).upper()}" in dict(types_pb2.Priority.items()):
-        allowance.burst_priority = types_pb2.Priority.Value(f"PRIORITY_{str(value).upper()}")
-    else:
+        return None
+    thousandths = weight_of(value, field=field)
+    if 0 < thousandths < 1000:
+        remedy = "write 1.5 for half as much again, or none"
+        raise InvalidRequest(field, f"{value!s:.40} is less than the limits themselves", remedy)
+    return thousandths
+
+
+def _parse_priority(value: Any, *, field: str) -> int | None:
+    if value is None:
+        return None
+    priority = dict(types_pb2.Priority.items()).get(f"PRIORITY_{str(value).upper()}")
+    if priority is None:
         remedy = "write low, medium, high or critical"
         raise InvalidRequest(field, f"{value!r:.40} is no priority", remedy)
+    return priority
 
 
-def _word(allowance: quotas_pb2.Allowance, key: str, field: str, value: Any) -> None:
-    if key == "refuse_unknown":
-        if type(value) is not bool:
-            raise InvalidRequest(field, f"{value!r:.40} is not known", "write true or false")
-        allowance.refuse_unknown = value
-        return
+def _parse_enforcement(value: object, *, field: str) -> bool:
     if value not in ENFORCEMENTS:
         raise InvalidRequest(field, f"{value!r:.40} is not known", "write strict or soft")
-    allowance.soft = value == "soft"
+    return value == "soft"
+
+
+def _parse_boolean(value: object, *, field: str) -> bool:
+    if not isinstance(value, bool):
+        raise InvalidRequest(field, f"{value!r:.40} is not known", "write true or false")
+    return value
+
+
+# Each parser returns the value for the message, or None to unset the field.
+_PARSERS: Final[dict[FieldType, Callable[..., Any]]] = {
+    FieldType.AMOUNTS: limits_of,
+    FieldType.COUNT: _parse_count,
+    FieldType.DURATION: _parse_duration,
+    FieldType.MULTIPLIER: _parse_multiplier,
+    FieldType.PRIORITY: _parse_priority,
+    FieldType.ENFORCEMENT: _parse_enforcement,
+    FieldType.BOOLEAN: _parse_boolean,
+    FieldType.BUDGETS: budgets_of,
+    FieldType.ADJUSTMENTS: adjustments_of,
+}

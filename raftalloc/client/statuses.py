@@ -97,10 +97,10 @@ def error_of(error: grpc.aio.AioRpcError, address: str) -> RaftallocError:
     if make is not None:
         return make(text, trailing)
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED and _is_too_large(text, trailing):
-        return InvalidRequest("request", text, "send less at once: shorter names, smaller batches")
+        return InvalidRequest("request", text, "use smaller batches or shorter names")
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED and _is_answer_too_large(text, trailing):
         return OutcomeUnknown(
-            f"{where}: carried out perhaps, and its answer is larger than we take"
+            f"{where}: the response is too large; the request may have been applied"
         )
     plain = _PLAIN.get(str(trailing.get(ERROR, "")), _BY_STATUS.get(code))
     if plain is not None:
@@ -126,7 +126,7 @@ def failure_of(failure: allocator_pb2.Failure, address: str) -> RaftallocError:
 def _plainly(text: str) -> str:
     """What gRPC says of a connection that did not come about, without its layers and the address once more."""
     if text.startswith("failed to connect to all addresses") and "Connection refused" in text:
-        return "nobody listens there"
+        return "connection refused"
     return text
 
 
