@@ -1,11 +1,16 @@
-"""Free ports of the loopback interface.
+"""Reserve loopback ports for servers that start, or restart, later.
 
-Not the kernel's own choice (port 0): it hands those out again to any outgoing connection as soon as they are closed,
-and a replica that was killed must find its port free when it comes back. Below that range nobody takes one by accident.
+A port is reserved by a socket that is bound but never listens. Linux then refuses the port to other reservations and
+never assigns it to an outgoing connection, while a server that sets SO_REUSEADDR can still listen on it.
+
+Reservations end with this process. The ports lie below the default ephemeral range, so that outgoing connections do not
+take those of a detached cluster either.
 """
 
 from __future__ import annotations
 
+import atexit
+import itertools
 import os
 import socket
 from typing import Final
@@ -13,33 +18,60 @@ from typing import Final
 from raftalloc.errors import ConfigError
 
 HOST: Final = "127.0.0.1"
-_LOWEST: Final = 20_000
-_HIGHEST: Final = 32_000
-_STRIDE: Final = 97
-"""Groups that start at the same time look at different ports first: their pids lie close together."""
+_PORTS: Final = range(20_000, 32_000)
+_RECENT_RESERVATIONS: Final = 128
+
+# Start at a different port in each process, to avoid the ports of a detached cluster that is stopped.
+_port_cursor: Final = itertools.count(os.getpid() * 97)
+_reserved_ports: Final[dict[int, socket.socket]] = {}
 
 
 def free_ports(count: int) -> list[int]:
-    """`count` different ports that nobody listens on now."""
-    found: list[int] = []
-    size = _HIGHEST - _LOWEST
-    start = os.getpid() * _STRIDE
-    for step in range(size):
-        port = _LOWEST + (start + step) % size
+    """Reserve `count` unused ports.
+
+    To bound the number of open sockets, a reservation is dropped once it is not among the 128 most recent and no
+    server listens on its port.
+
+    Raises:
+        ConfigError: Too few ports are available.
+    """
+    for port in list(_reserved_ports)[:-_RECENT_RESERVATIONS]:
         if is_free(HOST, port):
-            found.append(port)
-        if len(found) == count:
-            return found
-    raise ConfigError(
-        f"{count} free ports wanted in {_LOWEST}..{_HIGHEST}, found {len(found)}; end what listens there"
-    )
+            _reserved_ports.pop(port).close()
+    candidates = (_PORTS[next(_port_cursor) % len(_PORTS)] for _ in _PORTS)
+    ports = list(itertools.islice(filter(_reserve_port, candidates), count))
+    if len(ports) < count:
+        raise ConfigError(
+            f"need {count} free ports in {_PORTS[0]}..{_PORTS[-1]}, found {len(ports)};"
+            " stop the servers that use this range"
+        )
+    return ports
+
+
+def _reserve_port(port: int) -> bool:
+    holder = socket.socket()
+    try:
+        # Bind before setting SO_REUSEADDR, so that any other socket on the port makes this fail.
+        holder.bind((HOST, port))
+    except OSError:
+        holder.close()
+        return False
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    _reserved_ports[port] = holder
+    return True
+
+
+@atexit.register
+def _release_ports() -> None:
+    while _reserved_ports:
+        _reserved_ports.popitem()[1].close()
 
 
 def is_free(host: str, port: int) -> bool:
-    """Whether a server could listen there."""
+    """Return whether a server could listen on the address."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
-        # As servers do: connections that are still being closed there do not count.
+        # Like a server, ignore reservations and connections in TIME_WAIT.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))

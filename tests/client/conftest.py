@@ -10,6 +10,7 @@ import grpc
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2
+from raftalloc.cli.loopback import free_ports
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
@@ -56,7 +57,7 @@ def _types() -> dict[str, Any]:
 class FakeReplica:
     """`answers`: by method ("Allocator/Allocate") an async function of (request, context). `asked`: what came."""
 
-    port: int = 0
+    port: int = field(default_factory=lambda: free_ports(1)[0])
     answers: dict[str, Callable[..., Any]] = field(default_factory=dict)
     asked: list[tuple[str, Any]] = field(default_factory=list)
     metadata: list[dict[str, Any]] = field(default_factory=list)
@@ -73,7 +74,7 @@ class FakeReplica:
     async def start(self) -> None:
         self.server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
         self.server.add_generic_rpc_handlers((_Handlers(self),))
-        self.port = self.server.add_insecure_port(f"127.0.0.1:{self.port}")
+        self.server.add_insecure_port(f"127.0.0.1:{self.port}")
         await self.server.start()
 
     async def stop(self) -> None:
