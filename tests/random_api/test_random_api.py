@@ -1,0 +1,165 @@
+"""Mix all features through the public API of a real daemon, with the compiled fast path and metrics on.
+
+The seed fixes the order of operations and their random numbers. Interleaving and timers follow real time, so
+reproducing a failure may take several runs.
+"""
+
+import asyncio
+import json
+from collections import Counter
+from contextlib import aclosing, suppress
+from random import Random  # noqa: TID251 - seeded
+
+import pytest
+
+from raftalloc import Rejected, ResourceManager, ResourceRequest
+from raftalloc.api.v1 import admin_pb2, events_pb2
+from raftalloc.cli.group import LocalGroup
+from tests.random_api.operations import EXPECTED_EVENTS, OPERATIONS, World, set_up
+from tests.telemetry.test_metrics import values
+from tests.waiting import STALLED_S, until
+
+ROUNDS_MIN = 5
+ROUNDS_MAX = 15
+CALLERS = 4
+FAST_PATH = "raftalloc_fast_path_commands_total"
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))]
+
+
+async def scrape(port):
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    writer.write(b"GET /metrics HTTP/1.0\r\n\r\n")
+    head, _, body = (await reader.read()).decode().partition("\r\n\r\n")
+    writer.close()
+    await writer.wait_closed()
+    assert head.split()[1] == "200", head
+    return values(body)
+
+
+async def wait_for_fast_path(world, port):
+    """Send batches until one takes the fast path, which the daemon loads in the background."""
+    batch = [ResourceRequest(agent_id="warmup_1", resources={"cpu": 0.1}, duration=0.1)] * 32
+    while not (count := (await scrape(port))[FAST_PATH]):
+        await world.manager.allocate_many(batch)
+        await asyncio.sleep(0.3)
+    return count
+
+
+async def watch(client, events):
+    async with aclosing(client.events.watch(events_pb2.WatchRequest(from_index=1))) as stream:
+        async for response in stream:
+            events.extend(response.events)
+
+
+async def run_round(world, rng):
+    # One generator per call, so that interleaving does not change the numbers that a call draws.
+    calls = [(operation, Random(rng.getrandbits(64))) for operation in OPERATIONS]
+    rng.shuffle(calls)
+
+    async def caller():
+        while calls:
+            operation, call_rng = calls.pop()
+            with suppress(Rejected):
+                await operation(world, call_rng)
+
+    async with asyncio.TaskGroup() as tasks:
+        for _ in range(CALLERS):
+            tasks.create_task(caller())
+
+
+async def check_state(client):
+    status = await client.admin.status(admin_pb2.StatusRequest(with_digest=True))
+    assert status.invariants == "ok"
+
+
+async def read_log(client):
+    events, index = [], 1
+    while True:
+        page = await client.events.read(events_pb2.ReadRequest(from_index=index, page_size=1000))
+        events.extend(page.events)
+        index = page.next_index
+        if index > page.head_index:
+            return events
+
+
+def check_log(events, acknowledged):
+    live, granted, tokens = set(), set(), set()
+    for event in events:
+        if event.type == "Granted":
+            token = json.loads(event.detail_json)["token"]
+            assert token not in tokens, event
+            assert event.subject not in granted, event
+            tokens.add(token)
+            granted.add(event.subject)
+            live.add(event.subject)
+        elif event.type == "Ended":
+            assert event.subject in live, event
+            live.remove(event.subject)
+    assert acknowledged <= granted
+
+
+def total(metrics, name):
+    return sum(value for series, value in metrics.items() if series.partition("{")[0] == name)
+
+
+def check_metrics(before, events, after):
+    """Compare the log with scrapes from before and after reading it, because timers keep firing."""
+    counts = Counter(event.type for event in events)
+    for kind, name in {
+        "Granted": "raftalloc_grants_total",
+        "Ended": "raftalloc_allocations_ended_total",
+        "Queued": "raftalloc_requests_queued_total",
+        "Refused": "raftalloc_rejections_total",
+        "BudgetReached": "raftalloc_budgets_reached_total",
+    }.items():
+        assert 0 < total(before, name) <= counts[kind] <= total(after, name), kind
+    assert total(after, "raftalloc_observer_errors_total") == 0
+
+
+async def exercise(world, rng, http_port):
+    await set_up(world, rng)
+    warmup_commands = await wait_for_fast_path(world, http_port)
+    watched = []
+    async with asyncio.TaskGroup() as tasks:
+        watcher = tasks.create_task(watch(world.client, watched))
+        for rounds in range(1, ROUNDS_MAX + 1):
+            await run_round(world, rng)
+            await check_state(world.client)
+            missing = EXPECTED_EVENTS - {event.type for event in watched}
+            if rounds >= ROUNDS_MIN and not missing:
+                break
+        before = await scrape(http_port)
+        events = await read_log(world.client)
+        check_metrics(before, events, await scrape(http_port))
+        check_log(events, world.acknowledged)
+        await until(lambda: watched and watched[-1].index >= events[-1].index)
+        watcher.cancel()
+    assert watched[: len(events)] == events
+    assert before[FAST_PATH] > warmup_commands, "no random operation took the fast path"
+    assert not missing, "some operations never took effect"
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_operations_keep_the_invariants(run, free_ports, tmp_path, seed):
+    grpc, raft, http = free_ports(3)
+    config = tmp_path / "cluster.toml"
+    config.write_text(
+        'cluster.id = "random"\ntls.mode = "off"\n[replicas.n1]\n'
+        f'grpc = "127.0.0.1:{grpc}"\nraft = "127.0.0.1:{raft}"\nhttp = "127.0.0.1:{http}"\n'
+    )
+
+    async def scenario():
+        async with LocalGroup.configured(tmp_path, config) as cluster:
+            cluster.start()
+            await cluster.wait_leader()
+            try:
+                async with ResourceManager(config_path=str(config), timeout=STALLED_S) as manager:
+                    await exercise(World(manager), Random(seed), http)
+            finally:
+                # The daemon's traceback explains a failure better than the client's timeout.
+                log = cluster.log("n1").read_text()
+                assert "Traceback" not in log, log[log.find("Traceback") :]
+            assert cluster.alive("n1")
+
+    run(scenario(), timeout=170)  # allows for compiling the fast path with a cold cache
