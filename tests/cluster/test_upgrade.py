@@ -1,9 +1,10 @@
-"""Three replicas of the previous wheel become three of this one, one after the other, under load."""
+"""Rolling upgrade of three replicas, under load, from the release to the working tree."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import sys
 from typing import TYPE_CHECKING
@@ -25,23 +26,23 @@ if TYPE_CHECKING:
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
 
+RELEASE = "5423865"
+"""Never move this: every later version must be able to run beside the release."""
 OLD, NEW = "0.0.1", "9.9.9"
 
 
 def built(path: Path) -> dict[str, Path]:
     """Interpreters by version. The new one knows rules that the old one does not: there must be some to raise."""
-    commit = wheels.pinned()
-    if not wheels.has_commit(commit):
-        missing = f"the repository does not hold {commit}, the previous version"
+    if not wheels.has_commit(RELEASE):
+        missing = f"the repository does not contain the release, commit {RELEASE}"
         if os.environ.get("CI") == "true":
             pytest.fail(missing)
         pytest.skip(missing)
-    old = wheels.source_of(commit, path / "old-source", version=OLD)
+    old = wheels.source_of(RELEASE, path / "old-source", version=OLD)
     new = wheels.source_of("", path / "new-source", version=NEW)
-    state = new / "raftalloc" / "core" / "state.py"
-    text = state.read_text()
-    assert "\nRULES_VERSION = 1\n" in text
-    state.write_text(text.replace("\nRULES_VERSION = 1\n", "\nRULES_VERSION = 2\n"))
+    definition = re.compile(r"^(RULES_VERSION(?:: Final)? = )\d+$", re.MULTILINE)
+    (module,) = (file for file in new.rglob("*.py") if definition.search(file.read_text()))
+    module.write_text(definition.sub(r"\g<1>2", module.read_text()))
     return {
         OLD: wheels.installed(old, path / "old"),
         NEW: wheels.installed(new, path / "new"),
@@ -57,7 +58,9 @@ class Mixed:
         self._patch = patch
 
     def start(self, version: str, *replica_ids: str) -> None:
+        module, program = wheels.daemon_module(self._pythons[version]), self.group.program
         with self._patch.context() as patched:
+            patched.setattr(self.group, program.__name__, lambda name: (module, *program(name)[1:]))
             patched.setattr(sys, "executable", str(self._pythons[version]))
             patched.delenv("PYTHONPATH", raising=False)
             self.group.start(*replica_ids)
@@ -101,8 +104,9 @@ def test_a_group_is_upgraded_one_replica_at_a_time_and_its_rules_by_hand(
                 count = await more_than(told, 50)
                 for replica_id in (*followers, leader):
                     assert set((await mixed.versions()).values()) <= {(OLD, 1), (NEW, 1)}
-                    with pytest.raises(Rejected, match="rules version 2 is not known to"):
+                    with pytest.raises(Rejected) as rejected:
                         await client.admin.raise_rules(two, timeout=20.0)
+                    assert rejected.value.code == "RULES_UNKNOWN"
                     await mixed.upgrade(replica_id)
                     count = await more_than(told, count + 20)
                 assert set((await mixed.versions()).values()) == {(NEW, 1)}
@@ -125,6 +129,7 @@ def test_a_group_is_upgraded_one_replica_at_a_time_and_its_rules_by_hand(
             assert group.signal(leader, signal.SIGTERM)
             assert await group.wait_ended(leader, seconds=PATIENCE_S) == []
             mixed.start(OLD, leader)
+            # The matched text comes from the log of the release.
             with pytest.raises(GroupError, match="rules 2"):
                 await group.wait_answering(leader)
             assert await group.wait_leader(other_than=leader)

@@ -10,16 +10,10 @@ import subprocess
 import sys
 import sysconfig
 import tarfile
+from importlib.metadata import distributions
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PIN = Path(__file__).with_name("previous.txt")
-
-
-def pinned() -> str:
-    """The commit of the previous version."""
-    lines = PIN.read_text(encoding="utf-8").splitlines()
-    return next(line for line in lines if line and not line.startswith("#"))
 
 
 def has_commit(commit: str) -> bool:
@@ -75,6 +69,13 @@ def installed(source: Path, environment: Path) -> Path:
     # Behind its own packages, so that the wheel goes before what this environment has of the same name.
     (site / "shared.pth").write_text(sysconfig.get_path("purelib") + "\n")
     return python
+
+
+def daemon_module(python: Path) -> str:
+    """Return the module behind `raftallocd` in the environment of this interpreter."""
+    (site,) = python.parents[1].glob("lib/python*/site-packages")
+    (distribution,) = distributions(name="raftalloc", path=[str(site)])
+    return distribution.entry_points["raftallocd"].module
 
 
 def _run(*arguments: str) -> None:
