@@ -1,0 +1,54 @@
+"""A data directory and a backup written by the release open without loss and accept new writes."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from raftalloc.cli.loopback import free_ports
+from tests.compat.test_surface import differences
+from tests.compat.write_fixtures import Deployment
+
+pytestmark = pytest.mark.cluster
+
+FIXTURES = Path(__file__).with_name("fixtures")
+EXPECTED = json.loads((FIXTURES / "expected.json").read_text(encoding="utf-8"))
+
+
+def assert_complete_and_usable(deployment):
+    with deployment.running():
+        results = {query: deployment.online(query) for query in EXPECTED["queries"]}
+        assert list(differences(EXPECTED["queries"], results)) == []
+        # This fits the quota only after the stored allocation is released.
+        request = "submit cpu=6 --agent auditor_3"
+        assert "QUOTA_EXCEEDED" in json.dumps(deployment.online(request, exit_code=1))
+        first, *others = EXPECTED["queries"]["allocation list"]["allocations"]
+        deployment.online(f"allocation release {first['id']}")
+        deployment.online(request)
+    with deployment.running():
+        *kept, new = deployment.online("allocation list")["allocations"]
+    assert [one["id"] for one in kept] == [one["id"] for one in others]
+    assert new["agent_id"] == "auditor_3"
+    assert new["fencing_token"] > max(one["fencing_token"] for one in others)
+
+
+def test_released_data_directory_opens(tmp_path, capfd):
+    shutil.copytree(FIXTURES / "data", tmp_path / "data")
+    deployment = Deployment(tmp_path, free_ports(3))
+    verified = deployment.offline("log verify data/n1")
+    assert list(differences(EXPECTED["log verify"], verified)) == []
+    assert_complete_and_usable(deployment)
+    # Recovery falls back to the event log if it cannot read a snapshot, which would hide a format change.
+    (snapshot,) = FIXTURES.glob("data/n1/events/snapshots/snap-*")
+    assert f"snapshot_index={int(snapshot.name.removeprefix('snap-'))}" in capfd.readouterr().err
+
+
+def test_released_backup_restores(tmp_path):
+    shutil.copy(FIXTURES / "backup.bin", tmp_path)
+    deployment = Deployment(tmp_path, free_ports(3), "restored")
+    restored = deployment.offline("restore backup.bin -c cluster.toml")
+    assert list(differences(EXPECTED["restore"], restored)) == []
+    assert_complete_and_usable(deployment)
