@@ -1,24 +1,25 @@
-"""Every "no" that the state decides, with the numbers that explain it.
+"""Rejections returned by the state machine, with their messages, remedies and status categories.
 
-A Rejection is a value: `decide` answers it, the log keeps it as an event (design 9.19). Its code is a storage format:
-append, never rename. `describe` and `remedy_of` put it into words; they are not stored, so wording may improve.
+A rejection's code, field, subject and numbers are stored in `Refused` events and must never change. Messages and
+remedies are rendered on demand from `SPECS`, so they can be reworded.
 """
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Literal
 
-from raftalloc.core.periods import text_of_time
-from raftalloc.core.quantities import BASE_KINDS, base_of, text_of, unit_of
+from raftalloc.core.periods import measure_of, text_of_time
+from raftalloc.core.quantities import PROVIDER, scope_of, text_of, unit_of
 
 
 @dataclass(frozen=True, slots=True)
 class Rejection:
-    """A refusal.
+    """The reason a command was rejected.
 
-    `subject` is the id, name or kind it is about; numbers in canonical units or counts, in a fixed order.
+    `subject` is the ID, name or resource kind concerned. `numbers` are in a fixed order; a name such as `asked.cpu`
+    marks an amount of that kind in canonical units.
     """
 
     code: str
@@ -27,7 +28,7 @@ class Rejection:
     numbers: tuple[tuple[str, int], ...] = ()
 
     def number(self, name: str) -> int:
-        """The number called `name`, or 0."""
+        """Return the number called `name`, or 0."""
         for key, value in self.numbers:
             if key == name:
                 return value
@@ -35,7 +36,7 @@ class Rejection:
 
 
 NUMBER_MAX: Final = (1 << 63) - 1
-"""Numbers are int64: what all members of a request ask for together may be more, and is cut here."""
+"""Numbers are stored as int64. Larger values, such as a gang's total demand, are clamped to this."""
 
 QUOTA_EXCEEDED: Final = "QUOTA_EXCEEDED"
 NO_CAPACITY: Final = "NO_CAPACITY"
@@ -70,347 +71,652 @@ QUOTA_CHANGED: Final = "QUOTA_CHANGED"
 BUDGET_EXCEEDED: Final = "BUDGET_EXCEEDED"
 UNKNOWN_DELEGATION: Final = "UNKNOWN_DELEGATION"
 
-_IN_PLACE: Final = "(in place)"
-"""In place of the field where a live allocation may not grow: only there it is of no use that others have room."""
-
-_NONE: Final = " (none)"
-"""After the field where no node at all meets what it asks."""
-
 TERMS: Final = "terms"
-"""The field where they ask for a place by an attribute that no node has."""
+"""Field reported when the placement spec names an attribute that no node has."""
 
 PRINCIPAL: Final = "principal"
-"""The field where it is another one's; the subject is whose."""
+"""Field reported when another principal is the owner. The subject names that principal."""
 
-_GONE: Final = "(gone)"
-"""In place of the field where an id was given, and the events that would say for what have left the store."""
+# Variant keys for cases that the stored field alone does not distinguish.
+_RESIZE: Final = "(resize)"
+_RESIZE_GPU: Final = "(resize GPU)"
+_NO_MATCH: Final = " (no match)"
+_COMPACTED: Final = "(compacted)"
 
-_SENTENCES: Final = {
-    QUOTA_EXCEEDED: "quota {subject} allows {limit} of {kind}, {used} used, {asked} asked",
-    NO_CAPACITY: "no feasible node or provider has {asked} of {kind} free; the most is {free_most}, {free} in all",
-    UNSATISFIABLE: "no node or provider could ever serve {asked} of {kind}: the largest has {largest}",
-    UNKNOWN_KIND: "nothing registered offers the kind {subject}",
-    WRONG_SCOPE: "{subject} does not live on this sort of row",
-    LIMIT_REACHED: "the limit of {limit} {subject} is reached",
-    UNKNOWN_ALLOCATION: "there was never an allocation or request {subject}",
-    ALREADY_ENDED: "allocation {subject} has already ended",
-    LEASE_EXPIRED: "the lease of allocation {subject} expired",
-    STALE_TOKEN: "fencing token {given} is not the one of allocation {subject}",
-    WRONG_OWNER: "{subject} belongs to another principal or agent",
-    NOT_WAITING: "nothing of request {subject} is waiting",
-    NO_LEASE: "allocation {subject} has no lease to renew",
-    UNKNOWN_NODE: "there is no node or provider {subject}",
-    NODE_IN_USE: "node {subject} has {allocations} allocations and {reservations} reservations",
-    NODE_STATE: "node {subject} is in a state that does not allow this",
-    UNKNOWN_QUOTA: "there is no quota {subject}",
-    QUOTA_IN_USE: "quota {subject} has {allocations} allocations charged and {children} quotas below it",
-    QUOTA_CYCLE: "quota {subject} would come to stand above itself",
-    UNKNOWN_RESERVATION: "there is no reservation {subject}",
-    RESERVATION_NOT_OPEN: "the window of reservation {subject} is not open",
-    RESERVATION_EXHAUSTED: "reservation {subject} has {left} of {kind} left, {asked} asked",
-    WINDOW_PAST: "the window begins {late_ms} in the past",
-    KEY_EXPIRED: "the outcome of this attempt is no longer kept",
-    KEY_REUSED: "this idempotency was used for another command",
-    KEYS_EXHAUSTED: "too many idempotency keys are in use ({limit})",
-    RULES_UNKNOWN: "rules version {subject} cannot be switched to: the group decides by {now}",
-    NOT_RESIZABLE: "allocation {subject} cannot be resized: node resources neither come nor go altogether",
-    NOT_MIGRATABLE: "allocation {subject} takes nothing of a node that it could leave",
-    QUOTA_CHANGED: "quota {subject} is at version {version}, and the change was made for version {given}",
-    BUDGET_EXCEEDED: "quota {subject} has {left_time} of its budget of {budget_time} of {kind} left in this period;"
-    " {asked_time} asked",
-    UNKNOWN_DELEGATION: "there is no delegation {subject}, or it is over",
-}
-_SENTENCES_BY_FIELD: Final = {
-    (BUDGET_EXCEEDED, "terms.budget_token"): (
-        "{left_time} of {kind} are left of what was handed on of the budget of quota {subject}; {asked_time} asked"
-    ),
-    (BUDGET_EXCEEDED, "amounts"): (
-        "quota {subject} has {left_time} of {kind} left to hand on; {asked_time} asked"
-    ),
-    (UNKNOWN_DELEGATION, "quota"): "{subject} has no budget that this agent may hand on",
-    (
-        UNKNOWN_DELEGATION,
-        "amounts",
-    ): "quota {subject}, and all above it, have no budget of that kind",
-    (
-        UNKNOWN_DELEGATION,
-        "parent_token",
-    ): "nothing is handed on, or no longer, by that parent_token",
-    (
-        QUOTA_EXCEEDED,
-        "borrowing",
-    ): "quota {subject} has {nominal} of {kind} for all below it, {used} of it used, and nobody lends it more than"
-    " leaves {free}; {asked} asked",
-    (
-        QUOTA_EXCEEDED,
-        "count",
-    ): "quota {subject} allows {limit} allocations at a time, {used} live, {asked} asked",
-    (
-        QUOTA_EXCEEDED,
-        "agent_id",
-    ): "quota {subject} allows each agent {limit} of {kind}; this one has {used}, {asked} asked",
-    (
-        QUOTA_EXCEEDED,
-        "agent_id.count",
-    ): "quota {subject} allows each agent {limit} allocations at a time; this one has {used}, {asked} asked",
-    (
-        UNKNOWN_QUOTA,
-        "agent_type.unknown",
-    ): "nobody set a quota for {subject}, and such agent types are refused",
-    (
-        NOT_RESIZABLE,
-        "reservation_id",
-    ): "allocation {subject} was drawn from a reservation and keeps its size",
-    (
-        NOT_RESIZABLE,
-        "preempt_ms",
-    ): "allocation {subject} is a victim of preemption and keeps its size",
-    (
-        NOT_RESIZABLE,
-        "replacement",
-    ): "allocation {subject} migrates, and its replacement has its size",
-    (
-        NOT_MIGRATABLE,
-        "reservation_id",
-    ): "allocation {subject} was drawn from a reservation, which stands where it stands",
-    (
-        NOT_MIGRATABLE,
-        "preempt_ms",
-    ): "allocation {subject} is a victim of preemption, and ends where it is",
-    (
-        NOT_MIGRATABLE,
-        "replacement",
-    ): "allocation {subject} migrates already, to allocation {replacement}",
-    (
-        NOT_MIGRATABLE,
-        "replaces",
-    ): "allocation {subject} takes the place of allocation {replaces}, which has not ended yet",
-    (
-        NOT_MIGRATABLE,
-        "gang_layout",
-    ): "allocation {subject} is of a gang whose members stand by a strict layout",
-    (NOT_MIGRATABLE, "to"): "allocation {subject} is there already",
-    (WRONG_OWNER, PRINCIPAL): "{id} belongs to the principal {subject}",
-    (NO_CAPACITY, TERMS): "no node has the attribute {subject}",
-    (NO_CAPACITY, "gpu_models"): (
-        "no feasible node has {asked} of {kind} free on suitable devices; the most is {free_most}"
-    ),
-    (
-        NO_CAPACITY,
-        "resources",
-    ): "each kind asked is free somewhere, but no one of {nodes_ready} nodes has all",
-    (
-        NO_CAPACITY,
-        "count",
-    ): "no room for all {members} members at once; {nodes_able} nodes could take one",
-    (NO_CAPACITY, "duration_ms"): (
-        "there is room now on {nodes_able} nodes, but windows booked or starts promised ahead need it"
-    ),
-    (
-        NO_CAPACITY,
-        _IN_PLACE,
-    ): "{free_most} more of {kind} can be had where the allocation is, {asked} more asked",
-    (
-        NO_CAPACITY,
-        "extension_ms",
-    ): "a window booked ahead needs {asked} of {kind} that a longer run would keep",
-    (UNSATISFIABLE, "constraints"): (
-        "no node that satisfies the constraints could ever serve {asked} of {kind}: "
-        "{nodes_matching} do, the largest has {largest}"
-    ),
-    (
-        UNKNOWN_ALLOCATION,
-        _GONE,
-    ): "nothing is kept of {subject}: if it was an allocation or request, it ended before index {lowest_index}",
-    (UNSATISFIABLE, "constraints" + _NONE): "no node satisfies the constraints",
-    (
-        UNSATISFIABLE,
-        "gpu_models" + _NONE,
-    ): "no node that would do otherwise has a GPU of an accepted model",
-    (UNSATISFIABLE, "pool"): "no node is in the pool {subject}",
-    (UNSATISFIABLE, "tolerations"): (
-        "each of the {nodes_matching} nodes that would do has a taint that the request does not tolerate"
-    ),
-    (UNSATISFIABLE, "gpu_models"): (
-        "no node could ever serve {asked} of {kind} on suitable devices: the most on one is {largest}"
-    ),
-    (
-        UNSATISFIABLE,
-        "count",
-    ): "the whole fleet could hold {members_possible} members, a gang of {members} was asked",
-    (
-        UNSATISFIABLE,
-        "resources",
-    ): "each kind asked is offered, but not all by one of {nodes_matching} nodes",
-}
-"""Where the field tells what is short, the sentence says it."""
-
-_REMEDIES: Final = {
-    QUOTA_EXCEEDED: "release something, or raise the quota",
-    NO_CAPACITY: "ask for less, or add nodes",
-    UNSATISFIABLE: "ask for less per request, drop constraints, or add a larger node",
-    UNKNOWN_KIND: "register a node or provider that offers it, or use one that is offered",
-    WRONG_SCOPE: "db_connections, query_capacity and api_quota come from providers, all else from nodes",
-    LIMIT_REACHED: "remove what is no longer used",
-    UNKNOWN_ALLOCATION: "check the id",
-    ALREADY_ENDED: "ask again with a new allocate; events history says why it ended",
-    LEASE_EXPIRED: "ask again with a new allocate, and renew in time",
-    STALE_TOKEN: "use the token of the latest grant",
-    WRONG_OWNER: "act as the agent that it was granted to",
-    NOT_WAITING: "release what was granted of it instead",
-    NO_LEASE: "allocate with a lease, or extend its duration if it has one",
-    UNKNOWN_NODE: "check the id, or register it",
-    NODE_IN_USE: "drain it first, or remove it with force",
-    NODE_STATE: "uncordon it, or wait until it returns",
-    UNKNOWN_QUOTA: "set it first",
-    QUOTA_IN_USE: "wait until nothing is charged to it or below it; root and default always stay",
-    QUOTA_CYCLE: "choose a parent that is not below it",
-    UNKNOWN_RESERVATION: "check the id; reservations that ended are in the events",
-    RESERVATION_NOT_OPEN: "allocate between its start and its end",
-    RESERVATION_EXHAUSTED: "release something drawn from it, or ask for less",
-    WINDOW_PAST: "choose a start in the future",
-    KEY_EXPIRED: "look the allocation up by agent, then use a new session or key",
-    KEY_REUSED: "use a new sequence or key for each command",
-    KEYS_EXHAUSTED: "use sessions instead of free-form keys",
-    RULES_UNKNOWN: "rules only rise, once every replica knows them: upgrade first",
-    NOT_RESIZABLE: "allocate what else is needed by itself",
-    NOT_MIGRATABLE: "allocate anew, and release it",
-    QUOTA_CHANGED: "look at it again (`raftalloc quota diff`), then apply again",
-    UNKNOWN_DELEGATION: "delegate anew (`raftalloc quota delegate`)",
-    BUDGET_EXCEEDED: "ask for a shorter duration, or raise the budget",
-}
-_REMEDIES_BY_FIELD: Final = {
-    (UNKNOWN_DELEGATION, "quota"): (
-        "let the agent's type stand at or below a quota that has one: `raftalloc quota set TYPE --parent QUOTA`"
-    ),
-    (UNKNOWN_DELEGATION, "amounts"): "give it a budget of that kind first",
-    (
-        UNKNOWN_ALLOCATION,
-        _GONE,
-    ): "keep events for longer (`storage.retention_days`, `retention_gb`)",
-    (NOT_RESIZABLE, "replacement"): "resize the replacement, or wait until the migration is over",
-    (NOT_MIGRATABLE, "reservation_id"): "cancel the reservation, and book another",
-    (NOT_MIGRATABLE, "preempt_ms"): "wait: it ends, or is spared",
-    (NOT_MIGRATABLE, "replacement"): "wait until that is over, or release the replacement",
-    (NOT_MIGRATABLE, "replaces"): "release that one first",
-    (NOT_MIGRATABLE, "gang_layout"): "ask for the gang anew, and release this one",
-    (NOT_MIGRATABLE, "to"): "name another node, or none",
-    (
-        WRONG_OWNER,
-        PRINCIPAL,
-    ): "use its certificate (`RAFTALLOC_TLS_DIRECTORY`); `raftalloc certs issue --client NAME` makes one",
-    (NO_CAPACITY, TERMS): "register nodes with it, or name another attribute",
-    (NO_CAPACITY, "gpu_models"): "accept other gpu_models, or ask for a smaller share",
-    (NO_CAPACITY, "count"): "ask without gang, so that each member may start alone",
-    (NO_CAPACITY, "duration_ms"): "ask for a shorter duration",
-    (NO_CAPACITY, _IN_PLACE): "ask for less, or migrate it to where there is more, then resize it",
-    (NO_CAPACITY, "extension_ms"): "ask for a shorter extension",
-    (UNSATISFIABLE, "constraints"): "drop or widen a constraint, or ask for less",
-    (UNSATISFIABLE, "constraints" + _NONE): "drop or widen a constraint",
-    (UNSATISFIABLE, "gpu_models" + _NONE): "accept another model: `raftalloc node list` has all",
-    (UNSATISFIABLE, "gpu_models"): "accept other gpu_models, or ask for fewer devices",
-    (UNSATISFIABLE, "pool"): "name a pool that is the attribute `pool` of a node, or none",
-    (UNSATISFIABLE, "tolerations"): "tolerate the taint, or offer nodes without it",
-    (UNSATISFIABLE, "count"): "ask for a smaller gang, or add nodes",
-}
-_HELPED_BY_WAITING: Final = (QUOTA_EXCEEDED, NO_CAPACITY, BUDGET_EXCEEDED)
-_TOO_MUCH: Final = "ask for less, or raise the quota"
-"""Of a quota that would not allow it with nothing used."""
-CODES: Final = tuple(_SENTENCES)
-"""All codes there are."""
+Category = Literal[
+    "ABORTED",
+    "ALREADY_EXISTS",
+    "FAILED_PRECONDITION",
+    "INVALID_ARGUMENT",
+    "NOT_FOUND",
+    "PERMISSION_DENIED",
+    "RESOURCE_EXHAUSTED",
+]
+"""The name of a gRPC status code. The core does not import gRPC."""
 
 
-_AMOUNTS: Final = (
-    "asked",
-    "borrowing_limit",
-    "free",
-    "free_most",
-    "largest",
-    "left",
-    "limit",
-    "nominal",
-    "used",
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """Wording for one case of a code. `key` is usually the rejection's field; an empty `remedy` keeps the default."""
+
+    key: str
+    message: str
+    remedy: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RejectionSpec:
+    """The definition of a rejection code.
+
+    Attributes:
+        code: The stored, public identifier.
+        category: The gRPC status returned to the caller.
+        meaning: One line for the error reference.
+        message: A template over the rejection's numbers, `subject`, `kind` and `supplier` ("node" or "provider").
+        remedy: The suggested fix.
+        waiting_helps: Whether the request might be granted if it were queued.
+        variants: More specific wording for particular cases.
+    """
+
+    code: str
+    category: Category
+    meaning: str
+    message: str
+    remedy: str
+    waiting_helps: bool = False
+    variants: tuple[Variant, ...] = ()
+
+
+SPECS: Final = (
+    RejectionSpec(
+        code=QUOTA_EXCEEDED,
+        category="RESOURCE_EXHAUSTED",
+        meaning="The request would exceed a quota limit.",
+        message="quota {subject} exceeded for {kind}: {asked} requested, {used} in use, limit {limit}",
+        remedy="release allocations or raise the quota",
+        waiting_helps=True,
+        variants=(
+            Variant(
+                "borrowing",
+                (
+                    "quota {subject} exceeded for {kind}, even with borrowing: {asked} requested, {free} "
+                    "available (nominal quota {nominal}, {used} in use)"
+                ),
+                "release allocations, or raise the nominal quota or the borrowing and lending limits",
+            ),
+            Variant(
+                "count",
+                "quota {subject} allows {limit} allocations at a time: {asked} requested, {used} active",
+            ),
+            Variant(
+                "agent_id",
+                (
+                    "per-agent limit of quota {subject} exceeded for {kind}: {asked} requested, "
+                    "{used} in use, limit {limit}"
+                ),
+            ),
+            Variant(
+                "agent_id.count",
+                "quota {subject} allows {limit} allocations per agent: {asked} requested, {used} active",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=NO_CAPACITY,
+        category="RESOURCE_EXHAUSTED",
+        meaning="There is not enough free capacity for the request at present.",
+        message=(
+            "not enough {kind}: {asked} requested, at most {free_most} free on one eligible"
+            " {supplier} ({free} in total)"
+        ),
+        remedy="request less or add capacity",
+        waiting_helps=True,
+        variants=(
+            Variant(
+                TERMS,
+                "no node has the attribute {subject}",
+                "register nodes with this attribute or use a different one",
+            ),
+            Variant(
+                "gpu_models",
+                (
+                    "not enough free GPU capacity on matching devices: {asked} requested, at most "
+                    "{free_most} available on one node"
+                ),
+                "allow more models in `gpu_models` or request less",
+            ),
+            Variant(
+                "resources",
+                "no eligible node can currently fit the whole request ({nodes_ready} nodes checked)",
+            ),
+            Variant(
+                "count",
+                (
+                    "not enough capacity to start all {members} gang members together; {nodes_able}"
+                    " nodes could fit at least one"
+                ),
+                "submit without `gang` so that members can start separately",
+            ),
+            Variant(
+                "duration_ms",
+                (
+                    "capacity is free on {nodes_able} nodes, but a reservation or a planned start "
+                    "needs it before this request would end"
+                ),
+                "request a shorter duration",
+            ),
+            Variant(
+                "extension_ms",
+                "cannot extend the allocation: an upcoming reservation needs its {kind} ({asked})",
+                "request a shorter extension",
+            ),
+            Variant(
+                _RESIZE,
+                "not enough {kind} to resize in place: {asked} more requested, {free_most} free",
+                "request less, or migrate the allocation to a node with more free capacity first",
+            ),
+            Variant(
+                _RESIZE_GPU,
+                "not enough free capacity on matching devices to resize in place to {asked}",
+                "request less, or migrate the allocation to a node with more free GPUs first",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=UNSATISFIABLE,
+        category="FAILED_PRECONDITION",
+        meaning="The request would not fit even if the fleet were idle.",
+        message="no {supplier} has enough {kind} capacity: {asked} requested, the largest has {largest}",
+        remedy="request less or register a larger node or provider",
+        variants=(
+            Variant(
+                "constraints",
+                (
+                    "no node that satisfies the constraints has enough {kind} capacity: {asked} "
+                    "requested, the largest has {largest} ({nodes_matching} nodes checked)"
+                ),
+                "relax the constraints or request less",
+            ),
+            Variant(
+                "constraints" + _NO_MATCH,
+                "no node satisfies the constraints",
+                "remove or relax a constraint",
+            ),
+            Variant(
+                "gpu_models",
+                "no node has enough matching GPUs: {asked} requested, at most {largest} on one node",
+                "allow more models in `gpu_models` or request fewer GPUs",
+            ),
+            Variant(
+                "gpu_models" + _NO_MATCH,
+                "no eligible node has a GPU of a requested model",
+                "allow another model; `raftalloc node list` shows the registered models",
+            ),
+            Variant(
+                "pool",
+                "pool {subject} has no nodes",
+                "omit the pool, or use one that appears in a node's `pool` attribute",
+            ),
+            Variant(
+                "tolerations",
+                (
+                    "every matching node has a taint that the request does not tolerate "
+                    "({nodes_matching} nodes checked)"
+                ),
+                "add a toleration or register a node without the taint",
+            ),
+            Variant(
+                "count",
+                "gang is too large: {members} members requested, the fleet can fit at most {members_possible}",
+                "request a smaller gang or add capacity",
+            ),
+            Variant(
+                "resources",
+                "no single node has the capacity for all requested resources ({nodes_matching} nodes checked)",
+                "split the request, or register a node that has all of these resources",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=UNKNOWN_KIND,
+        category="FAILED_PRECONDITION",
+        meaning="The request names a resource kind that is not registered.",
+        message="no node or provider offers the resource kind {subject}",
+        remedy="check the spelling, or register a node or provider that offers it",
+    ),
+    RejectionSpec(
+        code=WRONG_SCOPE,
+        category="FAILED_PRECONDITION",
+        meaning="A node was used where a provider is required, or the reverse.",
+        message="{subject} can only be offered by a {supplier}",
+        remedy=(
+            "register db_connections, query_capacity and api_quota on providers, and all "
+            "other resources on nodes"
+        ),
+        variants=(
+            Variant(
+                "provider",
+                "{subject} is already registered and cannot change between node and provider",
+                "keep its current type, or remove it and register it again",
+            ),
+            Variant(
+                "node_id",
+                "{subject} is a provider; only nodes can report load",
+                "use the ID of a node",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=LIMIT_REACHED,
+        category="RESOURCE_EXHAUSTED",
+        meaning="A built-in limit, such as the number of nodes, quotas or sessions, would be exceeded.",
+        message="system limit reached for {subject}: the maximum is {limit}",
+        remedy="remove unused entries and try again",
+        variants=(
+            Variant(
+                "parent",
+                "the quota tree would be too deep: the maximum depth is {limit}",
+                "choose a parent closer to the root",
+            ),
+            Variant(
+                "wait_ms",
+                "the queue is full: the limit is {limit} requests",
+                "try again later or cancel pending requests",
+            ),
+            Variant(
+                "session",
+                "too many client sessions: the limit is {limit}",
+                "reuse existing clients, or try again after idle sessions expire",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=UNKNOWN_ALLOCATION,
+        category="NOT_FOUND",
+        meaning="No allocation or request has this ID, or its history has been deleted.",
+        message="allocation or request {subject} not found",
+        remedy="check the ID",
+        variants=(
+            Variant(
+                _COMPACTED,
+                "allocation or request {subject} not found; history before index {lowest_index} has been deleted",
+                "check the ID; to keep more history, raise `storage.retention_days` and `storage.retention_gb`",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=ALREADY_ENDED,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation is no longer active.",
+        message="allocation {subject} has already ended",
+        remedy="submit a new request; `raftalloc events history` shows why the allocation ended",
+    ),
+    RejectionSpec(
+        code=LEASE_EXPIRED,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation ended because its lease was not renewed in time.",
+        message="the lease of allocation {subject} expired",
+        remedy="submit a new request and renew its lease before it expires",
+    ),
+    RejectionSpec(
+        code=STALE_TOKEN,
+        category="ABORTED",
+        meaning="The fencing token is not the allocation's current token.",
+        message="fencing token {given} is not the current token of allocation {subject}",
+        remedy="use the token from the latest grant",
+    ),
+    RejectionSpec(
+        code=WRONG_OWNER,
+        category="PERMISSION_DENIED",
+        meaning="The caller does not own the allocation, request, reservation or delegation.",
+        message="{subject} belongs to another principal or agent",
+        remedy="use the agent ID and principal that created it",
+        variants=(
+            Variant(
+                PRINCIPAL,
+                "ID {id} belongs to principal {subject}",
+                (
+                    "set `RAFTALLOC_TLS_DIRECTORY` to that principal's certificate directory; "
+                    "`raftalloc certs issue --client NAME` issues a certificate"
+                ),
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=NOT_WAITING,
+        category="FAILED_PRECONDITION",
+        meaning="The request cannot be cancelled because it is not pending.",
+        message="request {subject} is not in the queue",
+        remedy="if it was granted, release its allocations instead",
+    ),
+    RejectionSpec(
+        code=NO_LEASE,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation was granted without a lease, so it cannot be renewed.",
+        message="allocation {subject} has no lease to renew",
+        remedy="request a lease when allocating, or extend the allocation if it has a duration",
+    ),
+    RejectionSpec(
+        code=UNKNOWN_NODE,
+        category="NOT_FOUND",
+        meaning="No node or provider has this ID.",
+        message="node or provider {subject} not found",
+        remedy="check the ID with `raftalloc node list`, or register it",
+    ),
+    RejectionSpec(
+        code=NODE_IN_USE,
+        category="FAILED_PRECONDITION",
+        meaning="The node cannot be removed while it has allocations or reservations.",
+        message="node {subject} still has {allocations} allocations and {reservations} reservations",
+        remedy="drain the node first or force its removal",
+    ),
+    RejectionSpec(
+        code=NODE_STATE,
+        category="FAILED_PRECONDITION",
+        meaning="The operation is not allowed while the node is cordoned, draining or lost.",
+        message="node {subject} is not ready",
+        remedy="uncordon the node or, if it is lost, wait for it to reconnect",
+    ),
+    RejectionSpec(
+        code=UNKNOWN_QUOTA,
+        category="NOT_FOUND",
+        meaning="No quota has this name.",
+        message="quota {subject} not found",
+        remedy="check the name, or create the quota with `raftalloc quota set`",
+        variants=(
+            Variant(
+                "agent_type.unknown",
+                "agent type {subject} has no quota, and this cluster requires one",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=QUOTA_IN_USE,
+        category="FAILED_PRECONDITION",
+        meaning="The quota cannot be deleted because it is in use, has children or is built in.",
+        message="cannot delete quota {subject}: it is in use or built in "
+        "(allocations and reservations: {allocations}, child quotas: {children})",
+        remedy="end its allocations and reservations and remove its children; root and default are permanent",
+    ),
+    RejectionSpec(
+        code=QUOTA_CYCLE,
+        category="FAILED_PRECONDITION",
+        meaning="The change would make a quota its own ancestor.",
+        message="cannot set the parent of quota {subject}: this would create a cycle",
+        remedy="choose a parent outside this quota's subtree; root cannot have a parent",
+    ),
+    RejectionSpec(
+        code=UNKNOWN_RESERVATION,
+        category="NOT_FOUND",
+        meaning="The reservation does not exist or has ended.",
+        message="reservation {subject} not found",
+        remedy="check the ID; ended reservations appear only in the event history",
+    ),
+    RejectionSpec(
+        code=RESERVATION_NOT_OPEN,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation would run outside the reservation's time window.",
+        message="reservation {subject} is not active",
+        remedy="allocate between the reservation's start and end times",
+        variants=(
+            Variant(
+                "extension_ms",
+                "cannot extend the allocation past the end of reservation {subject}",
+                "request a shorter extension",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=RESERVATION_EXHAUSTED,
+        category="RESOURCE_EXHAUSTED",
+        meaning="The request exceeds the reservation's remaining capacity.",
+        message="not enough {kind} in reservation {subject}: {asked} requested, {left} left",
+        remedy="request less or release allocations that use the reservation",
+    ),
+    RejectionSpec(
+        code=WINDOW_PAST,
+        category="INVALID_ARGUMENT",
+        meaning="The reservation's start time has already passed.",
+        message="the reservation's start time is {late_ms} in the past",
+        remedy="choose a start time in the future",
+    ),
+    RejectionSpec(
+        code=KEY_EXPIRED,
+        category="FAILED_PRECONDITION",
+        meaning="The idempotency key or session has expired, so the original result is unavailable.",
+        message="the idempotency record for this request has expired; any earlier result is no longer stored",
+        remedy="list the agent's allocations to see whether the request succeeded, then use a new session or key",
+    ),
+    RejectionSpec(
+        code=KEY_REUSED,
+        category="ALREADY_EXISTS",
+        meaning="The idempotency key, sequence number or budget token was used for a different request.",
+        message="this idempotency key or sequence number was already used for a different request",
+        remedy="use a new key or sequence number for each request",
+        variants=(
+            Variant(
+                "token",
+                "this budget token is already in use",
+                "use a new token for each delegation",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=KEYS_EXHAUSTED,
+        category="RESOURCE_EXHAUSTED",
+        meaning="The cluster cannot store any more idempotency keys.",
+        message="too many idempotency keys in use: the limit is {limit}",
+        remedy="use sessions instead of idempotency keys",
+    ),
+    RejectionSpec(
+        code=RULES_UNKNOWN,
+        category="FAILED_PRECONDITION",
+        meaning="The rules version is older than the current one or is not supported by every replica.",
+        message="cannot switch to rules version {subject}: the cluster uses version {now}",
+        remedy="choose a newer version that every replica supports",
+    ),
+    RejectionSpec(
+        code=NOT_RESIZABLE,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation cannot be resized in this way or in its current state.",
+        message="cannot resize allocation {subject}: a resize cannot add the first node resource or remove the last",
+        remedy="submit a new request",
+        variants=(
+            Variant(
+                "reservation_id", "cannot resize allocation {subject}: it belongs to a reservation"
+            ),
+            Variant("preempt_ms", "cannot resize allocation {subject}: it is being preempted"),
+            Variant(
+                "replacement",
+                "cannot resize allocation {subject}: it is being migrated",
+                "resize the replacement or wait for the migration to finish",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=NOT_MIGRATABLE,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation cannot be moved to another node.",
+        message="cannot migrate allocation {subject}: it uses no node resources",
+        remedy="submit a new request, then release this allocation",
+        variants=(
+            Variant(
+                "reservation_id",
+                "cannot migrate allocation {subject}: it belongs to a reservation",
+                "cancel the reservation and create a new one",
+            ),
+            Variant(
+                "preempt_ms",
+                "cannot migrate allocation {subject}: it is being preempted",
+                "submit a new request, or try again if the preemption is cancelled",
+            ),
+            Variant(
+                "replacement",
+                "allocation {subject} is already migrating to allocation {replacement}",
+                "wait for the migration to finish, or release the replacement to cancel it",
+            ),
+            Variant(
+                "replaces",
+                "cannot migrate allocation {subject}: it replaces allocation {replaces}, which is still active",
+                "release the original allocation first",
+            ),
+            Variant(
+                "gang_layout",
+                "cannot migrate allocation {subject}: it belongs to a gang with a strict layout",
+                "request a new gang, then release this one",
+            ),
+            Variant(
+                "to",
+                "allocation {subject} is already on the target node",
+                "choose another node or omit the target",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=QUOTA_CHANGED,
+        category="ABORTED",
+        meaning="The quota's version differs from the version that the change expected.",
+        message="version conflict on quota {subject}: expected version {given}, found {version}",
+        remedy="review the changes with `raftalloc quota diff`, then apply again",
+    ),
+    RejectionSpec(
+        code=BUDGET_EXCEEDED,
+        category="RESOURCE_EXHAUSTED",
+        meaning="The request needs more than remains of a quota's budget or a delegated budget.",
+        message=(
+            "not enough {kind} budget in quota {subject}: {asked_time} requested, "
+            "{left_time} of {budget_time} left in this period"
+        ),
+        remedy="request a shorter duration or raise the budget",
+        waiting_helps=True,
+        variants=(
+            Variant(
+                "terms.budget_token",
+                "not enough {kind} budget delegated from quota {subject}: {asked_time} requested, {left_time} left",
+                "request a shorter duration or use a larger delegation",
+            ),
+            Variant(
+                "amounts",
+                (
+                    "not enough {kind} budget to delegate from quota {subject}: {asked_time} "
+                    "requested, {left_time} left"
+                ),
+                "delegate less or raise the budget",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=UNKNOWN_DELEGATION,
+        category="NOT_FOUND",
+        meaning="The delegation does not exist or has ended, or there is no budget to delegate.",
+        message="delegation {subject} does not exist or has ended",
+        remedy="create a new delegation with `raftalloc quota delegate`",
+        variants=(
+            Variant(
+                "quota",
+                "{subject} has no budget that this agent can delegate",
+                "put the agent type under a quota that has a budget: `raftalloc quota set TYPE --parent QUOTA`",
+            ),
+            Variant(
+                "amounts",
+                "neither quota {subject} nor its ancestors have a budget for a requested resource kind",
+                "set a budget for each delegated kind first",
+            ),
+            Variant("parent_token", "the parent token does not match an active delegation"),
+        ),
+    ),
 )
-"""Numbers that speak of a kind, and are shown in its units."""
+_BY_CODE: Final = {spec.code: spec for spec in SPECS}
+CODES: Final = tuple(_BY_CODE)
+
+_PLURAL_AFTER_ONE: Final = re.compile(
+    r"(?<![\w.])1 (allocation|connection|core|GPU|member|node|request|reservation)s\b"
+)
 
 
-_ONE: Final = re.compile(r"\b1 (allocation|member|node|quota|reservation)s\b")
-
-
-class _Numbers(dict[str, str]):
-    """Leaves what a rejection did not say out of its sentence."""
+class _Placeholders(dict[str, str]):
+    """Template values. A missing number renders as a dash, so reporting a rejection cannot fail."""
 
     def __missing__(self, key: str) -> str:
-        """A dash for a number that was not given."""
         return "-"
 
 
 def describe(rejection: Rejection) -> str:
-    """One sentence with the numbers, amounts in whole units."""
-    kind = rejection.subject if base_of(rejection.subject) in BASE_KINDS else ""
-    words = _Numbers(subject=rejection.subject)
-    for name, value in rejection.numbers:
-        # A number called `asked.cpu` speaks of that kind, and in its units.
-        plain, _, about = name.partition(".")
-        kind = about or kind
-        amount = plain in _AMOUNTS
-        if plain.endswith("_ms"):
-            words[plain] = _span(value)
-        elif plain.endswith("_time") and kind:
-            words[plain] = text_of_time(kind, value)
-        else:
-            words[plain] = text_of(kind, value) if amount and kind else str(value)
-    words["kind"] = f"{kind} ({unit_of(kind)})" if kind else "resources"
-    sentence = _SENTENCES_BY_FIELD.get(_short_of(rejection)) or _SENTENCES[rejection.code]
-    return _ONE.sub(r"1 \1", sentence.format_map(words))
+    """Render the rejection's message, with amounts in display units."""
+    values = _Placeholders(subject=rejection.subject)
+    for key, number in rejection.numbers:
+        name, _, kind = key.partition(".")
+        values[name] = _format_number(name, kind, number)
+        if kind:
+            values["kind"] = kind
+    values["supplier"] = "provider" if scope_of(rejection.subject) == PROVIDER else "node"
+    template, _ = _select_wording(rejection)
+    return _PLURAL_AFTER_ONE.sub(r"1 \1", template.format_map(values))
 
 
-def _short_of(rejection: Rejection) -> tuple[str, str]:
-    """Code and field, by which wording is chosen."""
+def remedy_of(rejection: Rejection, *, may_wait: bool = False) -> str:
+    """Suggest a fix. Set `may_wait` if the rejected call has a `wait` option."""
+    _, remedy = _select_wording(rejection)
+    if _exceeds_whole_limit(rejection):
+        return "request less or raise the quota" if rejection.code == QUOTA_EXCEEDED else remedy
+    if may_wait and _BY_CODE[rejection.code].waiting_helps and rejection.field != TERMS:
+        return f"set `wait` to queue the request; otherwise {remedy}"
+    return remedy
+
+
+def _select_wording(rejection: Rejection) -> tuple[str, str]:
+    """Return the most specific message template and remedy."""
+    spec, key = _BY_CODE[rejection.code], _variant_key(rejection)
+    for variant in spec.variants:
+        if variant.key == key:
+            return variant.message, variant.remedy or spec.remedy
+    return spec.message, spec.remedy
+
+
+def _variant_key(rejection: Rejection) -> str:
     code, field = rejection.code, rejection.field
     numbers = dict(rejection.numbers)
     counted = {"constraints": "nodes_matching", "gpu_models": "largest.gpu"}.get(field, "")
     if code == UNSATISFIABLE and numbers.get(counted) == 0:
-        return code, field + _NONE
-    names_kind = field.startswith("resources.") or field == "gpu_models"
+        return field + _NO_MATCH
     if code == UNKNOWN_ALLOCATION and numbers:
-        return code, _GONE
-    if code == NO_CAPACITY and names_kind and "members" not in numbers:
-        # Who asks for more where it is asks for no members, so that none are told.
-        return code, _IN_PLACE
-    return code, field
+        return _COMPACTED
+    # A new request reports its member count; a resize does not.
+    if code == NO_CAPACITY and "members" not in numbers:
+        if field == "gpu_models":
+            return _RESIZE_GPU
+        if field.startswith("resources."):
+            return _RESIZE
+    return field
 
 
-def _span(length_ms: int) -> str:
-    """A length of time in its two largest units: 2h 5m, 3.2s, 7ms."""
-    if length_ms < 1000:
-        return f"{length_ms}ms"
-    if length_ms < 60_000:
-        whole, rest = divmod(length_ms // 100, 10)
+def _format_number(name: str, kind: str, number: int) -> str:
+    if not kind:
+        return _format_duration(number) if name.endswith("_ms") else str(number)
+    if name.endswith("_time"):
+        _, counted_unit = measure_of(kind)
+        return f"{text_of_time(kind, number)} {counted_unit}".rstrip()
+    return f"{text_of(kind, number)} {unit_of(kind)}"
+
+
+def _format_duration(duration_ms: int) -> str:
+    """Format a duration in its two largest units: 2h 5m, 3.2s, 7ms."""
+    if duration_ms < 1000:
+        return f"{duration_ms}ms"
+    if duration_ms < 60_000:
+        whole, rest = divmod(duration_ms // 100, 10)
         return f"{whole}.{rest}s" if rest else f"{whole}s"
-    minutes, seconds = divmod(length_ms // 1000, 60)
+    minutes, seconds = divmod(duration_ms // 1000, 60)
     hours, minutes = divmod(minutes, 60)
     days, hours = divmod(hours, 24)
     parts = ((days, "d"), (hours, "h"), (minutes, "m"), (seconds, "s"))
     return " ".join([f"{count}{unit}" for count, unit in parts if count][:2])
 
 
-def _is_too_much(rejection: Rejection) -> bool:
-    """Whether more is asked than a quota or budget ever allows: nothing that ends would help."""
+def _exceeds_whole_limit(rejection: Rejection) -> bool:
+    """Return whether the request exceeds even an unused quota or budget, so that waiting cannot help."""
     numbers = {name.partition(".")[0]: value for name, value in rejection.numbers}
     return any(
         numbers.get(asked, 0) > numbers.get(allowed, NUMBER_MAX)
         for asked, allowed in (("asked", "limit"), ("asked_time", "budget_time"))
     )
-
-
-def remedy_of(rejection: Rejection, *, may_wait: bool = False) -> str:
-    """What would help, in one phrase. may_wait: it was asked for in a way that has a `wait`."""
-    remedy = _REMEDIES_BY_FIELD.get(_short_of(rejection)) or _REMEDIES[rejection.code]
-    is_too_much = _is_too_much(rejection)
-    if is_too_much and rejection.code == QUOTA_EXCEEDED:
-        return _TOO_MUCH
-    is_helped = rejection.code in _HELPED_BY_WAITING and rejection.field != TERMS
-    if is_too_much or not may_wait or not is_helped:
-        return remedy
-    return f"let it wait (`wait`), {'' if ', or ' in remedy else 'or '}{remedy}"

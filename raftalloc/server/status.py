@@ -42,38 +42,7 @@ NO_OTHER_REPLICA: Final = "NO_OTHER_REPLICA"
 """The one refusal that the core does not decide: nobody is there to take the lead over."""
 
 OF_REJECTION: Final[Mapping[str, StatusCode]] = {
-    rejections.QUOTA_EXCEEDED: StatusCode.RESOURCE_EXHAUSTED,
-    rejections.BUDGET_EXCEEDED: StatusCode.RESOURCE_EXHAUSTED,
-    rejections.UNKNOWN_DELEGATION: StatusCode.NOT_FOUND,
-    rejections.NO_CAPACITY: StatusCode.RESOURCE_EXHAUSTED,
-    rejections.UNSATISFIABLE: StatusCode.FAILED_PRECONDITION,
-    rejections.UNKNOWN_KIND: StatusCode.FAILED_PRECONDITION,
-    rejections.WRONG_SCOPE: StatusCode.FAILED_PRECONDITION,
-    rejections.LIMIT_REACHED: StatusCode.RESOURCE_EXHAUSTED,
-    rejections.UNKNOWN_ALLOCATION: StatusCode.NOT_FOUND,
-    rejections.ALREADY_ENDED: StatusCode.FAILED_PRECONDITION,
-    rejections.LEASE_EXPIRED: StatusCode.FAILED_PRECONDITION,
-    rejections.STALE_TOKEN: StatusCode.ABORTED,
-    rejections.WRONG_OWNER: StatusCode.PERMISSION_DENIED,
-    rejections.NOT_WAITING: StatusCode.FAILED_PRECONDITION,
-    rejections.NO_LEASE: StatusCode.FAILED_PRECONDITION,
-    rejections.UNKNOWN_NODE: StatusCode.NOT_FOUND,
-    rejections.NODE_IN_USE: StatusCode.FAILED_PRECONDITION,
-    rejections.NODE_STATE: StatusCode.FAILED_PRECONDITION,
-    rejections.UNKNOWN_QUOTA: StatusCode.NOT_FOUND,
-    rejections.QUOTA_IN_USE: StatusCode.FAILED_PRECONDITION,
-    rejections.QUOTA_CYCLE: StatusCode.FAILED_PRECONDITION,
-    rejections.UNKNOWN_RESERVATION: StatusCode.NOT_FOUND,
-    rejections.RESERVATION_NOT_OPEN: StatusCode.FAILED_PRECONDITION,
-    rejections.RESERVATION_EXHAUSTED: StatusCode.RESOURCE_EXHAUSTED,
-    rejections.WINDOW_PAST: StatusCode.INVALID_ARGUMENT,
-    rejections.KEY_EXPIRED: StatusCode.FAILED_PRECONDITION,
-    rejections.KEY_REUSED: StatusCode.ALREADY_EXISTS,
-    rejections.KEYS_EXHAUSTED: StatusCode.RESOURCE_EXHAUSTED,
-    rejections.RULES_UNKNOWN: StatusCode.FAILED_PRECONDITION,
-    rejections.QUOTA_CHANGED: StatusCode.ABORTED,
-    rejections.NOT_RESIZABLE: StatusCode.FAILED_PRECONDITION,
-    rejections.NOT_MIGRATABLE: StatusCode.FAILED_PRECONDITION,
+    **{spec.code: StatusCode[spec.category] for spec in rejections.SPECS},
     NO_OTHER_REPLICA: StatusCode.FAILED_PRECONDITION,
     membership.UNKNOWN_REPLICA: StatusCode.NOT_FOUND,
     membership.REPLICA_EXISTS: StatusCode.ALREADY_EXISTS,
@@ -128,8 +97,8 @@ def status_of(error: Exception) -> Status:
     detail = detail_of(error)
     if detail is not None:
         trailing.append((REJECTION, detail.SerializeToString()))
-    text = _text(error) if known else "internal error; the log of the replica has more"
-    return Status(code, text or "the deadline is over", tuple(trailing))
+    text = _text(error) if known else "internal error; see the replica's log for details"
+    return Status(code, text or "deadline exceeded", tuple(trailing))
 
 
 def _text(error: Exception) -> str:

@@ -12,7 +12,6 @@ from raftalloc.core import (
 )
 from raftalloc.core.commands import Asked, Constraint, Origin
 from raftalloc.core.records import DONE
-from raftalloc.core.rejections import describe
 from tests.core.asking import Talk, allocate, code_of, node
 
 ON_N1 = (Constraint("is", commands.IN, ("n1",)),)
@@ -95,7 +94,7 @@ def test_keys_run_out_rather_than_being_forgotten(talk, monkeypatch):
     talk.ask(1000, commands.Tick(), origin=Origin(key="b"))
     refused = talk.ask(1001, commands.Tick(), origin=Origin(key="c"))
     assert code_of(refused) == rejections.KEYS_EXHAUSTED
-    assert describe(refused.rejection) == "too many idempotency keys are in use (2)"
+    assert refused.rejection.numbers == (("limit", 2),)
     assert talk.ask(1002, commands.Tick(), origin=Origin(key="a")).replayed
 
 

@@ -15,7 +15,6 @@ from raftalloc.core.events import BudgetReached, BudgetRenewed, Ended, Granted
 from raftalloc.core.periods import ALL, DAY, MONTH, ROLLING, WEEK
 from raftalloc.core.queue_events import Preempting, Spared
 from raftalloc.core.records import GRANTED, QUEUED
-from raftalloc.core.rejections import describe
 from tests.core.asking import Talk, allocate, code_of, node
 from tests.core.dice import SeededDice
 from tests.core.spent import start_of
@@ -122,9 +121,16 @@ def test_who_waits_starts_in_the_next_period_and_who_was_to_end_is_spared(talk):
     waits = talk.ask(23 * HOUR + HOUR // 2, allocate("a", cpu=1000, duration_ms=HOUR, wait_ms=HOUR))
     assert waits.status == QUEUED
     assert waits.rejection is not None
-    assert describe(waits.rejection) == (
-        "quota team has 0h of its budget of 10h of cpu (cores) left in this period; 1h asked"
+    assert (waits.rejection.code, waits.rejection.field, waits.rejection.subject) == (
+        "BUDGET_EXCEEDED",
+        "duration_ms",
+        "team",
     )
+    assert dict(waits.rejection.numbers) == {
+        "asked_time.cpu": 3_600_000,
+        "left_time.cpu": 0,
+        "budget_time.cpu": 36_000_000,
+    }
     talk.ask(24 * HOUR, Tick())
     (renewed,) = talk.happened(BudgetRenewed)
     assert (renewed.spent, renewed.ends_ms) == (20 * CPU_HOUR, 2 * DAY_MS)

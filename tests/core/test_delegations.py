@@ -59,9 +59,9 @@ def test_a_child_spends_what_it_was_given_and_no_more(talk):
     assert talk.ask(0, by("t", 1, 3)).count == 1
     refused = talk.ask(0, by("t", 2, 1))
     assert code_of(refused) == "BUDGET_EXCEEDED"
-    assert describe(refused.rejection) == (
-        "1h of cpu (cores) are left of what was handed on of the budget of quota team; 2h asked"
-    )
+    assert (refused.rejection.field, refused.rejection.subject) == ("terms.budget_token", "team")
+    assert refused.rejection.number("asked_time.cpu") == 7_200_000
+    assert refused.rejection.number("left_time.cpu") == 3_600_000
     assert talk.ask(0, by("t", 1, 1)).count == 1
     assert left(talk, "t") == 0
 

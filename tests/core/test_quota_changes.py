@@ -9,7 +9,7 @@ from raftalloc.core.allowance import Allowance, QuotaNode, QuotaPassed
 from raftalloc.core.commands import ApplyQuotas, Asked, Entry, Release
 from raftalloc.core.events import Granted, QuotaDeleted, QuotaSet
 from raftalloc.core.records import DONE, GRANTED, QUEUED, REJECTED
-from raftalloc.core.rejections import describe
+from raftalloc.core.rejections import Rejection
 from raftalloc.core.state import State
 from tests.core.asking import Talk, allocate, code_of, node, quota, there
 
@@ -66,9 +66,8 @@ def test_two_administrators_change_one_node_and_the_second_is_told(talk):
     assert talk.ask(2000, apply(one)).status == DONE
     refused = talk.ask(2001, apply(other))
     assert code_of(refused) == "QUOTA_CHANGED"
-    assert (
-        describe(refused.rejection)
-        == "quota a is at version 4, and the change was made for version 2"
+    assert refused.rejection == Rejection(
+        "QUOTA_CHANGED", "version", "a", (("given", 2), ("version", 4))
     )
     assert dict(there(views.quota(talk.state, "a")).limits) == {"cpu": 5000}
 
@@ -155,10 +154,7 @@ def test_a_tree_too_deep_is_refused(talk):
 def test_unknown_agent_types_are_refused_where_default_says_so(talk):
     talk.ask(2000, apply(QuotaNode("default", "root", allowance=Allowance(refuse_unknown=True))))
     refused = talk.ask(2001, allocate("stranger", cpu=1))
-    assert (
-        describe(refused.rejection)
-        == "nobody set a quota for stranger, and such agent types are refused"
-    )
+    assert refused.rejection == Rejection("UNKNOWN_QUOTA", "agent_type.unknown", "stranger")
     assert talk.ask(2002, allocate("a", cpu=1)).status == GRANTED
 
 
@@ -173,10 +169,8 @@ def test_each_agent_holds_so_much_and_its_line_does_not_block_others(talk):
     waits = talk.ask(2002, allocate("b_1", agent_type="b", cpu=500, wait_ms=9000))
     assert waits.status == QUEUED
     assert waits.rejection is not None
-    assert (
-        describe(waits.rejection)
-        == "quota b allows each agent 1 of cpu (cores); this one has 1, 0.5 asked"
-    )
+    numbers = (("asked.cpu", 500), ("limit.cpu", 1000), ("used.cpu", 1000))
+    assert waits.rejection == Rejection("QUOTA_EXCEEDED", "agent_id", "b", numbers)
     assert talk.ask(2003, allocate("b_3", agent_type="b", cpu=500, wait_ms=9000)).status == GRANTED
     held = next(a for a in views.allocations(talk.state, limit=9) if a.agent_id == "b_1")
     talk.ask(2004, Release(held.allocation_id, held.token, "b_1"))

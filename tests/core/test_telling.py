@@ -38,7 +38,8 @@ def test_who_asks_for_what_another_principal_holds_is_told_whose_it_is(
     assert refused.code == "WRONG_OWNER"
     assert "alice" not in describe(refused), "the log has it as ever"
     told = as_told(talk.state, Asked(command, BOB), refused)
-    assert describe(told).endswith("belongs to the principal alice")
+    assert (told.code, told.field, told.subject) == ("WRONG_OWNER", "principal", "alice")
+    assert "alice" in describe(told)
     assert "certificate" in remedy_of(told)
 
 
@@ -46,4 +47,4 @@ def test_of_ones_own_it_is_the_agent_that_is_another(talk: Talk):
     command = Renew(1, 1, "b")
     refused = there(talk.ask(1000, command, origin=ALICE).rejection)
     assert as_told(talk.state, Asked(command, ALICE), refused) == refused
-    assert "act as the agent" in remedy_of(refused)
+    assert (refused.code, refused.field) == ("WRONG_OWNER", "agent_id")

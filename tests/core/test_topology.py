@@ -10,7 +10,7 @@ from raftalloc.core.commands import Asked, Constraint, Origin
 from raftalloc.core.events import GANG_REDUCED, Granted, Withdrawn
 from raftalloc.core.explain import explain
 from raftalloc.core.records import NEVER_FITS, Change
-from raftalloc.core.rejections import describe, remedy_of
+from raftalloc.core.rejections import Rejection, remedy_of
 from raftalloc.core.requests import as_queued
 from raftalloc.core.telling import as_told
 from raftalloc.core.terms import (
@@ -289,15 +289,12 @@ def test_an_attribute_that_no_node_has_is_named_and_to_be_given(talk, terms):
     request = allocate("a", cpu=1000, terms=terms)
     told = explain(talk.state, request)
     assert [(b.code, b.subject) for b in told.blockers] == [("NO_ATTRIBUTE", "zone")]
-    assert (told.verdict, describe(there(told.never))) == (
-        NEVER_FITS,
-        "no node has the attribute zone",
-    )
+    assert (told.verdict, told.never) == (NEVER_FITS, Rejection("NO_CAPACITY", "terms", "zone"))
     proof = certify(talk.state, as_queued(talk.state, request, Origin()))
     assert [[b.code for b in each] for each in proof.sets] == [["NO_ATTRIBUTE"]]
     assert proof.changes == (Change("ATTRIBUTE", "zone", "", 1),)
     rejection = as_told(talk.state, Asked(request, Origin()), talk.ask(1000, request).rejection)
-    assert describe(rejection) == "no node has the attribute zone"
+    assert (rejection.code, rejection.field, rejection.subject) == ("NO_CAPACITY", "terms", "zone")
     assert "wait" not in remedy_of(rejection, may_wait=True)
     talk.ask(1000, node("n1", cpu=4000, attributes=(("zone", "a"),)))
     assert talk.ask(1000, request).token
