@@ -28,7 +28,7 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.cli.commands import load_all
 from raftalloc.config.options import SECTIONS
-from raftalloc.core import events, quantities, rejections
+from raftalloc.core.model import events, quantities, rejections
 from raftalloc.server.status import OF_REJECTION
 
 if TYPE_CHECKING:

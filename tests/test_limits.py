@@ -9,8 +9,8 @@ import pytest
 from raftalloc.client.client import Client
 from raftalloc.client.quota_calls import set_rules
 from raftalloc.config import load_config
-from raftalloc.core import views
-from raftalloc.core.allowance import Allowance
+from raftalloc.core.model.quota_spec import Allowance
+from raftalloc.core.query import views
 from raftalloc.errors import ConfigError
 from raftalloc.raft.local import LocalNetwork
 from raftalloc.server.composition import open_replica
@@ -18,12 +18,12 @@ from raftalloc.server.embedded import LocalTransport
 from raftalloc.server.initial import initial_commands, initial_quotas
 from raftalloc.server.parts import system_ports
 from raftalloc.system import SystemClock
-from tests.core.asking import Talk, allocate, code_of, node, there
+from tests.core.support.commands import Talk, allocate, code_of, node, there
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftalloc.core.commands import ApplyQuotas
+    from raftalloc.core.model.commands import ApplyQuotas
     from tests.conftest import Run
 
 ONE = """\

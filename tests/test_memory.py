@@ -8,7 +8,7 @@ import sys
 import weakref
 from contextlib import suppress
 
-from raftalloc.core.state import State
+from raftalloc.core.state.root import State
 from raftalloc.memory import freeze_anew, keep_freed_memory, let_go, uncollected
 from tests.bench.machine import resident_mb
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent.cgroups import read_text
-from raftalloc.core.quantities import DEVICES_PER_NODE_MAX, NAME_BYTES_MAX
+from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from pathlib import Path

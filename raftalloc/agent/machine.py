@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.agent import cgroups
 from raftalloc.agent.cgroups import read_text
 from raftalloc.agent.devices import gpu_models
-from raftalloc.core.quantities import AMOUNT_MAX, NAME_BYTES_MAX
+from raftalloc.core.model.quantities import AMOUNT_MAX, NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftalloc.core.events import Ended, Event, Granted, Resized
-from raftalloc.core.quantities import Vector
+from raftalloc.core.model.events import Ended, Event, Granted, Resized
+from raftalloc.core.model.quantities import Vector
 
 
 @dataclass(slots=True)

@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from raftalloc.analytics.changes import UsageStream
-from raftalloc.core.events import Happened
-from raftalloc.core.quantities import Vector
+from raftalloc.core.model.events import Happened
+from raftalloc.core.model.quantities import Vector
 
 MILLION: Final = 1_000_000
 

@@ -25,7 +25,7 @@ from typing import Final
 from raftalloc.analytics.changes import UsageStream
 from raftalloc.analytics.payers import Payers
 from raftalloc.analytics.rates import SUM, Part, Rates, in_micros
-from raftalloc.core.events import (
+from raftalloc.core.model.events import (
     READY,
     Ended,
     Event,
@@ -41,7 +41,7 @@ from raftalloc.core.events import (
     ReservationMoved,
     ReservationOpened,
 )
-from raftalloc.core.quantities import Vector
+from raftalloc.core.model.quantities import Vector
 
 TEAM: Final = "team"
 AGENT_TYPE: Final = "agent_type"

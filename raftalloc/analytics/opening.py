@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftalloc.analytics.ledger import CLASS, Holding, Ledger
-from raftalloc.core.events import READY
-from raftalloc.core.state import State
+from raftalloc.core.model.events import READY
+from raftalloc.core.state.root import State
 
 
 def open_ledger(ledger: Ledger, state: State) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from raftalloc.core.quotas import DEFAULT, QUOTA_DEPTH_MAX, ROOT
+from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, ROOT
 
 SHARERS_MAX: Final = 1_000
 """Nodes below one that share what it booked and did not use; where there are more it pays by itself."""

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftalloc.core.quantities import GPU, PROVIDER, base_of, scale_of, scope_of
+from raftalloc.core.model.quantities import GPU, PROVIDER, base_of, scale_of, scope_of
 
 SUM: Final = "sum"
 MAX: Final = "max"

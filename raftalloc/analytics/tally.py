@@ -13,7 +13,7 @@ from typing import Final
 from raftalloc.analytics.changes import UsageStream
 from raftalloc.analytics.usage import Usage
 from raftalloc.analytics.waits import Waits
-from raftalloc.core.events import (
+from raftalloc.core.model.events import (
     Ended,
     Event,
     Granted,
@@ -24,7 +24,7 @@ from raftalloc.core.events import (
     Refused,
     Withdrawn,
 )
-from raftalloc.core.quantities import Vector
+from raftalloc.core.model.quantities import Vector
 
 PREEMPTED: Final = "PREEMPTED"
 """The end of an allocation that made room for another."""

@@ -10,7 +10,7 @@ from collections import Counter
 from typing import Final
 
 from raftalloc.analytics.series import Series
-from raftalloc.core.quantities import Vector
+from raftalloc.core.model.quantities import Vector
 
 MILLION: Final = 1_000_000
 

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from typing import Final
 
 from raftalloc.api.v1 import types_pb2
-from raftalloc.core.quantities import DURATION_MS_MAX
+from raftalloc.core.model.quantities import DURATION_MS_MAX
 
 _COUNT_MAX: Final = 1 << 62
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.client.quantities import check_kind, units_of
-from raftalloc.core.quantities import DURATION_MS_MAX
+from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

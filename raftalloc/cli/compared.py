@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.cli.connection import Connection
-    from raftalloc.core.commands import SetQueue
+    from raftalloc.core.model.commands import SetQueue
     from raftalloc.replay.comparison import Variant
     from raftalloc.replay.fleet import NodeSpec
     from raftalloc.replay.trace import Task
@@ -63,7 +63,7 @@ def run_table(
 
 def base_of(policy: int, queue: SetQueue) -> Variant:
     """What the first row of the table is; what is not given is as in a new group."""
-    from raftalloc.core.commands import LEAVE
+    from raftalloc.core.model.commands import LEAVE
     from raftalloc.replay.comparison import Variant
 
     usual = Variant(policy)

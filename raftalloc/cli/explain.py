@@ -11,8 +11,8 @@ from raftalloc.cli import output
 from raftalloc.cli.asked import RequestOptions, request_of
 from raftalloc.cli.connection import Connection, connected
 from raftalloc.cli.moment import Moment
-from raftalloc.core.quantities import text_of
-from raftalloc.core.rejections import BUDGET_EXCEEDED
+from raftalloc.core.model.quantities import text_of
+from raftalloc.core.model.rejections import BUDGET_EXCEEDED
 from raftalloc.errors import InvalidRequest
 
 _VERDICTS = {

@@ -202,7 +202,7 @@ def _summary_of(record: Shown) -> str:
 def _asked_of(entry: bytes) -> dict[str, int] | None:
     """Names of the commands in an entry, and how many; None where this build cannot decode it."""
     # Here, for it is slow to import, and every other command would pay.
-    from raftalloc.core.codec import decode_entry
+    from raftalloc.core.codec.entries import decode_entry
 
     try:
         decoded = decode_entry(entry)

@@ -10,7 +10,7 @@ from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments, output, registering
 from raftalloc.cli.connection import Connection, connected, group_now_ms
 from raftalloc.cli.migrate import draw_moves, follow_drain, moves_from
-from raftalloc.core.quantities import text_of, unit_of
+from raftalloc.core.model.quantities import text_of, unit_of
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:

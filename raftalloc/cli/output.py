@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from raftalloc.core.quantities import text_of
+from raftalloc.core.model.quantities import text_of
 from raftalloc.errors import (
     Compacted,
     ConfigError,

@@ -9,7 +9,14 @@ import typer
 from raftalloc.cli import output
 from raftalloc.cli.output import Exit
 from raftalloc.cli.patience import Patience
-from raftalloc.core.commands import BALANCED, BEST_FIT, FGD, FIRST_FIT, LEAST_WASTE, POLICY_NAMES
+from raftalloc.core.model.commands import (
+    BALANCED,
+    BEST_FIT,
+    FGD,
+    FIRST_FIT,
+    LEAST_WASTE,
+    POLICY_NAMES,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -12,7 +12,7 @@ from raftalloc.cli.arguments import Policy
 from raftalloc.cli.connection import Connection, connected, group_now_ms, open_client
 from raftalloc.cli.patience import Patience
 from raftalloc.cli.queue import Backfill, Order, Preemption, Reclaim
-from raftalloc.core.commands import LEAVE, SetQueue
+from raftalloc.core.model.commands import LEAVE, SetQueue
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -24,7 +24,7 @@ from raftalloc.client.adjustments import limit_now
 from raftalloc.client.budgets import new_token, unit_s
 from raftalloc.client.names import check_name
 from raftalloc.client.quantities import check_kind
-from raftalloc.core.quantities import text_of, unit_of
+from raftalloc.core.model.quantities import text_of, unit_of
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

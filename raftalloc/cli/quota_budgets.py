@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli import output
 from raftalloc.client.budgets import told
-from raftalloc.core.periods import text_of_time
+from raftalloc.core.model.periods import text_of_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

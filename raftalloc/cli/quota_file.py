@@ -29,7 +29,7 @@ from raftalloc.client.adjustments import by_name
 from raftalloc.client.budgets import by_kind
 from raftalloc.config.quotas import QuotaSection, limits_of, nodes_of
 from raftalloc.config.source import Source
-from raftalloc.core.quantities import text_of
+from raftalloc.core.model.quantities import text_of
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments
-from raftalloc.core.quantities import GPU, scale_of
+from raftalloc.core.model.quantities import GPU, scale_of
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:

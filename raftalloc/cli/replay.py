@@ -20,7 +20,7 @@ from raftalloc.cli.patience import Patience
 from raftalloc.cli.queue import Backfill, Order, Preemption
 from raftalloc.cli.replayed import draw_report
 from raftalloc.config import tls_of_client
-from raftalloc.core.commands import COUNT_MAX, LEAVE, SetQueue
+from raftalloc.core.model.commands import COUNT_MAX, LEAVE, SetQueue
 from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.replay import pacing, sampling
 from raftalloc.replay.connection import Connection as GroupConnection

@@ -12,7 +12,7 @@ from raftalloc.cli import output, quota_budgets, quota_tree
 from raftalloc.cli.connection import Connection, connected
 from raftalloc.cli.moment import Moment
 from raftalloc.cli.usage_report import report
-from raftalloc.core.quantities import text_of, unit_of
+from raftalloc.core.model.quantities import text_of, unit_of
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

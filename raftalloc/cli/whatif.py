@@ -14,7 +14,7 @@ from raftalloc.cli.connection import Connection, connected, group_now_ms
 from raftalloc.cli.events import details
 from raftalloc.cli.explain import draw_blockers
 from raftalloc.cli.moment import Moment
-from raftalloc.core.quantities import text_of, unit_of
+from raftalloc.core.model.quantities import text_of, unit_of
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

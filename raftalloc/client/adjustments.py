@@ -24,8 +24,8 @@ from raftalloc.client.names import check_name
 from raftalloc.client.quantities import check_kind, units_of
 from raftalloc.client.queueing import weight_of
 from raftalloc.client.times import length_ms, moment_ms, moment_of
-from raftalloc.core.periods import ROLLING, name_of
-from raftalloc.core.quantities import text_of
+from raftalloc.core.model.periods import ROLLING, name_of
+from raftalloc.core.model.quantities import text_of
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

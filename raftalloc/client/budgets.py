@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.quantities import check_kind
 from raftalloc.client.times import length_ms, moment_of
-from raftalloc.core.periods import (
+from raftalloc.core.model.periods import (
     ALL,
     AMOUNT_S_MAX,
     HOUR_S,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import ledger_pb2
 from raftalloc.client.quantities import Amount, check_kind
 from raftalloc.client.times import moment_ms, moment_of
-from raftalloc.core.quantities import unit_of
+from raftalloc.core.model.quantities import unit_of
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

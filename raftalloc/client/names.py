@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftalloc.core.quantities import NAME_BYTES_MAX
+from raftalloc.core.model.quantities import NAME_BYTES_MAX
 from raftalloc.errors import InvalidRequest
 
 _REMEDY: Final = f"use 1 to {NAME_BYTES_MAX} bytes of text without control characters"

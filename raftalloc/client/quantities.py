@@ -13,7 +13,7 @@ from decimal import Decimal
 from fractions import Fraction
 from typing import Final
 
-from raftalloc.core.quantities import (
+from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     BASE_KINDS,
     KINDS_MAX,

@@ -16,7 +16,7 @@ from raftalloc.client.names import check_name
 from raftalloc.client.quantities import Amount, vector_of
 from raftalloc.client.terms import Terms
 from raftalloc.client.times import Length, Moment, length_ms, moment_ms
-from raftalloc.core.quantities import DEVICE_UNITS, GPU, text_of
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, text_of
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from raftalloc.client.adjustments import figures_of, limit_now
 from raftalloc.client.budgets import BudgetFigures, DelegationFigures
 from raftalloc.client.quantities import amount_of, amounts_of
 from raftalloc.client.times import moment_of
-from raftalloc.core.quantities import is_kind, unit_of
+from raftalloc.core.model.quantities import is_kind, unit_of
 
 if TYPE_CHECKING:
     from datetime import datetime

@@ -13,7 +13,7 @@ from decimal import Decimal
 from fractions import Fraction
 from typing import Final
 
-from raftalloc.core.quantities import DURATION_MS_MAX
+from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import InvalidRequest
 
 Length = int | float | Decimal | timedelta | str

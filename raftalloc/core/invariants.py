@@ -11,16 +11,17 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from raftalloc.core import adjusting, deadlines
-from raftalloc.core.delegating import token_of
-from raftalloc.core.events import DRAINING
-from raftalloc.core.leases import devices_of
-from raftalloc.core.lending import NO_LIMIT
-from raftalloc.core.lines import shape_of
-from raftalloc.core.measures import FULL
-from raftalloc.core.profiles import row_at
-from raftalloc.core.quantities import DEVICE_UNITS, NODE, scope_of
-from raftalloc.core.state import State
+from raftalloc.core.model.events import DRAINING
+from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, scope_of
+from raftalloc.core.placement.timeline import row_at
+from raftalloc.core.quota import adjustment
+from raftalloc.core.quota.delegation import token_of
+from raftalloc.core.state import deadlines
+from raftalloc.core.state.allocations import devices_of
+from raftalloc.core.state.lending import NO_LIMIT
+from raftalloc.core.state.node_load import FULL
+from raftalloc.core.state.queue_buckets import shape_of
+from raftalloc.core.state.root import State
 
 Sums = dict[tuple[int, int], int]
 
@@ -33,7 +34,7 @@ def check(state: State) -> list[str]:
         *_quotas(state),
         *_lending(state),
         *_holders(state),
-        *adjusting.flaws(state),
+        *adjustment.flaws(state),
         *_budgets(state),
         *_delegations(state),
         *_leases(state),

@@ -20,10 +20,21 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar, assert_never
 
-from raftalloc.core import batches, delegating, expiring, operations, requests
-from raftalloc.core.blocks import COMMANDS, Asks
-from raftalloc.core.booking import cancel_reservation, reserve
-from raftalloc.core.commands import (
+from raftalloc.core.decide import admin, allocations
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.decide.idempotency import answered, recall
+from raftalloc.core.decide.migration import migrate
+from raftalloc.core.decide.node_load import measure_node
+from raftalloc.core.decide.quotas import apply_quotas
+from raftalloc.core.decide.reservations import cancel_reservation, reserve
+from raftalloc.core.decide.resize import resize
+from raftalloc.core.encoding.blocks import COMMANDS, Asks
+from raftalloc.core.encoding.results import SETTLED as SETTLED
+from raftalloc.core.encoding.results import Log
+from raftalloc.core.evolve.dispatch import begin, evolve
+from raftalloc.core.fastpath import expiry, runner
+from raftalloc.core.fastpath.eligibility import Batch
+from raftalloc.core.model.commands import (
     Allocate,
     ApplyQuotas,
     Asked,
@@ -55,21 +66,12 @@ from raftalloc.core.commands import (
     Tick,
     Uncordon,
 )
-from raftalloc.core.dedupe import answered, recall
-from raftalloc.core.events import Event, Happened, LeaderTook, Refused
-from raftalloc.core.evolve import begin, evolve
-from raftalloc.core.happenings import SETTLED as SETTLED
-from raftalloc.core.happenings import Log
-from raftalloc.core.measuring import measure_node
-from raftalloc.core.moving import migrate
-from raftalloc.core.plain import Batch
-from raftalloc.core.quota_changes import apply_quotas
-from raftalloc.core.records import DONE, REJECTED, Outcome
-from raftalloc.core.rejections import Rejection
-from raftalloc.core.requests import Decision
-from raftalloc.core.resizing import resize
+from raftalloc.core.model.events import Event, Happened, LeaderTook, Refused
+from raftalloc.core.model.records import DONE, REJECTED, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.quota import delegation
 from raftalloc.core.settle import due_ms, settle
-from raftalloc.core.state import State
+from raftalloc.core.state.root import State
 
 Answer = TypeVar("Answer")
 
@@ -85,13 +87,13 @@ class Applied:
 def apply(state: State, entry: Entry, index: int) -> Applied:
     """Decide and carry out one entry. The only way in which a replica's state goes forward."""
     begin(state, index, entry.at_ms)
-    log, batch, row = Log(), batches.batch_of(entry.asked), 0
-    expire = partial(expiring.carry_out, state, log)
+    log, batch, row = Log(), runner.batch_of(entry.asked), 0
+    expire = partial(expiry.carry_out, state, log)
     while row < len(entry.asked):
         # TakeLead moves deadlines that are due only because nobody led.
         if not _takes_lead(entry.asked, row):
             _run(state, settle(state, expire), SETTLED, log)
-        together = batches.carry_out(state, batch, row, log) if batch is not None else 0
+        together = runner.carry_out(state, batch, row, log) if batch is not None else 0
         if not together:
             log.answer(_carry_out(state, entry.asked[row], row, log, batch))
         row += together or 1
@@ -130,7 +132,7 @@ def _carry_out(state: State, asked: Asked, row: int, log: Log, batch: Batch | No
             _emit(state, _refused(asked.command, known.rejection), row, log)
         return known
     started = batch.started_at(row) if batch is not None else 0
-    if started or (batch is not None and batches.has_many(asked.command)):
+    if started or (batch is not None and runner.has_many(asked.command)):
         result = _go_on(state, asked, row, log, started)
     else:
         result = _run(state, decide(state, asked.command, asked.origin), row, log)
@@ -153,19 +155,19 @@ def _go_on(state: State, asked: Asked, row: int, log: Log, started: int) -> Outc
     command, origin = asked.command, asked.origin
     assert isinstance(command, Allocate), "nothing else has members"
     if command.gang:
-        started = command.count if batches.start_gang(state, asked, row, log) else 0
-        return _run(state, requests.allocate(state, command, origin, started), row, log)
-    few = batches.RUN_MIN
+        started = command.count if runner.start_gang(state, asked, row, log) else 0
+        return _run(state, allocations.allocate(state, command, origin, started), row, log)
+    few = runner.RUN_MIN
     while started < command.count:
-        by_themselves = requests.allocate(state, command, origin, started, few)
+        by_themselves = allocations.allocate(state, command, origin, started, few)
         result = _run(state, by_themselves, row, log)
         if isinstance(result, Rejection) or result.count != started + few:
             return result  # all have started, or no more will
         started += few
-        others = batches.start_others(state, asked, row, started, log)
+        others = runner.start_others(state, asked, row, started, log)
         started += others
-        few = batches.RUN_MIN if others > few else 2 * few
-    return _run(state, requests.allocate(state, command, origin, command.count), row, log)
+        few = runner.RUN_MIN if others > few else 2 * few
+    return _run(state, allocations.allocate(state, command, origin, command.count), row, log)
 
 
 def _run(state: State, decision: Generator[Event, None, Answer], cause: int, log: Log) -> Answer:
@@ -199,45 +201,45 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
     """The events that a command causes, and its outcome. Reads the state and never writes it."""
     match command:
         case Allocate():
-            return requests.allocate(state, command, origin)
+            return allocations.allocate(state, command, origin)
         case Renew():
-            return requests.renew(state, command, origin)
+            return allocations.renew(state, command, origin)
         case Release():
-            return requests.release(state, command, origin)
+            return allocations.release(state, command, origin)
         case Resize():
             return resize(state, command, origin)
         case Migrate():
             return migrate(state, command)
         case Cancel():
-            return requests.cancel(state, command, origin)
+            return allocations.cancel(state, command, origin)
         case Reserve():
             return reserve(state, command, origin)
         case CancelReservation():
             return cancel_reservation(state, command, origin)
         case RegisterNode():
-            return operations.register_node(state, command)
+            return admin.register_node(state, command)
         case Cordon() | Uncordon() | Drain() | MarkLost() | MarkReturned():
-            return operations.change_node(state, command)
+            return admin.change_node(state, command)
         case RemoveNode():
-            return operations.remove_node(state, command)
+            return admin.remove_node(state, command)
         case SetQuota():
-            return operations.set_quota(state, command)
+            return admin.set_quota(state, command)
         case SetQueue():
-            return operations.set_queue(state, command)
+            return admin.set_queue(state, command)
         case ApplyQuotas():
             return apply_quotas(state, command)
         case DeleteQuota():
-            return operations.delete_quota(state, command)
+            return admin.delete_quota(state, command)
         case OpenSession():
-            return operations.open_session(state, origin)
+            return admin.open_session(state, origin)
         case SwitchRules():
-            return operations.switch_rules(state, command)
+            return admin.switch_rules(state, command)
         case MeasureNode():
             return measure_node(state, command)
         case DelegateBudget():
-            return delegating.delegate(state, command, origin.principal)
+            return delegation.delegate(state, command, origin.principal)
         case ReturnBudget():
-            return delegating.give_back(state, command, origin.principal)
+            return delegation.give_back(state, command, origin.principal)
         case TakeLead():
             return _take_lead(command)
         case Tick():

@@ -9,13 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 
-from raftalloc.core import adjusting, budgeting, bursts, deadlines, delegating, lines, overruns
-from raftalloc.core.admission import admit
-from raftalloc.core.again import asked_again
-from raftalloc.core.booking import complete_window, end_window, open_window
-from raftalloc.core.deadlines import Item
-from raftalloc.core.delegations import EXPIRED
-from raftalloc.core.events import (
+from raftalloc.core.decide.allocations import ended
+from raftalloc.core.decide.migration import drain_again, stayed
+from raftalloc.core.decide.reservations import complete_window, end_window, open_window
+from raftalloc.core.model.events import (
     BROKEN,
     CORDONED,
     DEADLINE,
@@ -27,23 +24,29 @@ from raftalloc.core.events import (
     MIGRATION_UNDONE,
     PREEMPTED,
     RESERVATION_ENDED,
+    Aged,
     Event,
     NodeMeasured,
     NodeStateChanged,
+    PastReset,
     SessionsExpired,
     WeightsSet,
     Withdrawn,
 )
-from raftalloc.core.matrix import WEIGHT_UNIT
-from raftalloc.core.moving import drain_again, stayed
-from raftalloc.core.preemption import spared
-from raftalloc.core.promising import late, mend
-from raftalloc.core.quantities import NODE, scope_of
-from raftalloc.core.queue_events import Aged, PastReset
-from raftalloc.core.requests import ended
-from raftalloc.core.seeking import seek
-from raftalloc.core.sessions import KEEP_MS
-from raftalloc.core.state import State
+from raftalloc.core.model.quantities import NODE, scope_of
+from raftalloc.core.preemption import over_budget, over_quota
+from raftalloc.core.preemption.priority import spared
+from raftalloc.core.preemption.search import seek
+from raftalloc.core.quota import adjustment, burst, delegation
+from raftalloc.core.scheduler.admission import admit
+from raftalloc.core.scheduler.backfill import late, mend
+from raftalloc.core.scheduler.requeue import asked_again
+from raftalloc.core.state import deadlines, queue_buckets
+from raftalloc.core.state.deadlines import Item
+from raftalloc.core.state.delegations import EXPIRED
+from raftalloc.core.state.matrix import WEIGHT_UNIT
+from raftalloc.core.state.root import State
+from raftalloc.core.state.sessions import KEEP_MS
 
 FIRED_MAX = 1_000
 """Deadlines that fire in one settle: a tenth of a second at most, less than an election waits."""
@@ -71,11 +74,11 @@ def settle(state: State, expire: Expire, *, last: bool = False) -> Generator[Eve
     if oldest_ms and oldest_ms + KEEP_MS + SESSIONS_EVERY_MS <= state.now_ms:
         yield SessionsExpired(state.now_ms - KEEP_MS)
     if state.budgets.by_row:
-        yield from budgeting.tell(state)
+        yield from over_budget.tell(state)
     fired = 0
     for _ in range(ROUNDS_MAX):
         if state.budgets.to_look:
-            yield from budgeting.cut(state)
+            yield from over_budget.cut(state)
         if state.deadlines.due(state.now_ms) is not None:
             fired = yield from _fire_due(state, expire, fired)
         if state.promises.unchecked:
@@ -84,18 +87,18 @@ def settle(state: State, expire: Expire, *, last: bool = False) -> Generator[Eve
             yield from _admit(state)
         dropped = list(late(state)) if state.promises.by_id else []
         yield from dropped
-        adjusted = last and (yield from adjusting.fire(state))
+        adjusted = last and (yield from adjustment.fire(state))
         due = adjusted or state.deadlines.due(state.now_ms)
         if not (state.promises.unchecked or dropped or due):
             break
     if state.quotas.bursting or state.quotas.bursts:
-        yield from bursts.check(state)
+        yield from burst.check(state)
     if state.quotas.unchecked or state.quotas.overruns:
-        yield from overruns.check(state)
+        yield from over_quota.check(state)
     if state.leases.victims:
         yield from _spare(state)
     if state.budgets.to_look:  # who is spared may have to end for a budget, and at once
-        yield from budgeting.cut(state)
+        yield from over_budget.cut(state)
         if state.deadlines.due(state.now_ms) and fired < FIRED_MAX:
             yield from settle(state, expire)
     for allocation_id in sorted(state.leases.bereft):  # which is derived, and so is its order
@@ -141,7 +144,7 @@ def due_ms(state: State) -> int:
     oldest_ms = state.sessions.oldest_ms()
     if oldest_ms:
         times.append(oldest_ms + KEEP_MS + SESSIONS_EVERY_MS)
-    adjusts_ms = adjusting.next_ms(state) if state.quotas.adjustments.rules else 0
+    adjusts_ms = adjustment.next_ms(state) if state.quotas.adjustments.rules else 0
     if adjusts_ms:
         times.append(adjusts_ms)
     if state.quotas.resets_ms():
@@ -157,11 +160,11 @@ def _fire(state: State, item: Item) -> Generator[Event, None, None]:
     _, sort, subject = item
     if isinstance(subject, str):
         if sort == deadlines.OVERRUN:
-            yield from overruns.enforce(state, subject)
+            yield from over_quota.enforce(state, subject)
         elif sort == deadlines.BURST:
-            yield bursts.fall_due(state, subject)
+            yield burst.fall_due(state, subject)
         elif sort == deadlines.ADJUSTMENT:
-            yield from adjusting.end(state, subject)
+            yield from adjustment.end(state, subject)
         elif sort == deadlines.MEASURED:
             yield NodeMeasured(subject)
         elif sort == deadlines.DRAIN_TRY:
@@ -192,7 +195,7 @@ def _fire(state: State, item: Item) -> Generator[Event, None, None]:
         case deadlines.SEEK:
             yield from seek(state, state.queue.requests[subject])
         case deadlines.DELEGATION:
-            yield from delegating.end(state, subject, EXPIRED)
+            yield from delegation.end(state, subject, EXPIRED)
         case deadlines.AGE:
             waiting = state.queue.requests[subject]
             yield Aged(subject, state.queue.level_at(waiting, state.now_ms))
@@ -216,7 +219,7 @@ def _why_over(state: State, row: int) -> str:
 
 def _is_excused(state: State, row: int) -> bool:
     """Whether a victim of a quota that held too much may stay, since enough has gone."""
-    return not state.leases.get(row, "preemptor") and overruns.is_excused(state, row)
+    return not state.leases.get(row, "preemptor") and over_quota.is_excused(state, row)
 
 
 def _is_lost(state: State, row: int) -> bool:
@@ -248,7 +251,7 @@ def _admit(state: State) -> Generator[Event, None, None]:
     for slot, stop in blocked.items():
         if not in_use[slot]:
             continue  # the line was blocked, and then its last request was withdrawn
-        line = lines.UNKNOWN if stop.by_others else stop.line
+        line = queue_buckets.UNKNOWN if stop.by_others else stop.line
         state.queue.lines.block(slot, line, stop.quota_row)
     if finished:
         state.freed.clear()

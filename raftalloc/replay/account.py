@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.analytics.fairness import Shares, jain_ppm
 from raftalloc.analytics.tally import Tally
-from raftalloc.core import views
-from raftalloc.core.commands import PRIORITY_NAMES, Allocate
-from raftalloc.core.events import Refused
+from raftalloc.core.model.commands import PRIORITY_NAMES, Allocate
+from raftalloc.core.model.events import Refused
+from raftalloc.core.query import views
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.commands import Entry
-    from raftalloc.core.events import Happened
-    from raftalloc.core.state import State
+    from raftalloc.core.model.commands import Entry
+    from raftalloc.core.model.events import Happened
+    from raftalloc.core.state.root import State
 
 MILLION: Final = 1_000_000
 ALL: Final = 1 << 62

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.core.events import Queued
+from raftalloc.core.model.events import Queued
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.events import Granted, Happened
+    from raftalloc.core.model.events import Granted, Happened
 
 
 class Again:

@@ -17,8 +17,8 @@ from typing import Final
 from raftalloc.analytics.tally import Tally
 from raftalloc.api.v1 import allocator_pb2, events_pb2
 from raftalloc.client.events import EventsService
-from raftalloc.core.commands import COUNT_MAX
-from raftalloc.core.events import (
+from raftalloc.core.model.commands import COUNT_MAX
+from raftalloc.core.model.events import (
     Ended,
     Event,
     Granted,
@@ -28,7 +28,7 @@ from raftalloc.core.events import (
     NodeRemoved,
     Withdrawn,
 )
-from raftalloc.core.quantities import Vector
+from raftalloc.core.model.quantities import Vector
 from raftalloc.replay.workload import Submission
 
 TYPES: Final = {

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.client.packing import pack, unpack
-from raftalloc.core import rejections
+from raftalloc.core.model import rejections
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.replay.connection import Connection
 from raftalloc.replay.fleet import NodeSpec

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftalloc.core.commands import (
+from raftalloc.core.model.commands import (
     BACKFILL_NAMES,
     BACKFILLS,
     BEST_FIT,
@@ -25,7 +25,7 @@ from raftalloc.core.commands import (
     PRIORITY_WITH_FAIRSHARE,
     SetQueue,
 )
-from raftalloc.core.quantities import scale_of
+from raftalloc.core.model.quantities import scale_of
 
 MS_PER_MINUTE: Final = 60_000
 

@@ -13,8 +13,9 @@ from time import perf_counter
 from typing import Final
 
 from raftalloc.analytics.tally import Tally
-from raftalloc.core import codec, invariants, machine
-from raftalloc.core.commands import (
+from raftalloc.core import invariants, machine
+from raftalloc.core.codec import entries
+from raftalloc.core.model.commands import (
     LOWER_PRIORITY,
     Allocate,
     Asked,
@@ -24,8 +25,8 @@ from raftalloc.core.commands import (
     SetQueue,
     Tick,
 )
-from raftalloc.core.records import GRANTED
-from raftalloc.core.state import State
+from raftalloc.core.model.records import GRANTED
+from raftalloc.core.state.root import State
 from raftalloc.replay.fleet import NodeSpec
 from raftalloc.replay.losses import ASK, Losses, OnPreempt
 from raftalloc.replay.report import Facts
@@ -61,7 +62,7 @@ class EmbeddedReplay:
     ) -> None:
         self.state = State.genesis()
         self.tally = Tally()
-        self.chain = codec.CHAIN_START
+        self.chain = entries.CHAIN_START
         self.index = 0
         self.events = 0
         self.submitted = 0
@@ -98,7 +99,7 @@ class EmbeddedReplay:
             "entries": self.index,
             "events": self.events,
             "chain": self.chain.hex(),
-            "digest": codec.content_digest(self.state),
+            "digest": entries.content_digest(self.state),
         }
         if self.losses is not None:
             extras["restarted"] = self.losses.restarts
@@ -127,15 +128,15 @@ class EmbeddedReplay:
     def verify(self) -> list[str]:
         """What does not hold: conservation, and that the kept blocks fold into this very state."""
         violations = invariants.check(self.state)
-        folded, chain = State.genesis(), codec.CHAIN_START
+        folded, chain = State.genesis(), entries.CHAIN_START
         for data in self.blocks:
-            block = codec.decode_block(data)
-            chain = codec.next_chain(chain, block.index, block.entry, block.events)
+            block = entries.decode_block(data)
+            chain = entries.next_chain(chain, block.index, block.entry, block.events)
             if chain != block.chain:
                 violations.append(f"the chain breaks at index {block.index}")
-            events = codec.decode_events(block.events)
+            events = entries.decode_events(block.events)
             machine.fold(folded, events, index=block.index, at_ms=block.at_ms)
-        if codec.content_digest(folded) != codec.content_digest(self.state):
+        if entries.content_digest(folded) != entries.content_digest(self.state):
             violations.append("the events do not fold into the state that they left")
         return violations
 
@@ -200,13 +201,13 @@ class EmbeddedReplay:
         self.index += 1
         self.at_ms = at_ms
         asked = tuple(Asked(command) for command in commands)
-        entry = codec.encode_entry(Entry(at_ms, PROPOSER, asked))
-        applied = machine.apply(self.state, codec.decode_entry(entry), self.index)
-        events = codec.encode_events(applied.happened)
-        self.chain = codec.next_chain(self.chain, self.index, entry, events)
+        entry = entries.encode_entry(Entry(at_ms, PROPOSER, asked))
+        applied = machine.apply(self.state, entries.decode_entry(entry), self.index)
+        events = entries.encode_events(applied.happened)
+        self.chain = entries.next_chain(self.chain, self.index, entry, events)
         if self._keep_blocks:
-            block = codec.Block(self.index, at_ms, entry, events, self.chain)
-            self.blocks.append(codec.encode_block(block))
+            block = entries.Block(self.index, at_ms, entry, events, self.chain)
+            self.blocks.append(entries.encode_block(block))
         self.events += len(applied.happened)
         self.tally.add(at_ms, applied.happened, counts)
         if self.losses is not None:

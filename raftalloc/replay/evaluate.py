@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import codec
-from raftalloc.core.commands import ORDER_NAMES, POLICY_NAMES
-from raftalloc.core.rejections import UNKNOWN_QUOTA
+from raftalloc.core.codec import entries
+from raftalloc.core.model.commands import ORDER_NAMES, POLICY_NAMES
+from raftalloc.core.model.rejections import UNKNOWN_QUOTA
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.replay.evaluation import LivedRun, OtherRun
 from raftalloc.replay.following import Following
@@ -14,7 +14,7 @@ from raftalloc.replay.following import Following
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
     from raftalloc.replay.evaluation import Change
     from raftalloc.replay.history import History
 
@@ -53,7 +53,7 @@ async def evaluate(
     async for block in history.blocks(first_index):
         if block.index > last:
             break
-        happened = codec.decode_events(block.events)
+        happened = entries.decode_events(block.events)
         lived.take(block, happened)
         other.take(block, happened)
         first_ms = first_ms or block.at_ms
@@ -88,4 +88,4 @@ async def evaluate(
 
 
 def _copy(state: State) -> State:
-    return codec.decode_state(codec.encode_state(state))
+    return entries.decode_state(entries.encode_state(state))

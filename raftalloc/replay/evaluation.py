@@ -17,9 +17,9 @@ import heapq
 from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import codec, machine, views
-from raftalloc.core.allowance import ANY_VERSION
-from raftalloc.core.commands import (
+from raftalloc.core import machine
+from raftalloc.core.codec import entries
+from raftalloc.core.model.commands import (
     LEAVE,
     Allocate,
     ApplyQuotas,
@@ -34,7 +34,9 @@ from raftalloc.core.commands import (
     SetQueue,
     Tick,
 )
-from raftalloc.core.events import Granted, Queued
+from raftalloc.core.model.events import Granted, Queued
+from raftalloc.core.model.quota_spec import ANY_VERSION
+from raftalloc.core.query import views
 from raftalloc.errors import DataDirectoryError
 from raftalloc.replay.account import Account
 from raftalloc.replay.again import Again
@@ -44,9 +46,9 @@ from raftalloc.replay.trial import QuotaFigures, Trial
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.events import Happened
-    from raftalloc.core.records import Outcome
-    from raftalloc.core.state import State
+    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.records import Outcome
+    from raftalloc.core.state.root import State
     from raftalloc.replay.following import Following
 
 PROPOSER: Final = "evaluation"
@@ -77,14 +79,14 @@ class LivedRun:
         self.account = Account(state)
         self.quota = QuotaFigures(quota)
 
-    def take(self, block: codec.Block, happened: Sequence[Happened]) -> None:
+    def take(self, block: entries.Block, happened: Sequence[Happened]) -> None:
         """An entry and its events. Raises DataDirectoryError where the chain does not continue."""
-        self.chain = codec.next_chain(self.chain, block.index, block.entry, block.events)
+        self.chain = entries.next_chain(self.chain, block.index, block.entry, block.events)
         if self.chain != block.chain:
             raise DataDirectoryError(f"the log is damaged or not whole at index {block.index}")
         machine.fold(self.state, happened, index=block.index, at_ms=block.at_ms)
         if not is_skipped(happened):
-            self.account.add(codec.decode_entry(block.entry), happened)
+            self.account.add(entries.decode_entry(block.entry), happened)
             self.quota.add(self.state, happened)
 
     def finish(self, at_ms: int) -> None:
@@ -114,7 +116,7 @@ class OtherRun:
         self._later_count = 0
         self.quota = QuotaFigures(change.trial.quota if change.trial else "")
 
-    def take(self, block: codec.Block, happened: Sequence[Happened]) -> None:
+    def take(self, block: entries.Block, happened: Sequence[Happened]) -> None:
         """An entry of the log, and what happened then."""
         if is_skipped(happened):
             if not self.diverged_at:
@@ -122,7 +124,7 @@ class OtherRun:
                 self.chain = block.chain
             return
         self._again.lived(happened)
-        entry = codec.decode_entry(block.entry)
+        entry = entries.decode_entry(block.entry)
         if self._set_up(block.index, entry):
             self._diverge(block.index)
         if self.diverged_at:
@@ -141,7 +143,7 @@ class OtherRun:
         decided = Entry(entry.at_ms, entry.proposer, tuple(one for _, one in kept))
         applied, data, events = self._apply(decided, index)
         if not self.diverged_at:
-            self.chain = codec.next_chain(self.chain, index, data, events)
+            self.chain = entries.next_chain(self.chain, index, data, events)
             if data != block.entry or events != block.events:
                 self._diverge(block.index)
         self._learn(kept, applied, happened)
@@ -157,13 +159,13 @@ class OtherRun:
 
     def _apply(self, entry: Entry, index: int) -> tuple[machine.Applied, bytes, bytes]:
         """As on a replica, through the bytes; and count."""
-        data = codec.encode_entry(entry)
-        applied = machine.apply(self.state, codec.decode_entry(data), index)
+        data = entries.encode_entry(entry)
+        applied = machine.apply(self.state, entries.decode_entry(data), index)
         self.account.add(entry, applied.happened)
         self.quota.add(self.state, applied.happened)
         if self.diverged_at:
             self._schedule(applied.happened, entry.at_ms)
-        return applied, data, codec.encode_events(applied.happened)
+        return applied, data, entries.encode_events(applied.happened)
 
     def _until(self, at_ms: int) -> None:
         """Whatever is due before: what follows from grants that came at another time, and ticks."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 from typing import Final
 
-from raftalloc.core.quantities import (
+from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     DEVICE_UNITS,
     DEVICES_PER_NODE_MAX,

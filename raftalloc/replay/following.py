@@ -9,9 +9,9 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import codec
-from raftalloc.core.commands import Allocate, ApplyQuotas, Reserve, Tick
-from raftalloc.core.events import (
+from raftalloc.core.codec import entries
+from raftalloc.core.model.commands import Allocate, ApplyQuotas, Reserve, Tick
+from raftalloc.core.model.events import (
     Answered,
     EntrySkipped,
     Granted,
@@ -23,8 +23,8 @@ from raftalloc.core.events import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.commands import Asked
-    from raftalloc.core.events import Happened
+    from raftalloc.core.model.commands import Asked
+    from raftalloc.core.model.events import Happened
 
 _ATTEMPTS: Final = ("KEY_EXPIRED", "KEY_REUSED", "KEYS_EXHAUSTED")
 """Refusals of an attempt, not of what it asks."""
@@ -42,9 +42,9 @@ class Following:
         self._idle: dict[tuple[int, int], None] = {}
         self._bases: list[int] = []
 
-    def take(self, block: codec.Block) -> Sequence[Happened]:
+    def take(self, block: entries.Block) -> Sequence[Happened]:
         """One entry and its events; answers these."""
-        happened = codec.decode_events(block.events)
+        happened = entries.decode_events(block.events)
         effects: dict[int, bool] = {}
         for item in happened:
             event = item.event
@@ -60,7 +60,7 @@ class Following:
         if is_skipped(happened):
             return happened
         refused = {item.cause for item in happened if type(item.event) is Refused}
-        for row, asked in enumerate(codec.decode_entry(block.entry).asked):
+        for row, asked in enumerate(entries.decode_entry(block.entry).asked):
             self._note(block, row, asked, has_effect=effects.get(row, False), refused=refused)
         return happened
 
@@ -87,7 +87,7 @@ class Following:
             self._bases.append(number)
 
     def _note(
-        self, block: codec.Block, row: int, asked: Asked, *, has_effect: bool, refused: set[int]
+        self, block: entries.Block, row: int, asked: Asked, *, has_effect: bool, refused: set[int]
     ) -> None:
         command = asked.command
         allocation_id = getattr(command, "allocation_id", 0)

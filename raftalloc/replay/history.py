@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftalloc.api.v1 import admin_pb2, events_pb2
-from raftalloc.core import codec
-from raftalloc.core.state import State
+from raftalloc.core.codec import entries
+from raftalloc.core.state.root import State
 from raftalloc.errors import Compacted, InvalidRequest
 from raftalloc.service.retention import first_since
 from raftalloc.service.rewind import MissingBlocks, Rewound
@@ -42,7 +42,7 @@ class History(Protocol):
     async def start(self, index: int, time_ms: int) -> Start:
         """The state at an index, or at the last that is not later than a time; neither: the oldest there is."""
 
-    def blocks(self, after_index: int) -> AsyncIterator[codec.Block]:
+    def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
         """Every block behind an index, in order."""
 
     async def close(self) -> None:
@@ -67,7 +67,7 @@ class DirectoryHistory:
         """The time of the last entry: what counts back from now does so from there."""
         _, head = await self._store.bounds()
         last = await self._store.read(head, 1)
-        return codec.decode_block(last[0][1]).at_ms if last else 0
+        return entries.decode_block(last[0][1]).at_ms if last else 0
 
     async def start(self, index: int, time_ms: int) -> Start:
         """From the snapshots, and the blocks behind."""
@@ -96,12 +96,12 @@ class DirectoryHistory:
             raise Compacted(index, lowest) from missing
         return Start(rewound.state, rewound.chain)
 
-    async def blocks(self, after_index: int) -> AsyncIterator[codec.Block]:
+    async def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
         """Page by page."""
         position = after_index + 1
         while page := await self._store.read(position, PAGE_BLOCKS):
             for _, data in page:
-                yield codec.decode_block(data)
+                yield entries.decode_block(data)
             position = page[-1][0] + 1
 
     async def close(self) -> None:
@@ -113,8 +113,8 @@ class DirectoryHistory:
         lowest = await self._store.read(0, 1)
         if not lowest:
             return True
-        block = codec.decode_block(lowest[0][1])
-        first = codec.next_chain(codec.CHAIN_START, block.index, block.entry, block.events)
+        block = entries.decode_block(lowest[0][1])
+        first = entries.next_chain(entries.CHAIN_START, block.index, block.entry, block.events)
         return block.chain == first
 
 
@@ -131,7 +131,7 @@ class GroupHistory:
             return await self._made_again(index, time_ms)
         page = await self._client.events.read_blocks(events_pb2.ReadBlocksRequest(page_size=1))
         if page.from_the_first:
-            return Start(State.genesis(), codec.CHAIN_START)
+            return Start(State.genesis(), entries.CHAIN_START)
         try:
             return await self._made_again(page.lowest_index, 0)
         except Compacted as gone:
@@ -150,10 +150,10 @@ class GroupHistory:
             if request.offset >= answer.total_bytes:
                 break
         if not answer.index:
-            return Start(State.genesis(), codec.CHAIN_START)
-        return Start(codec.decode_state(b"".join(parts)), bytes.fromhex(answer.chain_digest))
+            return Start(State.genesis(), entries.CHAIN_START)
+        return Start(entries.decode_state(b"".join(parts)), bytes.fromhex(answer.chain_digest))
 
-    async def blocks(self, after_index: int) -> AsyncIterator[codec.Block]:
+    async def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
         """Page by page, up to what was the head when the first was read."""
         position, head = after_index + 1, INDEX_MAX
         while position <= head:
@@ -162,7 +162,7 @@ class GroupHistory:
             head = min(head, page.head_index)
             for each in page.blocks:
                 if each.index <= head:
-                    yield codec.decode_block(each.block)
+                    yield entries.decode_block(each.block)
             position = page.next_index
 
     async def close(self) -> None:

@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal
 
-from raftalloc.core.commands import Allocate
-from raftalloc.core.events import PREEMPTED, Ended, Granted, Happened
-from raftalloc.core.quantities import Vector
+from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.events import PREEMPTED, Ended, Granted, Happened
+from raftalloc.core.model.quantities import Vector
 from raftalloc.replay.workload import WAIT_MS, Submission
 
 OnPreempt = Literal["ask", "requeue", "end"]

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.core.commands import Allocate
+from raftalloc.core.model.commands import Allocate
 from raftalloc.replay.connection import Connection
 from raftalloc.replay.workload import Submission, Workload
 

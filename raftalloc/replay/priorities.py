@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftalloc.core.commands import CRITICAL, HIGH, LOW, MEDIUM, PRIORITY_NAMES
+from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, MEDIUM, PRIORITY_NAMES
 from raftalloc.replay.table import Row
 
 _BY_NAME: Final = {name: value for value, name in PRIORITY_NAMES.items()}

@@ -16,12 +16,20 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftalloc.core.commands import FGD, POLICY_NAMES, Allocate, Asked, Command, Entry, RegisterNode
-from raftalloc.core.events import Happened, WorkloadSet
 from raftalloc.core.machine import apply, fold
-from raftalloc.core.quantities import GPU
-from raftalloc.core.state import State
-from raftalloc.core.terms import Typical
+from raftalloc.core.model.commands import (
+    FGD,
+    POLICY_NAMES,
+    Allocate,
+    Asked,
+    Command,
+    Entry,
+    RegisterNode,
+)
+from raftalloc.core.model.events import Happened, WorkloadSet
+from raftalloc.core.model.placement_spec import Typical
+from raftalloc.core.model.quantities import GPU
+from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.fleet import NodeSpec
 from raftalloc.replay.trace import Task

@@ -7,8 +7,8 @@ from typing import Final
 
 from raftalloc.analytics.tally import Tally
 from raftalloc.analytics.usage import MILLION
-from raftalloc.core.commands import PRIORITY_NAMES
-from raftalloc.core.quantities import GPU
+from raftalloc.core.model.commands import PRIORITY_NAMES
+from raftalloc.core.model.quantities import GPU
 
 PERCENTS: Final = (50, 90, 99)
 

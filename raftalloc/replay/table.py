@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 
-from raftalloc.core.quantities import NAME_BYTES_MAX
+from raftalloc.core.model.quantities import NAME_BYTES_MAX
 from raftalloc.errors import InvalidRequest
 
 MILLISECONDS_MAX = 1 << 50

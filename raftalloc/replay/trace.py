@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from raftalloc.core.quantities import (
+from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     DEVICE_UNITS,
     DEVICES_PER_NODE_MAX,

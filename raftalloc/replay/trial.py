@@ -7,11 +7,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.analytics.waits import Waits
-from raftalloc.core.adjustments import AdjustmentEnded, QuotaAdjusted
-from raftalloc.core.commands import ApplyQuotas
-from raftalloc.core.events import Granted
-from raftalloc.core.quantities import scale_of
-from raftalloc.core.quota_changes import as_it_is, ruled
+from raftalloc.core.decide.quotas import as_it_is, ruled
+from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
+from raftalloc.core.model.commands import ApplyQuotas
+from raftalloc.core.model.events import Granted
+from raftalloc.core.model.quantities import scale_of
 from raftalloc.server import convert_adjustments
 from raftalloc.server.render_events import detail_json
 
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.api.v1 import quotas_pb2
-    from raftalloc.core.adjustments import Adjustment
-    from raftalloc.core.events import Happened
-    from raftalloc.core.state import State
+    from raftalloc.core.model.adjustments import Adjustment
+    from raftalloc.core.model.events import Happened
+    from raftalloc.core.state.root import State
 
 TOLD_MAX: Final = 1_000
 """Firings and ends that a report lists; the rest is counted."""

@@ -9,8 +9,8 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from raftalloc.core.commands import COUNT_MAX, Allocate
-from raftalloc.core.quantities import DURATION_MS_MAX
+from raftalloc.core.model.commands import COUNT_MAX, Allocate
+from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.replay.trace import Task
 
 NO_DEMAND: Final = "NO_DEMAND"

@@ -14,13 +14,14 @@ import numpy as np
 
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.core import varints, views
-from raftalloc.core.commands import Allocate, Asked, Release, Renew
-from raftalloc.core.distinct import distinct
-from raftalloc.core.happenings import Answers, Outcomes
-from raftalloc.core.places import PLACES_MAX, Place
-from raftalloc.core.records import DONE, GRANTED, REJECTED
-from raftalloc.core.telling import as_told
+from raftalloc.core.columnar import varints
+from raftalloc.core.columnar.unique import distinct
+from raftalloc.core.encoding.results import Answers, Outcomes
+from raftalloc.core.model.commands import Allocate, Asked, Release, Renew
+from raftalloc.core.model.records import DONE, GRANTED, REJECTED
+from raftalloc.core.query import views
+from raftalloc.core.query.rejection_details import as_told
+from raftalloc.core.state.fleet import PLACES_MAX, Place
 from raftalloc.server import render
 from raftalloc.server.outcomes import allocate_response
 from raftalloc.server.packed import Rows
@@ -29,10 +30,10 @@ from raftalloc.server.status import ERROR, detail_of, rejected, status_of
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftalloc.core.columns import Column
-    from raftalloc.core.fleet import Mask
-    from raftalloc.core.records import Outcome
-    from raftalloc.core.state import State
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.model.records import Outcome
+    from raftalloc.core.state.fleet import Mask
+    from raftalloc.core.state.root import State
     from raftalloc.service.submit import Answer
 
 IN_OTHERS: Final = -1

@@ -11,7 +11,7 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.quantities import (
+from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     BASE_KINDS,
     DURATION_MS_MAX,

@@ -11,7 +11,7 @@ import gc
 import threading
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.kernel import KERNEL
+from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.memory import let_go
 from raftalloc.telemetry.logs import get_logger
 

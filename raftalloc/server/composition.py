@@ -10,8 +10,8 @@ from contextlib import AsyncExitStack
 from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import views
-from raftalloc.core.events import NODE_STATE_NAMES
+from raftalloc.core.model.events import NODE_STATE_NAMES
+from raftalloc.core.query import views
 from raftalloc.errors import RaftallocError, ReplicaFailed
 from raftalloc.server.backend import Backend
 from raftalloc.server.convert_terms import preference_of

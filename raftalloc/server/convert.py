@@ -13,12 +13,10 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.unparsed import first_unknown
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.core import commands
-from raftalloc.core.calendars import PERIOD_NAMES
-from raftalloc.core.constraints import contradictory
-from raftalloc.core.past import HALF_LIFE_MS_MIN, PAST_WEIGHT_MAX
-from raftalloc.core.promises import PROMISES_MAX
-from raftalloc.core.quantities import (
+from raftalloc.core.model import commands
+from raftalloc.core.model.calendars import PERIOD_NAMES
+from raftalloc.core.model.constraints import contradictory
+from raftalloc.core.model.quantities import (
     DEVICE_UNITS,
     DEVICES_PER_NODE_MAX,
     DURATION_MS_MAX,
@@ -28,6 +26,8 @@ from raftalloc.core.quantities import (
     Vector,
     text_of,
 )
+from raftalloc.core.state.planned_starts import PROMISES_MAX
+from raftalloc.core.state.usage_history import HALF_LIFE_MS_MIN, PAST_WEIGHT_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert_terms
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.client.adjustments import COOLDOWN_MS
-from raftalloc.core.adjustments import (
+from raftalloc.core.model.adjustments import (
     BORROWING,
     BY_MAX,
     CONDITIONS_MAX,
@@ -23,8 +23,8 @@ from raftalloc.core.adjustments import (
     Adjustment,
     Condition,
 )
-from raftalloc.core.commands import WEIGHT_MAX
-from raftalloc.core.quantities import AMOUNT_MAX, DURATION_MS_MAX, KINDS_MAX, Vector
+from raftalloc.core.model.commands import WEIGHT_MAX
+from raftalloc.core.model.quantities import AMOUNT_MAX, DURATION_MS_MAX, KINDS_MAX, Vector
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.api.v1 import quotas_pb2
-    from raftalloc.core.allowance import Allowance
+    from raftalloc.core.model.quota_spec import Allowance
 
 _WAITING_MAX: Final = 1 << 30
 _SHARE_MAX: Final = 100 * ONE

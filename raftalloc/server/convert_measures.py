@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.commands import MeasureNode
-from raftalloc.core.measures import FULL
-from raftalloc.core.quantities import KINDS_MAX, NODE, Vector, scope_of
+from raftalloc.core.model.commands import MeasureNode
+from raftalloc.core.model.quantities import KINDS_MAX, NODE, Vector, scope_of
+from raftalloc.core.state.node_load import FULL
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert
 from raftalloc.service.reports import VALID_MS

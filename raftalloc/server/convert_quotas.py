@@ -5,8 +5,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
-from raftalloc.core import commands
-from raftalloc.core.allowance import (
+from raftalloc.core.model import commands
+from raftalloc.core.model.calendars import DAY_MS
+from raftalloc.core.model.commands import DelegateBudget
+from raftalloc.core.model.periods import (
+    ALL,
+    AMOUNT_S_MAX,
+    PERIOD_NAMES,
+    ROLLING,
+    ROLLING_MS_MAX,
+    ROLLING_MS_MIN,
+    WARNINGS,
+)
+from raftalloc.core.model.quantities import KINDS_MAX, KINDS_PER_REQUEST_MAX, is_kind
+from raftalloc.core.model.quota_spec import (
     ANY_VERSION,
     BUDGETS_MAX,
     REFUSE,
@@ -16,23 +28,7 @@ from raftalloc.core.allowance import (
     Budget,
     QuotaNode,
 )
-from raftalloc.core.calendars import DAY_MS
-from raftalloc.core.commands import DelegateBudget
-from raftalloc.core.periods import (
-    ALL,
-    AMOUNT_S_MAX,
-    PERIOD_NAMES,
-    ROLLING,
-    ROLLING_MS_MAX,
-    ROLLING_MS_MIN,
-    WARNINGS,
-)
-from raftalloc.core.quantities import (
-    KINDS_MAX,
-    KINDS_PER_REQUEST_MAX,
-    is_kind,
-)
-from raftalloc.core.quotas import DEFAULT, ROOT
+from raftalloc.core.state.quotas import DEFAULT, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert, convert_adjustments
 

@@ -5,8 +5,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.config.source import WEIGHT_MAX
-from raftalloc.core import commands, terms
-from raftalloc.core.terms import NO_TERMS, Affinity, Alternative, Spread, Terms, Toleration
+from raftalloc.core.model import commands, placement_spec
+from raftalloc.core.model.placement_spec import (
+    NO_TERMS,
+    Affinity,
+    Alternative,
+    Spread,
+    Terms,
+    Toleration,
+)
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks
 
@@ -14,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from raftalloc.api.v1 import types_pb2
-    from raftalloc.core.quantities import Vector
+    from raftalloc.core.model.quantities import Vector
 
     Demand = Callable[[Mapping[str, int], Sequence[str]], tuple[Vector, tuple[str, ...]]]
 
@@ -67,8 +74,8 @@ def preference_of(text: str) -> Preference:
 
 def _check_gang(message: types_pb2.Terms, count: int, *, gang: bool) -> None:
     checks.whole("terms.gang_min", message.gang_min, 0, count)
-    if message.gang_layout not in terms.GANG_LAYOUT_NAMES:
-        known = ", ".join(terms.GANG_LAYOUT_NAMES.values())
+    if message.gang_layout not in placement_spec.GANG_LAYOUT_NAMES:
+        known = ", ".join(placement_spec.GANG_LAYOUT_NAMES.values())
         problem = f"{message.gang_layout} is not known"
         raise InvalidRequest("terms.gang_layout", problem, f"there are {known}")
     if gang and count > 1:
@@ -88,8 +95,8 @@ def _scorers(scorers: Mapping[str, int]) -> tuple[tuple[str, int], ...]:
     return tuple(sorted(scorers.items()))
 
 
-def _labels(labels: Mapping[str, str]) -> tuple[terms.Label, ...]:
-    for key in terms.IMPLIED_LABELS:
+def _labels(labels: Mapping[str, str]) -> tuple[placement_spec.Label, ...]:
+    for key in placement_spec.IMPLIED_LABELS:
         if key in labels:
             problem = "every allocation has it by itself"
             raise InvalidRequest(f"terms.labels.{key}", problem, "choose another key")
@@ -107,7 +114,9 @@ def _tolerations(message: types_pb2.Terms) -> Iterator[Toleration]:
         yield Toleration(checks.name(f"{field}.key", each.key), values)
 
 
-def _label(field: str, each: types_pb2.Terms.Spread | types_pb2.Terms.Affinity) -> terms.Label:
+def _label(
+    field: str, each: types_pb2.Terms.Spread | types_pb2.Terms.Affinity
+) -> placement_spec.Label:
     key = checks.required_name(f"{field}.label_key", each.label_key)
     return key, checks.name(f"{field}.label_value", each.label_value)
 
@@ -121,7 +130,7 @@ def _spread(message: types_pb2.Terms) -> Iterator[Spread]:
 
 
 def _affinity(message: types_pb2.Terms) -> Iterator[Affinity]:
-    hard: dict[tuple[str, terms.Label], tuple[bool, int]] = {}
+    hard: dict[tuple[str, placement_spec.Label], tuple[bool, int]] = {}
     for row, each in enumerate(message.affinity):
         field = f"terms.affinity[{row}]"
         found = Affinity(

@@ -5,24 +5,26 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.core import charging, explain, records, views
-from raftalloc.core.certificates import certify
-from raftalloc.core.codec import decode_block
-from raftalloc.core.commands import POLICY_NAMES, Origin
-from raftalloc.core.explain_moves import explain_move
-from raftalloc.core.periods import text_of_time
-from raftalloc.core.quantities import text_of, unit_of
-from raftalloc.core.queue_events import Preempting
-from raftalloc.core.quotas import ROOT
-from raftalloc.core.requests import as_queued
+from raftalloc.core.codec.entries import decode_block
+from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.model import records
+from raftalloc.core.model.commands import POLICY_NAMES, Origin
+from raftalloc.core.model.events import Preempting
+from raftalloc.core.model.periods import text_of_time
+from raftalloc.core.model.quantities import text_of, unit_of
+from raftalloc.core.query import explain, views
+from raftalloc.core.query.blockers import certify
+from raftalloc.core.query.explain_migration import explain_move
+from raftalloc.core.quota import checks
+from raftalloc.core.state.quotas import ROOT
 from raftalloc.server import render
 from raftalloc.service.decisions import decision
 
 if TYPE_CHECKING:
-    from raftalloc.core.commands import Allocate, Migrate
-    from raftalloc.core.comparing import Candidate
-    from raftalloc.core.events import Queued
-    from raftalloc.core.state import State
+    from raftalloc.core.model.commands import Allocate, Migrate
+    from raftalloc.core.model.events import Queued
+    from raftalloc.core.query.node_comparison import Candidate
+    from raftalloc.core.state.root import State
     from raftalloc.service.decisions import Decision
 
 _WORDS: Final = {
@@ -37,11 +39,11 @@ _WORDS: Final = {
     records.ATTRIBUTE: "give the nodes the attribute {subject}",
 }
 _OF_RULES: Final = {
-    charging.BORROWING: "let the quota {subject} borrow {amount} more",
-    charging.ALLOCATIONS: "let the quota {subject} have {allocations} more at a time",
-    charging.AGENT: "raise what the quota {subject} allows each agent by {amount}",
-    charging.AGENT_ALLOCATIONS: "let each agent of the quota {subject} have {allocations} more at a time",
-    charging.DELEGATION: "hand on {amount} more of the budget of {subject}",
+    checks.BORROWING: "let the quota {subject} borrow {amount} more",
+    checks.ALLOCATIONS: "let the quota {subject} have {allocations} more at a time",
+    checks.AGENT: "raise what the quota {subject} allows each agent by {amount}",
+    checks.AGENT_ALLOCATIONS: "let each agent of the quota {subject} have {allocations} more at a time",
+    checks.DELEGATION: "hand on {amount} more of the budget of {subject}",
 }
 """Of a quota whose rule is another than its limit or its budget."""
 _OF_ROOT: Final = "raise the nominal quota of {subject} by {amount}"
@@ -100,7 +102,7 @@ def _change(change: records.Change) -> allocator_pb2.Change:
     text = text_of_time if change.what == records.RAISE_BUDGET else text_of
     amount = f"{text(kind, change.amount)} of {kind} ({unit_of(kind)})" if kind else ""
     words = _OF_RULES.get(change.rule, _WORDS[change.what])
-    if change.rule == charging.BORROWING and change.subject == ROOT:
+    if change.rule == checks.BORROWING and change.subject == ROOT:
         words = _OF_ROOT
     allocations = f"{change.amount} allocation{'s' * (change.amount > 1)}"
     message = words.format(

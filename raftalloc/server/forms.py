@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.packing import form_of
-from raftalloc.core import commands
-from raftalloc.core.blocks import COMMANDS, Columns, of_records
+from raftalloc.core.encoding.blocks import COMMANDS, Columns, of_records
+from raftalloc.core.model import commands
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client import quota_rules
-from raftalloc.core import commands
-from raftalloc.core.calendars import PERIOD_NAMES
-from raftalloc.core.quotas import DEFAULT, QUOTA_DEPTH_MAX, ROOT
+from raftalloc.core.model import commands
+from raftalloc.core.model.calendars import PERIOD_NAMES
+from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import convert_quotas
 

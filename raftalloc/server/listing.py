@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.core import views
-from raftalloc.core.held import Held
+from raftalloc.core.query import views
+from raftalloc.core.query.allocation_columns import Held
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, render
 from raftalloc.server.checks import PAGE_MAX
@@ -18,9 +18,9 @@ from raftalloc.server.render_columns import fill_columns
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftalloc.core.columns import Column
-    from raftalloc.core.records import Waiting
-    from raftalloc.core.state import State
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.model.records import Waiting
+    from raftalloc.core.state.root import State
 
 _STATES: Final = (
     types_pb2.Allocation.STATE_UNSPECIFIED,

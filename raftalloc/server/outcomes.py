@@ -6,16 +6,17 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.core import records, views
-from raftalloc.core.commands import Allocate
-from raftalloc.core.telling import as_told
+from raftalloc.core.model import records
+from raftalloc.core.model.commands import Allocate
+from raftalloc.core.query import views
+from raftalloc.core.query.rejection_details import as_told
 from raftalloc.server import render
 from raftalloc.server.status import rejection_message
 
 if TYPE_CHECKING:
     from raftalloc.api.v1 import types_pb2
-    from raftalloc.core.commands import Asked
-    from raftalloc.core.state import State
+    from raftalloc.core.model.commands import Asked
+    from raftalloc.core.state.root import State
     from raftalloc.service.submit import Answer
 
 

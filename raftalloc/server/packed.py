@@ -16,13 +16,13 @@ from google.protobuf.message import DecodeError
 
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.core import varints
-from raftalloc.core.blocks import COMMANDS, ORIGINS, Asks, Columns
-from raftalloc.core.blocks import Rows as Records
-from raftalloc.core.codec import BLOCK_MIN
-from raftalloc.core.columns import are_within, bounds, repeated
-from raftalloc.core.commands import Allocate, Asked, Origin, Release, Renew
-from raftalloc.core.quantities import DURATION_MS_MAX
+from raftalloc.core.codec.entries import BLOCK_MIN
+from raftalloc.core.columnar import varints
+from raftalloc.core.columnar.columns import are_within, bounds, repeated
+from raftalloc.core.encoding.blocks import COMMANDS, ORIGINS, Asks, Columns
+from raftalloc.core.encoding.blocks import Rows as Records
+from raftalloc.core.model.commands import Allocate, Asked, Origin, Release, Renew
+from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.server import checks, convert
 from raftalloc.server.forms import BATCH_MAX, FORMS_MAX, few_members, unnamed
@@ -31,8 +31,8 @@ from raftalloc.server.rpc import parsed
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.columns import Column
-    from raftalloc.core.commands import Command
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.model.commands import Command
     from raftalloc.server.forms import Forms
     from raftalloc.server.roles import Roles
 

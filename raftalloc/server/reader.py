@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from raftalloc.api.v1.ledger_pb2 import ReportRequest
-from raftalloc.core.codec import content_digest
+from raftalloc.core.codec.entries import content_digest
 from raftalloc.server.convert_terms import Preference, preference_of
 from raftalloc.server.explaining import explain_decision
 from raftalloc.server.reporting import Report

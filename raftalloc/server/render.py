@@ -12,22 +12,17 @@ from raftalloc.api.v1 import (
     types_pb2,
     usage_pb2,
 )
-from raftalloc.core import charging, records, rejections
-from raftalloc.core.events import (
-    CORDONED,
-    DRAINING,
-    LOST,
-    READY,
-)
-from raftalloc.core.periods import text_of_time
-from raftalloc.core.quantities import scale_of, text_of, unit_of
-from raftalloc.core.queue_events import QueueSet
+from raftalloc.core.model import records, rejections
+from raftalloc.core.model.events import CORDONED, DRAINING, LOST, READY, QueueSet
+from raftalloc.core.model.periods import text_of_time
+from raftalloc.core.model.quantities import scale_of, text_of, unit_of
+from raftalloc.core.quota import checks
 from raftalloc.server.status import rejection_message
 from raftalloc.service.forecast import UNKNOWN_BECAUSE
 
 if TYPE_CHECKING:
-    from raftalloc.core.commands import Allocate
-    from raftalloc.core.quantities import Vector
+    from raftalloc.core.model.commands import Allocate
+    from raftalloc.core.model.quantities import Vector
     from raftalloc.service.forecast import Estimate
     from raftalloc.service.query import Past
 
@@ -302,7 +297,7 @@ def explanation(record: records.Explanation, index: int) -> allocator_pb2.Explai
 def blocker(record: records.Blocker) -> allocator_pb2.Blocker:
     """One thing that stands in the way, in words too."""
     subject = record.subject or "the fleet"
-    if record.rule in charging.COUNTED:
+    if record.rule in checks.COUNTED:
         message = f"{subject}: {record.asked} asked, {record.available} more allowed at a time"
     elif not record.kind and record.asked == 1:
         message = _of_nodes(record)
@@ -321,7 +316,7 @@ def blocker(record: records.Blocker) -> allocator_pb2.Blocker:
             )
     else:
         message = f"{subject}: {record.available} of the {record.asked} it would take"
-    if record.rule in (charging.AGENT, charging.AGENT_ALLOCATIONS):
+    if record.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS):
         message += " for this agent"
     return allocator_pb2.Blocker(
         code=record.code,

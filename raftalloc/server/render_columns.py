@@ -7,17 +7,16 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.core.held import Held
-from raftalloc.core.listing import TEXTS, is_usual, listing
+from raftalloc.core.query.allocation_columns import TEXTS, Held, is_usual, listing
 from raftalloc.server import render
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from raftalloc.core.columns import Column
-    from raftalloc.core.listing import Listing
-    from raftalloc.core.records import Waiting
-    from raftalloc.core.state import State
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.model.records import Waiting
+    from raftalloc.core.query.allocation_columns import Listing
+    from raftalloc.core.state.root import State
 
 Message = allocator_pb2.AllocationColumns
 _LENGTH_DELIMITED: Final = 2

@@ -10,17 +10,17 @@ from operator import call
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from raftalloc.api.v1 import events_pb2
-from raftalloc.core import events
-from raftalloc.core.happenings import EVENTS
-from raftalloc.core.layout import Layout
+from raftalloc.core.encoding.layout import Layout
+from raftalloc.core.encoding.results import EVENTS
+from raftalloc.core.model import events
 from raftalloc.service.indexing import about
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from dataclasses import Field
 
-    from raftalloc.core.commands import Constraint
-    from raftalloc.core.quantities import Vector
+    from raftalloc.core.model.commands import Constraint
+    from raftalloc.core.model.quantities import Vector
     from raftalloc.service.query import HistoryRow
     from raftalloc.service.watching import Seen
 

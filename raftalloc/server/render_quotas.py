@@ -6,20 +6,15 @@ from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.core.adjustments import Adjustment
-from raftalloc.core.allowance import (
-    NO_ALLOWANCE,
-    Allowance,
-    Budget,
-    QuotaNode,
-)
-from raftalloc.core.holdings import NO_RULE, AgentUse
-from raftalloc.core.periods import ALL
-from raftalloc.core.quantities import scale_of
-from raftalloc.core.rejections import NUMBER_MAX
+from raftalloc.core.model.adjustments import Adjustment
+from raftalloc.core.model.periods import ALL
+from raftalloc.core.model.quantities import scale_of
+from raftalloc.core.model.quota_spec import NO_ALLOWANCE, Allowance, Budget, QuotaNode
+from raftalloc.core.model.rejections import NUMBER_MAX
+from raftalloc.core.query.agent_usage import NO_RULE, AgentUse
 
 if TYPE_CHECKING:
-    from raftalloc.core import records
+    from raftalloc.core.model import records
 
 
 def allowance(record: Allowance) -> quotas_pb2.Allowance:

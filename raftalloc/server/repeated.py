@@ -24,8 +24,8 @@ from raftalloc.api.v1.allocator_pb2 import (
 )
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.client import packing
-from raftalloc.core import varints
-from raftalloc.core.columns import repeated
+from raftalloc.core.columnar import varints
+from raftalloc.core.columnar.columns import repeated
 from raftalloc.server import convert, packed
 from raftalloc.server.forms import BATCH_MAX
 from raftalloc.server.rpc import parsed
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from raftalloc.core.columns import Column
-    from raftalloc.core.commands import Allocate
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.model.commands import Allocate
     from raftalloc.server.forms import Forms
     from raftalloc.server.roles import Roles
 

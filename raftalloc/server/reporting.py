@@ -13,16 +13,16 @@ from raftalloc.analytics.ledger import GROUPINGS, KIND, NODE, Ledger
 from raftalloc.analytics.opening import open_ledger
 from raftalloc.analytics.rates import MODES, RATE_MAX, SUM, Rates
 from raftalloc.api.v1 import ledger_pb2
-from raftalloc.core import codec
-from raftalloc.core.quantities import scale_of
-from raftalloc.core.quotas import QUOTA_DEPTH_MAX
+from raftalloc.core.codec import entries
+from raftalloc.core.model.quantities import scale_of
+from raftalloc.core.state.quotas import QUOTA_DEPTH_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
 
 RATES_MAX: Final = 1_000
 LEVEL_DEFAULT: Final = 1
@@ -71,8 +71,8 @@ class Report:
         """Blocks that were folded, up to an index."""
         for index, data in blocks:
             if index <= until_index:
-                block = codec.decode_block(data)
-                self._ledger.add(block.at_ms, codec.decode_events(block.events))
+                block = entries.decode_block(data)
+                self._ledger.add(block.at_ms, entries.decode_events(block.events))
                 self._index = index
 
     def close(self, until_ms: int) -> ledger_pb2.ReportResponse:

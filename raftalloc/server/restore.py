@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import codec
+from raftalloc.core.codec import entries
 from raftalloc.errors import DataDirectoryError
 from raftalloc.raft import membership
 from raftalloc.raft.disk import SystemLogDisk
@@ -80,7 +80,7 @@ def restore(
         index=checked.head.index,
         cluster_id=config.cluster_id,
         from_cluster_id=checked.head.cluster_id,
-        content_digest=codec.content_digest(codec.decode_state(checked.state)),
+        content_digest=entries.content_digest(entries.decode_state(checked.state)),
         blocks=checked.blocks,
         first_event=checked.first_event,
         directories=tuple(str(each) for each in directories),
@@ -120,7 +120,7 @@ def _check(path: Path) -> _Checked:
         raise DataDirectoryError(f"{path}: holds no whole state; use another backup")
     if count and chain.hex() != head.chain:
         raise DataDirectoryError(f"{path}: its events do not lead to its state; use another backup")
-    if codec.decode_state(state).index != head.index:
+    if entries.decode_state(state).index != head.index:
         raise DataDirectoryError(f"{path}: its state is of another index; use another backup")
     return _Checked(head, state, count, first)
 
@@ -128,10 +128,10 @@ def _check(path: Path) -> _Checked:
 def _follow(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
     """The chain as of a block, which must continue it; the first one may be any."""
     try:
-        block = codec.decode_block(data)
+        block = entries.decode_block(data)
     except ValueError as error:
         raise DataDirectoryError(f"{path}: the events at index {index}: {error}") from error
-    expected = codec.next_chain(chain, index, block.entry, block.events) if chain else block.chain
+    expected = entries.next_chain(chain, index, block.entry, block.events) if chain else block.chain
     if block.index != index or block.chain != expected:
         raise DataDirectoryError(f"{path}: the events before index {index} are missing")
     return block.chain
@@ -181,4 +181,4 @@ async def _fill(path: Path, checked: _Checked, events_path: str, cluster_id: str
 
 
 def _keys(data: bytes) -> list[str]:
-    return keys_of(codec.decode_events(codec.decode_block(data).events))
+    return keys_of(entries.decode_events(entries.decode_block(data).events))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from grpc import StatusCode
 
 from raftalloc.api.v1 import types_pb2
-from raftalloc.core import rejections
+from raftalloc.core.model import rejections
 from raftalloc.errors import (
     Compacted,
     Forbidden,
@@ -31,7 +31,7 @@ from raftalloc.raft import membership
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftalloc.core.rejections import Rejection
+    from raftalloc.core.model.rejections import Rejection
 
 LEADER: Final = "raftalloc-leader"
 INDEX: Final = "raftalloc-index"

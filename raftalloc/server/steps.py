@@ -8,7 +8,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2, types_pb2
-from raftalloc.core import commands, quota_changes, views
+from raftalloc.core.decide import quotas
+from raftalloc.core.model import commands
+from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import (
     checks,
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sized
 
     from raftalloc.api.v1 import simulation_pb2
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
     from raftalloc.server.convert_terms import Preference
 
 Held = TypeVar(
@@ -106,11 +108,11 @@ def _adjust_quota(given: simulation_pb2.AdjustQuotaStep, state: State) -> comman
     convert.no_surplus(given)
     name = checks.required_name("agent_type", given.agent_type)
     (rule,) = convert_adjustments.adjustments("adjustment", [given.adjustment])
-    node = quota_changes.as_it_is(state, name)
+    node = quotas.as_it_is(state, name)
     if node is None:
         problem = f"there is no quota {checks.shown(name)}"
         raise InvalidRequest("agent_type", problem, "set it in a step before")
-    node = quota_changes.ruled(node, rule)
+    node = quotas.ruled(node, rule)
     convert_adjustments.check_targets("adjustment", node.limits, node.allowance)
     return commands.ApplyQuotas((node,))
 
@@ -118,7 +120,7 @@ def _adjust_quota(given: simulation_pb2.AdjustQuotaStep, state: State) -> comman
 def _change_quota(given: simulation_pb2.ChangeQuotaStep, state: State) -> commands.Command:
     convert.no_surplus(given)
     name = checks.required_name("node.name", given.node.name)
-    known = quota_changes.as_it_is(state, name)
+    known = quotas.as_it_is(state, name)
     node = quotas_pb2.QuotaNode(name=name) if known is None else render_quotas.node(known)
     for at, field in enumerate(given.given):
         _replace(f"given[{at}]", field, node, given.node)

@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, cast
 
 from raftalloc.api.v1 import admin_pb2
-from raftalloc.core.codec import encode_state
-from raftalloc.core.state import State
+from raftalloc.core.codec.entries import encode_state
+from raftalloc.core.state.root import State
 from raftalloc.server import checks, convert
 from raftalloc.server.rpc import Call, dated_table
 from raftalloc.server.servicers.allocator import AllocatorServicer

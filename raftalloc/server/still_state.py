@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.core import views
-from raftalloc.core.codec import CHAIN_START
-from raftalloc.core.rejections import UNKNOWN_ALLOCATION, Rejection
-from raftalloc.core.state import State
+from raftalloc.core.codec.entries import CHAIN_START
+from raftalloc.core.model.rejections import UNKNOWN_ALLOCATION, Rejection
+from raftalloc.core.query import views
+from raftalloc.core.state.root import State
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.commands import Asked
-    from raftalloc.core.records import Allocation, Waiting
+    from raftalloc.core.model.commands import Asked
+    from raftalloc.core.model.records import Allocation, Waiting
 
 
 class StillState:

@@ -6,10 +6,11 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import simulation_pb2
-from raftalloc.core import records, views
-from raftalloc.core.commands import Allocate, Migrate
-from raftalloc.core.held import Grants
-from raftalloc.core.telling import as_told
+from raftalloc.core.model import records
+from raftalloc.core.model.commands import Allocate, Migrate
+from raftalloc.core.query import views
+from raftalloc.core.query.allocation_columns import Grants
+from raftalloc.core.query.rejection_details import as_told
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert, explaining, render, steps
 from raftalloc.server.outcomes import allocate_response
@@ -24,8 +25,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.api.v1 import allocator_pb2, usage_pb2
-    from raftalloc.core.commands import Asked
-    from raftalloc.core.state import State
+    from raftalloc.core.model.commands import Asked
+    from raftalloc.core.state.root import State
     from raftalloc.server.convert_terms import Preference
     from raftalloc.server.rpc import Call
     from raftalloc.server.still_state import StillState

@@ -12,14 +12,15 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 from google.protobuf.message import Message
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, quotas_pb2, reservations_pb2
-from raftalloc.core import commands, views
+from raftalloc.core.model import commands
+from raftalloc.core.query import views
 from raftalloc.server import checks, convert, convert_quotas, render, render_quotas
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from raftalloc.core.records import Outcome
-    from raftalloc.core.state import State
+    from raftalloc.core.model.records import Outcome
+    from raftalloc.core.state.root import State
 
 Request = TypeVar("Request", bound=Message)
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from raftalloc.core import codec
+from raftalloc.core.codec import entries
 from raftalloc.service.gaps import Gap
 from raftalloc.service.indexing import keys_of
 from raftalloc.telemetry.logs import get_logger
@@ -179,7 +179,7 @@ class Backfill:
             if found is None:
                 break
             chain, above = found.chain, index
-            kept.append((index, data, keys_of(codec.decode_events(found.events))))
+            kept.append((index, data, keys_of(entries.decode_events(found.events))))
         if not kept:
             return False
         rest = () if above >= gap.below else (Gap(above, chain, gap.below, gap.below_chain),)
@@ -196,7 +196,7 @@ class Backfill:
         index, chain = gap.below, gap.below_chain  # where nothing of the gap is left
         if blocks:
             try:
-                index, chain = blocks[0][0], codec.decode_block(blocks[0][1]).chain
+                index, chain = blocks[0][0], entries.decode_block(blocks[0][1]).chain
             except (ValueError, TypeError):
                 return False
             if not gap.above < index < gap.below:
@@ -235,13 +235,13 @@ def _give_up(answer: asyncio.Future[dict[str, Any]]) -> None:
         answer.set_exception(TimeoutError("no answer in time"))
 
 
-def _continued(chain: bytes, index: object, data: object) -> codec.Block | None:
+def _continued(chain: bytes, index: object, data: object) -> entries.Block | None:
     """The block, if it is one and stands behind `chain`."""
     if not isinstance(index, int) or not isinstance(data, bytes):
         return None
     try:
-        block = codec.decode_block(data)
-        expected = codec.next_chain(chain, index, block.entry, block.events)
+        block = entries.decode_block(data)
+        expected = entries.next_chain(chain, index, block.entry, block.events)
     except ValueError:
         return None
     return block if block.index == index and block.chain == expected else None

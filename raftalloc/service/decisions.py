@@ -9,38 +9,40 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import codec, machine, views
-from raftalloc.core.budgeting import quota_of
-from raftalloc.core.certificates import certify
-from raftalloc.core.commands import Allocate, Drain, Migrate
-from raftalloc.core.comparing import Candidate, compare
-from raftalloc.core.events import (
+from raftalloc.core import machine
+from raftalloc.core.codec import entries
+from raftalloc.core.decide.allocations import as_queued, ended
+from raftalloc.core.decide.migration import as_request
+from raftalloc.core.evolve.dispatch import evolve
+from raftalloc.core.model.commands import Allocate, Drain, Migrate
+from raftalloc.core.model.events import (
     CORDONED,
     PREEMPTED,
     READY,
     Granted,
     Migrating,
     NodeStateChanged,
+    Preempting,
     Queued,
     Refused,
 )
-from raftalloc.core.evolve import evolve
-from raftalloc.core.explain import explain_queued
-from raftalloc.core.explain_moves import explain_move
-from raftalloc.core.moving import as_request
-from raftalloc.core.queue_events import Preempting
-from raftalloc.core.records import FITS_NOW, Certificate, Explanation
-from raftalloc.core.requests import as_queued, ended
+from raftalloc.core.model.records import FITS_NOW, Certificate, Explanation
+from raftalloc.core.preemption.over_budget import quota_of
+from raftalloc.core.query import views
+from raftalloc.core.query.blockers import certify
+from raftalloc.core.query.explain import explain_queued
+from raftalloc.core.query.explain_migration import explain_move
+from raftalloc.core.query.node_comparison import Candidate, compare
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.core.commands import Asked, Command
-    from raftalloc.core.events import Event
-    from raftalloc.core.fleet import Mask
-    from raftalloc.core.records import Allocation
-    from raftalloc.core.state import State
+    from raftalloc.core.model.commands import Asked, Command
+    from raftalloc.core.model.events import Event
+    from raftalloc.core.model.records import Allocation
+    from raftalloc.core.state.fleet import Mask
+    from raftalloc.core.state.root import State
 
 DECIDING: Final = (Granted, Queued, Refused, Preempting, Migrating)
 _WHICH: Final = (
@@ -69,9 +71,9 @@ class Decision:
     quota: str = ""
 
 
-def decision(state: State, block: codec.Block, sequence: int) -> Decision:
+def decision(state: State, block: entries.Block, sequence: int) -> Decision:
     """Of the event `sequence` of a block. `state`: before the block; it is used up. Raises InvalidRequest."""
-    happened = codec.decode_events(block.events)
+    happened = entries.decode_events(block.events)
     if sequence >= len(happened):
         problem = f"{sequence} is above the last event of index {block.index}"
         raise InvalidRequest("event_sequence", problem, f"there are {len(happened)}, from 0 on")
@@ -79,7 +81,7 @@ def decision(state: State, block: codec.Block, sequence: int) -> Decision:
     # What migrates was decided with the grant of its replacement, just before.
     decided = sequence - isinstance(item.event, Migrating)
     machine.fold(state, happened[:decided], index=block.index, at_ms=block.at_ms)
-    asked = codec.decode_entry(block.entry).asked[item.cause] if item.cause >= 0 else None
+    asked = entries.decode_entry(block.entry).asked[item.cause] if item.cause >= 0 else None
     found = (
         _move(state, happened[decided].event, asked)
         or _forced(state, item.event)

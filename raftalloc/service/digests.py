@@ -24,7 +24,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
     from raftalloc.ports import Clock
     from raftalloc.service.engine import Engine
     from raftalloc.service.recording import Recorded

@@ -20,13 +20,14 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from raftalloc.core import codec, machine
-from raftalloc.core.commands import Renew, Resize
-from raftalloc.core.events import EntrySkipped, Happened
-from raftalloc.core.happenings import Answers, Outcomes
-from raftalloc.core.held import NONE_HELD, Grants
-from raftalloc.core.records import DONE, GRANTED
-from raftalloc.core.state import NewerRules, State
+from raftalloc.core import machine
+from raftalloc.core.codec import entries
+from raftalloc.core.encoding.results import Answers, Outcomes
+from raftalloc.core.model.commands import Renew, Resize
+from raftalloc.core.model.events import EntrySkipped, Happened
+from raftalloc.core.model.records import DONE, GRANTED
+from raftalloc.core.query.allocation_columns import NONE_HELD, Grants
+from raftalloc.core.state.root import NewerRules, State
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
 from raftalloc.service.folding import Tail, any_batch
 from raftalloc.service.gaps import Gaps
@@ -40,9 +41,9 @@ from raftalloc.telemetry.observers import ObserverGuard
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftalloc.core.columns import Column
-    from raftalloc.core.commands import Asked, Command, Entry
-    from raftalloc.core.records import Outcome
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.model.commands import Asked, Command, Entry
+    from raftalloc.core.model.records import Outcome
     from raftalloc.ports import Clock, EventStore, Image
     from raftalloc.service.recording import Recorded
     from raftalloc.service.retention import Retention
@@ -121,7 +122,7 @@ class Engine:
         """`on_fatal` hears of a store that failed: the replica must stop. Without `retention` events stay for ever."""
         assert snapshot_entries > 0
         self.state = State.genesis()
-        self.chain: bytes = codec.CHAIN_START
+        self.chain: bytes = entries.CHAIN_START
         """32 bytes over every entry and event up to `index`."""
         self.stored_index = 0
         """Last index that the event store has taken (not: synced)."""
@@ -195,7 +196,7 @@ class Engine:
             return None
         self._refuse_unconfirmed(index)
         try:
-            entry = codec.decode_entry(data)
+            entry = entries.decode_entry(data)
         except ValueError as error:
             raise ReplicaFailed(
                 f"entry {index} of the log cannot be read by this version ({error}); "
@@ -299,7 +300,7 @@ class Engine:
 
     def digests(self) -> tuple[int, str, str]:
         """Index, chain digest and content digest (both hex), all of the same moment. Costs O(state)."""
-        return self.index, self.chain.hex(), codec.content_digest(self.state)
+        return self.index, self.chain.hex(), entries.content_digest(self.state)
 
     async def close(self) -> None:
         """Let the store take what is queued, and stop. Does not close the store. May be called twice."""
@@ -332,9 +333,9 @@ class Engine:
 
     def _keep(self, index: int, at_ms: int, data: bytes, happened: Sequence[Happened]) -> None:
         """Chain the entry, queue its block, and a snapshot where one is due."""
-        events = codec.encode_events(happened)
-        self.chain = codec.next_chain(self.chain, index, data, events)
-        block = codec.encode_block(codec.Block(index, at_ms, data, events, self.chain))
+        events = entries.encode_events(happened)
+        self.chain = entries.next_chain(self.chain, index, data, events)
+        block = entries.encode_block(entries.Block(index, at_ms, data, events, self.chain))
         self._queue.append(_Block(index, block, keys_of(happened)))
         self._queue_bytes += len(block)
         self._queued.set()
@@ -411,7 +412,7 @@ class Engine:
         has_block = bool(found) and found[0][0] == item.index
         is_whole = item.index in await self._store.snapshots()
         # Where the snapshot is that of another replica, its last block is still to be fetched.
-        if has_block and codec.decode_block(found[0][1]).chain != item.chain:
+        if has_block and entries.decode_block(found[0][1]).chain != item.chain:
             raise DataDirectoryError(f"the event store has another block at index {item.index}")
         if not is_whole or (not has_block and item.index >= self.gaps.floor and item.index > 0):
             raise DataDirectoryError(f"the snapshot at index {item.index} was not kept whole")

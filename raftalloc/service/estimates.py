@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgpack
 
-from raftalloc.core.events import Granted, Withdrawn
-from raftalloc.core.happenings import only
+from raftalloc.core.encoding.results import only
+from raftalloc.core.model.events import Granted, Withdrawn
 from raftalloc.errors import RaftallocError
 from raftalloc.service.forecast import NOT_READY, Estimate, Forecast, forecast
 from raftalloc.service.past import At, ReaderError
@@ -25,7 +25,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
     from raftalloc.ports import Clock
     from raftalloc.service.engine import Decided, Engine
     from raftalloc.service.past import PastStates

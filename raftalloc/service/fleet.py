@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import views
-from raftalloc.core.events import LOST, READY, NodeRegistered, NodeRemoved, NodeStateChanged
-from raftalloc.core.happenings import of_types
+from raftalloc.core.encoding.results import of_types
+from raftalloc.core.model.events import LOST, READY, NodeRegistered, NodeRemoved, NodeStateChanged
+from raftalloc.core.query import views
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftalloc.core.events import Happened
-    from raftalloc.core.records import Node
-    from raftalloc.core.state import State
+    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.records import Node
+    from raftalloc.core.state.root import State
 
 _PAGE: Final = 1000
 

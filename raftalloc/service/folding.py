@@ -10,20 +10,30 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from raftalloc.core import batches, codec, machine
-from raftalloc.core.events import Ended, EntrySkipped, Happened
-from raftalloc.core.happenings import SETTLED, Answers, Happenings, Outcomes
-from raftalloc.core.kernel import KERNEL
-from raftalloc.core.members import wanted
-from raftalloc.core.records import GRANTED
-from raftalloc.core.state import NewerRules
+from raftalloc.core import machine
+from raftalloc.core.codec.entries import (
+    Block,
+    count_events,
+    decode_block,
+    decode_entry,
+    decode_events,
+    encode_events,
+    next_chain,
+)
+from raftalloc.core.encoding.results import SETTLED, Answers, Happenings, Outcomes
+from raftalloc.core.fastpath import runner
+from raftalloc.core.fastpath.job_arrays import wanted
+from raftalloc.core.fastpath.kernel import KERNEL
+from raftalloc.core.model.events import Ended, EntrySkipped, Happened
+from raftalloc.core.model.records import GRANTED
+from raftalloc.core.state.root import NewerRules
 from raftalloc.errors import DataDirectoryError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from raftalloc.core.commands import Entry
-    from raftalloc.core.state import State
+    from raftalloc.core.model.commands import Entry
+    from raftalloc.core.state.root import State
 
 COMPILED_COMMANDS: Final = 5_000
 """In batches: to fold so many takes longer than to load the compiled loop, which decides them."""
@@ -101,7 +111,7 @@ class Folding:
         size = max(len(asked), wanted(asked))
         together = 0
         if entry is not None and self._trusting:
-            together = size if batches.is_batch(asked) else _ended_together(block)
+            together = size if runner.is_batch(asked) else _ended_together(block)
         if entry is not None and together and self._is_compiled(together):
             self.tail.add(_decide(self.state, entry, block))
         else:
@@ -119,7 +129,7 @@ def any_batch(entries: Iterable[bytes]) -> bool:
     """Whether one of these entries came as a batch."""
     for data in entries:
         try:
-            if batches.is_batch(codec.decode_entry(data).asked):
+            if runner.is_batch(decode_entry(data).asked):
                 return True
         except ValueError:
             continue  # skipped, or of another version
@@ -133,12 +143,12 @@ def fold_block(state: State, chain: bytes, index: int, data: bytes) -> bytes:
     return block.chain
 
 
-def _next_block(chain: bytes, index: int, data: bytes) -> codec.Block:
+def _next_block(chain: bytes, index: int, data: bytes) -> Block:
     try:
-        block = codec.decode_block(data)
+        block = decode_block(data)
     except ValueError as error:
         raise DataDirectoryError(f"the event store is damaged at index {index}: {error}") from error
-    follows = codec.next_chain(chain, index, block.entry, block.events)
+    follows = next_chain(chain, index, block.entry, block.events)
     if block.index != index or block.chain != follows:
         raise DataDirectoryError(
             f"the event store is damaged at or before index {index}: its chain does not continue; "
@@ -147,37 +157,33 @@ def _next_block(chain: bytes, index: int, data: bytes) -> codec.Block:
     return block
 
 
-def _entry_in(block: codec.Block) -> Entry | None:
+def _entry_in(block: Block) -> Entry | None:
     """What was asked, if that was decided."""
     try:
-        return (
-            None
-            if codec.count_events(block.events, EntrySkipped)
-            else codec.decode_entry(block.entry)
-        )
+        return None if count_events(block.events, EntrySkipped) else decode_entry(block.entry)
     except ValueError:
         return None  # an entry of another version: its events say what came of it
 
 
-def _ended_together(block: codec.Block) -> int:
-    count = codec.count_events(block.events, Ended)
+def _ended_together(block: Block) -> int:
+    count = count_events(block.events, Ended)
     return count if count >= ENDED_MIN else 0
 
 
-def _decide(state: State, entry: Entry, block: codec.Block) -> machine.Applied:
+def _decide(state: State, entry: Entry, block: Block) -> machine.Applied:
     try:
         applied = machine.apply(state, entry, block.index)
     except Exception as error:
         raise DecidedOtherwise(block.index) from error
-    if codec.encode_events(applied.happened) != block.events:
+    if encode_events(applied.happened) != block.events:
         raise DecidedOtherwise(block.index)
     return applied
 
 
-def _carry_out(state: State, block: codec.Block) -> Sequence[Happened]:
+def _carry_out(state: State, block: Block) -> Sequence[Happened]:
     index = block.index
     try:
-        happened = codec.decode_events(block.events)
+        happened = decode_events(block.events)
     except ValueError as error:
         raise DataDirectoryError(f"the event store is damaged at index {index}: {error}") from error
     try:

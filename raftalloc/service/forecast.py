@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from raftalloc.core.commands import LOWER_PRIORITY, NO_PREEMPTION
-from raftalloc.core.events import Ended, Granted, ReservationEnded, Withdrawn
+from raftalloc.core.model.commands import LOWER_PRIORITY, NO_PREEMPTION
+from raftalloc.core.model.events import Ended, Granted, ReservationEnded, Withdrawn
 from raftalloc.service.whatif import Fork, TooMuch
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
     from raftalloc.service.whatif import Taken
 
 STEPS_MAX: Final = 5_000

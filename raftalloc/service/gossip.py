@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from raftalloc.core import codec
-from raftalloc.core.state import RULES_VERSION, State
+from raftalloc.core.codec import entries
+from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.service.digests import CHAIN, CONTENT, DIGEST_BYTES
 from raftalloc.telemetry.logs import get_logger
 
@@ -97,7 +97,7 @@ class Gossip:
 
 def writing() -> bytes:
     """8 bytes that differ between builds that write a state with other columns."""
-    return blake2b(codec.encode_state(State.genesis()), digest_size=8).digest()
+    return blake2b(entries.encode_state(State.genesis()), digest_size=8).digest()
 
 
 def _pack(said: dict[str, Any]) -> bytes:

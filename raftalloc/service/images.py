@@ -17,7 +17,7 @@ from raftalloc.service.recovery import state_of
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
     from raftalloc.ports import EventStore
     from raftalloc.service.engine import Engine
 

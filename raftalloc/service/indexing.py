@@ -14,8 +14,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
 import numpy as np
 
-from raftalloc.core.distinct import distinct, each_once
-from raftalloc.core.events import (
+from raftalloc.core.columnar.unique import distinct, each_once
+from raftalloc.core.encoding.fields import picked
+from raftalloc.core.encoding.results import Happenings
+from raftalloc.core.model.events import (
     Event,
     NodeMeasured,
     NodeRegistered,
@@ -23,15 +25,13 @@ from raftalloc.core.events import (
     NodeStateChanged,
     Resized,
 )
-from raftalloc.core.fields import picked
-from raftalloc.core.happenings import Happenings
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from raftalloc.core.blocks import Rows
-    from raftalloc.core.columns import Column
-    from raftalloc.core.events import Happened
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.encoding.blocks import Rows
+    from raftalloc.core.model.events import Happened
     from raftalloc.ports import EventReader
 
 SPAN: Final = 256

@@ -8,26 +8,29 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import codec, rejections, views
-from raftalloc.core.events import (
+from raftalloc.core.codec import entries
+from raftalloc.core.model import rejections
+from raftalloc.core.model.events import (
     Ended,
     Granted,
     Migrating,
+    Preempting,
     Queued,
     Renewed,
     Resized,
+    Spared,
     Stayed,
     Withdrawn,
 )
-from raftalloc.core.queue_events import Preempting, Spared
-from raftalloc.core.rejections import Rejection
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest
 from raftalloc.service.indexing import agent_key, find_allocation, resized_key, workflow_key
 from raftalloc.service.watch import is_first
 
 if TYPE_CHECKING:
-    from raftalloc.core.quantities import Vector
-    from raftalloc.core.records import Allocation, Waiting
+    from raftalloc.core.model.quantities import Vector
+    from raftalloc.core.model.records import Allocation, Waiting
     from raftalloc.ports import EventReader
     from raftalloc.service.engine import Engine
 
@@ -108,7 +111,7 @@ class Queries:
         while blocks := await find_allocation(self._store, number, position, PAGE_BLOCKS):
             for index, data in blocks:
                 position = index
-                happened = codec.decode_events(codec.decode_block(data).events)
+                happened = entries.decode_events(entries.decode_block(data).events)
                 for sequence, item in reversed(list(enumerate(happened))):
                     match item.event:
                         case Spared(allocation_id=found) if found == number:
@@ -130,7 +133,7 @@ class Queries:
         while blocks := await find_allocation(self._store, request_id, position, PAGE_BLOCKS):
             for index, data in blocks:
                 position = index
-                for item in codec.decode_events(codec.decode_block(data).events):
+                for item in entries.decode_events(entries.decode_block(data).events):
                     if isinstance(item.event, Queued) and item.event.request_id == request_id:
                         return index, item.event
         return None
@@ -168,7 +171,7 @@ class Queries:
         while len(scan.grants) < limit and looked_at < BLOCKS_MAX:
             blocks = await self._store.find(key, position, PAGE_BLOCKS)
             for index, data in blocks:
-                block = codec.decode_block(data)
+                block = entries.decode_block(data)
                 if block.at_ms < from_ms:
                     return await self._page(scan, 0)
                 scan.take(block)
@@ -206,7 +209,7 @@ class Queries:
     async def _last_size(self, number: int) -> Vector:
         """What an allocation held after it was resized last; empty where it never was."""
         for _, data in await self._store.find(resized_key(number), INDEX_MAX, 1):
-            for item in reversed(codec.decode_events(codec.decode_block(data).events)):
+            for item in reversed(entries.decode_events(entries.decode_block(data).events)):
                 if isinstance(item.event, Resized) and item.event.allocation_id == number:
                     return item.event.demand
         return ()
@@ -220,8 +223,8 @@ class Queries:
         while blocks := await find_allocation(self._store, number, position, PAGE_BLOCKS):
             for index, data in blocks:
                 position = index
-                block = codec.decode_block(data)
-                for item in reversed(codec.decode_events(block.events)):
+                block = entries.decode_block(data)
+                for item in reversed(entries.decode_events(block.events)):
                     match item.event:
                         case Ended(allocation_id=found) if found == number:
                             reason, ended_ms = item.event.reason, block.at_ms
@@ -275,9 +278,9 @@ class _Scan:
         self.ends: dict[int, tuple[str, int]] = {}
         self.sizes: dict[int, Vector] = {}
 
-    def take(self, block: codec.Block) -> None:
+    def take(self, block: entries.Block) -> None:
         """Its events, last first."""
-        for item in reversed(codec.decode_events(block.events)):
+        for item in reversed(entries.decode_events(block.events)):
             event = item.event
             if isinstance(event, Ended):
                 self.ends[event.allocation_id] = (event.reason, block.at_ms)

@@ -2,7 +2,7 @@
 
 A small state is written at once. A large one is written by a task that works for a few milliseconds, then lets
 everybody else have as many, while entries go on being applied: it comes a second or two later, and is the state of that
-index all the same (`core/writing.py`). Who asks at the same index gets the same bytes.
+index all the same (`core/codec/snapshot_writer.py`). Who asks at the same index gets the same bytes.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, cast
 
-from raftalloc.core.codec import Writing
+from raftalloc.core.codec.entries import Writing
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
     from raftalloc.ports import Clock
 
 PART_BYTES: Final = 1 << 20

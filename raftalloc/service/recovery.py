@@ -10,8 +10,8 @@ import json
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import codec
-from raftalloc.core.state import State
+from raftalloc.core.codec.entries import CHAIN_START, decode_block, decode_state
+from raftalloc.core.state.root import State
 from raftalloc.errors import DataDirectoryError
 from raftalloc.memory import uncollected
 from raftalloc.ports import Image
@@ -105,7 +105,7 @@ async def recover(store: EventStore, gaps: Gaps, cluster_id: str) -> Recovered:
         await _fold_tail(store, folding, limit)
     latest = await store.read(max(1, state.index + 1 - CHECKED_INDICES), CHECKED_INDICES)
     entries = tuple(
-        (index, codec.decode_block(data).entry) for index, data in latest if index <= state.index
+        (index, decode_block(data).entry) for index, data in latest if index <= state.index
     )
     return Recovered(state, folding.chain, snapshot_index, entries, installed, folding.tail)
 
@@ -136,7 +136,7 @@ async def _load_snapshot(
 ) -> tuple[State, bytes, Manifest | None]:
     found = await store.load_snapshot()
     if found is None:
-        return State.genesis(), codec.CHAIN_START, None
+        return State.genesis(), CHAIN_START, None
     state, manifest = state_of(*found, cluster_id)
     return state, bytes.fromhex(manifest.chain), manifest
 
@@ -160,7 +160,7 @@ def own_state_of(index: int, data: bytes, manifest_bytes: bytes) -> tuple[State,
         if manifest.state_digest != digest_of(data):
             raise ValueError("its bytes are not those that its manifest was made of")
         with uncollected():
-            state = codec.decode_state(data)
+            state = decode_state(data)
     except (ValueError, KeyError, TypeError) as error:
         raise DataDirectoryError(
             f"the snapshot at index {index} cannot be read: {error}"

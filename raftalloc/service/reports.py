@@ -17,15 +17,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.commands import MeasureNode
-from raftalloc.core.measures import FULL
+from raftalloc.core.model.commands import MeasureNode
+from raftalloc.core.state.node_load import FULL
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftalloc.core.matrix import Column
-    from raftalloc.core.quantities import Vector
-    from raftalloc.core.state import State
+    from raftalloc.core.model.quantities import Vector
+    from raftalloc.core.state.matrix import Column
+    from raftalloc.core.state.root import State
 
 STEP: Final = 50
 VALID_MS: Final = 600_000

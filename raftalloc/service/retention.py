@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.core import codec
+from raftalloc.core.codec import entries
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ async def first_since(store: EventReader, at_ms: int) -> int:
         middle = (low + high) // 2
         found = await store.read(middle, 1)
         # Indices have gaps: the block at or after `middle` speaks for it.
-        if found and codec.decode_block(found[0][1]).at_ms < at_ms:
+        if found and entries.decode_block(found[0][1]).at_ms < at_ms:
             low = found[0][0] + 1
         else:
             high = middle

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
-from raftalloc.core import codec
-from raftalloc.core.state import State
+from raftalloc.core.codec import entries
+from raftalloc.core.state.root import State
 from raftalloc.errors import DataDirectoryError
 from raftalloc.service.folding import fold_block
 from raftalloc.service.recovery import own_state_of
@@ -45,7 +45,7 @@ class Rewound:
         """At the beginning."""
         self._snapshots = snapshots
         self.state = State.genesis()
-        self.chain: bytes = codec.CHAIN_START
+        self.chain: bytes = entries.CHAIN_START
 
     def rewind(self, index: int) -> int:
         """Stand at or below `index`; answers where: blocks from the next index on are to be folded."""
@@ -78,11 +78,11 @@ class Rewound:
 
     def forget(self) -> None:
         """Stand at the beginning, and hold nothing."""
-        self.state, self.chain = State.genesis(), codec.CHAIN_START
+        self.state, self.chain = State.genesis(), entries.CHAIN_START
 
     def fork(self) -> State:
         """A copy that has nothing in common with the state: O(state)."""
-        return codec.decode_state(codec.encode_state(self.state))
+        return entries.decode_state(entries.encode_state(self.state))
 
     def _check_missing(self, chain: bytes, index: int, data: bytes) -> None:
         if not _continues(chain, data):
@@ -97,7 +97,7 @@ class Rewound:
 def _continues(chain: bytes, data: bytes) -> bool:
     """Whether a block is the one behind `chain`. One that cannot be read is not missing: it is damaged."""
     try:
-        block = codec.decode_block(data)
+        block = entries.decode_block(data)
     except ValueError:
         return True
-    return codec.next_chain(chain, block.index, block.entry, block.events) == block.chain
+    return entries.next_chain(chain, block.index, block.entry, block.events) == block.chain

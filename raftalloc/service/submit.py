@@ -12,11 +12,11 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import codec
-from raftalloc.core.blocks import Asks, joined
-from raftalloc.core.commands import Asked, Entry, TakeLead
-from raftalloc.core.happenings import Outcomes
-from raftalloc.core.members import wanted
+from raftalloc.core.codec import entries
+from raftalloc.core.encoding.blocks import Asks, joined
+from raftalloc.core.encoding.results import Outcomes
+from raftalloc.core.fastpath.job_arrays import wanted
+from raftalloc.core.model.commands import Asked, Entry, TakeLead
 from raftalloc.errors import (
     InvalidRequest,
     NoLeader,
@@ -33,9 +33,9 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.commands import Command
-    from raftalloc.core.held import Grants
-    from raftalloc.core.records import Outcome
+    from raftalloc.core.model.commands import Command
+    from raftalloc.core.model.records import Outcome
+    from raftalloc.core.query.allocation_columns import Grants
     from raftalloc.ports import Consensus
     from raftalloc.service.clock import ClusterClock
     from raftalloc.service.engine import Engine
@@ -280,7 +280,7 @@ class Submitter:
 
     def _encode(self, asked: Sequence[Asked]) -> bytes:
         at_ms = self._clock.stamp(self._engine.state.now_ms)
-        return codec.encode_entry(Entry(at_ms=at_ms, proposer=self._replica_id, asked=asked))
+        return entries.encode_entry(Entry(at_ms=at_ms, proposer=self._replica_id, asked=asked))
 
 
 def _in_sequence(tickets: list[_Ticket]) -> list[_Ticket]:

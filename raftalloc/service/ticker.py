@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import machine, views
-from raftalloc.core.commands import Asked, MarkLost, MarkReturned, Tick
+from raftalloc.core import machine
+from raftalloc.core.model.commands import Asked, MarkLost, MarkReturned, Tick
+from raftalloc.core.query import views
 from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, ReplicaFailed, Unavailable
 from raftalloc.service.fleet import Heartbeats
 from raftalloc.service.reports import Reports
@@ -15,7 +16,7 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
     from raftalloc.ports import Clock, Consensus
     from raftalloc.service.clock import ClusterClock
     from raftalloc.service.engine import Decided, Engine

@@ -10,7 +10,7 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import codec
+from raftalloc.core.codec import entries
 from raftalloc.errors import Compacted, Overloaded, ReplicaFailed, Unavailable
 from raftalloc.service.backlog import Backlog, Heard
 from raftalloc.service.filters import Change, Filters
@@ -253,8 +253,8 @@ class Watches:
             return (), end + 1
         found: list[Part] = []
         for _, data in blocks:
-            block = codec.decode_block(data)
-            events = codec.decode_events(block.events)
+            block = entries.decode_block(data)
+            events = entries.decode_events(block.events)
             heard = audience.find(block.index, block.at_ms, events)
             found += ((listener.number, some) for listener, some in heard.items())
         return tuple(found), blocks[-1][0] + 1
@@ -284,12 +284,12 @@ def rest_seconds(watchers: int) -> float:
 
 def is_first(data: bytes) -> bool:
     """Whether nothing was ever before this block."""
-    block = codec.decode_block(data)
-    return block.chain == codec.next_chain(
-        codec.CHAIN_START, block.index, block.entry, block.events
+    block = entries.decode_block(data)
+    return block.chain == entries.next_chain(
+        entries.CHAIN_START, block.index, block.entry, block.events
     )
 
 
 def _of_block(data: bytes, wanted: EventFilter) -> Iterable[Seen]:
-    block = codec.decode_block(data)
-    return pick(block.index, block.at_ms, codec.decode_events(block.events), wanted)
+    block = entries.decode_block(data)
+    return pick(block.index, block.at_ms, entries.decode_events(block.events), wanted)

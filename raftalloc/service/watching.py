@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import numpy as np
 
-from raftalloc.core.blocks import Lazy
-from raftalloc.core.happenings import Happenings
+from raftalloc.core.encoding.blocks import Lazy
+from raftalloc.core.encoding.results import Happenings
 from raftalloc.service.indexing import SUBJECTS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from raftalloc.core.blocks import Columns
-    from raftalloc.core.columns import Column
-    from raftalloc.core.events import Event, Happened
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.encoding.blocks import Columns
+    from raftalloc.core.model.events import Event, Happened
     from raftalloc.service.backlog import Backlog
     from raftalloc.service.engine import Decided
 

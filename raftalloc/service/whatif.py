@@ -12,13 +12,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import codec, machine
-from raftalloc.core.commands import Asked, Entry, Tick
+from raftalloc.core import machine
+from raftalloc.core.codec import entries
+from raftalloc.core.model.commands import Asked, Entry, Tick
 
 if TYPE_CHECKING:
-    from raftalloc.core.events import Happened
-    from raftalloc.core.records import Outcome
-    from raftalloc.core.state import State
+    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.records import Outcome
+    from raftalloc.core.state.root import State
 
 ENTRIES_MAX: Final = 50_000
 EVENTS_MAX: Final = 200_000
@@ -47,7 +48,7 @@ class Fork:
         self, state: State, *, now_ms: int = 0, entries_max: int = 0, events_max: int = 0
     ) -> None:
         """`now_ms`: what time it is, where it is later than the state's. 0 of what is bounded: as above. O(state)."""
-        self.state = codec.decode_state(codec.encode_state(state))
+        self.state = entries.decode_state(entries.encode_state(state))
         self.now_ms = max(now_ms, state.now_ms)
         self._entries_max = self._entries_left = entries_max or ENTRIES_MAX
         self._events_max = self._events_left = events_max or EVENTS_MAX
@@ -86,7 +87,7 @@ class Fork:
             raise TooMuch(
                 f"more than {self._entries_max} entries or {self._events_max} events would come of it"
             )
-        entry = codec.decode_entry(codec.encode_entry(Entry(self.now_ms, PROPOSER, (asked,))))
+        entry = entries.decode_entry(entries.encode_entry(Entry(self.now_ms, PROPOSER, (asked,))))
         applied = machine.apply(self.state, entry, self.state.index + 1)
         self._events_left -= len(applied.happened)
         return applied

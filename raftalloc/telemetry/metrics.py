@@ -19,18 +19,18 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from raftalloc.core import events
-from raftalloc.core.adjustments import QuotaAdjusted
-from raftalloc.core.allowance import QuotaBurst, QuotaPassed
-from raftalloc.core.events import BudgetReached
-from raftalloc.core.happenings import Outcomes, count_by, count_types, of_types
+from raftalloc.core.encoding.results import Outcomes, count_by, count_types, of_types
+from raftalloc.core.model import events
+from raftalloc.core.model.adjustments import QuotaAdjusted
+from raftalloc.core.model.events import BudgetReached
+from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
 from raftalloc.telemetry.observers import ObserverGuard, reraise
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from raftalloc.core.events import Happened
-    from raftalloc.core.records import KindUse, Outcome
+    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.records import KindUse, Outcome
 
 P = ParamSpec("P")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftalloc.analytics.changes import UsageChange, UsageStream
-from raftalloc.core.events import NodeRemoved, Resized
+from raftalloc.core.model.events import NodeRemoved, Resized
 from tests.analytics.test_tally import ended, granted
 
 SMALL, LARGE = (("cpu", 1),), (("cpu", 3),)

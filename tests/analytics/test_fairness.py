@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.analytics.fairness import MILLION, Shares, jain_ppm
-from raftalloc.core.events import Happened, Resized
+from raftalloc.core.model.events import Happened, Resized
 from tests.analytics.test_tally import ended
 
 

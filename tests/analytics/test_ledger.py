@@ -9,15 +9,15 @@ import pytest
 from raftalloc.analytics import ledger as ledgers
 from raftalloc.analytics.ledger import GROUPINGS, IDLE, OUT_OF_SERVICE, RESERVED, USED, Ledger
 from raftalloc.analytics.opening import open_ledger
-from raftalloc.core import codec
-from raftalloc.core.allowance import Allowance, Budget, QuotaNode
-from raftalloc.core.commands import ApplyQuotas, Asked
+from raftalloc.core.codec import entries
 from raftalloc.core.machine import fold
-from raftalloc.core.periods import MONTH
-from raftalloc.core.state import State
-from tests.core.dice import SeededDice
-from tests.core.spent import start_of
-from tests.core.walk import START_MS, Walk
+from raftalloc.core.model.commands import ApplyQuotas, Asked
+from raftalloc.core.model.periods import MONTH
+from raftalloc.core.model.quota_spec import Allowance, Budget, QuotaNode
+from raftalloc.core.state.root import State
+from tests.core.oracle.budgets import start_of
+from tests.core.support.choices import SeededDice
+from tests.core.support.walk import START_MS, Walk
 
 
 def by_hand(log, from_ms: int, until_ms: int) -> Counter:
@@ -82,7 +82,7 @@ def ledger_of(log, by: str, from_ms: int, until_ms: int, level: int = 1) -> Ledg
         index, (entry, happened) = rest.pop(0)
         fold(state, happened, index=index, at_ms=entry.at_ms)
     ledger = Ledger(by, from_ms=from_ms, level=level)
-    open_ledger(ledger, codec.decode_state(codec.encode_state(state)))
+    open_ledger(ledger, entries.decode_state(entries.encode_state(state)))
     for _, (entry, happened) in rest:
         if entry.at_ms <= until_ms:
             ledger.add(entry.at_ms, happened)

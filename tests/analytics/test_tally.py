@@ -1,8 +1,8 @@
 from __future__ import annotations
 
 from raftalloc.analytics.tally import Tally
-from raftalloc.core.commands import HIGH, LOW
-from raftalloc.core.events import (
+from raftalloc.core.model.commands import HIGH, LOW
+from raftalloc.core.model.events import (
     DEADLINE,
     DURATION_ENDED,
     Ended,

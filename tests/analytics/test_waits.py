@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftalloc.analytics.waits import Waits
-from raftalloc.core.commands import CRITICAL, LOW
+from raftalloc.core.model.commands import CRITICAL, LOW
 
 
 @given(st.lists(st.integers(0, 50), min_size=1), st.integers(1, 100))

@@ -12,8 +12,10 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, cast
 
-from raftalloc.core import codec
-from raftalloc.core.commands import (
+from raftalloc.core.codec import entries
+from raftalloc.core.fastpath.kernel import KERNEL, Run
+from raftalloc.core.machine import apply
+from raftalloc.core.model.commands import (
     MEDIUM,
     Allocate,
     Asked,
@@ -24,14 +26,12 @@ from raftalloc.core.commands import (
     Release,
     SetQuota,
 )
-from raftalloc.core.kernel import KERNEL, Run
-from raftalloc.core.machine import apply
-from raftalloc.core.quantities import Vector
-from raftalloc.core.records import DONE, GRANTED
-from raftalloc.core.state import State
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.records import DONE, GRANTED
+from raftalloc.core.state.root import State
 from tests.bench.figures import Figures
 from tests.bench.registry import Bench, Context
-from tests.core.dice import SeededDice
+from tests.core.support.choices import SeededDice
 
 NAME: Final = "kernel"
 BATCH: Final = 1_000
@@ -127,12 +127,12 @@ def _demand(dice: SeededDice) -> Vector:
 
 def _entry(state: State, asked: list[Asked], clock: Clock) -> Any:
     """From bytes to bytes."""
-    data, compiled = codec.encode_entry(Entry(2, "bench", asked)), KERNEL.run
+    data, compiled = entries.encode_entry(Entry(2, "bench", asked)), KERNEL.run
     KERNEL.run = _measured(compiled, clock) if compiled is not None else None
     try:
-        entry = clock.timed("decode", lambda: codec.decode_entry(data))
+        entry = clock.timed("decode", lambda: entries.decode_entry(data))
         applied = clock.timed("fold", lambda: apply(state, entry, state.index + 1))
-        clock.timed("encode", lambda: codec.encode_events(applied.happened))
+        clock.timed("encode", lambda: entries.encode_events(applied.happened))
     finally:
         KERNEL.run = compiled
     return applied.outcomes

@@ -17,7 +17,7 @@ from tests.bench.machine import resident_mb
 from tests.bench.registry import Bench, Context
 
 if TYPE_CHECKING:
-    from raftalloc.core.columns import Column
+    from raftalloc.core.columnar.columns import Column
     from tests.bench.figures import Figures
 
 NAME: Final = "memory"

@@ -58,13 +58,13 @@ TABLE: Final = {
     "raftalloc.raft.records": "journal",
     "raftalloc.raft.segments": "journal",
     # Entries, events and snapshots as bytes, and the names under which events are found.
-    "raftalloc.core.codec": "codec",
-    "raftalloc.core.writing": "codec",
+    "raftalloc.core.codec.entries": "codec",
+    "raftalloc.core.codec.snapshot_writer": "codec",
     "raftalloc.service.indexing": "codec",
     # The core is called at these doors; what lies behind serves all of them.
     "raftalloc.core": CALLER,
     "raftalloc.core.machine": "decide",
-    "raftalloc.core.bulk": "fold",
+    "raftalloc.core.fastpath.commit": "fold",
     "raftalloc.core.evolve": "fold",
     "raftalloc.storage": "store",
     # The use cases around a decision: watchers, time, digests.

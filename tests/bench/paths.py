@@ -10,11 +10,11 @@ from raftalloc.client.allocating import AllocatorService
 from raftalloc.client.calls import Caller, loop_time
 from raftalloc.client.gathering import Gathering
 from raftalloc.client.routing import Router
-from raftalloc.core.codec import decode_entry, encode_entry, encode_events
-from raftalloc.core.commands import BEST_FIT, Asked, Entry, OpenSession, Origin
-from raftalloc.core.held import Grants
-from raftalloc.core.kernel import KERNEL
+from raftalloc.core.codec.entries import decode_entry, encode_entry, encode_events
+from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply
+from raftalloc.core.model.commands import BEST_FIT, Asked, Entry, OpenSession, Origin
+from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.server import packed
 from raftalloc.server.answering import answer_of
 from raftalloc.server.forms import Forms

@@ -12,7 +12,9 @@ import time
 from itertools import product
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.commands import (
+from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.machine import apply
+from raftalloc.core.model.commands import (
     FIRST_FIT,
     MEDIUM,
     POLICY_NAMES,
@@ -22,11 +24,11 @@ from raftalloc.core.commands import (
     Entry,
     RegisterNode,
 )
-from raftalloc.core.headroom import ask_of
-from raftalloc.core.machine import apply
-from raftalloc.core.placement import Ask, Room, place
-from raftalloc.core.requests import as_queued
-from raftalloc.core.state import State
+from raftalloc.core.placement.demand import Ask
+from raftalloc.core.placement.free_capacity import Room
+from raftalloc.core.placement.pipeline import place
+from raftalloc.core.scheduler.feasibility import ask_of
+from raftalloc.core.state.root import State
 from tests.bench.figures import Figures, quantiles_ms
 from tests.bench.registry import Bench, Context
 

@@ -10,7 +10,9 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from raftalloc.core.commands import (
+from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.machine import apply
+from raftalloc.core.model.commands import (
     HIGH,
     LOW,
     Allocate,
@@ -21,10 +23,8 @@ from raftalloc.core.commands import (
     RegisterNode,
     SetQueue,
 )
-from raftalloc.core.machine import apply
-from raftalloc.core.preemption import find
-from raftalloc.core.requests import as_queued
-from raftalloc.core.state import State
+from raftalloc.core.preemption.priority import find
+from raftalloc.core.state.root import State
 from tests.bench.figures import Figures, quantiles_ms
 from tests.bench.registry import Bench, Context
 

@@ -10,12 +10,20 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.blocks import Asks
-from raftalloc.core.commands import MEDIUM, Allocate, Asked, Command, Entry, RegisterNode, Release
-from raftalloc.core.kernel import KERNEL
+from raftalloc.core.encoding.blocks import Asks
+from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import Applied, apply
-from raftalloc.core.records import GRANTED, QUEUED
-from raftalloc.core.state import State
+from raftalloc.core.model.commands import (
+    MEDIUM,
+    Allocate,
+    Asked,
+    Command,
+    Entry,
+    RegisterNode,
+    Release,
+)
+from raftalloc.core.model.records import GRANTED, QUEUED
+from raftalloc.core.state.root import State
 from tests.bench.figures import Figures, quantiles_ms
 from tests.bench.registry import Bench, Context
 

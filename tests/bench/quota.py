@@ -26,10 +26,12 @@ from typing import Any, Final, cast
 
 import numpy as np
 
-from raftalloc.core import arrays, charging, codec
-from raftalloc.core.adjustments import FLEET, LIMIT, WAITS, Adjustment, Condition
-from raftalloc.core.allowance import Allowance, Budget, QuotaNode
-from raftalloc.core.commands import (
+from raftalloc.core.codec import entries
+from raftalloc.core.fastpath import kernel_arrays
+from raftalloc.core.fastpath.kernel import KERNEL, Run
+from raftalloc.core.machine import Applied, apply, next_due_ms
+from raftalloc.core.model.adjustments import FLEET, LIMIT, WAITS, Adjustment, Condition
+from raftalloc.core.model.commands import (
     MEDIUM,
     PRIORITY_WITH_FAIR_TREE,
     Allocate,
@@ -42,10 +44,10 @@ from raftalloc.core.commands import (
     SetQueue,
     Tick,
 )
-from raftalloc.core.kernel import KERNEL, Run
-from raftalloc.core.machine import Applied, apply, next_due_ms
-from raftalloc.core.past import HALF_LIFE_MS
-from raftalloc.core.state import State
+from raftalloc.core.model.quota_spec import Allowance, Budget, QuotaNode
+from raftalloc.core.quota import checks
+from raftalloc.core.state.root import State
+from raftalloc.core.state.usage_history import HALF_LIFE_MS
 from tests.bench.figures import Figures
 from tests.bench.registry import Bench, Context
 
@@ -90,7 +92,7 @@ def _measure_tree(figures: Figures, name: str, times: int) -> None:
     quotas = state.quotas
     row = quotas.row("bench")
     columns = [(state.kinds.column(kind), amount) for kind, amount in DEMAND]
-    charge = charging.Charge("bench", "bench_1", tuple(columns), 1, 0)
+    charge = checks.Charge("bench", "bench_1", tuple(columns), 1, 0)
 
     def charges() -> None:
         for _ in range(times // 2):
@@ -110,7 +112,7 @@ def _measure_tree(figures: Figures, name: str, times: int) -> None:
 
     def asks() -> None:
         for _ in range(times):
-            assert next(charging.shortages(state, charge), None) is None
+            assert next(checks.shortages(state, charge), None) is None
 
     def grants() -> None:
         _grants(state, times // 10)
@@ -134,14 +136,14 @@ def _added_in_a_batch(state: State, compiled: Run) -> float:
     best = {"with": inf, "without": inf}
 
     def compared(
-        asked: arrays.Asked,
-        told: arrays.Told,
-        live: arrays.Live,
-        following: arrays.Next,
+        asked: kernel_arrays.Asked,
+        told: kernel_arrays.Told,
+        live: kernel_arrays.Live,
+        following: kernel_arrays.Next,
         *others: Any,
     ) -> tuple[int, int, int]:
         nothing_above, places = np.full_like(asked.quotas, -1), np.arange(BATCH)
-        told_back = arrays.nothing_told(0, 0, BATCH)
+        told_back = kernel_arrays.nothing_told(0, 0, BATCH)
         all_back = asked._replace(
             releases=~asked.releases,
             idents=following.ident + places,
@@ -163,7 +165,7 @@ def _added_in_a_batch(state: State, compiled: Run) -> float:
         return compiled(asked, told, live, following, *others)
 
     asked = [Asked(Allocate("bench_1", "bench", "", MEDIUM, DEMAND))] * BATCH
-    entry = codec.decode_entry(codec.encode_entry(Entry(1, "bench", asked)))
+    entry = entries.decode_entry(entries.encode_entry(Entry(1, "bench", asked)))
     KERNEL.run = cast("Run", compared)
     try:
         apply(state, entry, state.index + 1)
@@ -178,8 +180,8 @@ def _in_batches(allowance: Allowance, times: int) -> float:
     state, spent = _made("limits"), list[float]()
 
     def enter(commands: Sequence[Command]) -> Applied:
-        entry = codec.decode_entry(
-            codec.encode_entry(Entry(1, "bench", list(map(Asked, commands))))
+        entry = entries.decode_entry(
+            entries.encode_entry(Entry(1, "bench", list(map(Asked, commands))))
         )
         start = time.process_time()
         applied = apply(state, entry, state.index + 1)

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.commands import BEST_FIT, COUNT_MAX
-from raftalloc.core.kernel import KERNEL
+from raftalloc.core.fastpath.kernel import KERNEL
+from raftalloc.core.model.commands import BEST_FIT, COUNT_MAX
 from raftalloc.replay.embedded import EmbeddedReplay
 from raftalloc.replay.fleet import read_fleet
 from raftalloc.replay.report import report_of

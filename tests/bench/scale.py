@@ -11,20 +11,20 @@ import math
 import time
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core import codec
-from raftalloc.core.commands import MEDIUM, Allocate, Asked, Entry, Origin, Release
-from raftalloc.core.kernel import KERNEL
+from raftalloc.core.codec import entries
+from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply
-from raftalloc.core.records import DONE, GRANTED
+from raftalloc.core.model.commands import MEDIUM, Allocate, Asked, Entry, Origin, Release
+from raftalloc.core.model.records import DONE, GRANTED
 from tests.bench.kernel import BATCH, TYPES, made
 from tests.bench.registry import Bench, Context
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.commands import Command
-    from raftalloc.core.records import Outcome
-    from raftalloc.core.state import State
+    from raftalloc.core.model.commands import Command
+    from raftalloc.core.model.records import Outcome
+    from raftalloc.core.state.root import State
     from tests.bench.figures import Figures
 
 NAME: Final = "scale"
@@ -96,10 +96,10 @@ class Load:
             Asked(command, Origin("bench", self._session, sequence))
             for sequence, command in enumerate(commands, first)
         ]
-        data = codec.encode_entry(Entry(2, "bench", asked))
+        data = entries.encode_entry(Entry(2, "bench", asked))
         began = time.process_time()
-        applied = apply(self._state, codec.decode_entry(data), self._state.index + 1)
-        codec.encode_events(applied.happened)
+        applied = apply(self._state, entries.decode_entry(data), self._state.index + 1)
+        entries.encode_events(applied.happened)
         return applied.outcomes, time.process_time() - began
 
 

@@ -9,12 +9,12 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.client.packing import pack, unpack
-from raftalloc.core.codec import decode_entry, encode_entry
-from raftalloc.core.commands import BEST_FIT, Asked, Entry, RegisterNode
-from raftalloc.core.held import Grants
-from raftalloc.core.kernel import KERNEL
+from raftalloc.core.codec.entries import decode_entry, encode_entry
+from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply
-from raftalloc.core.state import State
+from raftalloc.core.model.commands import BEST_FIT, Asked, Entry, RegisterNode
+from raftalloc.core.query.allocation_columns import Grants
+from raftalloc.core.state.root import State
 from raftalloc.server import packed
 from raftalloc.server.answering import answer_of
 from raftalloc.server.forms import Forms

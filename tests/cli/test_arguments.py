@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.cli import arguments
-from raftalloc.core.quantities import scale_of, text_of
+from raftalloc.core.model.quantities import scale_of, text_of
 from raftalloc.errors import InvalidRequest
 
 

@@ -11,7 +11,7 @@ from raftalloc.cli.demo.dice import Dice
 from raftalloc.cli.demo.fleet import PROVIDERS, QUOTAS, quotas, registrations
 from raftalloc.cli.demo.tally import Tally, quantile
 from raftalloc.cli.demo.workload import SHAPES, Ending, agent_ids, jobs
-from raftalloc.core.quantities import KINDS_PER_REQUEST_MAX, PROVIDER, is_kind, scope_of
+from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX, PROVIDER, is_kind, scope_of
 
 
 def first_jobs(agent_id: str, count: int = 300):

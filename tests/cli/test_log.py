@@ -10,8 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from raftalloc.cli.main import app
-from raftalloc.core.codec import encode_entry
-from raftalloc.core.commands import Asked, Cordon, Entry, Tick
+from raftalloc.core.codec.entries import encode_entry
+from raftalloc.core.model.commands import Asked, Cordon, Entry, Tick
 from raftalloc.raft.disk import SystemLogDisk
 from raftalloc.raft.journal import SEGMENT_BYTES, Journal
 from raftalloc.raft.segments import Identity

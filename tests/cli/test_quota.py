@@ -12,7 +12,7 @@ from raftalloc.api.v1 import queue_pb2, quotas_pb2
 from raftalloc.cli.output import Exit
 from raftalloc.cli.quota_options import RuleOptions
 from raftalloc.client import quota_rules
-from raftalloc.core.allowance import Allowance
+from raftalloc.core.model.quota_spec import Allowance
 from raftalloc.errors import Rejected
 
 

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from raftalloc.cli import replay as command
 from raftalloc.cli.replayed import drawn_line
-from raftalloc.core.commands import ORDERS
+from raftalloc.core.model.commands import ORDERS
 from raftalloc.replay.embedded import EmbeddedReplay
 
 app = typer.Typer(pretty_exceptions_enable=False)

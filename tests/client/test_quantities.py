@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftalloc.client.quantities import amount_of, amounts_of, limits_of, units_of, vector_of
-from raftalloc.core.quantities import AMOUNT_MAX, scale_of
+from raftalloc.core.model.quantities import AMOUNT_MAX, scale_of
 from raftalloc.errors import InvalidRequest
 
 KINDS = ("cpu", "memory", "disk.nvme", "network", "gpu", "api_quota.openai")

@@ -15,8 +15,8 @@ from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.cli.demo import collect
 from raftalloc.cli.group import GroupError, LocalGroup
 from raftalloc.client.client import Client
-from raftalloc.core import codec
-from raftalloc.core.events import Granted
+from raftalloc.core.codec import entries
+from raftalloc.core.model.events import Granted
 from raftalloc.errors import Unavailable
 from raftalloc.storage.directory import DIVERGED
 from raftalloc.storage.rocks import RocksStore
@@ -36,10 +36,10 @@ async def allocate(client: Client, agent_id: str) -> None:
 async def falsify(events: Path) -> int:
     """Another grant than there was, and a chain that fits it: checksums and chain are right, only it is not so."""
     store = RocksStore(SystemDisk(), str(events))
-    chain, falsified = codec.CHAIN_START, 0
+    chain, falsified = entries.CHAIN_START, 0
     for index, data in await store.read(1, 10_000):
-        block = codec.decode_block(data)
-        happened = codec.decode_events(block.events)
+        block = entries.decode_block(data)
+        happened = entries.decode_events(block.events)
         if not falsified and any(isinstance(item.event, Granted) for item in happened):
             falsified = index
             happened = tuple(
@@ -48,10 +48,10 @@ async def falsify(events: Path) -> int:
                 else item
                 for item in happened
             )
-        packed = codec.encode_events(happened)
-        chain = codec.next_chain(chain, index, block.entry, packed)
+        packed = entries.encode_events(happened)
+        chain = entries.next_chain(chain, index, block.entry, packed)
         block = dataclasses.replace(block, events=packed, chain=chain)
-        await store.append(index, codec.encode_block(block), [])
+        await store.append(index, entries.encode_block(block), [])
     await store.close()
     return falsified
 

@@ -23,15 +23,21 @@ from raftalloc.cli.demo.report import Report
 from raftalloc.cli.group import GroupError
 from raftalloc.client.rebalancing import Applied, Plan
 from raftalloc.client.secure import Untrusted, WrongName
-from raftalloc.core import rejections
-from raftalloc.core.codec import CHAIN_START, decode_entry, decode_events, encode_events, next_chain
-from raftalloc.core.commands import Command
-from raftalloc.core.events import Event
-from raftalloc.core.fingerprints import fingerprint
-from raftalloc.core.layout import Layout
+from raftalloc.core.codec.entries import (
+    CHAIN_START,
+    decode_entry,
+    decode_events,
+    encode_events,
+    next_chain,
+)
+from raftalloc.core.codec.snapshot_reader import decode_state
+from raftalloc.core.codec.snapshot_writer import encode_state
+from raftalloc.core.encoding.fingerprints import fingerprint
+from raftalloc.core.encoding.layout import Layout
 from raftalloc.core.machine import apply
-from raftalloc.core.snapshot import decode_state
-from raftalloc.core.writing import encode_state
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import Command
+from raftalloc.core.model.events import Event
 from raftalloc.raft.inspection import Overview
 from raftalloc.raft.journal import Journal
 from raftalloc.raft.messages import KINDS

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core import commands, views
-from raftalloc.core.commands import Constraint, SetQueue
-from raftalloc.core.events import Granted
-from raftalloc.core.queue_events import Promised
-from raftalloc.core.records import GRANTED, QUEUED
-from tests.core.asking import Talk, allocate, node
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import Constraint, SetQueue
+from raftalloc.core.model.events import Granted, Promised
+from raftalloc.core.model.records import GRANTED, QUEUED
+from raftalloc.core.query import views
+from tests.core.support.commands import Talk, allocate, node
 
 HOUR = 3_600_000
 LX = tuple(f"lx0{number}" for number in range(1, 9))

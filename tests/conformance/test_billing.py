@@ -6,7 +6,7 @@ import pytest
 
 from raftalloc.analytics.ledger import RESERVED, Ledger
 from raftalloc.analytics.rates import MAX, MAX_GPU, MODES, SUM, Rates, in_billing_units
-from raftalloc.core.events import (
+from raftalloc.core.model.events import (
     Event,
     Happened,
     NodeRegistered,

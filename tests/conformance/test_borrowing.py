@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.borrowing import Borrowing
-from raftalloc.core.commands import ApplyQuotas
-from raftalloc.core.quotas import ROOT
-from tests.core.asking import Talk, allocate, node, vector
+from raftalloc.core.model.commands import ApplyQuotas
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.preemption.borrowers import Borrowing
+from raftalloc.core.state.quotas import ROOT
+from tests.core.support.commands import Talk, allocate, node, vector
 
 BEYOND_ALL = 1 << 63
 

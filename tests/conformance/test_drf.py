@@ -14,13 +14,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftalloc.core import commands, fairness, views
-from raftalloc.core.commands import Asked, Entry
-from raftalloc.core.events import Granted
+from raftalloc.core.fairshare import drf
 from raftalloc.core.machine import apply
-from raftalloc.core.state import State
-from tests.core.asking import Talk, allocate, node, there
-from tests.core.dice import SeededDice
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import Asked, Entry
+from raftalloc.core.model.events import Granted
+from raftalloc.core.query import views
+from raftalloc.core.state.root import State
+from tests.core.support.choices import SeededDice
+from tests.core.support.commands import Talk, allocate, node, there
 
 FAIR = commands.SetQueue(order=commands.FAIR_SHARE, ageing_ms=0)
 
@@ -53,7 +55,7 @@ def test_ct_33_the_papers_example(talk):
     assert dict(there(views.quota(talk.state, "a")).used) == {"cpu": 3000, "memory": 12 * 1024}
     assert dict(there(views.quota(talk.state, "b")).used) == {"cpu": 6000, "memory": 2 * 1024}
     for name in ("a", "b"):
-        assert Fraction(*fairness.share_of(talk.state, name)) == Fraction(2, 3)
+        assert Fraction(*drf.share_of(talk.state, name)) == Fraction(2, 3)
 
 
 def test_ct_34_unlike_asset_fairness_nobody_gets_less_than_an_equal_part_would_give(talk):
@@ -78,7 +80,7 @@ def test_ct_35_unlike_equal_incomes_both_end_with_the_same_share(talk):
         {"cpu": 9000, "memory": 18 * 1024},
         {"b": {"cpu": 3000, "memory": 1024}, "a": {"cpu": 1000, "memory": 4096}},
     )
-    shares = [Fraction(*fairness.share_of(talk.state, name)) for name in ("a", "b")]
+    shares = [Fraction(*drf.share_of(talk.state, name)) for name in ("a", "b")]
     assert shares[0] == shares[1]
 
 
@@ -103,9 +105,9 @@ class Sorter:
             self.talk.ask(1002, commands.Release(found.allocation_id, found.token, name))
 
     def sorted(self) -> list[str]:
-        askers = [(name, fairness.ANY_KIND) for name in self.held]
-        ranks = fairness.ranks_of(self.talk.state, askers)
-        return sorted(self.held, key=lambda name: (ranks[name, fairness.ANY_KIND], name))
+        askers = [(name, drf.ANY_KIND) for name in self.held]
+        ranks = drf.ranks_of(self.talk.state, askers)
+        return sorted(self.held, key=lambda name: (ranks[name, drf.ANY_KIND], name))
 
 
 def test_ct_37_to_39_mesos_sorts_by_dominant_share(talk):

@@ -11,14 +11,16 @@ from fractions import Fraction
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftalloc.core import commands, fairness, views
-from raftalloc.core.commands import Asked, Entry
-from raftalloc.core.events import Granted
-from raftalloc.core.explain import explain_waiting
+from raftalloc.core.fairshare import drf
+from raftalloc.core.fairshare.drf import group_of
 from raftalloc.core.machine import apply
-from raftalloc.core.rescaling import group_of
-from raftalloc.core.state import State
-from tests.core.asking import Talk, allocate, node, quota, there
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import Asked, Entry
+from raftalloc.core.model.events import Granted
+from raftalloc.core.query import views
+from raftalloc.core.query.explain import explain_waiting
+from raftalloc.core.state.root import State
+from tests.core.support.commands import Talk, allocate, node, quota, there
 
 FAIR = commands.SetQueue(order=commands.FAIR_SHARE, ageing_ms=0)
 
@@ -107,7 +109,7 @@ def test_what_is_charged_at_a_group_stands_beside_its_members():
     tree(talk, {"a": "", "a1": "a", "b": ""})
     order = filled(talk, {"cpu": 12_000}, {name: {"cpu": 1000} for name in ("a", "a1", "b")})
     assert {name: order.count(name) for name in ("a", "a1", "b")} == {"a": 3, "a1": 3, "b": 6}
-    assert Fraction(*fairness.share_of(talk.state, "a")) == Fraction(1, 2)
+    assert Fraction(*drf.share_of(talk.state, "a")) == Fraction(1, 2)
 
 
 def test_types_below_default_stand_as_if_below_root():

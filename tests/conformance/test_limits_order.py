@@ -9,10 +9,10 @@ what a node says is what holds; a nearer node that says 60 does the same for tho
 
 from __future__ import annotations
 
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.commands import ApplyQuotas
-from raftalloc.core.records import GRANTED
-from tests.core.asking import Talk, allocate, node
+from raftalloc.core.model.commands import ApplyQuotas
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.records import GRANTED
+from tests.core.support.commands import Talk, allocate, node
 
 
 def talk_of(*nodes: QuotaNode) -> Talk:

@@ -12,11 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftalloc.core import commands
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.entitlement import entitlements
-from raftalloc.core.maxmin import fill
-from tests.core.asking import Talk, allocate, node, provider, quota
+from raftalloc.core.fairshare.entitlement import entitlements, fill
+from raftalloc.core.model import commands
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from tests.core.support.commands import Talk, allocate, node, provider, quota
 
 PUBLISHED = {
     "ct_77": (120, [(1000, 1), (50, 1), (10, 1)], ["60", "50", "10"]),

@@ -11,12 +11,14 @@ from typing import Any
 
 import pytest
 
-from raftalloc.core import commands, fair_tree, views
-from raftalloc.core.allowance import QuotaNode
-from raftalloc.core.calendars import DAILY
-from raftalloc.core.entitlement import entitlements
-from raftalloc.core.past import LOOK_MS
-from tests.core.asking import Talk, allocate, node
+from raftalloc.core.fairshare import fair_tree
+from raftalloc.core.fairshare.entitlement import entitlements
+from raftalloc.core.model import commands
+from raftalloc.core.model.calendars import DAILY
+from raftalloc.core.model.quota_spec import QuotaNode
+from raftalloc.core.query import views
+from raftalloc.core.state.usage_history import LOOK_MS
+from tests.core.support.commands import Talk, allocate, node
 
 HOUR = 3_600_000
 DAY = 24 * HOUR

@@ -20,17 +20,18 @@ import math
 import numpy as np
 import pytest
 
-from raftalloc.core import commands
-from raftalloc.core.commands import Asked, Command, Entry
-from raftalloc.core.events import Granted
-from raftalloc.core.headroom import ask_of
+from raftalloc.core.decide.allocations import as_queued
 from raftalloc.core.machine import apply
-from raftalloc.core.placement import Ask, Room
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import Asked, Command, Entry
+from raftalloc.core.model.events import Granted
+from raftalloc.core.model.placement_spec import GANG_PACK, GANG_SPREAD, Terms
+from raftalloc.core.placement.demand import Ask
+from raftalloc.core.placement.free_capacity import Room
 from raftalloc.core.placement.scorers import cost_of
-from raftalloc.core.requests import as_queued
-from raftalloc.core.state import State
-from raftalloc.core.terms import GANG_PACK, GANG_SPREAD, Terms
-from tests.core.asking import allocate, node
+from raftalloc.core.scheduler.feasibility import ask_of
+from raftalloc.core.state.root import State
+from tests.core.support.commands import allocate, node
 
 
 def entered(*blocks):

@@ -16,11 +16,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core import commands
-from raftalloc.core.commands import CRITICAL, HIGH, LOW, MEDIUM, Constraint, SetQueue
-from raftalloc.core.events import Ended, Granted
-from raftalloc.core.queue_events import Preempting
-from tests.core.asking import Talk, allocate, node
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, MEDIUM, Constraint, SetQueue
+from raftalloc.core.model.events import Ended, Granted, Preempting
+from tests.core.support.commands import Talk, allocate, node
 
 NOW = SetQueue(
     preemption=commands.LOWER_PRIORITY, grace_ms=0, min_run_ms=0, order=commands.PRIORITY

@@ -13,13 +13,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.commands import ApplyQuotas, Release
-from raftalloc.core.lending import NO_LIMIT, UNSET, Lending
-from raftalloc.core.quotas import ROOT
-from raftalloc.core.records import GRANTED
-from tests.core.allowed import Forest
-from tests.core.asking import Talk, allocate, node, provider, vector
+from raftalloc.core.model.commands import ApplyQuotas, Release
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.records import GRANTED
+from raftalloc.core.state.lending import NO_LIMIT, UNSET, Lending
+from raftalloc.core.state.quotas import ROOT
+from tests.core.oracle.quota_spec import Forest
+from tests.core.support.commands import Talk, allocate, node, provider, vector
 
 GI = 1024
 Rules = dict[str, dict[str, int]]

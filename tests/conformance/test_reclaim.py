@@ -13,12 +13,13 @@ from collections.abc import Mapping
 
 import pytest
 
-from raftalloc.core import commands, views
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.commands import MEDIUM, ApplyQuotas, SetQueue
-from raftalloc.core.queue_events import Preempting
-from raftalloc.core.quotas import ROOT
-from tests.core.asking import Talk, allocate, node, there, vector
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import MEDIUM, ApplyQuotas, SetQueue
+from raftalloc.core.model.events import Preempting
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.query import views
+from raftalloc.core.state.quotas import ROOT
+from tests.core.support.commands import Talk, allocate, node, there, vector
 
 FAIR = SetQueue(
     reclaim=commands.FAIR, grace_ms=0, min_run_ms=0, order=commands.PRIORITY, per_hour=0

@@ -20,9 +20,9 @@ from fractions import Fraction
 
 import pytest
 
-from raftalloc.core import commands
-from raftalloc.core.events import Granted
-from tests.core.asking import Talk, allocate, node
+from raftalloc.core.model import commands
+from raftalloc.core.model.events import Granted
+from tests.core.support.commands import Talk, allocate, node
 
 CASES = {
     # thousandths of a core: capacity, one task; name -> (asked, weight, expected)

@@ -7,13 +7,14 @@ from typing import Any
 
 import pytest
 
-from raftalloc.core import ordering, profiles, promising
-from raftalloc.core.codec import decode_state, encode_state
-from raftalloc.core.commands import CRITICAL, Asked, Command, Entry, SetQueue
+from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.machine import apply
-from raftalloc.core.records import GRANTED
-from raftalloc.core.state import State
-from tests.core.asking import allocate, node
+from raftalloc.core.model.commands import CRITICAL, Asked, Command, Entry, SetQueue
+from raftalloc.core.model.records import GRANTED
+from raftalloc.core.placement import timeline
+from raftalloc.core.scheduler import backfill, ordering
+from raftalloc.core.state.root import State
+from tests.core.support.commands import allocate, node
 
 HOUR_MS = 3_600_000
 DEPTH = 16
@@ -33,10 +34,10 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
         monkeypatch.setattr(module, name, counted)
 
-    count(profiles, "row_at")
+    count(timeline, "row_at")
     count(ordering.Standpoint, "is_behind")
     count(ordering, "next_of")
-    count(promising, "earliest_start")
+    count(backfill, "earliest_start")
     return calls
 
 
@@ -89,12 +90,12 @@ def test_a_start_that_was_looked_for_in_vain_is_not_looked_for_at_each_grant(cou
     ask(state, 1001, allocate("b", cpu=10, duration_ms=1000))
     given_up = [one for one in state.queue.requests.values() if one.look_ms]
     assert (len(state.promises.by_id), len(given_up)) == (8, DEPTH - 8)
-    assert {one.look_ms for one in given_up} == {1001 + promising.LOOK_EVERY_MS}
+    assert {one.look_ms for one in given_up} == {1001 + backfill.LOOK_EVERY_MS}
     read_back = decode_state(encode_state(state)).queue.requests
     assert [one.look_ms for one in read_back.values() if one.look_ms] == [1001 + 15_000] * 8
     counts.clear()
-    for at_ms in (1002, 5000, 1000 + promising.LOOK_EVERY_MS):
+    for at_ms in (1002, 5000, 1000 + backfill.LOOK_EVERY_MS):
         assert ask(state, at_ms, allocate("b", cpu=10, duration_ms=1000)) == GRANTED
     assert counts["earliest_start"] == 0
-    assert ask(state, 1001 + promising.LOOK_EVERY_MS, allocate("b", cpu=10)) == GRANTED
+    assert ask(state, 1001 + backfill.LOOK_EVERY_MS, allocate("b", cpu=10)) == GRANTED
     assert counts["earliest_start"] == DEPTH - 8

@@ -10,14 +10,14 @@ from pathlib import Path
 import msgpack
 import pytest
 
-from raftalloc.core import codec
-from raftalloc.core.commands import Asked, Entry
+from raftalloc.core.codec import entries
 from raftalloc.core.machine import apply, fold
-from raftalloc.core.state import State
-from tests.core import specimens
-from tests.core.dice import SeededDice
-from tests.core.replayed import replay
-from tests.core.walk import Walk
+from raftalloc.core.model.commands import Asked, Entry
+from raftalloc.core.state.root import State
+from tests.core.support import specimens
+from tests.core.support.choices import SeededDice
+from tests.core.support.replay_log import replay
+from tests.core.support.walk import Walk
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -41,7 +41,7 @@ def _origins():
 
 @pytest.fixture(scope="module")
 def log(walk):
-    return [codec.encode_entry(entry) for entry in walk.rig.log]
+    return [entries.encode_entry(entry) for entry in walk.rig.log]
 
 
 @pytest.mark.parametrize("hash_seed", ["0", "1", "random"])
@@ -49,7 +49,7 @@ def test_another_process_decides_the_same(log, walk, hash_seed, tmp_path):
     file = tmp_path / "log"
     file.write_bytes(msgpack.packb(log))
     told = subprocess.run(
-        [sys.executable, "-m", "tests.core.replayed", str(file)],
+        [sys.executable, "-m", "tests.core.support.replay_log", str(file)],
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         capture_output=True,
@@ -57,7 +57,7 @@ def test_another_process_decides_the_same(log, walk, hash_seed, tmp_path):
         timeout=100,
         check=True,
     )
-    assert told.stdout.split() == [walk.rig.chain.hex(), codec.content_digest(walk.rig.state)]
+    assert told.stdout.split() == [walk.rig.chain.hex(), entries.content_digest(walk.rig.state)]
 
 
 def test_a_digest_is_told_apart_by_the_last_entry(log):
@@ -68,19 +68,19 @@ def test_a_snapshot_and_the_tail_give_what_the_whole_log_gives(log):
     """From any index: restored there, then folded for a while, then applied."""
     states, folded = [State.genesis()], []
     for index, packed in enumerate(log, 1):
-        state = codec.decode_state(codec.encode_state(states[-1]))
-        applied = apply(state, codec.decode_entry(packed), index)
+        state = entries.decode_state(entries.encode_state(states[-1]))
+        applied = apply(state, entries.decode_entry(packed), index)
         states.append(state)
         folded.append(applied.happened)
     for start in range(1, len(log), 37):
-        follower = codec.decode_state(codec.encode_state(states[start]))
+        follower = entries.decode_state(entries.encode_state(states[start]))
         for index in range(start + 1, len(log) + 1):
-            entry = codec.decode_entry(log[index - 1])
+            entry = entries.decode_entry(log[index - 1])
             if index < start + 20:
                 fold(follower, folded[index - 1], index=index, at_ms=entry.at_ms)
             else:
                 assert apply(follower, entry, index).happened == folded[index - 1]
-        assert codec.encode_state(follower) == codec.encode_state(states[-1])
+        assert entries.encode_state(follower) == entries.encode_state(states[-1])
 
 
 def test_other_names_give_other_names_and_nothing_else(log):
@@ -89,8 +89,8 @@ def test_other_names_give_other_names_and_nothing_else(log):
     state = other = None
     state, other = State.genesis(), State.genesis()
     for index, (packed, packed_otherwise) in enumerate(zip(log, renamed, strict=True), 1):
-        outcomes = apply(state, codec.decode_entry(packed), index).outcomes
-        theirs = apply(other, codec.decode_entry(packed_otherwise), index).outcomes
+        outcomes = apply(state, entries.decode_entry(packed), index).outcomes
+        theirs = apply(other, entries.decode_entry(packed_otherwise), index).outcomes
         assert [(o.status, o.subject, o.count, o.token) for o in outcomes] == [
             (o.status, o.subject, o.count, o.token) for o in theirs
         ]

@@ -12,19 +12,20 @@ from typing import get_args
 import msgpack
 import pytest
 
-from raftalloc.core import codec, commands, events
-from raftalloc.core.commands import Asked, Entry
-from raftalloc.core.events import Happened
+from raftalloc.core.codec import entries
 from raftalloc.core.invariants import check
-from tests.core import specimens
+from raftalloc.core.model import commands, events
+from raftalloc.core.model.commands import Asked, Entry
+from raftalloc.core.model.events import Happened
+from tests.core.support import specimens
 
 GOLDEN = Path(__file__).parent / "golden"
 MADE = {
-    "entry": lambda: codec.encode_entry(specimens.entry()),
-    "events": lambda: codec.encode_events(specimens.happened()),
-    "block": lambda: codec.encode_block(specimens.block()),
-    "state": lambda: codec.encode_state(specimens.state()),
-    "adjusted": lambda: codec.encode_state(specimens.adjusted_state()),
+    "entry": lambda: entries.encode_entry(specimens.entry()),
+    "events": lambda: entries.encode_events(specimens.happened()),
+    "block": lambda: entries.encode_block(specimens.block()),
+    "state": lambda: entries.encode_state(specimens.state()),
+    "adjusted": lambda: entries.encode_state(specimens.adjusted_state()),
 }
 RECORDS = {type(one).__name__: one for one in (*specimens.COMMANDS, *specimens.EVENTS)}
 
@@ -38,31 +39,31 @@ def test_the_bytes_are_those_of_the_golden_file(name, request):
 
 
 def test_the_golden_entry_is_read():
-    entry = codec.decode_entry((GOLDEN / "entry.bin").read_bytes())
+    entry = entries.decode_entry((GOLDEN / "entry.bin").read_bytes())
     assert entry == specimens.entry()
 
 
 def test_the_golden_events_are_read():
-    happened = codec.decode_events((GOLDEN / "events.bin").read_bytes())
+    happened = entries.decode_events((GOLDEN / "events.bin").read_bytes())
     assert happened == specimens.happened()
 
 
 def test_the_golden_block_is_read_and_its_chain_holds():
-    block = codec.decode_block((GOLDEN / "block.bin").read_bytes())
+    block = entries.decode_block((GOLDEN / "block.bin").read_bytes())
     assert block == specimens.block()
-    assert codec.next_chain(bytes(32), block.index, block.entry, block.events) == block.chain
+    assert entries.next_chain(bytes(32), block.index, block.entry, block.events) == block.chain
 
 
 def test_the_golden_state_is_read_and_written_again():
     data = (GOLDEN / "state.bin").read_bytes()
-    state = codec.decode_state(data)
+    state = entries.decode_state(data)
     assert check(state) == []
-    assert codec.encode_state(state) == data
-    assert codec.content_digest(state) == codec.content_digest(specimens.state())
+    assert entries.encode_state(state) == data
+    assert entries.content_digest(state) == entries.content_digest(specimens.state())
 
 
 def test_the_golden_state_of_an_adjusted_quota_is_read():
-    state = codec.decode_state((GOLDEN / "adjusted.bin").read_bytes())
+    state = entries.decode_state((GOLDEN / "adjusted.bin").read_bytes())
     assert check(state) == []
     row = state.quotas.row("team")
     assert (state.quotas.as_set(row).limits, state.quotas.limits_of(row)) == ({0: 4000}, {0: 5000})
@@ -71,7 +72,7 @@ def test_the_golden_state_of_an_adjusted_quota_is_read():
 @pytest.mark.parametrize("name", ["state-2", "adjusted-2"])
 def test_a_state_that_an_older_build_wrote_is_written_the_same_today(name):
     data = (GOLDEN / "older" / f"{name}.bin").read_bytes()
-    assert codec.encode_state(codec.decode_state(data)) == data
+    assert entries.encode_state(entries.decode_state(data)) == data
 
 
 @pytest.mark.parametrize("build", [1, 2])
@@ -79,11 +80,11 @@ def test_bytes_that_an_older_build_wrote_are_written_the_same_today(build):
     """Fields that came since are left out where nobody uses them."""
     older = GOLDEN / "older"
     entry = (older / f"entry-{build}.bin").read_bytes()
-    assert codec.encode_entry(codec.decode_entry(entry)) == entry
+    assert entries.encode_entry(entries.decode_entry(entry)) == entry
     happened = (older / f"events-{build}.bin").read_bytes()
-    assert codec.encode_events(codec.decode_events(happened)) == happened
-    block = codec.decode_block((older / f"block-{build}.bin").read_bytes())
-    assert codec.next_chain(bytes(32), block.index, entry, happened) == block.chain
+    assert entries.encode_events(entries.decode_events(happened)) == happened
+    block = entries.decode_block((older / f"block-{build}.bin").read_bytes())
+    assert entries.next_chain(bytes(32), block.index, entry, happened) == block.chain
 
 
 def test_every_command_and_event_is_in_the_golden_files():
@@ -135,53 +136,53 @@ def with_one_more_column(data: bytes, asked_at: int) -> bytes:
 
 @pytest.mark.parametrize("record", specimens.COMMANDS, ids=lambda one: type(one).__name__)
 def test_a_command_of_before_its_last_field_is_read_with_the_default(record):
-    whole = codec.encode_entry(Entry(1, "r1", (Asked(record),)))
+    whole = entries.encode_entry(Entry(1, "r1", (Asked(record),)))
     fields = dataclasses.fields(record)
     if not fields:
         return
     if getattr(record, fields[-1].name) == fields[-1].default:
-        assert codec.decode_entry(whole).asked[0].command == record, "it left no trace"
+        assert entries.decode_entry(whole).asked[0].command == record, "it left no trace"
         return
     if fields[-1].default is dataclasses.MISSING:
         with pytest.raises(ValueError, match="missing and has no default"):
-            codec.decode_entry(without_last_column(whole, 4))
+            entries.decode_entry(without_last_column(whole, 4))
         return
-    older = codec.decode_entry(without_last_column(whole, 4)).asked[0].command
+    older = entries.decode_entry(without_last_column(whole, 4)).asked[0].command
     assert older == dataclasses.replace(record, **{fields[-1].name: fields[-1].default})
 
 
 @pytest.mark.parametrize("record", specimens.EVENTS, ids=lambda one: type(one).__name__)
 def test_an_event_of_before_its_last_field_is_read_with_the_default(record):
-    whole = codec.encode_events((Happened(record, 0),))
+    whole = entries.encode_events((Happened(record, 0),))
     last = dataclasses.fields(record)[-1]
     if getattr(record, last.name) == last.default:
-        assert codec.decode_events(whole)[0].event == record, "it left no trace"
+        assert entries.decode_events(whole)[0].event == record, "it left no trace"
         return
     if last.default is dataclasses.MISSING:
         with pytest.raises(ValueError, match="missing and has no default"):
-            codec.decode_events(without_last_column(whole, 2))
+            entries.decode_events(without_last_column(whole, 2))
         return
-    older = codec.decode_events(without_last_column(whole, 2))[0].event
+    older = entries.decode_events(without_last_column(whole, 2))[0].event
     assert older == dataclasses.replace(record, **{last.name: last.default})
 
 
 @pytest.mark.parametrize("record", specimens.COMMANDS, ids=lambda one: type(one).__name__)
 def test_a_command_with_a_field_of_a_newer_build_is_refused(record):
-    newer = codec.encode_entry(Entry(1, "r1", (Asked(record),)))
+    newer = entries.encode_entry(Entry(1, "r1", (Asked(record),)))
     fields = dataclasses.fields(record)
     columns = len(next(iter(msgpack.unpackb(newer, strict_map_key=False)[4][1].values()))) - 1
     for _ in range(len(fields) + 1 - columns):
         newer = with_one_more_column(newer, 4)
     with pytest.raises(ValueError, match="fields that this build does not know"):
-        codec.decode_entry(newer)
+        entries.decode_entry(newer)
 
 
 def test_a_field_that_is_not_used_leaves_no_trace():
     """So builds that do not know it write the same bytes, and their chains agree."""
     from dataclasses import make_dataclass
 
-    from raftalloc.core.fields import Strings
-    from raftalloc.core.layout import Layout
+    from raftalloc.core.encoding.fields import Strings
+    from raftalloc.core.encoding.layout import Layout
 
     old = make_dataclass("Old", [("number", int)], frozen=True)
     new = make_dataclass("New", [("number", int), ("more", int, 0)], frozen=True)
@@ -192,24 +193,24 @@ def test_a_field_that_is_not_used_leaves_no_trace():
 
 
 def test_a_command_and_an_event_of_a_newer_build_are_refused():
-    entry = msgpack.unpackb(codec.encode_entry(specimens.entry()), strict_map_key=False)
+    entry = msgpack.unpackb(entries.encode_entry(specimens.entry()), strict_map_key=False)
     entry[4] = [bytes([200]), {200: [1]}]
     with pytest.raises(ValueError, match="record type 200 is not known to this build"):
-        codec.decode_entry(msgpack.packb(entry))
-    happened = msgpack.unpackb(codec.encode_events(specimens.happened()), strict_map_key=False)
+        entries.decode_entry(msgpack.packb(entry))
+    happened = msgpack.unpackb(entries.encode_events(specimens.happened()), strict_map_key=False)
     happened[2] = [bytes([99]), {99: [1]}]
     with pytest.raises(ValueError, match="record type 99 is not known to this build"):
-        codec.decode_events(msgpack.packb(happened))
+        entries.decode_events(msgpack.packb(happened))
 
 
 def test_a_state_of_newer_rules_is_refused():
     state = specimens.state()
     state.rules_version = 99
     with pytest.raises(ValueError, match="decides by rules 99; this build knows"):
-        codec.decode_state(codec.encode_state(state))
+        entries.decode_state(entries.encode_state(state))
 
 
 def test_what_does_not_fit_int64_is_not_written():
     entry = Entry(1, "r1", (Asked(commands.Cancel(1 << 63, "a")),))
     with pytest.raises(OverflowError):
-        codec.encode_entry(entry)
+        entries.encode_entry(entry)

@@ -7,7 +7,7 @@ from collections import OrderedDict
 import pytest
 
 from raftalloc.core.invariants import check
-from tests.core.asking import Talk, allocate, node, provider, quota, reserve
+from tests.core.support.commands import Talk, allocate, node, provider, quota, reserve
 
 
 @pytest.fixture

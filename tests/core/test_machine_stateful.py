@@ -13,13 +13,15 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from raftalloc.core import admission, explain, settle
-from raftalloc.core.codec import encode_state
-from raftalloc.core.records import FITS_NOW, MUST_WAIT, NEVER_FITS
-from tests.core.dice import DrawnDice, SeededDice
-from tests.core.promised import ahead_of, keeping, protections
-from tests.core.reference import Wish
-from tests.core.walk import Walk
+from raftalloc.core import settle
+from raftalloc.core.codec.entries import encode_state
+from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, NEVER_FITS
+from raftalloc.core.query import explain
+from raftalloc.core.scheduler import admission
+from tests.core.oracle.planned_starts import ahead_of, keeping, protections
+from tests.core.oracle.reference import Wish
+from tests.core.support.choices import DrawnDice, SeededDice
+from tests.core.support.walk import Walk
 
 MORE = os.environ.get("RAFTALLOC_HYPOTHESIS") == "long"
 SEEDS = range(1000 if MORE else 6)

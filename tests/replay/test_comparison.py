@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core.commands import (
+from raftalloc.core.model.commands import (
     CRITICAL,
     HIGH,
     LOW,

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from raftalloc.core.commands import BEST_FIT, FIRST_FIT, LOW, WORST_FIT
+from raftalloc.core.model.commands import BEST_FIT, FIRST_FIT, LOW, WORST_FIT
 from raftalloc.replay.embedded import EmbeddedReplay
 from raftalloc.replay.fleet import NodeSpec, read_fleet
 from raftalloc.replay.report import report_of

@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.client.client import Client
-from raftalloc.core import codec, machine
-from raftalloc.core.commands import (
+from raftalloc.core import machine
+from raftalloc.core.codec import entries
+from raftalloc.core.invariants import check
+from raftalloc.core.model.commands import (
     BEST_FIT,
     CRITICAL,
     FIFO,
@@ -32,11 +34,10 @@ from raftalloc.core.commands import (
     SetQueue,
     Tick,
 )
-from raftalloc.core.events import EntrySkipped, Happened
-from raftalloc.core.invariants import check
-from raftalloc.core.records import GRANTED
-from raftalloc.core.state import State
-from raftalloc.core.terms import Terms
+from raftalloc.core.model.events import EntrySkipped, Happened
+from raftalloc.core.model.placement_spec import Terms
+from raftalloc.core.model.records import GRANTED
+from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.evaluate import evaluate
 from raftalloc.replay.evaluation import Change, OtherRun
@@ -64,33 +65,33 @@ class Lived:
 
     def __init__(self) -> None:
         self.state = State.genesis()
-        self.chain = codec.CHAIN_START
-        self.log: list[codec.Block] = []
+        self.chain = entries.CHAIN_START
+        self.log: list[entries.Block] = []
 
     def enter(self, entry: bytes) -> machine.Applied:
-        decoded = codec.decode_entry(entry)
+        decoded = entries.decode_entry(entry)
         applied = machine.apply(self.state, decoded, self.state.index + 1)
-        events = codec.encode_events(applied.happened)
+        events = entries.encode_events(applied.happened)
         index = self.state.index
-        self.chain = codec.next_chain(self.chain, index, entry, events)
-        self.log.append(codec.Block(index, decoded.at_ms, entry, events, self.chain))
+        self.chain = entries.next_chain(self.chain, index, entry, events)
+        self.log.append(entries.Block(index, decoded.at_ms, entry, events, self.chain))
         return applied
 
     def ask(self, at_s: float, *commands: Command, origin: Origin = Origin()) -> machine.Applied:
         asked = tuple(Asked(command, origin) for command in commands)
         at_ms = START_MS + round(at_s * 1000)
-        return self.enter(codec.encode_entry(Entry(at_ms, "r1", asked)))
+        return self.enter(entries.encode_entry(Entry(at_ms, "r1", asked)))
 
     async def start(self, index: int, time_ms: int) -> Start:
-        state, chain = State.genesis(), codec.CHAIN_START
+        state, chain = State.genesis(), entries.CHAIN_START
         for block in self.log:
             if (index and block.index <= index) or (time_ms and block.at_ms <= time_ms):
-                events = codec.decode_events(block.events)
+                events = entries.decode_events(block.events)
                 machine.fold(state, events, index=block.index, at_ms=block.at_ms)
                 chain = block.chain
         return Start(state, chain)
 
-    async def blocks(self, after_index: int) -> AsyncIterator[codec.Block]:
+    async def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
         for block in self.log:
             if block.index > after_index:
                 yield block
@@ -152,9 +153,9 @@ def test_an_entry_that_was_skipped_is_passed_over_again(run: Run):
     happened = (Happened(EntrySkipped("00" * 16), -1),)
     index, at_ms = lived.state.index + 1, lived.state.now_ms
     machine.fold(lived.state, happened, index=index, at_ms=at_ms)
-    events = codec.encode_events(happened)
-    lived.chain = codec.next_chain(lived.chain, index, b"cannot be read", events)
-    lived.log.append(codec.Block(index, at_ms, b"cannot be read", events, lived.chain))
+    events = entries.encode_events(happened)
+    lived.chain = entries.next_chain(lived.chain, index, b"cannot be read", events)
+    lived.log.append(entries.Block(index, at_ms, b"cannot be read", events, lived.chain))
     lived.ask((at_ms - START_MS) / 1000 + 1, request())
     report = run(evaluate(lived, Change()))
     assert report["same"]
@@ -186,9 +187,9 @@ def test_whatever_was_asked_the_other_run_keeps_every_law(run: Run, seed: int, c
     following = Following()
     for block in lived.log:
         following.take(block)
-    other = OtherRun(State.genesis(), codec.CHAIN_START, change, following)
+    other = OtherRun(State.genesis(), entries.CHAIN_START, change, following)
     for block in lived.log:
-        other.take(block, codec.decode_events(block.events))
+        other.take(block, entries.decode_events(block.events))
         assert check(other.state) == []
     other.finish(lived.state.now_ms)
     assert other.state.now_ms <= lived.state.now_ms
@@ -327,9 +328,9 @@ def test_a_policy_stands_in_for_the_scorers_that_a_request_brought(run: Run):
     lived.ask(1, request("a", 2, terms=Terms(scorers=(("worst_fit", 1),))))
     lived.ask(2, request("b", 2))
     lived.ask(9, *fleet(8, 4))
-    other = OtherRun(State.genesis(), codec.CHAIN_START, Change(BEST_FIT), Following())
+    other = OtherRun(State.genesis(), entries.CHAIN_START, Change(BEST_FIT), Following())
     for block in lived.log:
-        other.take(block, codec.decode_events(block.events))
+        other.take(block, entries.decode_events(block.events))
     assert list(lived.state.fleet.allocations) == [1, 1]
     assert list(other.state.fleet.allocations) == [0, 2]
 

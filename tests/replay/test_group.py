@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2
-from raftalloc.core.commands import BEST_FIT, HIGH, LOW, MEDIUM
+from raftalloc.core.model.commands import BEST_FIT, HIGH, LOW, MEDIUM
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftalloc.replay import group as group_module
 from raftalloc.replay.audit import Audit

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftalloc.core.commands import BEST_FIT, FGD, LEAST_WASTE, MEDIUM
+from raftalloc.core.model.commands import BEST_FIT, FGD, LEAST_WASTE, MEDIUM
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.fleet import NodeSpec, read_fleet
 from raftalloc.replay.protocol import _Draws, inflated, packing, row_of, typical

@@ -5,8 +5,8 @@ import xml.etree.ElementTree as ET
 from typing import Any
 
 from raftalloc.analytics.tally import Tally
-from raftalloc.core.commands import CRITICAL
-from raftalloc.core.events import Granted, Happened, NodeRegistered, Refused
+from raftalloc.core.model.commands import CRITICAL
+from raftalloc.core.model.events import Granted, Happened, NodeRegistered, Refused
 from raftalloc.replay.picture import draw
 from raftalloc.replay.report import Facts, report_of
 

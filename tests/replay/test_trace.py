@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core.commands import CRITICAL, HIGH, LOW, MEDIUM
+from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, MEDIUM
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.trace import NOBODY, Task, read_trace
 

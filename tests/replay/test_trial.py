@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.client.adjustments import adjustment_of
-from raftalloc.core.allowance import ANY_VERSION, Allowance, QuotaNode
-from raftalloc.core.commands import ApplyQuotas, SetQuota, Tick
+from raftalloc.core.model.commands import ApplyQuotas, SetQuota, Tick
+from raftalloc.core.model.quota_spec import ANY_VERSION, Allowance, QuotaNode
 from raftalloc.errors import Rejected
 from raftalloc.replay.evaluate import evaluate
 from raftalloc.replay.evaluation import Change

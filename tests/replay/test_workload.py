@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from raftalloc.core.commands import BEST_FIT, COUNT_MAX, LOW
+from raftalloc.core.model.commands import BEST_FIT, COUNT_MAX, LOW
 from raftalloc.replay.trace import Task
 from raftalloc.replay.workload import GANG_TOO_LARGE, NO_DEMAND, WAIT_MS, make_workload
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.client.adjustments import adjustment_of, told
-from raftalloc.core.adjustments import MEASURE_NAMES, Adjustment, Reason
+from raftalloc.core.model.adjustments import MEASURE_NAMES, Adjustment, Reason
 from raftalloc.server import convert_adjustments, render_quotas
 
 if TYPE_CHECKING:

@@ -42,17 +42,24 @@ from fractions import Fraction
 from hashlib import blake2b
 
 from raftalloc.client.budgets import budget_of
-from raftalloc.core import commands, events, queue_events
-from raftalloc.core.adjustments import TARGET_NAMES, Adjustment, Reason
-from raftalloc.core.allowance import NO_ALLOWANCE, NO_COUNT, REFUSE, Allowance, Budget, QuotaNode
-from raftalloc.core.calendars import PERIOD_NAMES
-from raftalloc.core.commands import Asked, Command, Constraint, MeasureNode, Origin
-from raftalloc.core.events import Event
-from raftalloc.core.periods import name_of, text_of_time
-from raftalloc.core.quantities import Vector, is_kind, scale_of, text_of
-from raftalloc.core.records import DONE, GRANTED, QUEUED, Outcome
-from raftalloc.core.rejections import describe
-from raftalloc.core.terms import NO_TERMS
+from raftalloc.core.model import commands, events
+from raftalloc.core.model.adjustments import TARGET_NAMES, Adjustment, Reason
+from raftalloc.core.model.calendars import PERIOD_NAMES
+from raftalloc.core.model.commands import Asked, Command, Constraint, MeasureNode, Origin
+from raftalloc.core.model.events import Event
+from raftalloc.core.model.periods import name_of, text_of_time
+from raftalloc.core.model.placement_spec import NO_TERMS
+from raftalloc.core.model.quantities import Vector, is_kind, scale_of, text_of
+from raftalloc.core.model.quota_spec import (
+    NO_ALLOWANCE,
+    NO_COUNT,
+    REFUSE,
+    Allowance,
+    Budget,
+    QuotaNode,
+)
+from raftalloc.core.model.records import DONE, GRANTED, QUEUED, Outcome
+from raftalloc.core.model.rejections import describe
 from tests.scenarios.adjusted import take_adjustments
 from tests.scenarios.adjusted import text_of as text_of_rule
 
@@ -393,10 +400,10 @@ def told(event: Event) -> list[str]:
 
 
 def _goes_without_saying(event: Event, name: str) -> bool:
-    if isinstance(event, queue_events.QueueSet):
-        return name != "order" and getattr(event, name) == getattr(queue_events.QueueSet(), name)
+    if isinstance(event, events.QueueSet):
+        return name != "order" and getattr(event, name) == getattr(events.QueueSet(), name)
     match name, event:
-        case "suppliers", queue_events.Promised():
+        case "suppliers", events.Promised():
             return all(supplier in event.nodes for supplier in event.suppliers)
         case (
             "suppliers",

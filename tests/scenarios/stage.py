@@ -10,13 +10,14 @@ from collections.abc import Sequence
 from itertools import groupby
 from pathlib import Path
 
-from raftalloc.core import codec, views
-from raftalloc.core.commands import Entry
-from raftalloc.core.events import Granted, Happened
+from raftalloc.core.codec import entries
 from raftalloc.core.invariants import check
 from raftalloc.core.machine import apply, fold
-from raftalloc.core.quantities import Vector, text_of
-from raftalloc.core.state import State
+from raftalloc.core.model.commands import Entry
+from raftalloc.core.model.events import Granted, Happened
+from raftalloc.core.model.quantities import Vector, text_of
+from raftalloc.core.query import views
+from raftalloc.core.state.root import State
 from tests.scenarios.language import Labels, Line, answered, asked_by, parse_line, told
 
 SCENARIOS = sorted(Path(__file__).parent.glob("*.txt"))
@@ -44,11 +45,11 @@ class Scenario:
         self.index += 1
         labelled = [(line.verb, line.name) for line in lines]
         entry = Entry(at_ms, "r1", tuple(asked_by(line, self.labels) for line in lines))
-        entry_bytes = codec.encode_entry(entry)
-        assert codec.decode_entry(entry_bytes) == entry
+        entry_bytes = entries.encode_entry(entry)
+        assert entries.decode_entry(entry_bytes) == entry
         applied = apply(self.state, entry, self.index)
-        events_bytes = codec.encode_events(applied.happened)
-        self.chain = codec.next_chain(self.chain, self.index, entry_bytes, events_bytes)
+        events_bytes = entries.encode_events(applied.happened)
+        self.chain = entries.next_chain(self.chain, self.index, entry_bytes, events_bytes)
         for (verb, label), outcome in zip(labelled, applied.outcomes, strict=True):
             if verb in ("allocate", "reserve", "session") and outcome.subject:
                 self.labels.ids[label] = outcome.subject
@@ -65,11 +66,11 @@ class Scenario:
             if isinstance(each.event, Granted):
                 self.labels.tokens[each.event.allocation_id] = each.event.token
         assert check(self.state) == []
-        assert codec.decode_events(codec.encode_events(happened)) == happened
+        assert entries.decode_events(entries.encode_events(happened)) == happened
         fold(self.folded, happened, index=self.index, at_ms=at_ms)
-        data = codec.encode_state(self.state)
-        assert codec.encode_state(self.folded) == data
-        assert codec.encode_state(codec.decode_state(data)) == data
+        data = entries.encode_state(self.state)
+        assert entries.encode_state(self.folded) == data
+        assert entries.encode_state(entries.decode_state(data)) == data
 
     def _show(self, line: Line) -> str:
         """What the state says of a node or quota, or which ids wait or live."""
@@ -127,7 +128,7 @@ def chain_of(text: str) -> str:
     scenario = Scenario()
     for _, asked, _ in steps_of(text):
         scenario.run([parse_line(line) for line in asked])
-    return f"{scenario.chain.hex()} {codec.content_digest(scenario.state)}"
+    return f"{scenario.chain.hex()} {entries.content_digest(scenario.state)}"
 
 
 def main() -> None:

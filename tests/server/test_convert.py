@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, quotas_pb2, reservations_pb2, types_pb2
-from raftalloc.core import commands
-from raftalloc.core.quantities import AMOUNT_MAX, BASE_KINDS, DURATION_MS_MAX
+from raftalloc.core.model import commands
+from raftalloc.core.model.quantities import AMOUNT_MAX, BASE_KINDS, DURATION_MS_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert, convert_measures
 from raftalloc.server.forms import Forms

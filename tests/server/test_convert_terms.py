@@ -18,8 +18,8 @@ from raftalloc import (
 )
 from raftalloc.api.v1 import types_pb2
 from raftalloc.cli import terms as typed
-from raftalloc.core import commands
-from raftalloc.core import terms as core
+from raftalloc.core.model import commands
+from raftalloc.core.model import placement_spec as core
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import convert, convert_terms
 

@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2, queue_pb2, quotas_pb2, types_pb2
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.commands import ApplyQuotas
+from raftalloc.core.model.commands import ApplyQuotas
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server.explaining import of_request
 from raftalloc.server.render_events import detail_json
-from tests.core import specimens
-from tests.core.asking import Talk, allocate, node
+from tests.core.support import specimens
+from tests.core.support.commands import Talk, allocate, node
 from tests.server.asking import allocate_request, ask, opened, register
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftalloc.core.quantities import Vector
+    from raftalloc.core.model.quantities import Vector
     from tests.conftest import Run
 
 Explain = allocator_pb2.ExplainRequest

@@ -10,17 +10,18 @@ import pytest
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.columns import allocations_of
-from raftalloc.core import distinct, views
+from raftalloc.core.columnar import unique
+from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import listing, render
-from tests.core.dice import SeededDice
-from tests.core.walk import Walk
+from tests.core.support.choices import SeededDice
+from tests.core.support.walk import Walk
 from tests.server.asking import allocate_request, ask, opened, register
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
     from tests.conftest import Run
 
 
@@ -41,7 +42,7 @@ def test_columns_say_what_messages_say(
     seed: int, is_hashing_bad: bool, monkeypatch: pytest.MonkeyPatch
 ):
     if is_hashing_bad:
-        monkeypatch.setattr(distinct, "_factors", lambda columns: np.zeros(columns, np.int64))
+        monkeypatch.setattr(unique, "_factors", lambda columns: np.zeros(columns, np.int64))
     state = states(seed)
     for wanted in ({}, {"agent_id": "a_0"}, {"page_size": 3}, {"page_after": 5}):
         one_by_one = listing.page(state, allocator_pb2.ListRequest(**wanted))

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.core.blocks import Asks
-from raftalloc.core.codec import decode_entry, encode_entry
-from raftalloc.core.commands import BEST_FIT, Asked, Entry, OpenSession, Origin
-from raftalloc.core.happenings import Answers, Outcomes
-from raftalloc.core.held import Grants
+from raftalloc.core.codec.entries import decode_entry, encode_entry
+from raftalloc.core.encoding.blocks import Asks
+from raftalloc.core.encoding.results import Answers, Outcomes
 from raftalloc.core.machine import apply
-from raftalloc.core.state import State
+from raftalloc.core.model.commands import BEST_FIT, Asked, Entry, OpenSession, Origin
+from raftalloc.core.query.allocation_columns import Grants
+from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import packed
 from raftalloc.server.answering import answer_of
@@ -26,9 +26,9 @@ from raftalloc.server.roles import Roles
 from raftalloc.server.rpc import parsed
 from raftalloc.service.engine import spoken_of_all
 from raftalloc.service.submit import Answer
-from tests.core.asking import node
-from tests.core.dice import SeededDice
-from tests.core.rig import in_batches
+from tests.core.support.choices import SeededDice
+from tests.core.support.commands import node
+from tests.core.support.rig import in_batches
 from tests.server.asking import allocate_request
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from raftalloc.cli.main import app
 from raftalloc.core import machine
-from raftalloc.core.commands import Allocate
+from raftalloc.core.model.commands import Allocate
 from raftalloc.errors import OutcomeUnknown, RaftallocError
 from raftalloc.raft.local import LocalNetwork
 from raftalloc.server.composition import open_replica
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from typer.testing import Result
 
     from raftalloc.config import Config
-    from raftalloc.core.commands import Command
+    from raftalloc.core.model.commands import Command
     from raftalloc.server.composition import RunningReplica
     from tests.conftest import Run
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 from dataclasses import fields
 
-from raftalloc.core.events import Ended, Event, Granted, NodeRegistered, QuotaSet
 from raftalloc.core.machine import apply
-from raftalloc.core.state import State
+from raftalloc.core.model.events import Ended, Event, Granted, NodeRegistered, QuotaSet
+from raftalloc.core.state.root import State
 from raftalloc.server.render_events import detail_json
-from tests.core.dice import SeededDice
-from tests.core.walk import Walk
+from tests.core.support.choices import SeededDice
+from tests.core.support.walk import Walk
 
 
 def plain(event: Event) -> dict[str, object]:

@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 from raftalloc.api import unparsed
 from raftalloc.api.v1.allocator_pb2 import AllocateBatchRequest, AllocateBatchResponse
 from raftalloc.api.v1.types_pb2 import Idempotency
-from raftalloc.core.blocks import Asks
-from raftalloc.core.commands import BEST_FIT
+from raftalloc.core.encoding.blocks import Asks
+from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.server import answering, repeated
 from raftalloc.server.forms import Forms
 from raftalloc.server.outcomes import allocate_response
 from raftalloc.server.roles import Roles
 from raftalloc.server.rpc import parsed
-from tests.core.dice import SeededDice
+from tests.core.support.choices import SeededDice
 from tests.server.asking import allocate_request
 from tests.server.test_packed import Side, requests
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.config import load_config
-from raftalloc.core import codec
-from raftalloc.core.state import State
+from raftalloc.core.codec import entries
+from raftalloc.core.state.root import State
 from raftalloc.errors import DataDirectoryError
 from raftalloc.server.restore import restore
 from raftalloc.storage.backups import FORMAT, BackupWriter, Head
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from raftalloc.config import Config
 
-STATE = codec.encode_state(State.genesis())
-HEAD = Head(FORMAT, "old", 0, codec.CHAIN_START.hex(), len(STATE), 1_000, "0.1")
+STATE = entries.encode_state(State.genesis())
+HEAD = Head(FORMAT, "old", 0, entries.CHAIN_START.hex(), len(STATE), 1_000, "0.1")
 GROUP = """
 [cluster]
 id = "new"
@@ -49,7 +49,7 @@ def backup_in(path: Path, head: Head, blocks: list[tuple[int, bytes]]) -> Path:
 
 
 def block(index: int, chain: bytes) -> tuple[int, bytes]:
-    return index, codec.encode_block(codec.Block(index, 1_000, b"asked", b"happened", chain))
+    return index, entries.encode_block(entries.Block(index, 1_000, b"asked", b"happened", chain))
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,10 @@ import pytest
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.client.client import Client
-from raftalloc.core import evolve, operations, state
-from raftalloc.core.commands import SwitchRules
+from raftalloc.core.decide import admin as decide_admin
+from raftalloc.core.evolve import dispatch
+from raftalloc.core.model.commands import SwitchRules
+from raftalloc.core.state import root
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected, ReplicaFailed
 from raftalloc.server.servicers import admin
 from raftalloc.service import gossip
@@ -28,8 +30,8 @@ if TYPE_CHECKING:
 @pytest.fixture
 def newer(monkeypatch: pytest.MonkeyPatch) -> None:
     """A build that knows the next rules."""
-    for module in (state, operations, evolve, admin, gossip):
-        monkeypatch.setattr(module, "RULES_VERSION", state.GENESIS_RULES + 1)
+    for module in (root, decide_admin, dispatch, admin, gossip):
+        monkeypatch.setattr(module, "RULES_VERSION", root.GENESIS_RULES + 1)
 
 
 def test_rules_are_raised_once_every_replica_has_said_that_it_knows_them(
@@ -86,8 +88,8 @@ def test_a_build_that_does_not_know_the_rules_of_its_event_store_does_not_start(
     async def story() -> None:
         store = MemoryStore()
         with monkeypatch.context() as patched:
-            for module in (state, operations, evolve):
-                patched.setattr(module, "RULES_VERSION", state.GENESIS_RULES + 1)
+            for module in (root, decide_admin, dispatch):
+                patched.setattr(module, "RULES_VERSION", root.GENESIS_RULES + 1)
             replica = await Replica(store).open()
             replica.engine.apply(3, entry_of(SwitchRules(2)))
             await replica.close()

@@ -11,7 +11,7 @@ import pytest
 from raftalloc.api.v1 import events_pb2
 from raftalloc.client.client import Client
 from raftalloc.errors import InvalidRequest
-from tests.core.dice import SeededDice
+from tests.core.support.choices import SeededDice
 from tests.server.asking import allocate_request, register
 from tests.server.test_group import Group, group
 from tests.waiting import until

@@ -5,8 +5,8 @@ from grpc import StatusCode
 
 from raftalloc import errors
 from raftalloc.api.v1 import types_pb2
-from raftalloc.core import rejections
-from raftalloc.core.rejections import Rejection
+from raftalloc.core.model import rejections
+from raftalloc.core.model.rejections import Rejection
 from raftalloc.raft import membership
 from raftalloc.server import status
 

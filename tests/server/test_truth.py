@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.client.client import Client
-from raftalloc.core import codec
-from raftalloc.core.events import Granted
+from raftalloc.core.codec import entries
+from raftalloc.core.model.events import Granted
 from raftalloc.errors import OutcomeUnknown, Unavailable
 from raftalloc.raft.local import LocalNetwork
 from raftalloc.server.composition import open_replica
@@ -60,7 +60,7 @@ async def granted(replica: RunningReplica) -> dict[str, list[int]]:
     position = 1
     while blocks := await replica._engine._store.read(position, 256):
         for _, data in blocks:
-            for item in codec.decode_events(codec.decode_block(data).events):
+            for item in entries.decode_events(entries.decode_block(data).events):
                 if isinstance(item.event, Granted):
                     found.setdefault(item.event.workflow_id, []).append(item.event.allocation_id)
         position = blocks[-1][0] + 1

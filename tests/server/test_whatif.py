@@ -21,8 +21,8 @@ from raftalloc.api.v1 import (
     usage_pb2,
 )
 from raftalloc.client.adjustments import adjustment_of
-from raftalloc.core.codec import content_digest
-from raftalloc.core.commands import BEST_FIT
+from raftalloc.core.codec.entries import content_digest
+from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.errors import Compacted, InvalidRequest, Rejected
 from raftalloc.server.rpc import Call
 from raftalloc.server.still import StillReads

@@ -3,8 +3,8 @@
 import pytest
 
 from raftalloc.api.v1 import simulation_pb2
-from raftalloc.core.commands import BEST_FIT
-from raftalloc.core.state import State
+from raftalloc.core.model.commands import BEST_FIT
+from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.rpc import SERVICES
 from raftalloc.server.steps import Steps

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any
 
-from raftalloc.core.codec import encode_entry
-from raftalloc.core.commands import Allocate, Asked, Command, Entry, RegisterNode
+from raftalloc.core.codec.entries import encode_entry
+from raftalloc.core.model.commands import Allocate, Asked, Command, Entry, RegisterNode
 from raftalloc.errors import NoLeader, NotLeader
 from raftalloc.service.clock import ClusterClock
 from raftalloc.service.engine import Engine

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
-from raftalloc.core.codec import encode_entry
-from raftalloc.core.commands import BEST_FIT
+from raftalloc.core.codec.entries import encode_entry
+from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.server.reader import Reader
 from raftalloc.service.past import PastStates
-from tests.core.dice import SeededDice
-from tests.core.walk import Walk
+from tests.core.support.choices import SeededDice
+from tests.core.support.walk import Walk
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

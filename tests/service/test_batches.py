@@ -6,21 +6,21 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core import views
-from raftalloc.core.blocks import Asks
-from raftalloc.core.commands import Entry
-from raftalloc.core.events import Ended, Granted, Refused
-from raftalloc.core.happenings import Happenings, count_by, of_types
-from raftalloc.core.held import Grants
+from raftalloc.core.encoding.blocks import Asks
+from raftalloc.core.encoding.results import Happenings, count_by, of_types
 from raftalloc.core.machine import apply
-from raftalloc.core.state import State
+from raftalloc.core.model.commands import Entry
+from raftalloc.core.model.events import Ended, Granted, Refused
+from raftalloc.core.query import views
+from raftalloc.core.query.allocation_columns import Grants
+from raftalloc.core.state.root import State
 from raftalloc.service.backlog import Backlog
 from raftalloc.service.engine import NOTHING, Decided, spoken_of, spoken_of_all
 from raftalloc.service.indexing import keys_of
 from raftalloc.service.watching import Audience, EventFilter, Listener, pick
-from tests.core.dice import SeededDice
-from tests.core.rig import in_batches
-from tests.core.walk import Walk
+from tests.core.support.choices import SeededDice
+from tests.core.support.rig import in_batches
+from tests.core.support.walk import Walk
 from tests.service.fakes import FakeClock
 
 if TYPE_CHECKING:

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core import codec, machine
-from raftalloc.core.codec import decode_entry
-from raftalloc.core.commands import Allocate, Migrate
-from raftalloc.core.events import Granted, Migrating, Queued, Refused
-from raftalloc.core.queue_events import Preempting
-from raftalloc.core.records import FITS_NOW
-from raftalloc.core.rejections import (
+from raftalloc.core import machine
+from raftalloc.core.codec import entries
+from raftalloc.core.codec.entries import decode_entry
+from raftalloc.core.model.commands import Allocate, Migrate
+from raftalloc.core.model.events import Granted, Migrating, Preempting, Queued, Refused
+from raftalloc.core.model.records import FITS_NOW
+from raftalloc.core.model.rejections import (
     NO_CAPACITY,
     NODE_STATE,
     NOT_MIGRATABLE,
@@ -20,7 +20,7 @@ from raftalloc.core.rejections import (
     UNKNOWN_NODE,
     UNSATISFIABLE,
 )
-from raftalloc.core.state import State
+from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.service.decisions import DECIDING, decision
 from tests.service.past import walked
@@ -28,31 +28,31 @@ from tests.service.past import walked
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.events import Event
+    from raftalloc.core.model.events import Event
 
 
 RULED_OUT = (NOT_MIGRATABLE, NODE_STATE, UNKNOWN_NODE)
 OF_MOVES = (*RULED_OUT, NO_CAPACITY, QUOTA_EXCEEDED)
 
 
-def lived(seed: int) -> list[tuple[bytes, codec.Block]]:
+def lived(seed: int) -> list[tuple[bytes, entries.Block]]:
     """(state before, block) of each entry of a walk."""
-    state, chain, found = State.genesis(), codec.CHAIN_START, []
+    state, chain, found = State.genesis(), entries.CHAIN_START, []
     for index, entry in enumerate(walked(seed), 1):
-        before = codec.encode_state(state)
+        before = entries.encode_state(state)
         decoded = decode_entry(entry)
-        events = codec.encode_events(machine.apply(state, decoded, index).happened)
-        chain = codec.next_chain(chain, index, entry, events)
-        found.append((before, codec.Block(index, decoded.at_ms, entry, events, chain)))
+        events = entries.encode_events(machine.apply(state, decoded, index).happened)
+        chain = entries.next_chain(chain, index, entry, events)
+        found.append((before, entries.Block(index, decoded.at_ms, entry, events, chain)))
     return found
 
 
-def decisions(seed: int) -> Sequence[tuple[Event, int, bytes, codec.Block]]:
+def decisions(seed: int) -> Sequence[tuple[Event, int, bytes, entries.Block]]:
     """Every event that decides about a request, or about a move."""
     found = []
     for before, block in lived(seed):
         asked = decode_entry(block.entry).asked
-        for sequence, item in enumerate(codec.decode_events(block.events)):
+        for sequence, item in enumerate(entries.decode_events(block.events)):
             command = asked[item.cause].command if item.cause >= 0 else None
             code = item.event.code if isinstance(item.event, Refused) else ""
             allocates = isinstance(command, Allocate) or (
@@ -69,7 +69,7 @@ def decisions(seed: int) -> Sequence[tuple[Event, int, bytes, codec.Block]]:
 def test_every_grant_and_every_no_of_a_log_is_explained_as_it_was_decided(seed: int):
     told = 0
     for event, sequence, before, block in decisions(seed):
-        found = decision(codec.decode_state(before), block, sequence)
+        found = decision(entries.decode_state(before), block, sequence)
         told += 1
         if isinstance(event, Granted):
             assert found.explanation.verdict == FITS_NOW
@@ -100,12 +100,12 @@ def test_every_grant_and_every_no_of_a_log_is_explained_as_it_was_decided(seed: 
 
 def test_what_decides_about_no_request_is_refused():
     for before, block in lived(1):
-        happened = codec.decode_events(block.events)
+        happened = entries.decode_events(block.events)
         for sequence, item in enumerate(happened):
             if isinstance(item.event, DECIDING):
                 continue
             with pytest.raises(InvalidRequest):
-                decision(codec.decode_state(before), block, sequence)
+                decision(entries.decode_state(before), block, sequence)
         with pytest.raises(InvalidRequest) as above:
-            decision(codec.decode_state(before), block, len(happened))
+            decision(entries.decode_state(before), block, len(happened))
         assert above.value.field == "event_sequence"

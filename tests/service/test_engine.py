@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core.commands import Renew
+from raftalloc.core.model.commands import Renew
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
 from raftalloc.storage.memory import MemoryStore
 from tests.service.fakes import Replica, ask, entry_of, node
@@ -26,7 +26,7 @@ def fill(replica: Replica, indices: Sequence[int]) -> None:
 
 
 def stored_entries(store: MemoryStore) -> list[tuple[int, bytes]]:
-    from raftalloc.core.codec import decode_block
+    from raftalloc.core.codec.entries import decode_block
 
     return [(index, decode_block(data).entry) for index, data in store._blocks.items()]
 

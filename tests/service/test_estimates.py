@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from raftalloc.core.commands import Tick
+from raftalloc.core.model.commands import Tick
 from raftalloc.service.estimates import SECONDS_MAX, Estimates, StillEstimates, estimate_of
 from raftalloc.service.forecast import NOT_READY
 from raftalloc.storage.memory import MemoryStore

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftalloc.core.commands import Release
+from raftalloc.core.model.commands import Release
 from raftalloc.errors import InvalidRequest
 from raftalloc.service import filters
 from raftalloc.service.filters import Change
 from raftalloc.service.watching import EventFilter
-from tests.core.dice import SeededDice
+from tests.core.support.choices import SeededDice
 from tests.service.fakes import Replica, ask, node, settle
 from tests.service.test_watch import Reader, SlowStore, watches_of
 from tests.waiting import until

@@ -7,22 +7,23 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core import kernel, machine
-from raftalloc.core.codec import decode_block, encode_block
-from raftalloc.core.commands import Release, Tick
-from raftalloc.core.kernel import KERNEL
+from raftalloc.core import machine
+from raftalloc.core.codec.entries import decode_block, encode_block
+from raftalloc.core.fastpath import kernel
+from raftalloc.core.fastpath.kernel import KERNEL
+from raftalloc.core.model.commands import Release, Tick
 from raftalloc.errors import DataDirectoryError
 from raftalloc.service import folding
 from raftalloc.storage.memory import MemoryStore
-from tests.core.rig import in_batches
+from tests.core.support.rig import in_batches
 from tests.service.fakes import Replica, ask, entry_of, node, settle
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from raftalloc.core.commands import Entry
-    from raftalloc.core.events import Happened
-    from raftalloc.core.state import State
+    from raftalloc.core.model.commands import Entry
+    from raftalloc.core.model.events import Happened
+    from raftalloc.core.state.root import State
     from tests.conftest import Run
 
 MANY, GIVEN_BACK = 40, 34

@@ -8,11 +8,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftalloc.core import commands, machine
-from raftalloc.core.codec import content_digest, decode_state, encode_state
-from raftalloc.core.commands import Asked, Entry, Tick
-from raftalloc.core.events import Granted, Withdrawn
-from raftalloc.core.state import State
+from raftalloc.core import machine
+from raftalloc.core.codec.entries import content_digest, decode_state, encode_state
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import Asked, Entry, Tick
+from raftalloc.core.model.events import Granted, Withdrawn
+from raftalloc.core.state.root import State
 from raftalloc.service import forecast as module
 from raftalloc.service.forecast import (
     NOTHING_ENDS,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.core import invariants
-from raftalloc.core.commands import Asked, Origin
+from raftalloc.core.model.commands import Asked, Origin
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Unavailable
 from raftalloc.raft.disk import SystemLogDisk
 from raftalloc.raft.local import LocalNetwork

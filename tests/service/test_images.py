@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftalloc.core import codec
+from raftalloc.core.codec import entries
 from raftalloc.errors import Compacted, DataDirectoryError, Unavailable
 from raftalloc.ports import Image
 from raftalloc.service.backfill import Backfill
@@ -267,8 +267,8 @@ def test_a_block_that_was_changed_on_the_way_is_not_kept(run: Run):
         await take(follower, await image_of(leader))
         backfill = Backfill(engine=follower.engine, peers=Wire("b", {}), clock=FakeClock())
         blocks = await leader.store.read(8, 5)
-        other = codec.decode_block(blocks[2][1])
-        blocks[2] = (blocks[2][0], codec.encode_block(replace(other, at_ms=1, events=b"")))
+        other = entries.decode_block(blocks[2][1])
+        blocks[2] = (blocks[2][0], entries.encode_block(replace(other, at_ms=1, events=b"")))
         gap = follower.engine.gaps.wanted
         assert gap is not None
         assert await backfill._take(gap, blocks)

@@ -7,9 +7,10 @@ from typing import get_args
 
 import numpy as np
 
-from raftalloc.core import events
-from raftalloc.core.blocks import Rows
-from raftalloc.core.events import (
+from raftalloc.core.encoding.blocks import Rows
+from raftalloc.core.encoding.results import EVENTS, Happenings
+from raftalloc.core.model import events
+from raftalloc.core.model.events import (
     Granted,
     Happened,
     NodeStateChanged,
@@ -17,7 +18,6 @@ from raftalloc.core.events import (
     Renewed,
     Resized,
 )
-from raftalloc.core.happenings import EVENTS, Happenings
 from raftalloc.service.indexing import about, find_allocation, keys_of
 from raftalloc.storage.memory import MemoryStore
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core.codec import content_digest, decode_block, decode_state
+from raftalloc.core.codec.entries import content_digest, decode_block, decode_state
 from raftalloc.errors import Compacted, DataDirectoryError, InvalidRequest, Overloaded, Unavailable
 from raftalloc.service.past import READERS_MAX, WAITING_MAX, At
 from raftalloc.service.rewind import Rewound

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core.commands import Cancel, Release, Renew, Resize, Tick
-from raftalloc.core.endings import Endings
-from raftalloc.core.records import Allocation, Waiting
-from raftalloc.core.rejections import describe
+from raftalloc.core.model.commands import Cancel, Release, Renew, Resize, Tick
+from raftalloc.core.model.records import Allocation, Waiting
+from raftalloc.core.model.rejections import describe
+from raftalloc.core.state.tombstones import Endings
 from raftalloc.errors import InvalidRequest
 from raftalloc.service.query import HistoryRow, Past, Queries
 from raftalloc.storage.memory import MemoryStore

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core.codec import content_digest, encode_state
+from raftalloc.core.codec.entries import content_digest, encode_state
 from raftalloc.errors import ReplicaFailed
 from raftalloc.service.recording import Pace, Recorder
 from raftalloc.storage.memory import MemoryStore

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.core import views
-from raftalloc.core.commands import RegisterNode
+from raftalloc.core.model.commands import RegisterNode
+from raftalloc.core.query import views
 from raftalloc.service import reports
 from tests.service.fakes import node
 from tests.service.test_ticker import Ticking

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core.commands import Asked, Origin, TakeLead
-from raftalloc.core.records import GRANTED, REJECTED
+from raftalloc.core.model.commands import Asked, Origin, TakeLead
+from raftalloc.core.model.records import GRANTED, REJECTED
 from raftalloc.errors import (
     InvalidRequest,
     NoLeader,
@@ -17,7 +17,7 @@ from raftalloc.errors import (
     Overloaded,
     ReplicaFailed,
 )
-from tests.core.rig import in_batches
+from tests.core.support.rig import in_batches
 from tests.service.fakes import Replica, ask, node, settle
 
 if TYPE_CHECKING:

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core import views
-from raftalloc.core.commands import Drain, RegisterNode
-from raftalloc.core.events import LOST, READY
+from raftalloc.core.model.commands import Drain, RegisterNode
+from raftalloc.core.model.events import LOST, READY
+from raftalloc.core.query import views
 from raftalloc.errors import NoLeader, NotLeader
 from raftalloc.service.ticker import Ticker
 from tests.service.fakes import ME, Replica, ask, node
@@ -208,7 +208,7 @@ def test_a_lost_node_stays_lost_under_a_new_leader_until_it_is_heard(run: Run):
 
 
 def test_removed_nodes_are_forgotten(run: Run):
-    from raftalloc.core.commands import RemoveNode
+    from raftalloc.core.model.commands import RemoveNode
 
     async def story() -> None:
         replica = await Ticking().open()

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core.commands import Asked, OpenSession, Origin
-from raftalloc.core.records import DONE, GRANTED
+from raftalloc.core.model.commands import Asked, OpenSession, Origin
+from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.system import SystemClock
 from tests.service.fakes import ask, node
 from tests.service.test_group import CLOCK, Group

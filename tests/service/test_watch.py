@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core.commands import Release
-from raftalloc.core.events import Granted
+from raftalloc.core.model.commands import Release
+from raftalloc.core.model.events import Granted
 from raftalloc.errors import Compacted, Overloaded, ReplicaFailed, Unavailable
 from raftalloc.service.filters import Change
 from raftalloc.service.watch import Watches

@@ -10,11 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftalloc.core import machine
-from raftalloc.core.codec import content_digest, decode_entry
-from raftalloc.core.commands import Asked, Entry, MarkLost, Tick
-from raftalloc.core.events import Granted
+from raftalloc.core.codec.entries import content_digest, decode_entry
 from raftalloc.core.invariants import check
-from raftalloc.core.state import State
+from raftalloc.core.model.commands import Asked, Entry, MarkLost, Tick
+from raftalloc.core.model.events import Granted
+from raftalloc.core.state.root import State
 from raftalloc.service import whatif
 from raftalloc.service.whatif import PROPOSER, Fork, TooMuch
 from tests.service.fakes import ask, node
@@ -23,8 +23,8 @@ from tests.service.past import walked
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.commands import Command
-    from raftalloc.core.events import Happened
+    from raftalloc.core.model.commands import Command
+    from raftalloc.core.model.events import Happened
 
 START_MS = 1_000_000
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
     from tests.simulation.dice import Dice
 
 

@@ -6,8 +6,8 @@ import asyncio
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from raftalloc.core.codec import encode_entry
-from raftalloc.core.commands import Asked, Entry, Tick
+from raftalloc.core.codec.entries import encode_entry
+from raftalloc.core.model.commands import Asked, Entry, Tick
 from raftalloc.ports import Seat
 from raftalloc.raft.beside import Beside
 from raftalloc.raft.membership import voters_of

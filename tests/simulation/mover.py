@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.commands import (
+from raftalloc.core.model.commands import (
     BEST_FIT,
     SPREAD,
     Allocate,

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from pysyncobj import SyncObj
 
 from raftalloc.core import machine
-from raftalloc.core.sessions import Sessions
+from raftalloc.core.state.sessions import Sessions
 from raftalloc.raft import replica
 from raftalloc.raft.caretaking import Caretaking
 from raftalloc.raft.gate import Gate

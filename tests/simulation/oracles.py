@@ -30,15 +30,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
-from raftalloc.core import codec, invariants
-from raftalloc.core.rejections import KEY_EXPIRED
+from raftalloc.core import invariants
+from raftalloc.core.codec import entries
+from raftalloc.core.model.rejections import KEY_EXPIRED
 from raftalloc.raft.membership import MEMBERSHIP, decode, voters_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.core.commands import Origin
-    from raftalloc.core.records import Outcome
+    from raftalloc.core.model.commands import Origin
+    from raftalloc.core.model.records import Outcome
     from raftalloc.service.engine import Decided, Engine
     from raftalloc.service.submit import Answer
     from tests.simulation.member import Life, SimStore
@@ -296,10 +297,10 @@ class LogOracle:
 
     def history(self, life: Life, store: SimStore) -> None:
         """At the end: every event since the first, each block behind the one before it."""
-        chain, blocks = codec.CHAIN_START, store.all_blocks()
+        chain, blocks = entries.CHAIN_START, store.all_blocks()
         for index, data in blocks:
-            block = codec.decode_block(data)
-            chain = codec.next_chain(chain, index, block.entry, block.events)
+            block = entries.decode_block(data)
+            chain = entries.next_chain(chain, index, block.entry, block.events)
             if block.chain != chain:
                 raise Violated("history", f"{life.replica_id} lacks events before {index}")
         head = blocks[-1][0] if blocks else 0

@@ -6,9 +6,8 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from raftalloc.core.adjustments import LIMIT, WAITS, Adjustment, Condition
-from raftalloc.core.allowance import Allowance, QuotaNode
-from raftalloc.core.commands import (
+from raftalloc.core.model.adjustments import LIMIT, WAITS, Adjustment, Condition
+from raftalloc.core.model.commands import (
     CRITICAL,
     LOW,
     LOWER_PRIORITY,
@@ -27,9 +26,7 @@ from raftalloc.core.commands import (
     Resize,
     SetQueue,
 )
-from raftalloc.core.records import DONE, GRANTED, QUEUED
-from raftalloc.core.rejections import KEY_EXPIRED
-from raftalloc.core.terms import (
+from raftalloc.core.model.placement_spec import (
     GANG_PACK,
     GANG_SPREAD,
     NO_TERMS,
@@ -38,10 +35,13 @@ from raftalloc.core.terms import (
     Spread,
     Terms,
 )
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.records import DONE, GRANTED, QUEUED
+from raftalloc.core.model.rejections import KEY_EXPIRED
 from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavailable
 
 if TYPE_CHECKING:
-    from raftalloc.core.records import Outcome
+    from raftalloc.core.model.records import Outcome
     from raftalloc.service.submit import Answer
     from tests.simulation.dice import Dice
     from tests.simulation.member import Life

@@ -8,7 +8,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
-from raftalloc.core.commands import Cordon, Origin
+from raftalloc.core.model.commands import Cordon, Origin
 from raftalloc.errors import DataDirectoryError, RaftallocError
 from tests.simulation import faults
 from tests.simulation.clock import CURRENT, ReplicaClock
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     import contextvars
     from collections.abc import Callable, Sequence
 
-    from raftalloc.core.records import Outcome
+    from raftalloc.core.model.records import Outcome
     from raftalloc.service.digests import Divergence
     from raftalloc.service.engine import Decided
     from raftalloc.service.submit import Answer

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import numpy as np
 
-from raftalloc.core import events
-from raftalloc.core.adjustments import QuotaAdjusted
-from raftalloc.core.allowance import QuotaBurst, QuotaPassed
-from raftalloc.core.blocks import Rows
-from raftalloc.core.events import BudgetReached
-from raftalloc.core.happenings import EVENTS, Happenings
-from raftalloc.core.records import KindUse
+from raftalloc.core.encoding.blocks import Rows
+from raftalloc.core.encoding.results import EVENTS, Happenings
+from raftalloc.core.model import events
+from raftalloc.core.model.adjustments import QuotaAdjusted
+from raftalloc.core.model.events import BudgetReached
+from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
+from raftalloc.core.model.records import KindUse
 from raftalloc.telemetry.metrics import Metrics, Sample
 
 DOCS = Path(__file__).resolve().parents[2] / "docs" / "metrics.md"

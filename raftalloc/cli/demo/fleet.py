@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import fleet_pb2, quotas_pb2
-from raftalloc.core.quantities import scale_of
+from raftalloc.core.model.quantities import scale_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.demo.log import Fault, Seen
-from raftalloc.core.quantities import DEVICE_UNITS, GPU
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli.demo.dice import Dice
 from raftalloc.cli.demo.fleet import ZONES
-from raftalloc.core.quantities import DEVICE_UNITS, GPU, scale_of
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, scale_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -21,36 +21,3 @@ from any one. Read `pipeline` first: it is the algorithm.
 Everything here reads and nothing writes. Cost on the common path: a handful of numpy passes over (rows,), about
 1 us each per thousand nodes and kind.
 """
-
-from raftalloc.core.placement.ask import Ask, compile_ask
-from raftalloc.core.placement.devices import FAR, choose_devices, fits_devices, short_of_devices
-from raftalloc.core.placement.filters import feasible, filters
-from raftalloc.core.placement.gang import place_gang
-from raftalloc.core.placement.pipeline import choose, fit_in_time, free_until, place
-from raftalloc.core.placement.possible import possible_members
-from raftalloc.core.placement.room import Placement, Room
-from raftalloc.core.placement.topology import is_alone, standing, unknown_attributes
-from raftalloc.core.placement.typical import typical_shapes
-
-__all__ = [
-    "FAR",
-    "Ask",
-    "Placement",
-    "Room",
-    "choose",
-    "choose_devices",
-    "compile_ask",
-    "feasible",
-    "filters",
-    "fit_in_time",
-    "fits_devices",
-    "free_until",
-    "is_alone",
-    "place",
-    "place_gang",
-    "possible_members",
-    "short_of_devices",
-    "standing",
-    "typical_shapes",
-    "unknown_attributes",
-]

@@ -9,9 +9,9 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from raftalloc.core.fleet import Mask
-from raftalloc.core.matrix import Column
-from raftalloc.core.quantities import DEVICE_UNITS
+from raftalloc.core.model.quantities import DEVICE_UNITS
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column
 
 FAR = 1 << 40
 """More than all devices of a node."""

@@ -16,20 +16,20 @@ from __future__ import annotations
 
 import numpy as np
 
-from raftalloc.core.fleet import Mask
-from raftalloc.core.matrix import Column
-from raftalloc.core.placement.ask import Ask
-from raftalloc.core.placement.filters import feasible
-from raftalloc.core.placement.pipeline import place
-from raftalloc.core.placement.room import Placement, Room
-from raftalloc.core.quantities import DEVICE_UNITS
-from raftalloc.core.state import State
-from raftalloc.core.terms import (
+from raftalloc.core.model.placement_spec import (
     GANG_ANY,
     GANG_PACK,
     GANG_STRICT_PACK,
     GANG_STRICT_SPREAD,
 )
+from raftalloc.core.model.quantities import DEVICE_UNITS
+from raftalloc.core.placement.demand import Ask
+from raftalloc.core.placement.filters import feasible
+from raftalloc.core.placement.free_capacity import Placement, Room
+from raftalloc.core.placement.pipeline import place
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.root import State
 
 
 def place_gang(

@@ -1,16 +1,21 @@
-"""The algorithm: providers, then filter, rank and choose a node that has the room until the end."""
+"""The algorithm: providers, then filter, rank and choose a node that has the room until the end.
+
+Which provider serves a cluster-wide kind: ranked by what is free of the kind.
+
+worst_fit and spread take the one with most free, first_fit the first, every other policy the one with least.
+"""
 
 from __future__ import annotations
 
-from raftalloc.core.fleet import Mask
-from raftalloc.core.placement.ahead import fit_in_time, free_until
-from raftalloc.core.placement.ask import Ask
+from raftalloc.core.model.commands import FIRST_FIT, SPREAD, WORST_FIT
+from raftalloc.core.placement.demand import Ask
 from raftalloc.core.placement.filters import feasible
-from raftalloc.core.placement.providers import choose_provider
-from raftalloc.core.placement.room import Placement, Room
+from raftalloc.core.placement.free_capacity import Placement, Room
+from raftalloc.core.placement.lookahead import fit_in_time, free_until
 from raftalloc.core.placement.scorers import best_of, cost_of
 from raftalloc.core.placement.topology import displeasure
-from raftalloc.core.state import State
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.root import State
 
 __all__ = ["choose", "fit_in_time", "free_until", "place"]
 
@@ -50,3 +55,20 @@ def choose(state: State, room: Room, ask: Ask, mask: Mask) -> int:
     if broken is not None:
         rows = rows[broken == broken.min()]
     return best_of(state, rows, cost_of(state, room, ask, rows))
+
+
+def choose_provider(
+    state: State, room: Room, column: int, amount: int, policy: int, end_ms: int
+) -> int:
+    """The provider row for one cluster-wide kind, or -1. Providers are few: a plain loop."""
+    best, best_free = -1, 0
+    for row in state.fleet.providers():
+        if not state.fleet.is_ready[row] or room.free[row, column] < amount:
+            continue
+        free = int(free_until(state, room, row, end_ms)[0][column])
+        if free < amount:
+            continue
+        better = free > best_free if policy in (WORST_FIT, SPREAD) else free < best_free
+        if best < 0 or (policy != FIRST_FIT and better):
+            best, best_free = row, free
+    return best

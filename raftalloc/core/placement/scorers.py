@@ -20,7 +20,7 @@ from functools import reduce
 
 import numpy as np
 
-from raftalloc.core.commands import (
+from raftalloc.core.model.commands import (
     BALANCED,
     BEST_FIT,
     FGD,
@@ -29,14 +29,14 @@ from raftalloc.core.commands import (
     SPREAD,
     WORST_FIT,
 )
-from raftalloc.core.fleet import Mask
-from raftalloc.core.matrix import Column
-from raftalloc.core.placement.ask import Ask
-from raftalloc.core.placement.fragments import FREQUENCY_BITS, fragments_more
-from raftalloc.core.placement.room import Room
+from raftalloc.core.model.quantities import GPU, NODE, scope_of
+from raftalloc.core.placement.demand import Ask
+from raftalloc.core.placement.fragmentation import FREQUENCY_BITS, fragments_more
+from raftalloc.core.placement.free_capacity import Room
 from raftalloc.core.placement.stranding import SHARE_BITS, stranded_more
-from raftalloc.core.quantities import GPU, NODE, scope_of
-from raftalloc.core.state import State
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.root import State
 
 Scorer = Callable[[State, Room, Ask, Column], Column]
 """(state, room, ask, rows) -> the cost of each row; lower is better."""

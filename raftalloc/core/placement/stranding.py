@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from raftalloc.core.matrix import Column
-from raftalloc.core.placement.ask import Ask
-from raftalloc.core.placement.room import Room
-from raftalloc.core.quantities import NODE, scope_of
-from raftalloc.core.quotas import ROOT
-from raftalloc.core.state import State
+from raftalloc.core.model.quantities import NODE, scope_of
+from raftalloc.core.placement.demand import Ask
+from raftalloc.core.placement.free_capacity import Room
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.quotas import ROOT
+from raftalloc.core.state.root import State
 
 SHARE_BITS = 40
 """All of the fleet's capacity of a kind is 2^40."""

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from raftalloc.core.fleet import Mask
-from raftalloc.core.matrix import Column
-from raftalloc.core.placement.ask import Ask
-from raftalloc.core.placement.room import Room
-from raftalloc.core.state import State
-from raftalloc.core.terms import IMPLIED_LABELS, Affinity, Label, Spread, Terms
+from raftalloc.core.model.placement_spec import IMPLIED_LABELS, Affinity, Label, Spread, Terms
+from raftalloc.core.placement.demand import Ask
+from raftalloc.core.placement.free_capacity import Room
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.root import State
 
 
 def topology_filters(

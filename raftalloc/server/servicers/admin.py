@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import admin_pb2, types_pb2
-from raftalloc.core import invariants, rejections
-from raftalloc.core.commands import SwitchRules
-from raftalloc.core.state import RULES_VERSION
+from raftalloc.core import invariants
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import SwitchRules
+from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server import checks, convert
 from raftalloc.server.servicers.replicas import ReplicasServicer

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.core import records
-from raftalloc.core.commands import Asked, OpenSession
+from raftalloc.core.model import records
+from raftalloc.core.model.commands import Asked, OpenSession
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server import (
     answering,

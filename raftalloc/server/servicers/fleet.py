@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.core import rejections, views
-from raftalloc.core.rejections import Rejection
+from raftalloc.core.model import rejections
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert, convert_measures, render
 from raftalloc.server.status import rejected

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import queue_pb2
-from raftalloc.core import views
+from raftalloc.core.query import views
 from raftalloc.server import checks, convert, render
 from raftalloc.service.estimates import estimate_of
 

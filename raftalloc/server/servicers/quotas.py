@@ -6,16 +6,18 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.core import fair_tree, holdings, rejections, views
-from raftalloc.core.entitlement import entitlements
-from raftalloc.core.quotas import ROOT
-from raftalloc.core.rejections import Rejection
+from raftalloc.core.fairshare import fair_tree
+from raftalloc.core.fairshare.entitlement import entitlements
+from raftalloc.core.model import rejections
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.query import agent_usage, views
+from raftalloc.core.state.quotas import ROOT
 from raftalloc.server import checks, convert, render_quotas
 from raftalloc.server.status import rejected
 from raftalloc.service.past import At
 
 if TYPE_CHECKING:
-    from raftalloc.core.state import State
+    from raftalloc.core.state.root import State
     from raftalloc.server.past import PastReads
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writes import Writer
@@ -76,7 +78,9 @@ class QuotasServicer:
                 for each in found
             ]
         limit = AGENTS_MAX if request.with_agents else 0
-        agents, left_out = holdings.agents(state, under or ROOT, limit=limit) if limit else ([], 0)
+        agents, left_out = (
+            agent_usage.agents(state, under or ROOT, limit=limit) if limit else ([], 0)
+        )
         return quotas_pb2.ListQuotasResponse(
             quotas=[render_quotas.quota(each) for each in found],
             index=self._engine.index,

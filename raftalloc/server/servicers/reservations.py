@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2
-from raftalloc.core import rejections, views
-from raftalloc.core.rejections import Rejection
+from raftalloc.core.model import rejections
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.query import views
 from raftalloc.server import checks, convert, render
 from raftalloc.server.status import rejected
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.core import views
+from raftalloc.core.query import views
 from raftalloc.server import convert, render
 from raftalloc.server.reporting import check_report
 

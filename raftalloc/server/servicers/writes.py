@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message_factory import GetMessageClass
 
-from raftalloc.core.commands import Asked
-from raftalloc.core.records import REJECTED
-from raftalloc.core.telling import as_told
+from raftalloc.core.model.commands import Asked
+from raftalloc.core.model.records import REJECTED
+from raftalloc.core.query.rejection_details import as_told
 from raftalloc.server import convert
 from raftalloc.server.rpc import SERVICES
 from raftalloc.server.status import INDEX, rejected
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from raftalloc.api.v1 import types_pb2
-    from raftalloc.core.commands import Command
-    from raftalloc.core.records import Outcome
+    from raftalloc.core.model.commands import Command
+    from raftalloc.core.model.records import Outcome
     from raftalloc.server.rpc import Call
     from raftalloc.service.engine import Engine
     from raftalloc.service.submit import Answer, Submitter

@@ -1,0 +1,150 @@
+"""Entries, events, blocks and snapshots <-> bytes. Format 0.
+
+    entry    what was asked: commands and origins as columns            the Raft log
+    events   what happened, and which command caused what, as columns
+    block    index, time, entry, events, chain: one index of the event store
+    state    the whole state, as columns
+
+Every encoding begins with its format, and a newer one is refused, never guessed at. Golden files pin the bytes
+(tests/core/golden). The CHAIN runs through every block: chain(i) = H(chain(i-1), i, entry, events), so two
+replicas with the same chain at an index have had the same entries and decided the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from hashlib import blake2b
+
+from raftalloc.core.codec.snapshot_reader import decode_state
+from raftalloc.core.codec.snapshot_writer import Writing, content_digest, encode_state
+from raftalloc.core.columnar.columns import pack_numbers, unpack_numbers
+from raftalloc.core.encoding.blocks import COMMANDS, ORIGINS, Asks, Rows, unpacked
+from raftalloc.core.encoding.fields import Strings
+from raftalloc.core.encoding.layout import DAMAGE, FORMAT, check_list, check_types, pack, unpack
+from raftalloc.core.encoding.results import EVENTS, Happenings
+from raftalloc.core.model.commands import Asked, Entry
+from raftalloc.core.model.events import Event, Happened
+
+__all__ = [
+    "CHAIN_START",
+    "FORMAT",
+    "Block",
+    "Writing",
+    "content_digest",
+    "count_events",
+    "decode_block",
+    "decode_entry",
+    "decode_events",
+    "decode_state",
+    "encode_block",
+    "encode_entry",
+    "encode_events",
+    "encode_state",
+    "next_chain",
+]
+
+CHAIN_START = bytes(32)
+"""The chain before the first entry."""
+
+
+BLOCK_MIN = 8
+"""So many commands stay columns until somebody looks at one: below that objects are cheaper."""
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """One index of the event store."""
+
+    index: int
+    at_ms: int
+    entry: bytes
+    events: bytes
+    chain: bytes
+
+
+def encode_entry(entry: Entry) -> bytes:
+    """A block of commands and who asked them."""
+    strings = Strings()
+    if isinstance(entry.asked, Asks):
+        asked, origins = entry.asked.commands.pack(strings), entry.asked.origins.pack(strings)
+    else:
+        asked = COMMANDS.pack([one.command for one in entry.asked], strings)
+        origins = ORIGINS.pack([one.origin for one in entry.asked], strings)
+    return pack([FORMAT, entry.at_ms, entry.proposer, strings.texts, asked, origins])
+
+
+def decode_entry(data: bytes) -> Entry:
+    """The inverse. Raises ValueError for garbage and for a format this build does not know."""
+    _, at_ms, proposer, strings, asked, origins = unpack(data, 6, "entry")
+    try:
+        check_types("entry", (at_ms, int), (proposer, str), (origins, list))
+        check_list("texts", strings, str)
+        if len(asked[0]) >= BLOCK_MIN:
+            rows = Rows.unpack(COMMANDS, asked, strings)
+            columns = unpacked(ORIGINS, origins, strings, len(rows.numbers))
+            return Entry(at_ms, proposer, Asks(rows, columns))
+        found = COMMANDS.unpack(asked, strings)
+        who = ORIGINS.unpack(origins, strings, len(found))
+    except DAMAGE as error:
+        raise ValueError(f"a damaged entry: {error!r}") from error
+    return Entry(at_ms, proposer, tuple(map(Asked, found, who)))
+
+
+def encode_events(happened: Sequence[Happened]) -> bytes:
+    """Events, and the row of the command that caused each."""
+    strings = Strings()
+    if isinstance(happened, Happenings):
+        packed, causes = happened.rows.pack(strings), pack_numbers(happened.causes)
+    else:
+        packed = EVENTS.pack([item.event for item in happened], strings)
+        causes = pack_numbers([item.cause for item in happened])
+    return pack([FORMAT, strings.texts, packed, causes])
+
+
+def decode_events(data: bytes) -> tuple[Happened, ...]:
+    """The inverse. Raises ValueError."""
+    _, strings, packed, causes = unpack(data, 4, "event block")
+    try:
+        check_list("texts", strings, str)
+        found = EVENTS.unpack(packed, strings)
+        caused = unpack_numbers(causes, len(found))
+    except DAMAGE as error:
+        raise ValueError(f"a damaged event block: {error!r}") from error
+    return tuple(map(Happened, found, caused))
+
+
+def count_events(data: bytes, event_type: type[Event]) -> int:
+    """How many of the events in these bytes are of this type; no object is made of any. Raises ValueError."""
+    _, _, packed, _ = unpack(data, 4, "event block")
+    try:
+        return bytes.count(packed[0], EVENTS.numbers[event_type])
+    except DAMAGE as error:
+        raise ValueError(f"a damaged event block: {error!r}") from error
+
+
+def encode_block(block: Block) -> bytes:
+    """One index of the event store."""
+    return pack([FORMAT, block.index, block.at_ms, block.entry, block.events, block.chain])
+
+
+def decode_block(data: bytes) -> Block:
+    """The inverse; entry and events stay packed. Raises ValueError."""
+    _, index, at_ms, entry, happened, chain = unpack(data, 6, "block")
+    try:
+        check_types("block", (index, int), (at_ms, int), (entry, bytes), (happened, bytes))
+        check_types("block", (chain, bytes))
+    except TypeError as error:
+        raise ValueError(f"a damaged block: {error}") from error
+    if index < 0 or len(chain) != len(CHAIN_START):
+        raise ValueError(f"a damaged block: index {index}, {len(chain)} bytes of chain")
+    return Block(index, at_ms, entry, happened, chain)
+
+
+def next_chain(previous: bytes, index: int, entry: bytes, events_bytes: bytes) -> bytes:
+    """32 bytes that depend on every entry and event up to this index."""
+    digest = blake2b(previous, digest_size=32)
+    digest.update(index.to_bytes(8, "big") + len(entry).to_bytes(8, "big"))
+    digest.update(entry)
+    digest.update(events_bytes)
+    return digest.digest()

@@ -1,0 +1,317 @@
+"""The whole state, from its bytes (`writing.py` makes them).
+
+Use, headroom, scores, lines and deadlines are computed again, so a snapshot cannot disagree with itself. State -> bytes
+-> state -> bytes gives the same bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from typing import Any
+
+import numpy as np
+
+from raftalloc.core.codec.snapshot_writer import GAP_BYTES, LAYOUTS
+from raftalloc.core.columnar.columns import Column
+from raftalloc.core.encoding.layout import DAMAGE, check_list, check_types, unpack
+from raftalloc.core.evolve.node_load import node_measured
+from raftalloc.core.evolve.quotas import count_up, hold_adjusted, link_delegation
+from raftalloc.core.model.adjustments import Force
+from raftalloc.core.model.commands import WEIGHT_ONE
+from raftalloc.core.model.drains import DrainTried
+from raftalloc.core.model.events import (
+    Answered,
+    BudgetDelegated,
+    NodeMeasured,
+    NodeRegistered,
+    Promised,
+    Queued,
+    QueueSet,
+    ReservationMade,
+    WorkloadSet,
+)
+from raftalloc.core.model.nested import nested_of_text
+from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, KINDS_MAX, is_kind
+from raftalloc.core.model.quota_spec import Allowance, QuotaBurst
+from raftalloc.core.model.records import EndedRecord
+from raftalloc.core.state.allocation_indexes import labels_of_text
+from raftalloc.core.state.allocations import devices_of
+from raftalloc.core.state.kinds import Kinds
+from raftalloc.core.state.queue import Waiting
+from raftalloc.core.state.reservations import Reservation
+from raftalloc.core.state.root import RULES_VERSION, State
+from raftalloc.core.state.sessions import Session
+from raftalloc.core.state.strings import Names
+
+
+def decode_state(data: bytes) -> State:
+    """The inverse. Raises ValueError for garbage, a newer format or rules that this build does not know.
+
+    What is damaged beyond reading is refused; bytes that read well but lie are for checksums to find, and for
+    `invariants.check`.
+    """
+    _, strings, body = unpack(data, 3, "state snapshot")
+    try:
+        check_list("texts", strings, str)
+        return _decode(strings, body)
+    except (AssertionError, *DAMAGE) as error:
+        raise ValueError(f"a damaged state snapshot: {error!r}") from error
+
+
+def _decode(strings: list[str], body: dict[str, Any]) -> State:
+    state = State()
+    check_list("counters", body["counters"], int)
+    state.index, state.now_ms, state.rules_version, state.token, state.next_id = body["counters"]
+    if state.rules_version > RULES_VERSION:
+        raise ValueError(
+            f"the state decides by rules {state.rules_version}; this build knows {RULES_VERSION}"
+        )
+    check_list("kinds", body["kinds"], str)
+    if not all(map(is_kind, body["kinds"])) or len(body["kinds"]) > KINDS_MAX:
+        raise ValueError(f"a damaged state snapshot: kinds {body['kinds']!r:.80}")
+    state.kinds = Kinds(body["kinds"])
+    _unpack_fleet(state, body["fleet"], strings)
+    _unpack_quotas(state, body["quotas"])
+    state.names = Names(*body["names"])
+    state.leases.table.restore(*body["leases"])
+    state.leases.relink()
+    for record in _unpack_records(EndedRecord, body["ended"], strings):
+        state.leases.ended.add(record)
+    _unpack_queue(state, body["queue"], strings)
+    _unpack_reservations(state, body["reservations"], strings)
+    _unpack_sessions(state, body["sessions"], strings)
+    if "workload" in body:
+        for event in _unpack_records(WorkloadSet, body["workload"], strings):
+            state.workload.set(event)
+    if "measured" in body:
+        for event in _unpack_records(NodeMeasured, body["measured"], strings):
+            node_measured(state, event)
+    for row, deadline_ms in body.get("overruns", ()):
+        state.quotas.overrun(int(row), int(deadline_ms))
+    for burst in _unpack_records(QuotaBurst, body["bursts"], strings) if "bursts" in body else ():
+        state.quotas.bursts[state.quotas.row(burst.quota)] = burst
+    for row, name, *numbers in body.get("adjustments", ()):
+        state.quotas.adjustments.note(int(row), str(name), Force(*map(int, numbers)))
+    for row in state.quotas.adjustments.forces:
+        hold_adjusted(state, row)
+    if "drains" in body:
+        for tried in _unpack_records(DrainTried, body["drains"], strings):
+            assert state.fleet.row(tried.node_id) >= 0, "what is drained is there"
+            state.fleet.drains[state.fleet.row(tried.node_id)] = tried
+    if "delegations" in body:
+        packed, parts = body["delegations"]
+        state.delegations.restore(_unpack_records(BudgetDelegated, packed, strings), parts)
+        for row in state.leases.rows.values():
+            link_delegation(state, row, +1)
+    for row, accounts in body.get("budgets", []):
+        budgets = state.quotas.allowances[row].budgets
+        state.budgets.rule(row, budgets, state.kinds.column, state.now_ms)
+        state.budgets.restore(row, accounts)
+    _derive(state)
+    if "past" in body:
+        _unpack_past(state, body["past"])
+    return state
+
+
+def _unpack_records(
+    record_type: type[Any], packed: Sequence[Any], strings: Sequence[str]
+) -> list[Any]:
+    found: list[Any] = LAYOUTS[record_type].unpack(packed[1:], strings, packed[0])
+    return found
+
+
+# -- fleet and quotas ------------------------------------------------------------------------------
+
+
+def _unpack_fleet(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
+    used, is_used, states, deadlines_ms, serials, free_rows, next_serial, weights = packed
+    fleet, kinds = state.fleet, state.kinds
+    for numbers in (states, deadlines_ms, serials, free_rows, weights):
+        check_list("rows", numbers, int)
+    events = iter(_unpack_records(NodeRegistered, used, strings))
+    registered = [next(events) if there else None for there in is_used]
+    capacity = _capacities(registered, kinds)
+    fleet.restore(registered, states, deadlines_ms, serials, capacity)
+    fleet.free_rows, fleet.next_serial = free_rows, next_serial
+    fleet.matrix.make_room(0, len(kinds))
+    state.quotas.make_room(0, len(kinds))
+    state.queue.lines.make_room(len(kinds))
+    fleet.matrix.set_weights(dict(enumerate(weights)))
+
+
+def _capacities(registered: Sequence[NodeRegistered | None], kinds: Kinds) -> Column:
+    """(rows, kinds): what each row has."""
+    capacity = np.zeros((len(registered), len(kinds)), np.int64)
+    numbers = {name: column for column, name in enumerate(kinds.names)}
+    rows = [(row, event.capacity) for row, event in enumerate(registered) if event]
+    of_parts = np.repeat([row for row, _ in rows], [len(each) for _, each in rows])
+    parts = list(chain.from_iterable(each for _, each in rows))
+    if parts:
+        capacity[of_parts, [numbers[kind] for kind, _ in parts]] = [amount for _, amount in parts]
+    return capacity
+
+
+def _unpack_quotas(state: State, packed: Sequence[Any]) -> None:
+    names, parents, implicit, order, free_rows, limits, *more = packed
+    weights = more[0] if more else [WEIGHT_ONE] * len(names)
+    allowed, versions, version = more[1:] or ([], [], 0)
+    check_list("quotas", names, str)
+    for numbers in (parents, order, free_rows, weights):
+        check_list("quotas", numbers, int)
+    _check_tree(parents, order)
+    state.quotas.restore(names, parents, implicit, order, free_rows, weights)
+    shape = (len(names), len(state.kinds))
+    state.quotas.limit[: shape[0], : shape[1]] = np.frombuffer(limits, np.int64).reshape(shape)
+    for row, text in allowed:
+        state.quotas.allow(row, nested_of_text(Allowance, text), state.kinds.columns)
+    state.quotas.versions = {int(row): int(at) for row, at in versions}
+    state.quotas.version = int(version)
+    state.queue.lines.apart = state.quotas.holders.active
+
+
+def _unpack_past(state: State, packed: Sequence[Any]) -> None:
+    since_ms, places, wide = packed
+    check_list("past", [since_ms, *places], int)
+    past, settings = state.quotas.past, state.queue.settings
+    past.half_life_ms, past.reset, past.on = settings.half_life_ms, settings.reset, True
+    past.now_ms = state.now_ms
+    past.count_from(since_ms)
+    for place, (row, kind) in enumerate(zip(places[::2], places[1::2], strict=True)):
+        gap = wide[place * GAP_BYTES : (place + 1) * GAP_BYTES]
+        past.gaps.setdefault(row, {})[kind] = int.from_bytes(gap, "little", signed=True)
+
+
+def _check_tree(parents: list[int], order: list[int]) -> None:
+    """Every quota leads up to root: a circle would never end."""
+    for start in order:
+        row, steps = start, 0
+        while row >= 0:
+            row, steps = parents[row], steps + 1
+            if steps > len(order):
+                raise ValueError("a damaged state snapshot: quotas stand in a circle")
+
+
+# -- queue, reservations, sessions -----------------------------------------------------------------
+
+
+def _unpack_queue(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
+    queued = _unpack_records(Queued, packed[0], strings)
+    started_of, since, indices, *more = packed[1:]
+    zeros = [0] * len(queued)
+    levels, settings, was_set, seeks, promises, preemptions, *later = more or (
+        zeros,
+        [],
+        False,
+        zeros,
+        [],
+        [],
+    )
+    looks = later[0] if later else zeros
+    for name, numbers in (("levels", levels), ("seeks", seeks), ("looks", looks)):
+        check_list(name, numbers, int)
+    if settings:
+        (state.queue.settings,) = _unpack_records(QueueSet, settings, strings)
+    state.queue.was_set = was_set
+    columns = (started_of, since, indices, levels, seeks, looks)
+    for one, *rest in zip(queued, *columns, strict=True):
+        waiting = Waiting(one, *rest)
+        state.queue.add(waiting, *state.needs_of(one.demand))
+    for made in _unpack_records(Promised, promises, strings) if promises else ():
+        state.promises.make(made)
+    state.promises.touch_all()
+    state.preemptions = {str(name): (int(hour), int(count)) for name, hour, count in preemptions}
+
+
+def _unpack_reservations(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
+    made = _unpack_records(ReservationMade, packed[0], strings)
+    for one, (index, is_open, remaining, devices) in zip(made, packed[1], strict=True):
+        reservation: Reservation = state.reservations.add(one, index)
+        if is_open:
+            state.reservations.open(one.reservation_id)
+            reservation.remaining = dict(remaining)
+            reservation.devices = dict(devices)
+
+
+def _unpack_sessions(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
+    opened, keys, tombstones, records = packed
+    outcomes = iter(_unpack_records(Answered, records, strings))
+    for ident, principal, used_ms, floor, indices in opened:
+        check_types("session", (ident, int), (principal, str), (used_ms, int), (floor, int))
+        session = Session(ident, principal, used_ms, floor)
+        for index in indices:
+            answered = next(outcomes)
+            session.outcomes.add(answered.sequence, (answered, index))
+        state.sessions.sessions[ident] = session
+    for index, at_ms in keys:
+        answered = next(outcomes)
+        state.sessions.keys[answered.key] = (answered, index, at_ms)
+    for key, at_ms in tombstones:
+        state.sessions.tombstones[key] = at_ms
+
+
+# -- what follows from the rest --------------------------------------------------------------------
+
+
+def _derive(state: State) -> None:
+    """Use, headroom and counts, from what is live and what is held; then deadlines."""
+    leases, fleet, quotas = state.leases, state.fleet, state.quotas
+    fleet.make_devices_room(_devices_in_use(state))
+    rows, columns = leases.live_rows(), leases.table.columns
+    of_row, kinds, amounts, suppliers, anew = leases.all_parts(rows)
+    np.add.at(fleet.matrix.used, (suppliers, kinds), amounts)
+    for supplier, count in _counted(suppliers[anew]):
+        fleet.allocations[supplier] += count
+    charged = np.ravel_multi_index((columns["quota"][of_row], kinds), quotas.used.shape)
+    sums = np.zeros(quotas.used.size, np.int64)
+    np.add.at(sums, charged, amounts)
+    for place in np.flatnonzero(sums).tolist():
+        quota, kind = divmod(place, quotas.used.shape[1])
+        quotas.change(quota, kind, used=sums.item(place))
+    for quota, count in _counted(columns["quota"][rows]):
+        quotas.count_allocation(quota, count)
+    for row in rows[columns["labels"][rows] != 0].tolist():
+        text = state.names.text(leases.get(row, "labels"))
+        state.labelled.add(row, labels_of_text(text))
+    for row in rows[columns["devices"][rows] != 0].tolist():
+        node, units = leases.get(row, "node"), leases.get(row, "device_amount")
+        for device in leases.devices(row):
+            fleet.change_device(node, device, used=units)
+    for reservation in state.reservations.by_id.values():
+        if reservation.open:
+            _hold(state, reservation)
+    fleet.matrix.settle_all()
+    if quotas.holders.active:
+        count_up(state)
+    state.rebuild_deadlines()
+
+
+def _counted(numbers: Column) -> Iterator[tuple[int, int]]:
+    """Each of these rows, and how often it is there."""
+    counts = np.bincount(numbers)
+    distinct = np.flatnonzero(counts)
+    return zip(distinct.tolist(), counts[distinct].tolist(), strict=True)
+
+
+def _devices_in_use(state: State) -> int:
+    """One more than the highest device number in use or promised: its node may have fewer devices by now."""
+    table = state.leases.table
+    held = np.unique(table.columns["devices"][: table.high]).tolist()
+    in_use = [devices_of(bits)[-1] for bits in held if bits]
+    for reservation in state.reservations.by_id.values():
+        in_use += [int(device) for device, _ in reservation.made.devices]
+    highest = max(in_use, default=0)
+    if not 0 <= highest < DEVICES_PER_NODE_MAX:
+        raise ValueError(f"a damaged state snapshot: device {highest}")
+    return 1 + highest
+
+
+def _hold(state: State, reservation: Reservation) -> None:
+    made = reservation.made
+    quota = state.quotas.row(made.agent_type)
+    for (kind, _), supplier in zip(made.demand, made.suppliers, strict=True):
+        column, amount = state.kinds.column(kind), reservation.remaining[kind]
+        state.fleet.matrix.held[state.fleet.row(supplier), column] += amount
+        state.quotas.change(quota, column, held=amount)
+    for device, units in reservation.devices.items():
+        state.fleet.change_device(state.fleet.row(made.node_id), device, held=units)

@@ -1,0 +1,72 @@
+"""Columns <-> base 128 varints, as a packed `repeated int64` has them (Protocol Buffers, "Encoding").
+
+Seven bits a byte, the lowest first; the eighth says that another follows. What is below 0 takes ten bytes.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core.columnar.jit import Column, Loop, Octets, Room
+
+BYTES_MAX: Final = 10
+"""Of one number."""
+_LONGER_FROM: Final = np.array([1 << 7 * size for size in range(1, BYTES_MAX)], np.uint64)
+_SIGN: Final = -(1 << 63)
+_BELOW_SEVEN: Final = (1 << 57) - 1
+
+
+def read(data: bytes) -> Column:
+    """The numbers. Raises ValueError where one is too long, or the last is cut off."""
+    numbers = np.empty(len(data), np.int64)
+    count = read_into.run(data, numbers)
+    if count < 0:
+        raise ValueError("a varint has no end")
+    return numbers[:count]
+
+
+def write(numbers: Column) -> bytes:
+    """The inverse."""
+    data = np.empty(BYTES_MAX * len(numbers), np.uint8)
+    return data[: write_into.run(numbers, data)].tobytes()
+
+
+def sizes(numbers: Column) -> Column:
+    """How many bytes each takes."""
+    return _LONGER_FROM.searchsorted(numbers.astype(np.uint64), "right") + 1
+
+
+@Loop
+def read_into(data: bytes, numbers: Room) -> int:
+    """Answers how many, or -1. Bits beyond the 64th are dropped, as protobuf does."""
+    count = number = shift = 0
+    for byte in data:
+        if shift < 63:
+            number |= (byte & 127) << shift
+        elif byte > 127:
+            return -1
+        elif byte & 1:
+            number |= _SIGN
+        shift += 7
+        if byte <= 127:
+            numbers[count] = number
+            count += 1
+            number = shift = 0
+    return count if shift == 0 else -1
+
+
+@Loop
+def write_into(numbers: Column, data: Octets) -> int:
+    """Answers how many bytes."""
+    end = 0
+    for each in numbers:
+        number = int(each)
+        while not 0 <= number <= 127:
+            data[end] = number & 127 | 128
+            number = number >> 7 & _BELOW_SEVEN
+            end += 1
+        data[end] = number
+        end += 1
+    return end

@@ -1,0 +1,111 @@
+"""Answering an attempt that was answered before: the rules over what `sessions` remembers."""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from raftalloc.core.encoding.blocks import COMMANDS
+from raftalloc.core.encoding.fingerprints import fingerprint
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import Asked
+from raftalloc.core.model.events import Answered
+from raftalloc.core.model.records import REJECTED, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.state.root import State
+from raftalloc.core.state.sessions import KEYS_MAX
+
+
+def recall(state: State, asked: Asked) -> Outcome | None:
+    """The outcome of an earlier attempt, or the refusal of one too old to tell; None: this is the first."""
+    origin = asked.origin
+    if origin.key:
+        return _recall_key(state, asked)
+    if not origin.session:
+        return None
+    session = state.sessions.sessions.get(origin.session)
+    if session is None or session.principal != origin.principal:
+        return _refusal(state, rejections.KEY_EXPIRED, "idempotency.session")
+    known = session.outcomes.get(origin.sequence)
+    if known is not None:
+        return _replay(state, asked, *known)
+    if origin.sequence <= session.floor:
+        return _refusal(state, rejections.KEY_EXPIRED, "idempotency.sequence")
+    return None
+
+
+def _recall_key(state: State, asked: Asked) -> Outcome | None:
+    key = asked.origin.key
+    known = state.sessions.keys.get(key)
+    if known is not None:
+        return _replay(state, asked, known[0], known[1])
+    if key in state.sessions.tombstones:
+        return _refusal(state, rejections.KEY_EXPIRED, "idempotency.key")
+    if state.sessions.keys_count() >= KEYS_MAX:
+        limit = (("limit", KEYS_MAX),)
+        return _refusal(state, rejections.KEYS_EXHAUSTED, "idempotency.key", limit)
+    return None
+
+
+def _replay(state: State, asked: Asked, answered: Answered, index: int) -> Outcome:
+    if answered.digest != digest_of(asked):
+        return _refusal(state, rejections.KEY_REUSED, "idempotency")
+    rejection = None
+    if answered.rejection_code:
+        rejection = Rejection(
+            answered.rejection_code,
+            answered.rejection_field,
+            answered.rejection_subject,
+            answered.rejection_numbers,
+        )
+    return Outcome(
+        answered.status,
+        answered.subject,
+        answered.count,
+        answered.token,
+        rejection,
+        index,
+        replayed=True,
+    )
+
+
+def _refusal(
+    state: State, code: str, field: str, numbers: tuple[tuple[str, int], ...] = ()
+) -> Outcome:
+    rejection = Rejection(code, field, "", numbers)
+    return Outcome(REJECTED, rejection=rejection, index=state.index)
+
+
+def answered(asked: Asked, outcome: Outcome) -> Answered | None:
+    """The event that keeps an outcome; None where the attempt did not name itself."""
+    origin = asked.origin
+    if not origin.key and not origin.session:
+        return None
+    rejection = outcome.rejection
+    return Answered(
+        session=0 if origin.key else origin.session,
+        sequence=0 if origin.key else origin.sequence,
+        key=origin.key,
+        digest=digest_of(asked),
+        status=outcome.status,
+        subject=outcome.subject,
+        count=outcome.count,
+        token=outcome.token,
+        rejection_code=rejection.code if rejection else "",
+        rejection_field=rejection.field if rejection else "",
+        rejection_subject=rejection.subject if rejection else "",
+        rejection_numbers=rejection.numbers if rejection else (),
+    )
+
+
+def digest_of(asked: Asked) -> int:
+    """An int64 that tells commands apart, and of a free-form key who asks: another's answer is nobody else's business.
+
+    A session has one principal, which `recall` has compared.
+    """
+    command = asked.command
+    layout = COMMANDS.layouts[COMMANDS.numbers[type(command)]]
+    told = fingerprint(layout, command).to_bytes(8, "little")
+    if asked.origin.key:
+        who = asked.origin.principal.encode("utf-8", "surrogatepass")
+        told = blake2b(told + who, digest_size=8).digest()
+    return int.from_bytes(told, "little", signed=True)

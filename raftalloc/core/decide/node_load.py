@@ -1,0 +1,38 @@
+"""The rule of what nodes measure: what is taken in of a report, and when it has faded (see `measures`)."""
+
+from __future__ import annotations
+
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import MeasureNode
+from raftalloc.core.model.events import NodeMeasured
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.state.node_load import FULL
+from raftalloc.core.state.root import State
+
+
+def measure_node(state: State, command: MeasureNode) -> Decision:
+    """Take a report in, of the kinds that the node has. Nothing that waits is looked at: it makes no room."""
+    fleet = state.fleet
+    row = fleet.row(command.node_id)
+    if row < 0:
+        return Rejection(rejections.UNKNOWN_NODE, "node_id", command.node_id)
+    if not fleet.is_node[row]:
+        return Rejection(rejections.WRONG_SCOPE, "node_id", command.node_id)
+    shares, beyond = [], []
+    for kind, share in command.shares:
+        column = state.kinds.column(kind)
+        capacity = fleet.matrix.capacity.item(row, column) if column >= 0 else 0
+        if not capacity:
+            continue
+        shares.append((kind, share))
+        more = capacity * share // FULL - fleet.matrix.used.item(row, column)
+        if more > 0:
+            beyond.append((kind, more))
+    if shares and command.valid_ms:
+        until_ms = state.now_ms + command.valid_ms
+        yield NodeMeasured(command.node_id, tuple(shares), tuple(beyond), until_ms)
+    elif row in fleet.measures.by_row:
+        yield NodeMeasured(command.node_id)
+    return Outcome(DONE)

@@ -1,0 +1,256 @@
+"""Decisions on the quota tree: a change of many nodes at once, all of them or none.
+
+Everything is checked against the tree as it would be afterwards, before the first event: parents are known, nothing
+stands above itself, levels and numbers are bounded, what is deleted is not in use, and every node is at the version
+that the change was made for. Then the nodes are set from root downwards, so that no step is without its parent, and
+nothing that is charged is ever without its chain. A node that is already as it is to be is no event.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from raftalloc.core.decide.admin import define
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.model import rejections
+from raftalloc.core.model.adjustments import REPLACED, RULES_MAX, Adjustment, AdjustmentEnded, AsSet
+from raftalloc.core.model.commands import WEIGHT_ONE, ApplyQuotas
+from raftalloc.core.model.events import QuotaDeleted, QuotaSet
+from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
+from raftalloc.core.model.quota_spec import ANY_VERSION, NO_ALLOWANCE, SAME_WEIGHT, QuotaNode
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.quota import adjustment
+from raftalloc.core.state.matrix import exact_sum
+from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, QUOTAS_MAX, ROOT
+from raftalloc.core.state.root import State
+
+
+@dataclass(slots=True)
+class _Tree:
+    """The tree as it would be: the parent of each name ('' of root), and the nodes that change, by name."""
+
+    parents: dict[str, str]
+    changed: dict[str, QuotaNode]
+
+
+def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
+    """Change the tree, or say what forbids it."""
+    if command.initial and _was_set(state):
+        return Outcome(DONE)
+    tree = _tree_after(state, command)
+    refused = (
+        _other_version(state, command)
+        or _in_use(state, command, tree)
+        or _unfit(tree)
+        or _too_many(state, command, tree)
+    )
+    if refused is not None:
+        return refused
+    refused = yield from define(state, _kinds(command), "limits")
+    if refused is not None:
+        return refused
+    count = 0
+    for node in sorted(tree.changed.values(), key=lambda each: _depth(tree, each.name)):
+        event = _event(state, node, tree.parents[node.name])
+        if event is not None:
+            yield from _replaced(state, node)
+            yield event
+            count += 1
+    for name, _ in sorted(command.deleted, key=lambda each: -_depth_now(state, each[0])):
+        yield QuotaDeleted(name, state.index)
+        count += 1
+    return Outcome(DONE, count=count)
+
+
+def as_it_is(state: State, name: str) -> QuotaNode | None:
+    """What would leave a quota as it is set; None: there is none."""
+    quotas = state.quotas
+    row = quotas.row(name)
+    if row < 0:
+        return None
+    up, limits = quotas.parents[row], quotas.as_set(row).limits
+    return QuotaNode(
+        name,
+        quotas.names[up] if up >= 0 else "",
+        tuple(sorted((state.kinds.names[column], amount) for column, amount in limits.items())),
+        allowance=quotas.allowances.get(row, NO_ALLOWANCE),
+    )
+
+
+def ruled(node: QuotaNode, rule: Adjustment) -> QuotaNode:
+    """With a rule that adjusts it, in the place of one of its name if there is one."""
+    others = (each for each in node.allowance.adjustments if each.name != rule.name)
+    allowance = replace(node.allowance, adjustments=(*others, rule))
+    return replace(node, allowance=allowance, version=ANY_VERSION)
+
+
+def _kinds(command: ApplyQuotas) -> list[str]:
+    named = [kind for node in command.nodes for kind, _ in node.limits]
+    named += [kind for node in command.nodes for kind in node.allowance.kinds]
+    return list(dict.fromkeys(named))
+
+
+def _was_set(state: State) -> bool:
+    """Whether anyone has set a quota before, with versions or without."""
+    quotas = state.quotas
+    known = [row for row in quotas.rows_in_order() if not quotas.implicit[row]]
+    return bool(quotas.version) or len(known) > 2 or any(map(quotas.limits_of, known))
+
+
+def _tree_after(state: State, command: ApplyQuotas) -> _Tree:
+    quotas = state.quotas
+    deleted = dict(command.deleted)
+    parents = {
+        quotas.names[row]: quotas.names[quotas.parents[row]] if quotas.parents[row] >= 0 else ""
+        for row in quotas.rows_in_order()
+        if quotas.names[row] not in deleted
+    }
+    changed = {node.name: node for node in command.nodes}
+    for name, node in changed.items():
+        parents[name] = "" if name == ROOT else node.parent or ROOT
+    return _Tree(parents, changed)
+
+
+def _other_version(state: State, command: ApplyQuotas) -> Rejection | None:
+    """Someone else was there first."""
+    quotas = state.quotas
+    expected = [(node.name, node.version) for node in command.nodes] + list(command.deleted)
+    for name, version in expected:
+        row = quotas.row(name)
+        now = quotas.versions.get(row, 0)
+        if version not in (ANY_VERSION, now):
+            numbers = (("given", version), ("version", now))
+            return Rejection(rejections.QUOTA_CHANGED, "version", name, numbers)
+    return None
+
+
+def _unfit(tree: _Tree) -> Rejection | None:
+    """Parents that are not there, circles, and too many levels."""
+    for name, node in tree.changed.items():
+        if name == ROOT and node.parent:
+            return Rejection(rejections.QUOTA_CYCLE, "parent", ROOT)
+        if tree.parents[name] and tree.parents[name] not in tree.parents:
+            return Rejection(rejections.UNKNOWN_QUOTA, "parent", tree.parents[name])
+    depths: dict[str, int] = {"": 0}
+    for name in tree.parents:
+        path: dict[str, None] = {}
+        while name not in depths:
+            if name in path:
+                return Rejection(rejections.QUOTA_CYCLE, "parent", name)
+            path[name] = None
+            name = tree.parents.get(name, "")
+        for depth, each in enumerate(reversed(path), depths[name] + 1):
+            depths[each] = depth
+            if depth > QUOTA_DEPTH_MAX:
+                limit = (("limit", QUOTA_DEPTH_MAX),)
+                return Rejection(rejections.LIMIT_REACHED, "parent", "levels of quotas", limit)
+    return None
+
+
+def _in_use(state: State, command: ApplyQuotas, tree: _Tree) -> Rejection | None:
+    """What is to be deleted must be there, with nothing charged to it and nothing left below it."""
+    quotas = state.quotas
+    left = dict.fromkeys(tree.parents.values())
+    for name, _ in command.deleted:
+        row = quotas.row(name)
+        if row < 0:
+            return Rejection(rejections.UNKNOWN_QUOTA, "name", name)
+        children = sum(1 for parent in tree.parents.values() if parent == name)
+        charged = _charged_directly(state, row)
+        if charged or children or name in (ROOT, DEFAULT, *left):
+            numbers = (("allocations", charged), ("children", children))
+            return Rejection(rejections.QUOTA_IN_USE, "name", name, numbers)
+    return None
+
+
+def _charged_directly(state: State, row: int) -> int:
+    """Allocations and windows charged to a node itself."""
+    quotas = state.quotas
+    below = [quotas.allocations[other] for other, up in enumerate(quotas.parents) if up == row]
+    name = quotas.names[row]
+    windows = sum(1 for one in state.reservations.by_id.values() if one.made.agent_type == name)
+    return quotas.allocations[row] - sum(below) + windows
+
+
+def _too_many(state: State, command: ApplyQuotas, tree: _Tree) -> Rejection | None:
+    """Bounds: nodes of the tree, and the sum of all nominals of a kind, which has to fit int64 with all else."""
+    if len(tree.parents) > QUOTAS_MAX:
+        return Rejection(rejections.LIMIT_REACHED, "name", "quotas", (("limit", QUOTAS_MAX),))
+    if _rules_after(state, command) > RULES_MAX:
+        limit = (("limit", RULES_MAX),)
+        return Rejection(rejections.LIMIT_REACHED, "adjustments", "adjustments of quotas", limit)
+    quotas, sums = state.quotas, dict.fromkeys(_kinds(command), 0)
+    names = dict(command.deleted) | dict.fromkeys(tree.changed, 0)
+    gone = [quotas.row(name) for name in names if quotas.row(name) >= 0]
+    for kind in sums:
+        column = state.kinds.column(kind)
+        if column >= 0:
+            nominal = np.maximum(quotas.lending.nominal[:, column], 0)
+            sums[kind] = exact_sum(nominal) - exact_sum(nominal[gone])
+    for node in tree.changed.values():
+        for kind, amount in node.allowance.nominal:
+            sums[kind] += amount
+            if sums[kind] > FLEET_AMOUNT_MAX:
+                limit = ((f"limit.{kind}", FLEET_AMOUNT_MAX),)
+                return Rejection(rejections.LIMIT_REACHED, f"nominal.{kind}", kind, limit)
+    return None
+
+
+def _rules_after(state: State, command: ApplyQuotas) -> int:
+    """Adjustments in the whole tree."""
+    rules = {
+        state.quotas.names[row]: len(each) for row, each in state.quotas.adjustments.rules.items()
+    }
+    rules |= {node.name: len(node.allowance.adjustments) for node in command.nodes}
+    return sum(rules.values()) - sum(rules.get(name, 0) for name, _ in command.deleted)
+
+
+def _replaced(state: State, node: QuotaNode) -> Iterator[AdjustmentEnded]:
+    """What is in force at a node by rules that it has no more."""
+    adjustments, row = state.quotas.adjustments, state.quotas.row(node.name)
+    for rule in adjustments.rules.get(row, ()):
+        force = adjustments.force(row, rule.name)
+        if force and force.steps and rule not in node.allowance.adjustments:
+            yield adjustment.ended(state, row, rule, REPLACED)
+
+
+def _depth(tree: _Tree, name: str) -> int:
+    depth = 0
+    while tree.parents[name]:
+        name, depth = tree.parents[name], depth + 1
+    return depth
+
+
+def _depth_now(state: State, name: str) -> int:
+    return sum(1 for _ in state.quotas.chain(state.quotas.row(name)))
+
+
+def _event(state: State, node: QuotaNode, parent: str) -> QuotaSet | None:
+    """The change of one node; None where it is so already."""
+    quotas = state.quotas
+    row = quotas.row(node.name)
+    weight = node.weight
+    if weight == SAME_WEIGHT:
+        weight = quotas.as_set(row).weight if row >= 0 else WEIGHT_ONE
+    event = QuotaSet(
+        node.name,
+        parent,
+        node.limits,
+        weight=weight,
+        allowance=node.allowance,
+        version=state.index,
+    )
+    if row < 0 or quotas.implicit[row]:
+        return event
+    up = quotas.parents[row]
+    now = (
+        quotas.names[up] if up >= 0 else "",
+        quotas.as_set(row),
+        quotas.allowances.get(row, NO_ALLOWANCE),
+    )
+    wanted = (parent, AsSet(state.kinds.columns(node.limits), weight), node.allowance)
+    return None if now == wanted else event

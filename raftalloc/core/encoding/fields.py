@@ -1,0 +1,237 @@
+"""Field types of records, each as a few columns of integers: what `layout` lays out and `columns` writes down.
+
+A FIELD is one to three STREAMS of numbers. The first has one number for each record; where a field is a list, that is
+its length, and the streams behind it have the items of all records, one after the other. A text is its number in the
+string table of the block; so is whatever few records differ in (constraints, nested records), written as one text.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+from itertools import chain, islice
+from operator import itemgetter
+from typing import Any
+
+import numpy as np
+
+from raftalloc.core.columnar.columns import Column, Numbers, are_within, repeated, says_one
+from raftalloc.core.columnar.unique import distinct
+from raftalloc.core.model.adjustments import Reason
+from raftalloc.core.model.commands import OPERATOR_NAMES, Constraint
+from raftalloc.core.model.nested import nested_of_text, text_of_nested
+from raftalloc.core.model.placement_spec import Terms, Typical
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.saved_request import Again, Wish
+
+
+class _Numbers(dict[str, int]):
+    """A text that is not there yet gets the next number: a look-up of one that is there runs no Python."""
+
+    __slots__ = ()
+
+    def __missing__(self, text: str) -> int:
+        number = self[text] = len(self)
+        return number
+
+
+def picked(texts: Sequence[str], places: Sequence[int]) -> Sequence[str]:
+    """The texts at these places, without running Python for each."""
+    return itemgetter(*places)(texts) if len(places) > 1 else [texts[place] for place in places]
+
+
+class Strings:
+    """The string table of a block being written: every text once, in order of first use."""
+
+    __slots__ = ("_known", "_numbers", "number")
+
+    def __init__(self) -> None:
+        """Start empty."""
+        self._known: list[tuple[Sequence[str], Column]] = []
+        self._numbers = _Numbers()
+        self.number: Callable[[str], int] = self._numbers.__getitem__
+        """The table's number for a text."""
+
+    @property
+    def texts(self) -> list[str]:
+        """All of them, by their number."""
+        return list(self._numbers)
+
+    def renumbered(self, places: Column, texts: Sequence[str]) -> Column:
+        """Places in other texts, which must not change, as numbers of this table: the new get theirs in order."""
+        if not len(places):
+            return places
+        if says_one(places):
+            return repeated(self.number(texts[places.item(0)]), len(places))
+        known = self._of(texts)
+        found = known[places]
+        if are_within(found, 0):
+            return found
+        new, _ = distinct(places[found < 0])
+        # As `number` of each, without running Python for any: the length is asked for before each text is put in.
+        following = iter(self._numbers.__len__, -1)
+        known[new] = list(map(self._numbers.setdefault, picked(texts, new), following))
+        return known[places]
+
+    def _of(self, texts: Sequence[str]) -> Column:
+        """(texts,): the number of each that was asked for before, else -1."""
+        for others, known in self._known:
+            if others is texts:
+                return known
+        self._known.append((texts, np.full(len(texts), -1, np.int64)))
+        return self._known[-1][1]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class FieldType:
+    """How values of one type lie in streams.
+
+    texts: of each stream, whether it has numbers of texts. widths: of each stream behind the first, how many numbers an
+    item has there. split: values -> streams. join: streams, as lists, and the texts -> values; raises ValueError or
+    IndexError for a text that is not there. is_parsed: a text may be there and yet be none that can be read.
+    """
+
+    texts: tuple[bool, ...]
+    split: Callable[[Sequence[Any], Strings], list[Numbers]]
+    join: Callable[[Sequence[list[int]], Sequence[str]], list[Any]]
+    widths: tuple[int, ...] = ()
+    is_parsed: bool = False
+
+
+def _texts_of(numbers: Sequence[int], texts: Sequence[str]) -> list[str]:
+    """Texts of the table; a number below 0 is damage, which Python would read as one from the end."""
+    if numbers and min(numbers) < 0:
+        raise ValueError(f"there is no text {min(numbers)}")
+    return [texts[number] for number in numbers]
+
+
+def _split_plain(values: Sequence[int], _strings: Strings) -> list[Numbers]:
+    return [values]
+
+
+def _join_ints(streams: Sequence[list[int]], _texts: Sequence[str]) -> list[int]:
+    return streams[0]
+
+
+def _join_bools(streams: Sequence[list[int]], _texts: Sequence[str]) -> list[bool]:
+    return [value != 0 for value in streams[0]]
+
+
+def _split_texts(values: Sequence[str], strings: Strings) -> list[Numbers]:
+    return [list(map(strings.number, values))]
+
+
+def _join_texts(streams: Sequence[list[int]], texts: Sequence[str]) -> list[str]:
+    return _texts_of(streams[0], texts)
+
+
+def _in_lists(lengths: Sequence[int], items: Sequence[Any]) -> list[tuple[Any, ...]]:
+    """Items of all records as a tuple for each."""
+    rest = iter(items)
+    return [tuple(islice(rest, length)) for length in lengths]
+
+
+def _split_vectors(values: Sequence[Vector], strings: Strings) -> list[Numbers]:
+    items = list(chain.from_iterable(values))
+    texts = [strings.number(text) for text, _ in items]
+    return [list(map(len, values)), texts, [amount for _, amount in items]]
+
+
+def _join_vectors(streams: Sequence[list[int]], texts: Sequence[str]) -> list[tuple[Any, ...]]:
+    lengths, kinds, amounts = streams
+    return _in_lists(lengths, list(zip(_texts_of(kinds, texts), amounts, strict=True)))
+
+
+def _split_text_tuples(values: Sequence[tuple[str, ...]], strings: Strings) -> list[Numbers]:
+    return [list(map(len, values)), list(map(strings.number, chain.from_iterable(values)))]
+
+
+def _join_text_tuples(streams: Sequence[list[int]], texts: Sequence[str]) -> list[tuple[Any, ...]]:
+    return _in_lists(streams[0], _texts_of(streams[1], texts))
+
+
+def _split_text_pairs(
+    values: Sequence[tuple[tuple[str, str], ...]], strings: Strings
+) -> list[Numbers]:
+    words = chain.from_iterable(chain.from_iterable(values))
+    return [list(map(len, values)), list(map(strings.number, words))]
+
+
+def _join_text_pairs(streams: Sequence[list[int]], texts: Sequence[str]) -> list[tuple[Any, ...]]:
+    words = _texts_of(streams[1], texts)
+    return _in_lists(streams[0], list(zip(words[::2], words[1::2], strict=True)))
+
+
+_OPERATORS = tuple(str(operator) for operator in OPERATOR_NAMES)
+
+
+def _constraints_text(constraints: tuple[Constraint, ...]) -> str:
+    """Key, operator and values, lengths in front, so that no name can be mistaken for a separator."""
+    parts: list[str] = []
+    for constraint in constraints:
+        words = (constraint.key, str(constraint.operator), *constraint.values)
+        parts.append(f"{len(words)}:" + "".join(f"{len(word)}:{word}" for word in words))
+    return "".join(parts)
+
+
+def _constraints_of(text: str) -> tuple[Constraint, ...]:
+    constraints: list[Constraint] = []
+    position = 0
+    while position < len(text):
+        count, position = _length_at(text, position)
+        words: list[str] = []
+        for _ in range(count):
+            length, position = _length_at(text, position)
+            words.append(text[position : position + length])
+            position += length
+        if position > len(text) or len(words) < 2 or words[1] not in _OPERATORS:
+            raise ValueError(f"no constraint, or one that this build does not know: {words}")
+        constraints.append(Constraint(words[0], int(words[1]), tuple(words[2:])))
+    return tuple(constraints)
+
+
+def _length_at(text: str, position: int) -> tuple[int, int]:
+    """The length written at a position, and the position behind it."""
+    colon = text.index(":", position)
+    digits = text[position:colon]
+    if len(digits) > 9 or not digits.isascii() or not digits.isdigit():
+        raise ValueError(f"no length: {digits[:20]!r}")
+    return int(digits), colon + 1
+
+
+def _as_text(to_text: Callable[[Any], str], of_text: Callable[[str], Any]) -> FieldType:
+    """What few records differ in: each distinct value is one text of the table."""
+
+    def split(values: Sequence[Any], strings: Strings) -> list[Numbers]:
+        return _split_texts([to_text(value) for value in values], strings)
+
+    def join(streams: Sequence[list[int]], texts: Sequence[str]) -> list[Any]:
+        return [of_text(text) for text in _texts_of(streams[0], texts)]
+
+    return FieldType((True,), split, join, is_parsed=True)
+
+
+def _nested(hint: Any) -> FieldType:
+    return _as_text(text_of_nested, lambda text: nested_of_text(hint, text))
+
+
+FIELD_TYPES: dict[Any, FieldType] = {
+    int: FieldType((False,), _split_plain, _join_ints),
+    bool: FieldType((False,), _split_plain, _join_bools),
+    str: FieldType((True,), _split_texts, _join_texts),
+    Vector: FieldType((False, True, False), _split_vectors, _join_vectors, (1, 1)),
+    tuple[str, ...]: FieldType((False, True), _split_text_tuples, _join_text_tuples, (1,)),
+    tuple[tuple[str, str], ...]: FieldType(
+        (False, True), _split_text_pairs, _join_text_pairs, (2,)
+    ),
+    tuple[Constraint, ...]: _as_text(_constraints_text, _constraints_of),
+    Terms: _nested(Terms),
+    Again: _nested(Again),
+    tuple[Typical, ...]: _nested(tuple[Typical, ...]),
+    Wish: _nested(Wish),
+    Allowance: _nested(Allowance),
+    tuple[QuotaNode, ...]: _nested(tuple[QuotaNode, ...]),
+    tuple[Reason, ...]: _nested(tuple[Reason, ...]),
+}
+"""By the type that a record names."""

@@ -1,0 +1,257 @@
+"""Records of one kind, laid out as columns: the raw material of every storage format.
+
+A BLOCK of records is a string table and, per record type, one packed column per field (design 9.1). A record type is a
+frozen dataclass whose fields are of the types named in `fields`; the layout is read off the type, so a field that is
+appended to a record appends a column, and a block that lacks it is read with the field's default.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import typing
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import compress, repeat, starmap
+from operator import attrgetter, ne
+from typing import Any
+
+import msgpack
+
+from raftalloc.core.columnar.columns import LEAST, MOST, pack_numbers, unpack_numbers
+from raftalloc.core.encoding.fields import FIELD_TYPES, FieldType, Strings
+
+FORMAT = 0
+"""Of everything that core writes. Golden files pin it; a newer one is refused, never guessed at."""
+
+DAMAGE = (AttributeError, IndexError, KeyError, OverflowError, StopIteration, TypeError)
+"""What damaged bytes raise on their way through a decoder, besides ValueError; decoders make ValueError of it."""
+
+ITEMS_MAX = 1 << 20
+"""Items of all lists in one column: what is more is damage, found before room is made for it."""
+
+RECORDS_MAX = 1 << 26
+"""The same of records: a column that says little is short, however many it speaks of."""
+
+_MANY = 8
+
+Record = Any
+"""Any frozen dataclass of the field types; the types differ from call to call."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Field:
+    """One column: how it is written and read, and what stands in for it in a block older than the field."""
+
+    name: str
+    type: FieldType
+    default: Any
+
+    def pack(self, values: Sequence[Any], strings: Strings) -> Any:
+        """A column for msgpack: of a list, one for each of its streams."""
+        streams = self.type.split(values, strings)
+        if not self.type.widths:
+            return pack_numbers(streams[0])
+        return [pack_numbers(stream) for stream in streams]
+
+    def unpack(self, packed: Any, strings: Sequence[str], count: int) -> list[Any]:
+        """The inverse."""
+        widths = self.type.widths
+        if not widths:
+            return self.type.join([unpack_numbers(packed, count)], strings)
+        lengths = unpack_numbers(packed[0], count)
+        items = sum(lengths)
+        if len(packed) != 1 + len(widths) or min(lengths, default=0) < 0 or items > ITEMS_MAX:
+            raise ValueError(f"a column of lists of {items} items")
+        rest = [
+            unpack_numbers(stream, items * width)
+            for stream, width in zip(packed[1:], widths, strict=True)
+        ]
+        return self.type.join([lengths, *rest], strings)
+
+    def is_default(self, values: Sequence[Any]) -> bool:
+        """Whether no record says more in this column than a block without it."""
+        return self.default is not dataclasses.MISSING and values.count(self.default) == len(values)
+
+
+class Layout:
+    """How the records of one type lie in columns."""
+
+    def __init__(self, record_type: type[Any]) -> None:
+        """Read the columns off a dataclass; raises KeyError for a field of a type that has no layout."""
+        self.record_type = record_type
+        hints = typing.get_type_hints(record_type)
+        self.fields = tuple(
+            Field(field.name, FIELD_TYPES[hints[field.name]], field.default)
+            for field in dataclasses.fields(record_type)
+        )
+        names = [field.name for field in self.fields]
+        self.row: Callable[[Record], tuple[Any, ...]] = (
+            attrgetter(*names)
+            if len(names) > 1
+            else lambda record: tuple(getattr(record, name) for name in names)
+        )
+        """The values of a record's fields."""
+        self.field: Callable[[str], Field] = dict(zip(names, self.fields, strict=True)).__getitem__
+        """The column of a name."""
+        self._needed = sum(field.default is dataclasses.MISSING for field in self.fields)
+        self._hints = tuple(hints[field.name] for field in self.fields)
+        self.defaults = tuple(field.default for field in self.fields)
+        self._from_last = self.defaults[::-1]
+        only_holds = hasattr(record_type, "__slots__") and not hasattr(record_type, "__post_init__")
+        self._setters = [getattr(record_type, name).__set__ for name in names if only_holds]
+
+    def pack(self, records: Sequence[Record], strings: Strings) -> list[Any]:
+        """One packed column per field, in the order of the fields, up to the last that says more than its default.
+
+        A field that was appended and is not used leaves no trace, so that a build that does not know it writes the
+        same bytes, and reads them.
+        """
+        if len(records) == 1:
+            return self._pack_one(records[0], strings)
+        columns = self.values(records)
+        used = len(columns)
+        while used and self.fields[used - 1].is_default(columns[used - 1]):
+            used -= 1
+        return [
+            field.pack(values, strings)
+            for field, values in zip(self.fields[:used], columns, strict=False)
+        ]
+
+    def _pack_one(self, record: Record, strings: Strings) -> list[Any]:
+        """The same of one alone, as of most events: there a number is its column, and needs no function to say so."""
+        values, number = self.row(record), strings.number
+        says_more = map(ne, reversed(values), self._from_last)
+        used = next(compress(range(len(values), 0, -1), says_more), 0)
+        return [
+            value
+            if type(value) is int and LEAST <= value <= MOST
+            else number(value)
+            if type(value) is str
+            else field.pack((value,), strings)
+            for field, value in zip(self.fields[:used], values, strict=False)
+        ]
+
+    def values(self, records: Sequence[Record]) -> list[Sequence[Any]]:
+        """The values of each field."""
+        return list(zip(*map(self.row, records), strict=True)) or [[] for _ in self.fields]
+
+    def unpack(self, columns: Sequence[Any], strings: Sequence[str], count: int) -> list[Record]:
+        """The records. Raises ValueError if there are more columns than this build knows."""
+        self.check(len(columns), count)
+        if count == 1 and columns:
+            return [self._unpack_one(columns, strings)]
+        values: list[list[Any]] = []
+        for field, column in zip(self.fields, columns, strict=False):
+            values.append(field.unpack(column, strings, count))
+        values += [[field.default] * count for field in self.fields[len(columns) :]]
+        return self.build(values, count)
+
+    def _unpack_one(self, columns: Sequence[Any], strings: Sequence[str]) -> Record:
+        """The inverse of `_pack_one`."""
+        values = [
+            column
+            if hint is int and type(column) is int and LEAST <= column <= MOST
+            else strings[column]
+            if hint is str and type(column) is int and column >= 0
+            else field.unpack(column, strings, 1)[0]
+            for field, hint, column in zip(self.fields, self._hints, columns, strict=False)
+        ]
+        return self.record_type(*values, *self.defaults[len(columns) :])
+
+    def check(self, columns: int, count: int) -> None:
+        """Raise ValueError for so many columns, or records, that they cannot be read."""
+        name = self.record_type.__name__
+        if columns > len(self.fields):
+            raise ValueError(f"{name} has fields that this build does not know")
+        if not 0 <= count <= RECORDS_MAX:
+            raise ValueError(f"{count} records")
+        if columns < self._needed:
+            raise ValueError(f"{name}.{self.fields[columns].name} is missing and has no default")
+
+    def build(self, values: Sequence[Sequence[Any]], count: int) -> list[Record]:
+        """The records, of the values of each field."""
+        if not values:
+            return [self.record_type() for _ in range(count)]
+        if count < _MANY or not self._setters:
+            return [self.record_type(*row) for row in zip(*values, strict=True)]
+        # Field by field, without running Python: a frozen dataclass takes three times as long to fill itself.
+        records: list[Record] = list(map(object.__new__, repeat(self.record_type, count)))
+        for setter, column in zip(self._setters, values, strict=True):
+            deque(starmap(setter, zip(records, column, strict=True)), maxlen=0)
+        return records
+
+
+class Family:
+    """Record types that may stand in one block together; the number of a type is its place, so append only."""
+
+    def __init__(self, record_types: Sequence[type[Any]]) -> None:
+        """Number the types by their order."""
+        self.layouts = tuple(Layout(record_type) for record_type in record_types)
+        self.numbers = {record_type: n for n, record_type in enumerate(record_types)}
+
+    def pack(self, records: Sequence[Record], strings: Strings) -> list[Any]:
+        """[type of each record, {type: [count, columns]}], ready for msgpack."""
+        numbers = [self.numbers[type(record)] for record in records]
+        grouped: dict[int, list[Record]] = {}
+        for number, record in zip(numbers, records, strict=True):
+            grouped.setdefault(number, []).append(record)
+        tables = {
+            number: [len(group), *self.layouts[number].pack(group, strings)]
+            for number, group in grouped.items()
+        }
+        return [bytes(numbers), tables]
+
+    def unpack(self, packed: Sequence[Any], strings: Sequence[str]) -> list[Record]:
+        """The records, in the order they were packed in. Raises ValueError for what it cannot read."""
+        numbers, tables = packed
+        self.check(numbers, tables)
+        queues = {
+            number: iter(self.layouts[number].unpack(table[1:], strings, table[0]))
+            for number, table in tables.items()
+        }
+        return [next(queues[number]) for number in numbers]
+
+    def check(self, numbers: bytes, tables: Any) -> None:
+        """Raise ValueError where tables have other records than are named, before room is made for them."""
+        for number, table in tables.items():
+            if not 0 <= number < len(self.layouts):
+                raise ValueError(f"record type {number} is not known to this build")
+            if table[0] != numbers.count(number):
+                raise ValueError(
+                    f"{table[0]} records of type {number}, {numbers.count(number)} named"
+                )
+
+
+def pack(value: Any) -> bytes:
+    """msgpack, with integer map keys allowed."""
+    # Its buffer grows; to begin with 256 KB costs more than most values do.
+    return typing.cast("bytes", msgpack.Packer(buf_size=256).pack(value))
+
+
+def unpack(data: bytes, length: int, what: str) -> list[Any]:
+    """The fields of an encoding, of which the first is its format; raises ValueError for garbage and newer formats."""
+    try:
+        fields = msgpack.unpackb(data, raw=False, strict_map_key=False)
+    except (msgpack.UnpackException, ValueError, *DAMAGE) as error:
+        raise ValueError(f"this is no {what}: {error!r}") from error
+    if not isinstance(fields, list) or not fields or not isinstance(fields[0], int):
+        raise ValueError(f"this is no {what}")
+    if not 0 <= fields[0] <= FORMAT:
+        raise ValueError(f"{what} of format {fields[0]}; this build reads up to {FORMAT}")
+    if len(fields) != length:
+        raise ValueError(f"a damaged {what}: {len(fields)} of {length} fields")
+    return fields
+
+
+def check_types(what: str, *values: tuple[Any, type[Any]]) -> None:
+    """Raise TypeError for the first value that is not of its type; a bool is no int."""
+    for value, wanted in values:
+        if type(value) is not wanted:
+            raise TypeError(f"{what}: {value!r:.40} is no {wanted.__name__}")
+
+
+def check_list(what: str, values: Any, wanted: type[Any]) -> None:
+    """The same for every item of a list."""
+    if type(values) is list and list(map(type, values)).count(wanted) == len(values):
+        return
+    check_types(what, (values, list), *((value, wanted) for value in values))

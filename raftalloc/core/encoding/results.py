@@ -1,0 +1,257 @@
+"""What an entry did, as it is gathered: events and outcomes one by one, or whole runs of them as columns.
+
+Where all came one by one they are plain tuples. Else they are columns, of which objects are made for whoever looks at
+one; `codec.encode_events` writes the same bytes of either.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, chain
+from typing import Any, get_args
+
+import numpy as np
+
+from raftalloc.core.columnar.columns import Column, says_one
+from raftalloc.core.columnar.unique import distinct
+from raftalloc.core.encoding.blocks import Columns, Lazy, Rows
+from raftalloc.core.encoding.layout import Family
+from raftalloc.core.model.events import Event, Happened
+from raftalloc.core.model.records import Outcome
+
+EVENTS = Family(get_args(Event))
+SETTLED = -1
+"""The cause of events that no command caused."""
+
+
+class Happenings(Lazy[Happened]):
+    """Events as columns. causes: (events,), the row of the command that caused each."""
+
+    __slots__ = ("causes", "rows")
+
+    def __init__(self, rows: Rows, causes: Column) -> None:
+        """Both of the same length."""
+        super().__init__(len(causes), lambda: list(map(Happened, rows.records(), causes.tolist())))
+        self.rows = rows
+        self.causes = causes
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Answers:
+    """Outcomes of a run that was carried out whole: (commands,) each, as in `Outcome`.
+
+    What is done is a renewal where it has a token, and else a release.
+    """
+
+    status: Column
+    subject: Column
+    count: Column
+    token: Column
+    index: int
+
+    @property
+    def spoken_of(self) -> Column | list[range]:
+        """(commands,): the allocation that was granted or renewed, or 0; where any are several, all of each."""
+        firsts = np.where(self.token != 0, self.subject, 0)
+        if says_one(self.count):
+            return firsts
+        ends = np.where(self.token != 0, self.subject + self.count, 0)
+        return list(map(range, firsts.tolist(), ends.tolist()))
+
+    def part(self, first: int, end: int) -> Answers:
+        """Those of commands first .. end - 1."""
+        its = slice(first, end)
+        return Answers(
+            self.status[its], self.subject[its], self.count[its], self.token[its], self.index
+        )
+
+    def outcomes(self) -> list[Outcome]:
+        """As objects."""
+        columns = (self.status, self.subject, self.count, self.token)
+        return [
+            Outcome(status, subject, count, token, index=self.index)
+            for status, subject, count, token in zip(
+                *(column.tolist() for column in columns), strict=True
+            )
+        ]
+
+
+class Outcomes(Lazy[Outcome]):
+    """Outcomes of an entry. parts: in order, either sort."""
+
+    __slots__ = ("parts",)
+
+    def __init__(self, parts: Sequence[list[Outcome] | Answers]) -> None:
+        """At least one."""
+        sizes = (len(part.status) if isinstance(part, Answers) else len(part) for part in parts)
+        firsts = list(accumulate(sizes, initial=0))
+
+        def one(row: int) -> Outcome:
+            at = bisect_right(firsts, row) - 1
+            part, place = parts[at], row - firsts[at]
+            return (
+                part.part(place, place + 1).outcomes()[0]
+                if isinstance(part, Answers)
+                else part[place]
+            )
+
+        super().__init__(
+            firsts[-1],
+            lambda: list(
+                chain.from_iterable(
+                    part.outcomes() if isinstance(part, Answers) else part for part in parts
+                )
+            ),
+            one,
+        )
+        self.parts = tuple(parts)
+
+    @property
+    def alone(self) -> int:
+        """How many were decided one by one."""
+        return sum(len(part) for part in self.parts if isinstance(part, list))
+
+    def part(self, first: int, end: int) -> Outcomes:
+        """Those of commands first .. end - 1, of which perhaps nobody makes objects either."""
+        if end - first == len(self):
+            return self
+        found: list[list[Outcome] | Answers] = []
+        for part in self.parts:
+            count = len(part.status) if isinstance(part, Answers) else len(part)
+            if first < count and end > 0:
+                low, high = max(first, 0), min(end, count)
+                found.append(part.part(low, high) if isinstance(part, Answers) else part[low:high])
+            first, end = first - count, end - count
+        return Outcomes(found)
+
+
+def of_types(happened: Iterable[Happened], *types: type[Event]) -> Iterator[Event]:
+    """Events of these types, in order. Of columns, objects are made of no others."""
+    if not isinstance(happened, Happenings):
+        yield from (item.event for item in happened if isinstance(item.event, types))
+        return
+    rows, wanted = happened.rows, [EVENTS.numbers[each] for each in types]
+    some = {
+        number: iter(rows.columns[number].records()) for number in wanted if number in rows.columns
+    }
+    if some:
+        yield from (next(some[number]) for number in rows.numbers if number in some)
+
+
+def count_types(happened: Iterable[Happened]) -> dict[type[Event], int]:
+    """How many events there are of each type that there is."""
+    if isinstance(happened, Happenings):
+        return {each.layout.record_type: each.count for each in happened.rows.columns.values()}
+    found: dict[type[Event], int] = {}
+    for item in happened:
+        found[type(item.event)] = found.get(type(item.event), 0) + 1
+    return found
+
+
+def only(
+    happened: Iterable[Happened], of: type[Event], name: str, values: Collection[object]
+) -> list[Any]:
+    """Return the events of one type whose field `name` is in `values`, without decoding the others."""
+    if not isinstance(happened, Happenings):
+        return [event for event in of_types(happened, of) if getattr(event, name) in values]
+    columns = happened.rows.columns.get(EVENTS.numbers[of])
+    if columns is None:
+        return []
+    decoded, indices = _decode_field(columns, name)
+    matches = np.array([value in values for value in decoded], np.bool_)
+    return columns.take(np.flatnonzero(matches[indices])).records()
+
+
+def count_by(happened: Iterable[Happened], of: type[Event], name: str) -> dict[Any, int]:
+    """Count the events of one type by the value of field `name`."""
+    if not isinstance(happened, Happenings):
+        return dict(Counter(getattr(event, name) for event in of_types(happened, of)))
+    columns = happened.rows.columns.get(EVENTS.numbers[of])
+    if columns is None:
+        return {}
+    counts: Counter[Any] = Counter()
+    decoded, indices = _decode_field(columns, name)
+    for value, count in zip(decoded, np.bincount(indices).tolist(), strict=True):
+        counts[value] += count
+    return dict(counts)
+
+
+def _decode_field(columns: Columns, name: str) -> tuple[list[Any], Column]:
+    """Return a field's values (possibly with duplicates) and each record's index into them.
+
+    A raw column holds integers, string table indices or list lengths, so only the field's type can decode it.
+    """
+    field, streams = columns.layout.field(name), columns.streams.get(name)
+    if streams is None:
+        return [field.default], np.zeros(columns.count, np.int64)
+    if field.type.widths:
+        lists = field.type.join([stream.tolist() for stream in streams], columns.texts)
+        return lists, np.arange(columns.count)
+    numbers, indices = distinct(streams[0])
+    return field.type.join([numbers], columns.texts), indices
+
+
+class Log:
+    """Gathers them, in order."""
+
+    __slots__ = ("_happened", "_outcomes")
+
+    def __init__(self) -> None:
+        """Nothing has happened."""
+        self._happened: list[list[Happened] | Happenings] = []
+        self._outcomes: list[list[Outcome] | Answers] = []
+
+    def emit(self, event: Event, cause: int) -> None:
+        """One event."""
+        if not self._happened or isinstance(self._happened[-1], Happenings):
+            self._happened.append([])
+        last = self._happened[-1]
+        assert isinstance(last, list), "it was just made"
+        last.append(Happened(event, cause))
+
+    def answer(self, outcome: Outcome) -> None:
+        """The outcome of the next command."""
+        if not self._outcomes or isinstance(self._outcomes[-1], Answers):
+            self._outcomes.append([])
+        last = self._outcomes[-1]
+        assert isinstance(last, list), "it was just made"
+        last.append(outcome)
+
+    def tell(self, happened: Happenings) -> None:
+        """Many events of a command that is not answered yet."""
+        self._happened.append(happened)
+
+    def carry_on(self, happened: Happenings, answers: Answers) -> None:
+        """A run of commands, and all that they did."""
+        self.tell(happened)
+        if len(answers.status):  # else all is of one that is not answered yet
+            self._outcomes.append(answers)
+
+    def happened(self) -> Sequence[Happened]:
+        """All events."""
+        parts = self._happened
+        if len(parts) == 1 and isinstance(parts[0], Happenings):
+            return parts[0]
+        if not any(isinstance(part, Happenings) for part in parts):
+            return tuple(chain.from_iterable(parts))
+        whole = [part if isinstance(part, Happenings) else _columns(part) for part in parts]
+        return Happenings(
+            Rows.join([part.rows for part in whole]),
+            np.concatenate([part.causes for part in whole]),
+        )
+
+    def outcomes(self) -> Sequence[Outcome]:
+        """An outcome for each command."""
+        if not any(isinstance(part, Answers) for part in self._outcomes):
+            return tuple(
+                chain.from_iterable(part for part in self._outcomes if isinstance(part, list))
+            )
+        return Outcomes(self._outcomes)
+
+
+def _columns(happened: list[Happened]) -> Happenings:
+    rows = Rows.of(EVENTS, [item.event for item in happened])
+    return Happenings(rows, np.array([item.cause for item in happened], np.int64))

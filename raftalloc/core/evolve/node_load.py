@@ -1,0 +1,19 @@
+"""Apply node load reports to the state."""
+
+from __future__ import annotations
+
+from raftalloc.core.model.events import NodeMeasured
+from raftalloc.core.state import deadlines
+from raftalloc.core.state.root import State
+
+
+def node_measured(state: State, event: NodeMeasured) -> None:
+    """Evolve: the report counts, or none does."""
+    row, measures = state.fleet.row(event.node_id), state.fleet.measures
+    assert row >= 0, "only nodes that are there are measured"
+    if not event.shares:
+        measures.forget(row)
+        return
+    shape = state.fleet.matrix.free.shape
+    measures.keep(row, event, state.kinds.columns(event.beyond), shape)
+    state.deadlines.push(event.until_ms, deadlines.MEASURED, event.node_id)

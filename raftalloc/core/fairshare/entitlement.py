@@ -1,0 +1,242 @@
+"""What every quota node is entitled to of each kind, by what is wanted now: max-min over the tree, level by level.
+
+A node wants what is charged at and below it and what waits there, as far as its limit, and its own quota with its
+borrowing limit, allow. Root is entitled to the fleet, where it has a nominal to no more than that. What a node is
+entitled to is shared among its members (its children, and what is wanted at itself):
+
+1. each is first given of its own quota (nominal) what it wants; where that is more than there is, the nominals scale
+   down by ratio, and never up (HTCondor's group quotas);
+2. what a lending limit keeps private stays with its owner, idle or not;
+3. the rest goes to who wants more, by weight, exactly (`maxmin`). Where past use is to count (`past_weight`, k), the
+   weight W of each, as a part of all who want more, becomes max(0, W + k x (W - U)), U being the part of the fleet that
+   it has used (KAI's time-based fair share, docs/time-based-fairshare).
+
+It says what is fair at this moment if everything could be divided and moved; what is received differs as long as what
+runs is not ended for it. A pure function of the state, worked out for who asks: O(nodes + waiting) a kind.
+
+Exact max-min shares of something divisible: who wants less than its part gets that, and the rest is shared again.
+
+Water-filling (Bertsekas, Gallager, "Data Networks", 6.5.2) by weight: the level rises until all is given away, or all
+have what they want. It is exact, in fractions of integers: nobody is given more than was asked for, and nothing is left
+over where anybody wants more. Doorman's FAIR_SHARE is this in its document, and stops after two rounds in its code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cmp_to_key
+
+from raftalloc.core.fairshare.hierarchy import past_use
+from raftalloc.core.model.commands import WEIGHT_ONE
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.state.lending import UNSET
+from raftalloc.core.state.quotas import DEFAULT, NO_LIMIT, ROOT
+from raftalloc.core.state.root import State
+from raftalloc.core.state.shares import NOTHING, Share
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """One that shares in what a node is entitled to; itself: what is wanted at the very node, and not below it."""
+
+    row: int
+    weight: int
+    wants: int
+    own: int = 0
+    itself: bool = False
+
+
+class Entitlements:
+    """Of one kind, for every node of the tree as it is now."""
+
+    def __init__(self, state: State, kind: int, waiting: dict[int, int]) -> None:
+        """waiting: what waits at each row itself."""
+        self._state, self._kind, self._waiting = state, kind, waiting
+        self._own: dict[int, int] = {}
+        self._wants: dict[int, int] = {}
+        self._passes: dict[int, int] = {}
+        self._of: dict[int, Share] = {}
+        rows = _top_down(state)
+        for row in reversed(rows):
+            self._look_at(row)
+        self._of[rows[0]] = (max(0, min(self._capacity(rows), self._wants[rows[0]])), 1)
+        for row in rows:
+            self._share_out(row)
+
+    def of(self, row: int) -> int:
+        """In canonical units, rounded down."""
+        part, whole = self._of[row]
+        return part // whole
+
+    def _capacity(self, rows: list[int]) -> int:
+        """What there is to share: the fleet, or what all of a closed tree has, without what is kept and not wanted."""
+        lending, kind = self._state.quotas.lending, self._kind
+        capacity = self._state.fleet.totals[kind]
+        if not lending.active:
+            return capacity
+        if lending.nominal[rows[0], kind] != UNSET and not lending.open_root:
+            capacity = min(capacity, self._own[rows[0]])
+        kept = (int(lending.private[row, kind]) - self._passes[row] for row in rows)
+        return capacity - sum(max(0, each) for each in kept)
+
+    def _look_at(self, row: int) -> None:
+        """What a node has as its own with all below it, what it wants, and what of that is not met privately below."""
+        quotas, kind, lending = self._state.quotas, self._kind, self._state.quotas.lending
+        below = quotas.below.get(row, {})
+        wants = passes = self._at_itself(row)
+        wants += sum(self._wants[each] for each in below)
+        own, most = 0, quotas.limit.item(row, kind)
+        if lending.active:
+            own = max(0, int(lending.nominal[row, kind])) + sum(self._own[each] for each in below)
+            if lending.borrowing[row, kind] != NO_LIMIT:
+                most = min(most, own + int(lending.borrowing[row, kind]))
+        for each in below:
+            private = int(lending.private[each, kind]) if lending.active else 0
+            passes += max(0, self._passes[each] - private)
+        self._own[row] = own
+        self._wants[row] = wants if row in quotas.soft else min(wants, most)
+        self._passes[row] = min(passes, self._wants[row])
+
+    def _at_itself(self, row: int) -> int:
+        quotas, kind = self._state.quotas, self._kind
+        below = sum(quotas.taken(each, kind) for each in quotas.below.get(row, ()))
+        return quotas.taken(row, kind) - below + self._waiting.get(row, 0)
+
+    def _members(self, row: int) -> list[Member]:
+        """Those of a node; where nothing bounds `default`, what hangs below that stands in its place."""
+        quotas = self._state.quotas
+        found = [Member(row, WEIGHT_ONE, self._at_itself(row), itself=True)]
+        for each in quotas.below.get(row, ()):
+            if self._is_no_group(each):
+                found += self._members(each)
+                continue
+            found.append(Member(each, quotas.weights[each], self._wants[each], self._own[each]))
+        return found
+
+    def _is_no_group(self, row: int) -> bool:
+        quotas, kind = self._state.quotas, self._kind
+        if quotas.names[row] != DEFAULT or quotas.limit.item(row, kind) != NO_LIMIT:
+            return False
+        return not quotas.lending.active or row not in quotas.lending.ruled
+
+    def _share_out(self, row: int) -> None:
+        """Give the members of a node what they are entitled to."""
+        if self._is_no_group(row):
+            return  # its members are among those of its parent
+        members, (part, whole) = self._members(row), self._of[row]
+        # In parts of a unit so fine that what the node is entitled to is a whole number of them.
+        own = [(min(each.own, each.wants) * whole, each.own) for each in members]
+        left = part - sum(amount for amount, _ in own)
+        if left <= 0:
+            given = fill(part, own)
+        else:
+            more = [
+                (each.wants * whole - got, each.weight)
+                for each, (got, _) in zip(members, own, strict=True)
+            ]
+            more = self._by_past_use(members, more)
+            given = [
+                (got * parts + besides, parts)
+                for (got, _), (besides, parts) in zip(own, fill(left, more), strict=True)
+            ]
+        for each, (amount, parts) in zip(members, given, strict=True):
+            self._give(row, each, (amount, parts * whole))
+
+    def _by_past_use(self, members: list[Member], more: list[Want]) -> list[Want]:
+        """The same wants, by weights that are less for who has used more than its part."""
+        state, factor = self._state, self._state.queue.settings.past_weight
+        fleet = state.fleet.totals[self._kind]
+        if not factor or not state.quotas.past.on or not fleet:
+            return more
+        weights = sum(weight for amount, weight in more if amount)
+        found = []
+        for each, (amount, weight) in zip(members, more, strict=True):
+            used, parts = self._used(each)
+            by_weight = (WEIGHT_ONE + factor) * weight * fleet * parts
+            found.append((amount, max(0, by_weight - factor * used * weights)))
+        return found
+
+    def _used(self, member: Member) -> tuple[int, int]:
+        """What a member has used, and in how many parts of a unit that is."""
+        amounts, parts = past_use(self._state, member.row)
+        used = amounts.get(self._kind, 0)
+        if member.itself:
+            below = self._state.quotas.below.get(member.row, ())
+            used -= sum(past_use(self._state, each)[0].get(self._kind, 0) for each in below)
+        return used, parts
+
+    def _give(self, row: int, member: Member, share: Share) -> None:
+        if not member.itself:
+            self._of[member.row] = share
+        above = member.row if member.itself else self._state.quotas.parents[member.row]
+        if above != row:  # through `default`, which is entitled to what all of it is
+            part, whole = self._of.get(above, NOTHING)
+            self._of[above] = part * share[1] + share[0] * whole, whole * share[1]
+
+
+def _top_down(state: State) -> list[int]:
+    """All rows, parents before their children."""
+    found = [state.quotas.row(ROOT)]
+    for row in found:
+        found += state.quotas.below.get(row, ())
+    return found
+
+
+def entitlements(state: State) -> dict[str, Vector]:
+    """Of each quota node, by name: what it is entitled to of each kind that anybody wants."""
+    found: dict[str, dict[str, int]] = {name: {} for name in state.quotas.names if name}
+    for kind, waiting in _waiting(state).items():
+        name = state.kinds.names[kind]
+        of_kind = Entitlements(state, kind, waiting)
+        for row in state.quotas.rows_in_order():
+            found[state.quotas.names[row]][name] = of_kind.of(row)
+    return {name: tuple(sorted(amounts.items())) for name, amounts in found.items()}
+
+
+def _waiting(state: State) -> dict[int, dict[int, int]]:
+    """What waits, by kind and row; each kind that anything is charged of stands there too."""
+    quotas = state.quotas
+    taken = quotas.used[quotas.row(ROOT)] + quotas.held[quotas.row(ROOT)]
+    found: dict[int, dict[int, int]] = {kind: {} for kind in range(len(state.kinds)) if taken[kind]}
+    for waiting in state.queue.requests.values():
+        row = quotas.charged_row(waiting.queued.agent_type)
+        for kind, amount in state.kinds.columns(waiting.queued.demand).items():
+            rows = found.setdefault(kind, {})
+            rows[row] = rows.get(row, 0) + amount * waiting.left
+    return found
+
+
+Want = tuple[int, int]
+"""An amount, and the weight by which it counts; 0: of what nobody else wants."""
+
+
+def fill(capacity: int, wants: Sequence[Want]) -> list[Share]:
+    """What each is given, of a capacity that is not below 0. O(wants log wants)."""
+    given: list[Share] = [(0, 1)] * len(wants)
+    left = _share_out(capacity, wants, [p for p, (_, weight) in enumerate(wants) if weight], given)
+    # Who has no weight shares equally what the others leave.
+    alike = [(amount, 1) for amount, _ in wants]
+    _share_out(left, alike, [p for p, (_, weight) in enumerate(wants) if not weight], given)
+    return given
+
+
+def _share_out(left: int, wants: Sequence[Want], places: list[int], given: list[Share]) -> int:
+    """Fill those at these places; answers what is left."""
+
+    def by_weight(one: int, other: int) -> int:
+        return wants[one][0] * wants[other][1] - wants[other][0] * wants[one][1]
+
+    weights = sum(wants[place][1] for place in places)
+    # Least for its weight first: once one wants more than its part, so do all behind it.
+    order = sorted(places, key=cmp_to_key(by_weight))
+    for number, place in enumerate(order):
+        amount, weight = wants[place]
+        if amount * weights > left * weight:
+            for each in order[number:]:
+                given[each] = (left * wants[each][1], weights)
+            return 0
+        given[place] = (amount, 1)
+        left -= amount
+        weights -= weight
+    return left

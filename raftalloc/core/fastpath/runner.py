@@ -1,0 +1,319 @@
+"""Runs of plain commands, decided and carried out as columns: the same state, events and outcomes as one by one.
+
+plain       which commands may go together
+carry_out   as many of them as do, from a row on; 0: the next takes the general path
+Run         the commands of one such run, by the rows and columns of the state
+members     runs among which there are job arrays
+renewals    runs of renewals, which need no kernel
+expiring    runs of allocations whose time is over
+metered     limits per agent and budgets, around the kernel
+kernel      places and charges them and writes leases down, and stops at the first that does not fit
+bulk        changes what the kernel does not touch, and tells what happened
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import lru_cache, partial
+from typing import Final
+
+import numpy as np
+
+from raftalloc.core.columnar.columns import Column, are_within
+from raftalloc.core.encoding.blocks import Asks
+from raftalloc.core.encoding.results import Happenings, Log
+from raftalloc.core.fastpath import commit, job_arrays, kernel_arrays, quota_guard, renewals
+from raftalloc.core.fastpath.eligibility import Batch, is_plain, is_settled, new_attempts
+from raftalloc.core.fastpath.gangs import all_fit
+from raftalloc.core.fastpath.kernel import KERNEL
+from raftalloc.core.fastpath.queue_guard import may_look_on, onlookers, overtaking, standing
+from raftalloc.core.fastpath.quota_guard import limits_of
+from raftalloc.core.model.commands import COUNT_MAX, Allocate, Asked, Command, Origin
+from raftalloc.core.model.quantities import NODE, scope_of
+from raftalloc.core.state.node_index import NOT_RANKED, Ranked
+from raftalloc.core.state.quotas import Quotas
+from raftalloc.core.state.root import State
+
+RUN_MIN: Final = 8
+"""Fewer commands together are not worth it."""
+RANKED_MIN: Final = 64
+"""So many requests, and nodes, are decided with the nodes in order (`ranked`)."""
+
+
+def is_batch(asked: Sequence[Asked]) -> bool:
+    """Whether an entry came as columns, or asks for as much by an array or a gang."""
+    return isinstance(asked, Asks) or any(has_many(one.command) for one in asked)
+
+
+def has_many(command: Command) -> bool:
+    """Whether it has so many members that they may go together."""
+    if not isinstance(command, Allocate) or command.reservation_id:
+        return False
+    return command.count > RUN_MIN
+
+
+def batch_of(asked: Sequence[Asked]) -> Batch | None:
+    """What an entry asks, if that is a batch and there is something to decide it by."""
+    return Batch(Asks.of(asked)) if KERNEL.run is not None and is_batch(asked) else None
+
+
+def carry_out(state: State, batch: Batch, row: int, log: Log) -> int:
+    """Decide and carry out commands from `row` on; how many. `settle` has run, and would do nothing in between."""
+    if row < batch.alone:
+        return 0
+    if batch.renewals[row]:
+        return _renew(state, batch, row, log)
+    stop = min(batch.until.item(row), row + batch.most)
+    if batch.sizes is not None and (batch.sizes[row:stop] > 1).any():
+        return _carry_out_arrays(state, batch, row, batch.sizes[row:stop], log)
+    if stop - row < RUN_MIN or not is_plain(state):
+        return 0
+    if not may_look_on(state):
+        batch.go_alone(row, 1)
+        return 0
+    run = prepared(state, batch, row, stop)
+    together = going_together(state, run)
+    if together < RUN_MIN:
+        batch.go_alone(row, RUN_MIN)
+        return 0
+    run, stop = run.first(together), row + together
+    done = decide(state, run)
+    if done == stop - row:
+        batch.most, batch.pause = 2 * batch.most, 0
+    else:
+        batch.go_alone(row + done, 1, done)
+    if done:
+        log.carry_on(*commit.carry_on(state, run, done))
+    return done
+
+
+def goes_together(state: State) -> bool:
+    """Whether plain requests and releases do, as this state is."""
+    return is_plain(state) and may_look_on(state)
+
+
+def _renew(state: State, batch: Batch, row: int, log: Log) -> int:
+    if not is_settled(state):
+        return 0
+    stop = min(batch.until.item(row), row + batch.most)
+    if stop - row < RUN_MIN:
+        return 0
+    done = renewals.carry_out(state, batch, row, stop, log)
+    if done == stop - row:
+        batch.most, batch.pause = 2 * batch.most, 0
+    else:
+        batch.go_alone(row + done, 1, done)
+    return done
+
+
+def _carry_out_arrays(state: State, batch: Batch, row: int, sizes: Column, log: Log) -> int:
+    """The same of commands that want so many allocations each. Of the next one, some members may have started."""
+    # Each member has rows of its own in what is prepared: together as many as a single array may have.
+    sizes = sizes[: np.searchsorted(sizes.cumsum(), COUNT_MAX, "right")]
+    if sizes.sum() < RUN_MIN or not goes_together(state):
+        return 0
+    new = new_attempts(state, batch, row, row + len(sizes))
+    its = job_arrays.members_of(batch, row, sizes[:new])
+    run, started = _decided(state, its)
+    done = 0
+    if started:
+        happened, answers = job_arrays.carry_on(state, its, run, started)
+        log.carry_on(happened, answers)
+        done = len(answers.status)
+    if done == len(sizes):
+        batch.most, batch.pause = 2 * batch.most, 0
+    else:
+        batch.go_alone(row + done, RUN_MIN if started < RUN_MIN else 1)
+        batch.started = row + done, started - int(its.sizes[:done].sum())
+    return done
+
+
+def start_others(state: State, asked: Asked, row: int, before: int, log: Log) -> int:
+    """Start the members of an array behind the first `before`, up to one that does not fit; how many.
+
+    Those have just started, one by one: as of an array whose quota began with them, or of which no more may fit. row:
+    of the command in its entry.
+    """
+    its = _members_behind(state, asked, before)
+    if its is None:
+        return 0
+    run, started = _decided(state, its)
+    if started:
+        happened, _ = job_arrays.carry_on(state, its, run, started)
+        log.tell(Happenings(happened.rows, happened.causes + row))
+    return started
+
+
+def start_gang(state: State, asked: Asked, row: int, log: Log) -> bool:
+    """Start all members of a gang, or none: whether they fit is known before."""
+    its = _members_behind(state, asked, 0)
+    if its is None:
+        return False
+    run = prepared(state, its.apart, 0, len(its.apart.grants))
+    count = len(run.releases)
+    if going_together(state, run) < count or not all_fit(state, run):
+        return False
+    started = decide(state, run)
+    assert started == count, "a gang started in part"
+    happened, _ = job_arrays.carry_on(state, its, run, started)
+    log.tell(Happenings(happened.rows, happened.causes + row))
+    return True
+
+
+def _members_behind(state: State, asked: Asked, before: int) -> job_arrays.Members | None:
+    """Those of one request, each as a request of its own; None where they cannot go together."""
+    assert isinstance(asked.command, Allocate), "nothing else has members"
+    if not goes_together(state):
+        return None
+    alone = replace(asked.command, gang=False)
+    batch = Batch(Asks.of([Asked(alone, Origin(asked.origin.principal))]))
+    if not batch.until[0]:
+        return None
+    return job_arrays.members_of(batch, 0, np.array([alone.count - before]), before)
+
+
+def _decided(state: State, its: job_arrays.Members) -> tuple[commit.Run, int]:
+    """Members as the kernel wants them, and how many of them it has carried out."""
+    run = prepared(state, its.apart, 0, len(its.apart.grants))
+    run = run.first(going_together(state, run))
+    return run, decide(state, run) if len(run.releases) else 0
+
+
+def prepared(state: State, batch: Batch, row: int, stop: int) -> commit.Run:
+    """The commands from `row` to `stop` as the kernel wants them: in arrays that may be written to, all of them."""
+    grants = slice(batch.grants_before.item(row), batch.grants_before.item(stop))
+    given = slice(batch.releases_before.item(row), batch.releases_before.item(stop))
+    releases = batch.releases[row:stop].copy()
+    find, release, allocate = state.names.finding, batch.release, batch.allocate
+    principals = batch.origins.translate("principal", find, slice(row, stop))
+    parts = batch.parts(grants)
+    asked = kernel_arrays.Asked(
+        releases,
+        release.column("allocation_id")[given].copy(),
+        release.column("token")[given].copy(),
+        release.translate("agent_id", find, given),
+        principals[releases],
+        allocate.translate("agent_type", partial(_quota_of, state.quotas), grants),
+        allocate.column("priority")[grants].copy(),
+        allocate.column("duration_ms")[grants].copy(),
+        allocate.column("lease_ttl_ms")[grants].copy(),
+        batch.parts_before[grants.start : grants.stop + 1] - parts.start,
+        batch.translate_kinds(grants, state.kinds.column),
+        allocate.streams["demand"][2][parts].copy(),
+    )
+    told = kernel_arrays.nothing_told(len(asked.quotas), len(asked.kinds), len(asked.idents))
+    return commit.Run(batch, row, grants, given, asked, told)
+
+
+def _quota_of(quotas: Quotas, agent_type: str) -> int:
+    """Its row; -1 where it has none yet, or is refused since nobody has set one."""
+    row = quotas.row(agent_type)
+    return -1 if row >= 0 and quotas.implicit[row] and quotas.refuses_unknown() else row
+
+
+def going_together(state: State, run: commit.Run) -> int:
+    """How many of them this state may do in a batch, as far as can be told before any of them is done."""
+    together = new_attempts(state, run.batch, run.row, run.row + len(run.releases))
+    quotas, kinds, starts = run.asked.quotas, run.asked.kinds, run.asked.starts
+    if not (are_within(quotas, 0) and are_within(kinds, 0)):
+        known = quotas >= 0
+        known[np.repeat(np.arange(len(known)), np.diff(starts))[kinds < 0]] = False
+        together = min(together, np.flatnonzero(~run.releases).item(known.argmin()))
+    return overtaking(state, run.first(together)) if together and state.queue.requests else together
+
+
+def decide(state: State, run: commit.Run) -> int:
+    """Place, charge and write them down; how many, up to the first that does not fit."""
+    waiting = onlookers(state, run)
+    if not quota_guard.is_on(state):
+        return run_kernel(state, run.asked, run.told, waiting)
+    admitted = quota_guard.admit(state, run)
+    run = run.first(len(admitted))
+    done = run_kernel(state, run.asked, run.told, waiting) if admitted else 0
+    quota_guard.conclude(state, admitted, done)
+    return done
+
+
+def run_kernel(
+    state: State,
+    asked: kernel_arrays.Asked,
+    told: kernel_arrays.Told,
+    waiting: kernel_arrays.Onlookers,
+) -> int:
+    """Hand the arrays of the state to the kernel, and take over its counts; how many commands it has carried out."""
+    assert KERNEL.run is not None, "there is something to decide by"
+    leases, matrix, quotas = state.leases, state.fleet.matrix, state.quotas
+    # Before there is room made, which may leave the look-up empty for the kernel to fill.
+    leases.keep_run(asked.idents)
+    outgrown = leases.make_room(len(asked.quotas), len(state.fleet.ids))
+    supply = _supply(state)
+    leaves = _leaves(state, supply, asked)
+    before = quotas.used.copy() if quotas.past.on else None
+    following = kernel_arrays.Next(state.next_id, state.token + 1, state.index, state.now_ms)
+    done, free_count, high = KERNEL.run(
+        asked,
+        told,
+        kernel_arrays.live_of(leases, outgrown),
+        following,
+        supply,
+        limits_of(state),
+        leaves,
+        waiting,
+    )
+    matrix.changes = supply.changes
+    if leaves is not NOT_RANKED:
+        state.fleet.ranking.end(matrix)
+    leases.carried_on(free_count, high)
+    if done:
+        state.shares.clear()
+        state.profiles.clear()
+    if done and before is not None:
+        _remember(quotas, before)
+    return done
+
+
+def _leaves(state: State, supply: kernel_arrays.Supply, asked: kernel_arrays.Asked) -> Ranked:
+    """The nodes in order: sorted once requests have spent on looking at all of them about what that costs."""
+    fleet, ranking = state.fleet, state.fleet.ranking
+    if fleet.node_count < RANKED_MIN:
+        return NOT_RANKED
+    leaves = ranking.resume(supply.standing, fleet.matrix, asked.kinds)
+    if leaves is not None:
+        return leaves
+    ranking.unranked += len(asked.quotas)
+    if ranking.unranked < RANKED_MIN:
+        return NOT_RANKED
+    return ranking.sort(supply.standing, supply.serial, fleet.matrix, asked.kinds)
+
+
+@lru_cache(maxsize=8)
+def _on_node(kinds: tuple[str, ...]) -> kernel_arrays.Mask:
+    return np.array([scope_of(kind) == NODE for kind in kinds], np.bool_)
+
+
+def _remember(quotas: Quotas, before: Column) -> None:
+    """Tell past use what each quota is charged with more from now on: a sum for each kind, as it is all one moment."""
+    for row, kind in np.argwhere(quotas.used != before).tolist():
+        more = quotas.used.item(row, kind) - before.item(row, kind)
+        quotas.past.charge((row,), kind, more)
+    quotas.renew_past()
+
+
+def _supply(state: State) -> kernel_arrays.Supply:
+    fleet, matrix = state.fleet, state.fleet.matrix
+    ready = [row for row in fleet.providers() if fleet.is_ready[row]]
+    return kernel_arrays.Supply(
+        len(fleet.ids),
+        standing(state),
+        fleet.serial,
+        np.array(ready, np.int64),
+        _on_node(tuple(state.kinds.names)),
+        matrix.free,
+        matrix.used,
+        matrix.score,
+        matrix.weights,
+        np.asarray(fleet.allocations),
+        matrix.changed,
+        matrix.changes + 1,
+    )

@@ -1,0 +1,722 @@
+"""Rejections returned by the state machine, with their messages, remedies and status categories.
+
+A rejection's code, field, subject and numbers are stored in `Refused` events and must never change. Messages and
+remedies are rendered on demand from `SPECS`, so they can be reworded.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Final, Literal
+
+from raftalloc.core.model.periods import measure_of, text_of_time
+from raftalloc.core.model.quantities import PROVIDER, scope_of, text_of, unit_of
+
+
+@dataclass(frozen=True, slots=True)
+class Rejection:
+    """The reason a command was rejected.
+
+    `subject` is the ID, name or resource kind concerned. `numbers` are in a fixed order; a name such as `asked.cpu`
+    marks an amount of that kind in canonical units.
+    """
+
+    code: str
+    field: str = ""
+    subject: str = ""
+    numbers: tuple[tuple[str, int], ...] = ()
+
+    def number(self, name: str) -> int:
+        """Return the number called `name`, or 0."""
+        for key, value in self.numbers:
+            if key == name:
+                return value
+        return 0
+
+
+NUMBER_MAX: Final = (1 << 63) - 1
+"""Numbers are stored as int64. Larger values, such as a gang's total demand, are clamped to this."""
+
+QUOTA_EXCEEDED: Final = "QUOTA_EXCEEDED"
+NO_CAPACITY: Final = "NO_CAPACITY"
+UNSATISFIABLE: Final = "UNSATISFIABLE"
+UNKNOWN_KIND: Final = "UNKNOWN_KIND"
+WRONG_SCOPE: Final = "WRONG_SCOPE"
+LIMIT_REACHED: Final = "LIMIT_REACHED"
+UNKNOWN_ALLOCATION: Final = "UNKNOWN_ALLOCATION"
+ALREADY_ENDED: Final = "ALREADY_ENDED"
+LEASE_EXPIRED: Final = "LEASE_EXPIRED"
+STALE_TOKEN: Final = "STALE_TOKEN"
+WRONG_OWNER: Final = "WRONG_OWNER"
+NOT_WAITING: Final = "NOT_WAITING"
+NO_LEASE: Final = "NO_LEASE"
+UNKNOWN_NODE: Final = "UNKNOWN_NODE"
+NODE_IN_USE: Final = "NODE_IN_USE"
+NODE_STATE: Final = "NODE_STATE"
+UNKNOWN_QUOTA: Final = "UNKNOWN_QUOTA"
+QUOTA_IN_USE: Final = "QUOTA_IN_USE"
+QUOTA_CYCLE: Final = "QUOTA_CYCLE"
+UNKNOWN_RESERVATION: Final = "UNKNOWN_RESERVATION"
+RESERVATION_NOT_OPEN: Final = "RESERVATION_NOT_OPEN"
+RESERVATION_EXHAUSTED: Final = "RESERVATION_EXHAUSTED"
+WINDOW_PAST: Final = "WINDOW_PAST"
+KEY_EXPIRED: Final = "KEY_EXPIRED"
+KEY_REUSED: Final = "KEY_REUSED"
+KEYS_EXHAUSTED: Final = "KEYS_EXHAUSTED"
+RULES_UNKNOWN: Final = "RULES_UNKNOWN"
+NOT_RESIZABLE: Final = "NOT_RESIZABLE"
+NOT_MIGRATABLE: Final = "NOT_MIGRATABLE"
+QUOTA_CHANGED: Final = "QUOTA_CHANGED"
+BUDGET_EXCEEDED: Final = "BUDGET_EXCEEDED"
+UNKNOWN_DELEGATION: Final = "UNKNOWN_DELEGATION"
+
+TERMS: Final = "terms"
+"""Field reported when the placement spec names an attribute that no node has."""
+
+PRINCIPAL: Final = "principal"
+"""Field reported when another principal is the owner. The subject names that principal."""
+
+# Variant keys for cases that the stored field alone does not distinguish.
+_RESIZE: Final = "(resize)"
+_RESIZE_GPU: Final = "(resize GPU)"
+_NO_MATCH: Final = " (no match)"
+_COMPACTED: Final = "(compacted)"
+
+Category = Literal[
+    "ABORTED",
+    "ALREADY_EXISTS",
+    "FAILED_PRECONDITION",
+    "INVALID_ARGUMENT",
+    "NOT_FOUND",
+    "PERMISSION_DENIED",
+    "RESOURCE_EXHAUSTED",
+]
+"""The name of a gRPC status code. The core does not import gRPC."""
+
+
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """Wording for one case of a code. `key` is usually the rejection's field; an empty `remedy` keeps the default."""
+
+    key: str
+    message: str
+    remedy: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RejectionSpec:
+    """The definition of a rejection code.
+
+    Attributes:
+        code: The stored, public identifier.
+        category: The gRPC status returned to the caller.
+        meaning: One line for the error reference.
+        message: A template over the rejection's numbers, `subject`, `kind` and `supplier` ("node" or "provider").
+        remedy: The suggested fix.
+        waiting_helps: Whether the request might be granted if it were queued.
+        variants: More specific wording for particular cases.
+    """
+
+    code: str
+    category: Category
+    meaning: str
+    message: str
+    remedy: str
+    waiting_helps: bool = False
+    variants: tuple[Variant, ...] = ()
+
+
+SPECS: Final = (
+    RejectionSpec(
+        code=QUOTA_EXCEEDED,
+        category="RESOURCE_EXHAUSTED",
+        meaning="The request would exceed a quota limit.",
+        message="quota {subject} exceeded for {kind}: {asked} requested, {used} in use, limit {limit}",
+        remedy="release allocations or raise the quota",
+        waiting_helps=True,
+        variants=(
+            Variant(
+                "borrowing",
+                (
+                    "quota {subject} exceeded for {kind}, even with borrowing: {asked} requested, {free} "
+                    "available (nominal quota {nominal}, {used} in use)"
+                ),
+                "release allocations, or raise the nominal quota or the borrowing and lending limits",
+            ),
+            Variant(
+                "count",
+                "quota {subject} allows {limit} allocations at a time: {asked} requested, {used} active",
+            ),
+            Variant(
+                "agent_id",
+                (
+                    "per-agent limit of quota {subject} exceeded for {kind}: {asked} requested, "
+                    "{used} in use, limit {limit}"
+                ),
+            ),
+            Variant(
+                "agent_id.count",
+                "quota {subject} allows {limit} allocations per agent: {asked} requested, {used} active",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=NO_CAPACITY,
+        category="RESOURCE_EXHAUSTED",
+        meaning="There is not enough free capacity for the request at present.",
+        message=(
+            "not enough {kind}: {asked} requested, at most {free_most} free on one eligible"
+            " {supplier} ({free} in total)"
+        ),
+        remedy="request less or add capacity",
+        waiting_helps=True,
+        variants=(
+            Variant(
+                TERMS,
+                "no node has the attribute {subject}",
+                "register nodes with this attribute or use a different one",
+            ),
+            Variant(
+                "gpu_models",
+                (
+                    "not enough free GPU capacity on matching devices: {asked} requested, at most "
+                    "{free_most} available on one node"
+                ),
+                "allow more models in `gpu_models` or request less",
+            ),
+            Variant(
+                "resources",
+                "no eligible node can currently fit the whole request ({nodes_ready} nodes checked)",
+            ),
+            Variant(
+                "count",
+                (
+                    "not enough capacity to start all {members} gang members together; {nodes_able}"
+                    " nodes could fit at least one"
+                ),
+                "submit without `gang` so that members can start separately",
+            ),
+            Variant(
+                "duration_ms",
+                (
+                    "capacity is free on {nodes_able} nodes, but a reservation or a planned start "
+                    "needs it before this request would end"
+                ),
+                "request a shorter duration",
+            ),
+            Variant(
+                "extension_ms",
+                "cannot extend the allocation: an upcoming reservation needs its {kind} ({asked})",
+                "request a shorter extension",
+            ),
+            Variant(
+                _RESIZE,
+                "not enough {kind} to resize in place: {asked} more requested, {free_most} free",
+                "request less, or migrate the allocation to a node with more free capacity first",
+            ),
+            Variant(
+                _RESIZE_GPU,
+                "not enough free capacity on matching devices to resize in place to {asked}",
+                "request less, or migrate the allocation to a node with more free GPUs first",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=UNSATISFIABLE,
+        category="FAILED_PRECONDITION",
+        meaning="The request would not fit even if the fleet were idle.",
+        message="no {supplier} has enough {kind} capacity: {asked} requested, the largest has {largest}",
+        remedy="request less or register a larger node or provider",
+        variants=(
+            Variant(
+                "constraints",
+                (
+                    "no node that satisfies the constraints has enough {kind} capacity: {asked} "
+                    "requested, the largest has {largest} ({nodes_matching} nodes checked)"
+                ),
+                "relax the constraints or request less",
+            ),
+            Variant(
+                "constraints" + _NO_MATCH,
+                "no node satisfies the constraints",
+                "remove or relax a constraint",
+            ),
+            Variant(
+                "gpu_models",
+                "no node has enough matching GPUs: {asked} requested, at most {largest} on one node",
+                "allow more models in `gpu_models` or request fewer GPUs",
+            ),
+            Variant(
+                "gpu_models" + _NO_MATCH,
+                "no eligible node has a GPU of a requested model",
+                "allow another model; `raftalloc node list` shows the registered models",
+            ),
+            Variant(
+                "pool",
+                "pool {subject} has no nodes",
+                "omit the pool, or use one that appears in a node's `pool` attribute",
+            ),
+            Variant(
+                "tolerations",
+                (
+                    "every matching node has a taint that the request does not tolerate "
+                    "({nodes_matching} nodes checked)"
+                ),
+                "add a toleration or register a node without the taint",
+            ),
+            Variant(
+                "count",
+                "gang is too large: {members} members requested, the fleet can fit at most {members_possible}",
+                "request a smaller gang or add capacity",
+            ),
+            Variant(
+                "resources",
+                "no single node has the capacity for all requested resources ({nodes_matching} nodes checked)",
+                "split the request, or register a node that has all of these resources",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=UNKNOWN_KIND,
+        category="FAILED_PRECONDITION",
+        meaning="The request names a resource kind that is not registered.",
+        message="no node or provider offers the resource kind {subject}",
+        remedy="check the spelling, or register a node or provider that offers it",
+    ),
+    RejectionSpec(
+        code=WRONG_SCOPE,
+        category="FAILED_PRECONDITION",
+        meaning="A node was used where a provider is required, or the reverse.",
+        message="{subject} can only be offered by a {supplier}",
+        remedy=(
+            "register db_connections, query_capacity and api_quota on providers, and all "
+            "other resources on nodes"
+        ),
+        variants=(
+            Variant(
+                "provider",
+                "{subject} is already registered and cannot change between node and provider",
+                "keep its current type, or remove it and register it again",
+            ),
+            Variant(
+                "node_id",
+                "{subject} is a provider; only nodes can report load",
+                "use the ID of a node",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=LIMIT_REACHED,
+        category="RESOURCE_EXHAUSTED",
+        meaning="A built-in limit, such as the number of nodes, quotas or sessions, would be exceeded.",
+        message="system limit reached for {subject}: the maximum is {limit}",
+        remedy="remove unused entries and try again",
+        variants=(
+            Variant(
+                "parent",
+                "the quota tree would be too deep: the maximum depth is {limit}",
+                "choose a parent closer to the root",
+            ),
+            Variant(
+                "wait_ms",
+                "the queue is full: the limit is {limit} requests",
+                "try again later or cancel pending requests",
+            ),
+            Variant(
+                "session",
+                "too many client sessions: the limit is {limit}",
+                "reuse existing clients, or try again after idle sessions expire",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=UNKNOWN_ALLOCATION,
+        category="NOT_FOUND",
+        meaning="No allocation or request has this ID, or its history has been deleted.",
+        message="allocation or request {subject} not found",
+        remedy="check the ID",
+        variants=(
+            Variant(
+                _COMPACTED,
+                "allocation or request {subject} not found; history before index {lowest_index} has been deleted",
+                "check the ID; to keep more history, raise `storage.retention_days` and `storage.retention_gb`",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=ALREADY_ENDED,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation is no longer active.",
+        message="allocation {subject} has already ended",
+        remedy="submit a new request; `raftalloc events history` shows why the allocation ended",
+    ),
+    RejectionSpec(
+        code=LEASE_EXPIRED,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation ended because its lease was not renewed in time.",
+        message="the lease of allocation {subject} expired",
+        remedy="submit a new request and renew its lease before it expires",
+    ),
+    RejectionSpec(
+        code=STALE_TOKEN,
+        category="ABORTED",
+        meaning="The fencing token is not the allocation's current token.",
+        message="fencing token {given} is not the current token of allocation {subject}",
+        remedy="use the token from the latest grant",
+    ),
+    RejectionSpec(
+        code=WRONG_OWNER,
+        category="PERMISSION_DENIED",
+        meaning="The caller does not own the allocation, request, reservation or delegation.",
+        message="{subject} belongs to another principal or agent",
+        remedy="use the agent ID and principal that created it",
+        variants=(
+            Variant(
+                PRINCIPAL,
+                "ID {id} belongs to principal {subject}",
+                (
+                    "set `RAFTALLOC_TLS_DIRECTORY` to that principal's certificate directory; "
+                    "`raftalloc certs issue --client NAME` issues a certificate"
+                ),
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=NOT_WAITING,
+        category="FAILED_PRECONDITION",
+        meaning="The request cannot be cancelled because it is not pending.",
+        message="request {subject} is not in the queue",
+        remedy="if it was granted, release its allocations instead",
+    ),
+    RejectionSpec(
+        code=NO_LEASE,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation was granted without a lease, so it cannot be renewed.",
+        message="allocation {subject} has no lease to renew",
+        remedy="request a lease when allocating, or extend the allocation if it has a duration",
+    ),
+    RejectionSpec(
+        code=UNKNOWN_NODE,
+        category="NOT_FOUND",
+        meaning="No node or provider has this ID.",
+        message="node or provider {subject} not found",
+        remedy="check the ID with `raftalloc node list`, or register it",
+    ),
+    RejectionSpec(
+        code=NODE_IN_USE,
+        category="FAILED_PRECONDITION",
+        meaning="The node cannot be removed while it has allocations or reservations.",
+        message="node {subject} still has {allocations} allocations and {reservations} reservations",
+        remedy="drain the node first or force its removal",
+    ),
+    RejectionSpec(
+        code=NODE_STATE,
+        category="FAILED_PRECONDITION",
+        meaning="The operation is not allowed while the node is cordoned, draining or lost.",
+        message="node {subject} is not ready",
+        remedy="uncordon the node or, if it is lost, wait for it to reconnect",
+    ),
+    RejectionSpec(
+        code=UNKNOWN_QUOTA,
+        category="NOT_FOUND",
+        meaning="No quota has this name.",
+        message="quota {subject} not found",
+        remedy="check the name, or create the quota with `raftalloc quota set`",
+        variants=(
+            Variant(
+                "agent_type.unknown",
+                "agent type {subject} has no quota, and this cluster requires one",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=QUOTA_IN_USE,
+        category="FAILED_PRECONDITION",
+        meaning="The quota cannot be deleted because it is in use, has children or is built in.",
+        message="cannot delete quota {subject}: it is in use or built in "
+        "(allocations and reservations: {allocations}, child quotas: {children})",
+        remedy="end its allocations and reservations and remove its children; root and default are permanent",
+    ),
+    RejectionSpec(
+        code=QUOTA_CYCLE,
+        category="FAILED_PRECONDITION",
+        meaning="The change would make a quota its own ancestor.",
+        message="cannot set the parent of quota {subject}: this would create a cycle",
+        remedy="choose a parent outside this quota's subtree; root cannot have a parent",
+    ),
+    RejectionSpec(
+        code=UNKNOWN_RESERVATION,
+        category="NOT_FOUND",
+        meaning="The reservation does not exist or has ended.",
+        message="reservation {subject} not found",
+        remedy="check the ID; ended reservations appear only in the event history",
+    ),
+    RejectionSpec(
+        code=RESERVATION_NOT_OPEN,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation would run outside the reservation's time window.",
+        message="reservation {subject} is not active",
+        remedy="allocate between the reservation's start and end times",
+        variants=(
+            Variant(
+                "extension_ms",
+                "cannot extend the allocation past the end of reservation {subject}",
+                "request a shorter extension",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=RESERVATION_EXHAUSTED,
+        category="RESOURCE_EXHAUSTED",
+        meaning="The request exceeds the reservation's remaining capacity.",
+        message="not enough {kind} in reservation {subject}: {asked} requested, {left} left",
+        remedy="request less or release allocations that use the reservation",
+    ),
+    RejectionSpec(
+        code=WINDOW_PAST,
+        category="INVALID_ARGUMENT",
+        meaning="The reservation's start time has already passed.",
+        message="the reservation's start time is {late_ms} in the past",
+        remedy="choose a start time in the future",
+    ),
+    RejectionSpec(
+        code=KEY_EXPIRED,
+        category="FAILED_PRECONDITION",
+        meaning="The idempotency key or session has expired, so the original result is unavailable.",
+        message="the idempotency record for this request has expired; any earlier result is no longer stored",
+        remedy="list the agent's allocations to see whether the request succeeded, then use a new session or key",
+    ),
+    RejectionSpec(
+        code=KEY_REUSED,
+        category="ALREADY_EXISTS",
+        meaning="The idempotency key, sequence number or budget token was used for a different request.",
+        message="this idempotency key or sequence number was already used for a different request",
+        remedy="use a new key or sequence number for each request",
+        variants=(
+            Variant(
+                "token",
+                "this budget token is already in use",
+                "use a new token for each delegation",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=KEYS_EXHAUSTED,
+        category="RESOURCE_EXHAUSTED",
+        meaning="The cluster cannot store any more idempotency keys.",
+        message="too many idempotency keys in use: the limit is {limit}",
+        remedy="use sessions instead of idempotency keys",
+    ),
+    RejectionSpec(
+        code=RULES_UNKNOWN,
+        category="FAILED_PRECONDITION",
+        meaning="The rules version is older than the current one or is not supported by every replica.",
+        message="cannot switch to rules version {subject}: the cluster uses version {now}",
+        remedy="choose a newer version that every replica supports",
+    ),
+    RejectionSpec(
+        code=NOT_RESIZABLE,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation cannot be resized in this way or in its current state.",
+        message="cannot resize allocation {subject}: a resize cannot add the first node resource or remove the last",
+        remedy="submit a new request",
+        variants=(
+            Variant(
+                "reservation_id", "cannot resize allocation {subject}: it belongs to a reservation"
+            ),
+            Variant("preempt_ms", "cannot resize allocation {subject}: it is being preempted"),
+            Variant(
+                "replacement",
+                "cannot resize allocation {subject}: it is being migrated",
+                "resize the replacement or wait for the migration to finish",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=NOT_MIGRATABLE,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation cannot be moved to another node.",
+        message="cannot migrate allocation {subject}: it uses no node resources",
+        remedy="submit a new request, then release this allocation",
+        variants=(
+            Variant(
+                "reservation_id",
+                "cannot migrate allocation {subject}: it belongs to a reservation",
+                "cancel the reservation and create a new one",
+            ),
+            Variant(
+                "preempt_ms",
+                "cannot migrate allocation {subject}: it is being preempted",
+                "submit a new request, or try again if the preemption is cancelled",
+            ),
+            Variant(
+                "replacement",
+                "allocation {subject} is already migrating to allocation {replacement}",
+                "wait for the migration to finish, or release the replacement to cancel it",
+            ),
+            Variant(
+                "replaces",
+                "cannot migrate allocation {subject}: it replaces allocation {replaces}, which is still active",
+                "release the original allocation first",
+            ),
+            Variant(
+                "gang_layout",
+                "cannot migrate allocation {subject}: it belongs to a gang with a strict layout",
+                "request a new gang, then release this one",
+            ),
+            Variant(
+                "to",
+                "allocation {subject} is already on the target node",
+                "choose another node or omit the target",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=QUOTA_CHANGED,
+        category="ABORTED",
+        meaning="The quota's version differs from the version that the change expected.",
+        message="version conflict on quota {subject}: expected version {given}, found {version}",
+        remedy="review the changes with `raftalloc quota diff`, then apply again",
+    ),
+    RejectionSpec(
+        code=BUDGET_EXCEEDED,
+        category="RESOURCE_EXHAUSTED",
+        meaning="The request needs more than remains of a quota's budget or a delegated budget.",
+        message=(
+            "not enough {kind} budget in quota {subject}: {asked_time} requested, "
+            "{left_time} of {budget_time} left in this period"
+        ),
+        remedy="request a shorter duration or raise the budget",
+        waiting_helps=True,
+        variants=(
+            Variant(
+                "terms.budget_token",
+                "not enough {kind} budget delegated from quota {subject}: {asked_time} requested, {left_time} left",
+                "request a shorter duration or use a larger delegation",
+            ),
+            Variant(
+                "amounts",
+                (
+                    "not enough {kind} budget to delegate from quota {subject}: {asked_time} "
+                    "requested, {left_time} left"
+                ),
+                "delegate less or raise the budget",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=UNKNOWN_DELEGATION,
+        category="NOT_FOUND",
+        meaning="The delegation does not exist or has ended, or there is no budget to delegate.",
+        message="delegation {subject} does not exist or has ended",
+        remedy="create a new delegation with `raftalloc quota delegate`",
+        variants=(
+            Variant(
+                "quota",
+                "{subject} has no budget that this agent can delegate",
+                "put the agent type under a quota that has a budget: `raftalloc quota set TYPE --parent QUOTA`",
+            ),
+            Variant(
+                "amounts",
+                "neither quota {subject} nor its ancestors have a budget for a requested resource kind",
+                "set a budget for each delegated kind first",
+            ),
+            Variant("parent_token", "the parent token does not match an active delegation"),
+        ),
+    ),
+)
+_BY_CODE: Final = {spec.code: spec for spec in SPECS}
+CODES: Final = tuple(_BY_CODE)
+
+_PLURAL_AFTER_ONE: Final = re.compile(
+    r"(?<![\w.])1 (allocation|connection|core|GPU|member|node|request|reservation)s\b"
+)
+
+
+class _Placeholders(dict[str, str]):
+    """Template values. A missing number renders as a dash, so reporting a rejection cannot fail."""
+
+    def __missing__(self, key: str) -> str:
+        return "-"
+
+
+def describe(rejection: Rejection) -> str:
+    """Render the rejection's message, with amounts in display units."""
+    values = _Placeholders(subject=rejection.subject)
+    for key, number in rejection.numbers:
+        name, _, kind = key.partition(".")
+        values[name] = _format_number(name, kind, number)
+        if kind:
+            values["kind"] = kind
+    values["supplier"] = "provider" if scope_of(rejection.subject) == PROVIDER else "node"
+    template, _ = _select_wording(rejection)
+    return _PLURAL_AFTER_ONE.sub(r"1 \1", template.format_map(values))
+
+
+def remedy_of(rejection: Rejection, *, may_wait: bool = False) -> str:
+    """Suggest a fix. Set `may_wait` if the rejected call has a `wait` option."""
+    _, remedy = _select_wording(rejection)
+    if _exceeds_whole_limit(rejection):
+        return "request less or raise the quota" if rejection.code == QUOTA_EXCEEDED else remedy
+    if may_wait and _BY_CODE[rejection.code].waiting_helps and rejection.field != TERMS:
+        return f"set `wait` to queue the request; otherwise {remedy}"
+    return remedy
+
+
+def _select_wording(rejection: Rejection) -> tuple[str, str]:
+    """Return the most specific message template and remedy."""
+    spec, key = _BY_CODE[rejection.code], _variant_key(rejection)
+    for variant in spec.variants:
+        if variant.key == key:
+            return variant.message, variant.remedy or spec.remedy
+    return spec.message, spec.remedy
+
+
+def _variant_key(rejection: Rejection) -> str:
+    code, field = rejection.code, rejection.field
+    numbers = dict(rejection.numbers)
+    counted = {"constraints": "nodes_matching", "gpu_models": "largest.gpu"}.get(field, "")
+    if code == UNSATISFIABLE and numbers.get(counted) == 0:
+        return field + _NO_MATCH
+    if code == UNKNOWN_ALLOCATION and numbers:
+        return _COMPACTED
+    # A new request reports its member count; a resize does not.
+    if code == NO_CAPACITY and "members" not in numbers:
+        if field == "gpu_models":
+            return _RESIZE_GPU
+        if field.startswith("resources."):
+            return _RESIZE
+    return field
+
+
+def _format_number(name: str, kind: str, number: int) -> str:
+    if not kind:
+        return _format_duration(number) if name.endswith("_ms") else str(number)
+    if name.endswith("_time"):
+        _, counted_unit = measure_of(kind)
+        return f"{text_of_time(kind, number)} {counted_unit}".rstrip()
+    return f"{text_of(kind, number)} {unit_of(kind)}"
+
+
+def _format_duration(duration_ms: int) -> str:
+    """Format a duration in its two largest units: 2h 5m, 3.2s, 7ms."""
+    if duration_ms < 1000:
+        return f"{duration_ms}ms"
+    if duration_ms < 60_000:
+        whole, rest = divmod(duration_ms // 100, 10)
+        return f"{whole}.{rest}s" if rest else f"{whole}s"
+    minutes, seconds = divmod(duration_ms // 1000, 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    parts = ((days, "d"), (hours, "h"), (minutes, "m"), (seconds, "s"))
+    return " ".join([f"{count}{unit}" for count, unit in parts if count][:2])
+
+
+def _exceeds_whole_limit(rejection: Rejection) -> bool:
+    """Return whether the request exceeds even an unused quota or budget, so that waiting cannot help."""
+    numbers = {name.partition(".")[0]: value for name, value in rejection.numbers}
+    return any(
+        numbers.get(asked, 0) > numbers.get(allowed, NUMBER_MAX)
+        for asked, allowed in (("asked", "limit"), ("asked_time", "budget_time"))
+    )

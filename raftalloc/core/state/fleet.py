@@ -1,0 +1,408 @@
+"""Nodes and providers: the rows of the matrix, their states, devices and attributes.
+
+A row is a node (it serves kinds of node scope, all of one request from one node) or a provider (cluster-wide, it serves
+its kinds to any request). `serial` numbers rows by first registration and never changes: ties between equally good rows
+end there (design 9.9), whichever row number a node happened to get.
+
+DEVICES are the GPUs of a node: 1000 units each, (rows, devices) arrays; a device that is not there has nothing free.
+
+Masks over rows that many requests share (constraints, device models) are cached and mended row by row; they are derived
+and not part of the state's bytes.
+
+Where allocations stand, in words. The same places come again and again, so each is put into words once.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raftalloc.core.encoding.fields import picked
+from raftalloc.core.model.commands import Constraint
+from raftalloc.core.model.constraints import satisfies
+from raftalloc.core.model.drains import DrainTried
+from raftalloc.core.model.events import READY, NodeRegistered
+from raftalloc.core.model.placement_spec import Toleration
+from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX
+from raftalloc.core.state.allocations import devices_of
+from raftalloc.core.state.matrix import Column, Matrix, exact_sum
+from raftalloc.core.state.node_index import Ranking
+from raftalloc.core.state.node_load import Measures
+
+Mask = NDArray[np.bool_]
+_DEVICES_MIN = 8
+_MASKS_MAX = 512
+"""Cached masks of each sort; when they are full all are dropped."""
+
+
+class Fleet:
+    """Rows by id, and the matrix they are rows of. Row lists are indexed by row; a free row has id ''."""
+
+    def __init__(self) -> None:
+        """Start without a row."""
+        self.matrix = Matrix()
+        self.ranking = Ranking()
+        self.measures = Measures()
+        self.drains: dict[int, DrainTried] = {}
+        self.ids: list[str] = []
+        self.places = Places(self.ids_of)
+        self.registered: list[NodeRegistered | None] = []
+        self.states: list[int] = []
+        self.deadlines_ms: list[int] = []
+        self.allocations = array("q")
+        self.serials: list[int] = []
+        self.free_rows: list[int] = []
+        self.next_serial = 1
+        self.node_count = 0
+        self.provider_count = 0
+        rows = len(self.matrix.score)
+        self.device_used = np.zeros((rows, _DEVICES_MIN), np.int64)
+        self.device_held = np.zeros((rows, _DEVICES_MIN), np.int64)
+        self.device_free = np.zeros((rows, _DEVICES_MIN), np.int64)
+        self.is_node = np.zeros(rows, np.bool_)
+        self.is_ready = np.zeros(rows, np.bool_)
+        self.serial = np.zeros(rows, np.int64)
+        self.totals = [0] * KINDS_MAX
+        self.version = 0
+        self._rows: dict[str, int] = {}
+        self._attributes: list[dict[str, str]] = []
+        self._providers: list[int] = []
+        self._constraint_masks: dict[tuple[Constraint, ...], Mask] = {}
+        self._model_masks: dict[tuple[str, ...], Mask] = {}
+        self._standing_masks: dict[tuple[tuple[Constraint, ...], tuple[Toleration, ...]], Mask] = {}
+        self._tainted: dict[bool, dict[int, None]] = {False: {}, True: {}}
+        self._taint_counts: dict[tuple[bool, tuple[Toleration, ...]], Column] = {}
+        self._domains: dict[str, Column] = {}
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    def row(self, node_id: str) -> int:
+        """The row of a node or provider, or -1."""
+        return self._rows.get(node_id, -1)
+
+    def ids_of(self, rows: list[int]) -> Sequence[str]:
+        """The inverse, of many: -1 has the empty one."""
+        if -1 in rows:
+            return [self.ids[row] if row >= 0 else "" for row in rows]
+        return picked(self.ids, rows)
+
+    def rows_in_order(self) -> list[int]:
+        """All rows in use, by registration."""
+        return sorted(self._rows.values(), key=self.serials.__getitem__)
+
+    def providers(self) -> Sequence[int]:
+        """Provider rows by registration."""
+        return self._providers
+
+    def constraint_mask(self, constraints: tuple[Constraint, ...]) -> Mask:
+        """(rows,): which nodes' attributes satisfy all constraints."""
+        mask = self._constraint_masks.get(constraints)
+        if mask is None:
+            if len(self._constraint_masks) >= _MASKS_MAX:
+                self._constraint_masks.clear()
+            mask = np.zeros(len(self.is_node), np.bool_)
+            for row in self._rows.values():
+                mask[row] = satisfies(self._attributes[row], constraints)
+            self._constraint_masks[constraints] = mask
+        return mask
+
+    def model_mask(self, models: tuple[str, ...]) -> Mask:
+        """(rows, devices): which devices are there and of one of the models (of any, where none is named)."""
+        mask = self._model_masks.get(models)
+        if mask is None:
+            if len(self._model_masks) >= _MASKS_MAX:
+                self._model_masks.clear()
+            mask = np.zeros(self.device_free.shape, np.bool_)
+            for row in self._rows.values():
+                self._mend_models(mask, row, models)
+            self._model_masks[models] = mask
+        return mask
+
+    def standing_mask(
+        self, constraints: tuple[Constraint, ...], tolerations: tuple[Toleration, ...]
+    ) -> Mask:
+        """(rows,): nodes that are ready, satisfy the constraints and have no taints but these. Not to be written to."""
+        mask = self._standing_masks.get((constraints, tolerations))
+        if mask is None:
+            if len(self._standing_masks) >= _MASKS_MAX:
+                self._standing_masks.clear()
+            mask = self.is_node & self.is_ready & (self.taints_minded(tolerations) == 0)
+            if constraints:
+                mask &= self.constraint_mask(constraints)
+            mask.flags.writeable = False
+            self._standing_masks[constraints, tolerations] = mask
+        return mask
+
+    def is_tainted(self, *, soft: bool = False) -> bool:
+        """Whether any node has taints, or soft taints."""
+        return bool(self._tainted[soft])
+
+    def taints_minded(self, tolerations: tuple[Toleration, ...], *, soft: bool = False) -> Column:
+        """(rows,): how many of each node's taints, or soft taints, these do not tolerate."""
+        counts = self._taint_counts.get((soft, tolerations))
+        if counts is None:
+            if len(self._taint_counts) >= _MASKS_MAX:
+                self._taint_counts.clear()
+            counts = np.zeros(len(self.is_node), np.int64)
+            for row in self._tainted[soft]:
+                event = self._event(row)
+                taints = event.soft_taints if soft else event.taints
+                counts[row] = sum(not tolerates(tolerations, taint) for taint in taints)
+            self._taint_counts[soft, tolerations] = counts
+        return counts
+
+    def domains(self, key: str) -> Column:
+        """(rows,): the number of the domain that each node is in by this attribute; -1: it has none.
+
+        The empty key: each row is its own. Numbers mean nothing but equality.
+        """
+        domains = self._domains.get(key)
+        if domains is None:
+            if len(self._domains) >= _MASKS_MAX:
+                self._domains.clear()
+            domains = np.full(len(self.is_node), -1, np.int64)
+            numbers: dict[str, int] = {}
+            for row in self._rows.values():
+                value = self._attributes[row].get(key) if key else self.ids[row]
+                if value is not None and self.is_node[row]:
+                    domains[row] = numbers.setdefault(value, len(numbers))
+            self._domains[key] = domains
+        return domains
+
+    def attributes(self, row: int) -> dict[str, str]:
+        """The attributes of a row."""
+        return self._attributes[row]
+
+    # -- writing: only `evolve` calls these
+    # ------------------------------------------------------------------------------
+
+    def register(self, event: NodeRegistered, capacity: dict[int, int], kinds: int) -> int:
+        """Add a row or bring it up to date. `capacity` is by column."""
+        row = self.row(event.node_id)
+        if row < 0:
+            row = self._take_row(event)
+        self._make_room(max(len(self.ids), row + 1), kinds, len(event.devices))
+        self._count_capacity(row, -1)
+        self.registered[row] = event
+        self._attributes[row] = dict(event.attributes)
+        self.is_node[row] = not event.provider
+        self.serial[row] = self.serials[row]
+        self.is_ready[row] = self.states[row] == READY
+        self.matrix.set_capacity(row, capacity)
+        self._count_capacity(row, +1)
+        self._settle_devices(row)
+        self._mend_masks(row)
+        return row
+
+    def set_state(self, row: int, state: int, deadline_ms: int) -> None:
+        """Ready, cordoned, draining or lost."""
+        self.states[row] = state
+        self.deadlines_ms[row] = deadline_ms
+        self.drains.pop(row, None)
+        self.is_ready[row] = state == READY
+        self._standing_masks.clear()
+        self.version += 1
+
+    def remove(self, row: int) -> None:
+        """Forget a row that nothing is on."""
+        assert not self.allocations[row], "a row in use was removed"
+        event = self.registered[row]
+        assert event is not None, "a free row was removed"
+        del self._rows[self.ids[row]]
+        self.places.clear()  # its row will be another's
+        if event.provider:
+            self._providers.remove(row)
+            self.provider_count -= 1
+        else:
+            self.node_count -= 1
+        self._count_capacity(row, -1)
+        self.ids[row], self.registered[row], self._attributes[row] = "", None, {}
+        self.states[row] = self.deadlines_ms[row] = self.serials[row] = 0
+        self.serial[row] = 0
+        self.is_node[row] = self.is_ready[row] = False
+        self.matrix.set_capacity(row, {})
+        self.measures.forget(row)
+        self.drains.pop(row, None)
+        self._settle_devices(row)
+        self._mend_masks(row)
+        self.free_rows.append(row)
+
+    def change_device(self, row: int, device: int, *, used: int = 0, held: int = 0) -> None:
+        """Add to what is used and held of one device."""
+        self.device_used[row, device] += used
+        self.device_held[row, device] += held
+        assert self.device_used[row, device] >= 0, "more of a device was given back than was used"
+        assert self.device_held[row, device] >= 0, "more of a device was drawn than was held"
+        self._settle_devices(row)
+
+    def restore(
+        self,
+        registered: Sequence[NodeRegistered | None],
+        states: list[int],
+        deadlines_ms: list[int],
+        serials: list[int],
+        capacity: Column,
+    ) -> None:
+        """Take over the rows of a snapshot (None: a free row), with their capacity: (rows, kinds); use is not set."""
+        rows, (_, kinds) = len(registered), capacity.shape
+        assert rows == len(states) == len(deadlines_ms) == len(serials), "as many of each"
+        self.registered, self.states = list(registered), states
+        self.deadlines_ms, self.serials = deadlines_ms, serials
+        self.allocations = array("q", bytes(8 * rows))
+        self.ids = [event.node_id if event else "" for event in registered]
+        self._attributes = [dict(event.attributes) if event else {} for event in registered]
+        devices = np.array([len(event.devices) if event else 0 for event in registered], np.int64)
+        self._make_room(rows, kinds, int(devices.max(initial=0)))
+        self._rows = {event.node_id: row for row, event in enumerate(registered) if event}
+        used = list(self._rows.values())
+        self.serial[used] = np.array(serials, np.int64)[used]
+        self.is_node[used] = [not self._event(row).provider for row in used]
+        self.is_ready[used] = np.array(states, np.int64)[used] == READY
+        self._providers = [row for row in self.rows_in_order() if self._event(row).provider]
+        self.provider_count = len(self._providers)
+        self.node_count = len(used) - self.provider_count
+        self.matrix.capacity[:rows, :kinds] = capacity
+        self.totals[:kinds] = [exact_sum(column) for column in capacity.T]
+        width = self.device_free.shape[1]
+        self.device_free[:rows] = (np.arange(width) < devices[:, None]) * DEVICE_UNITS
+        for row in used:
+            self._note_taints(row)
+
+    def make_devices_room(self, devices: int) -> None:
+        """Columns for so many devices, however many nodes have."""
+        self._make_room(len(self.ids), 0, devices)
+
+    # -- inside
+    # ----------------------------------------------------------------------------------------------------------
+
+    def _event(self, row: int) -> NodeRegistered:
+        event = self.registered[row]
+        assert event is not None, "a row in use is registered"
+        return event
+
+    def _take_row(self, event: NodeRegistered) -> int:
+        if self.free_rows:
+            row = self.free_rows.pop()
+        else:
+            row = len(self.ids)
+            self.ids.append("")
+            self.registered.append(None)
+            self._attributes.append({})
+            for numbers in (self.states, self.deadlines_ms, self.allocations, self.serials):
+                numbers.append(0)
+        self.ids[row] = event.node_id
+        self.states[row] = READY
+        self.serials[row] = self.next_serial
+        self.next_serial += 1
+        self._rows[event.node_id] = row
+        if event.provider:
+            self.provider_count += 1
+            self._providers.append(row)
+        else:
+            self.node_count += 1
+        return row
+
+    def _make_room(self, rows: int, kinds: int, devices: int) -> None:
+        self.matrix.make_room(rows, kinds)
+        have_rows, have_devices = self.device_used.shape
+        new_rows, new_devices = len(self.matrix.score), have_devices
+        while new_devices < devices:
+            new_devices *= 2
+        if (new_rows, new_devices) == (have_rows, have_devices):
+            return
+        for name in ("device_used", "device_held", "device_free"):
+            grown = np.zeros((new_rows, new_devices), np.int64)
+            grown[:have_rows, :have_devices] = getattr(self, name)
+            setattr(self, name, grown)
+        for name, kind in (("is_node", np.bool_), ("is_ready", np.bool_), ("serial", np.int64)):
+            grown_row = np.zeros(new_rows, kind)
+            grown_row[:have_rows] = getattr(self, name)
+            setattr(self, name, grown_row)
+        self._standing_masks.clear()
+        self._constraint_masks.clear()
+        self._model_masks.clear()
+        self._taint_counts.clear()
+        self._domains.clear()
+
+    def _count_capacity(self, row: int, sign: int) -> None:
+        """Keep `totals`: the capacity of each kind over all rows, whatever their state; Python ints."""
+        for kind, amount in enumerate(self.matrix.capacity[row].tolist()):
+            if amount:
+                self.totals[kind] += sign * amount
+
+    def _settle_devices(self, row: int) -> None:
+        event = self.registered[row]
+        count = len(event.devices) if event else 0
+        free = self.device_free[row]
+        free[:] = -self.device_used[row] - self.device_held[row]
+        free[:count] += DEVICE_UNITS
+
+    def _mend_masks(self, row: int) -> None:
+        self.version += 1
+        self._note_taints(row)
+        self._standing_masks.clear()
+        self._taint_counts.clear()
+        self._domains.clear()
+        for constraints, mask in self._constraint_masks.items():
+            mask[row] = bool(self.ids[row]) and satisfies(self._attributes[row], constraints)
+        for models, model_mask in self._model_masks.items():
+            self._mend_models(model_mask, row, models)
+
+    def _note_taints(self, row: int) -> None:
+        event = self.registered[row]
+        for soft, rows in self._tainted.items():
+            if event is not None and (event.soft_taints if soft else event.taints):
+                rows[row] = None
+            else:
+                rows.pop(row, None)
+
+    def _mend_models(self, mask: Mask, row: int, models: tuple[str, ...]) -> None:
+        event = self.registered[row]
+        mask[row] = False
+        for device, model in enumerate(event.devices if event else ()):
+            mask[row, device] = not models or model in models
+
+
+def tolerates(tolerations: Sequence[Toleration], taint: tuple[str, str]) -> bool:
+    """Whether one of them is of the taint's key, or of any, and of its value, or of any."""
+    key, value = taint
+    return any(
+        each.key in ("", key) and (not each.values or value in each.values) for each in tolerations
+    )
+
+
+COLUMNS: Final = ("node", "kind_count", "devices", "device_amount")
+"""Of the table of leases: what says where an allocation stands, with its suppliers."""
+PLACES_MAX: Final = 1 << 14
+"""So many are kept: some MB."""
+
+
+class Place(NamedTuple):
+    """suppliers: node or provider of each kind, in their order."""
+
+    node_id: str
+    suppliers: tuple[str, ...]
+    devices: tuple[int, ...]
+    device_amount: int
+
+
+class Places(dict[bytes, Place]):
+    """By the numbers of COLUMNS and then the suppliers, as int64. Derived; to look one up again runs no Python."""
+
+    __slots__ = ("_ids_of",)
+
+    def __init__(self, ids_of: Callable[[list[int]], Sequence[str]]) -> None:
+        """`ids_of` rows of the fleet; clear this where a row gets another."""
+        self._ids_of = ids_of
+
+    def __missing__(self, key: bytes) -> Place:
+        if len(self) >= PLACES_MAX:
+            self.clear()
+        node, count, devices, units, *suppliers = array("q", key)
+        node_id, *ids = self._ids_of([node, *suppliers[:count]])
+        place = self[key] = Place(node_id, tuple(ids), tuple(devices_of(devices)), units)
+        return place

@@ -1,0 +1,39 @@
+"""A state that is written down while it goes on. `rig.py` does so at every entry of every walk."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.core.codec import entries, snapshot_writer
+from raftalloc.core.model import commands
+from tests.core.support.choices import SeededDice
+from tests.core.support.walk import Walk
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_the_bytes_are_the_same_however_little_is_done_at_a_time(seed, monkeypatch):
+    walk, dice = Walk(judged=False), SeededDice(seed)
+    walk.begin(dice)
+    walk.ask(dice, commands.OpenSession())
+    for _ in range(12):
+        walk.rush(dice)
+    walk.flush()
+    state = walk.rig.state
+    before, steps = entries.encode_state(state), sum(1 for _ in entries.Writing(state))
+    assert state.leases.table.high > 8
+    for name in ("ROWS_A_STEP", "RECORDS_A_STEP", "VALUES_A_STEP"):
+        monkeypatch.setattr(snapshot_writer, name, 3)
+    assert entries.encode_state(state) == before
+    assert sum(1 for _ in entries.Writing(state)) > steps + 100
+
+
+def test_who_gives_up_leaves_nothing_behind():
+    walk, dice = Walk(judged=False), SeededDice(1)
+    walk.begin(dice)
+    table = walk.rig.state.leases.table
+    given_up = entries.Writing(walk.rig.state)
+    next(iter(given_up))
+    assert table._stills
+    given_up.close()
+    assert not table._stills
+    assert given_up.pieces == []

@@ -1,0 +1,111 @@
+"""The loops over a column say the same, compiled or in steps."""
+
+from collections.abc import Iterator
+from importlib import import_module
+from pkgutil import walk_packages
+
+import numpy as np
+import pytest
+from google.protobuf.message import DecodeError
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftalloc import core
+from raftalloc.api import unparsed
+from raftalloc.api.v1.allocator_pb2 import ApplyRequest
+from raftalloc.core.columnar import varints
+from raftalloc.core.columnar.columns import bounds, pack_numbers, repeated, unpack_column
+from raftalloc.core.columnar.hash_index import Lookup
+from raftalloc.core.columnar.jit import Loop
+from raftalloc.core.columnar.unique import distinct
+from raftalloc.core.fastpath.kernel import KERNEL, LOOPS
+
+INT64 = st.integers(-(1 << 63), (1 << 63) - 1)
+
+
+@pytest.fixture(autouse=True, scope="module", params=["compiled", "uncompiled"])
+def _either_way(request: pytest.FixtureRequest) -> Iterator[None]:
+    assert KERNEL.load()
+    with pytest.MonkeyPatch.context() as patched:
+        for loop in LOOPS if request.param == "uncompiled" else ():
+            patched.setattr(loop, "run", loop.uncompiled)
+        yield
+
+
+def test_no_loop_is_left_uncompiled() -> None:
+    modules = [import_module(each.name) for each in walk_packages(core.__path__, "raftalloc.core.")]
+    named = [each for module in modules for each in vars(module).values()]
+    assert {each for each in named if type(each) is Loop} == set(LOOPS)
+
+
+@st.composite
+def columns(draw: st.DrawFn) -> list[int]:
+    """Of two numbers and more: any, small ones, or such as rise or fall evenly."""
+    if draw(st.booleans()):
+        return draw(st.lists(INT64 | st.integers(-3, 300), min_size=2, max_size=40))
+    first, step, count = draw(INT64), draw(st.integers(-9, 9)), draw(st.integers(2, 40))
+    return [min(max(first + step * i, -(1 << 63)), (1 << 63) - 1) for i in range(count)]
+
+
+@given(columns())
+def test_bounds(numbers: list[int]) -> None:
+    assert bounds(np.array(numbers, np.int64)) == (min(numbers), max(numbers))
+    assert bounds(np.array(numbers[:1], np.int64)) == (numbers[0], numbers[0])
+
+
+@given(columns())
+def test_what_overflows_is_packed_all_the_same(numbers: list[int]) -> None:
+    packed = pack_numbers(np.array(numbers, np.int64))
+    assert packed == pack_numbers(numbers)
+    assert unpack_column(packed, len(numbers)).tolist() == numbers
+
+
+@given(st.lists(INT64 | st.integers(-1, 9), max_size=40))
+def test_numbers_are_told_apart_in_the_order_in_which_they_come(numbers: list[int]) -> None:
+    found, places = distinct(np.array(numbers, np.int64))
+    assert found == list(dict.fromkeys(numbers))
+    assert [found[place] for place in places] == numbers
+
+
+@given(
+    st.lists(st.integers(1, 300), min_size=1, unique=True), st.lists(INT64 | st.integers(0, 300))
+)
+def test_many_ids_are_found(there: list[int], wanted: list[int]) -> None:
+    lookup = Lookup(np.array(there))
+    lookup.fill(np.arange(len(there)))
+    expected = [there.index(each) if each in there else -1 for each in wanted]
+    assert lookup.rows(np.array(wanted, np.int64)).tolist() == expected
+
+
+@given(columns())
+def test_varints_are_those_of_protobuf(numbers: list[int]) -> None:
+    (data,) = unparsed.ApplyRequest.FromString(ApplyRequest(form=numbers).SerializeToString()).form
+    assert varints.write(np.array(numbers, np.int64)) == data
+    assert varints.read(data).tolist() == numbers
+
+
+@given(st.lists(st.binary(max_size=3) | st.just(b"\xff" * 8), max_size=6).map(b"".join))
+def test_any_bytes_are_read_or_refused_as_by_protobuf(data: bytes) -> None:
+    try:
+        expected = ApplyRequest.FromString(unparsed.ApplyRequest(form=[data]).SerializeToString())
+    except DecodeError:
+        with pytest.raises(ValueError, match="no end"):
+            varints.read(data)
+    else:
+        assert varints.read(data).tolist() == expected.form
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        repeated(7, 5),
+        np.frombuffer(np.arange(5).tobytes(), np.int64),
+        np.arange(10).reshape(5, 2)[:, 1],
+    ],
+    ids=["one number", "read-only", "every other"],
+)
+def test_columns_of_any_sort_need_no_other_version(column: np.ndarray) -> None:
+    """Compiling takes a second, and a replica that decides has none."""
+    assert bounds(column) == (column.min(), column.max())
+    assert distinct(column)[0] == list(dict.fromkeys(column.tolist()))
+    assert varints.read(varints.write(column)).tolist() == column.tolist()

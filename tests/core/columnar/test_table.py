@@ -1,0 +1,135 @@
+"""Rows that come and go."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftalloc.core.codec import snapshot_writer
+from raftalloc.core.codec.snapshot_writer import write_table
+from raftalloc.core.columnar.table import Table
+
+WIDTHS = {"id": 1, "kinds": 3}
+
+
+def parts(table: Table) -> Any:
+    """As they are written down."""
+    return msgpack.unpackb(b"".join(write_table(table, table.still())))
+
+
+@given(st.lists(st.integers(-40, 200), max_size=120))
+def test_a_table_holds_what_was_put_into_it(steps):
+    table = Table(WIDTHS)
+    rows: dict[int, int] = {}
+    for step in steps:
+        if step < 0 and rows:
+            row = sorted(rows)[step % len(rows)]
+            table.remove(row, 3)
+            del rows[row]
+        else:
+            row = table.add()
+            assert row not in rows
+            assert table.columns["id"][row] == 0
+            assert table.columns["kinds"][row].tolist() == [0, 0, 0]
+            table.columns["id"][row] = step
+            table.columns["kinds"][row] = [step, 1, 2]
+            rows[row] = step
+    assert table.count() == len(rows)
+    again = Table(WIDTHS)
+    again.restore(*parts(table))
+    assert parts(again) == parts(table)
+    for row, value in rows.items():
+        assert again.columns["kinds"][row].tolist() == [value, 1, 2]
+
+
+def test_a_table_grows_beyond_its_first_rows():
+    table = Table(WIDTHS)
+    for number in range(1000):
+        row = table.add()  # before the column is looked up: it may be another one afterwards
+        table.columns["id"][row] = number
+    assert table.columns["id"][:1000].tolist() == list(range(1000))
+    assert table.rows_allocated() == 1024
+
+
+def test_a_row_is_used_again_the_latest_freed_first():
+    table = Table(WIDTHS)
+    rows = [table.add() for _ in range(3)]
+    table.remove(rows[0], 3)
+    table.remove(rows[2], 3)
+    assert [table.add(), table.add(), table.add()] == [2, 0, 3]
+
+
+def test_a_column_that_older_bytes_lack_stays_zero():
+    table = Table(WIDTHS)
+    table.columns["id"][table.add()] = 7
+    high, free, columns = parts(table)
+    del columns["kinds"]
+    again = Table(WIDTHS)
+    again.restore(high, free, columns)
+    assert again.columns["kinds"][0].tolist() == [0, 0, 0]
+    assert again.columns["id"][0] == 7
+
+
+@pytest.mark.parametrize(
+    "columns", [{}, {"id": [bytes(8)]}, {"id": [0, 0]}, {"id": [0], "kinds": [0, 0]}]
+)
+def test_columns_of_another_length_are_refused(columns):
+    with pytest.raises(ValueError, match=r"rows|bytes for a column|width"):
+        Table(WIDTHS).restore(2, [0, b""], columns)
+
+
+def test_what_is_too_long_is_refused_before_room_is_made():
+    with pytest.raises(ValueError, match="a table of"):
+        Table(WIDTHS).restore(1 << 60, [0, b""], {"id": [0]})
+
+
+def test_a_large_table_keeps_what_it_holds_and_has_room_for_millions():
+    table = Table(WIDTHS)
+    for number in range(1, 33_000):
+        row = table.add()
+        table.columns["id"][row] = number
+        table.columns["kinds"][row, 2] = -number
+    assert table.rows_allocated() >= 1 << 22
+    assert table.columns["id"][: table.high].tolist() == list(range(1, 33_000))
+    assert (table.columns["kinds"][: table.high, 2] == -table.columns["id"][: table.high]).all()
+    assert not table.columns["kinds"][: table.high, :2].any()
+
+
+def test_numbers_that_no_row_can_hold_are_refused():
+    table = Table(WIDTHS, narrow=("kinds",))
+    with pytest.raises(ValueError, match="speaks of"):
+        table.restore(2, [0, b""], {"id": [1], "kinds": [0, 0, 1 << 31]})
+    with pytest.raises(ValueError, match="speaks of"):
+        Table(WIDTHS).restore(2, [1, 2], {"id": [1]})
+
+
+def test_columns_that_are_written_in_steps_are_the_same_wherever_their_zeros_are(monkeypatch):
+    table = Table(WIDTHS)
+    for number in range(1, 12):
+        table.columns["id"][table.add()] = number
+    table.columns["kinds"][9, 0] = table.columns["kinds"][1, 2] = 7
+    at_once = b"".join(snapshot_writer.write_table(table, table.still()))
+    monkeypatch.setattr(snapshot_writer, "ROWS_A_STEP", 4)
+    assert b"".join(snapshot_writer.write_table(table, table.still())) == at_once
+
+
+@pytest.mark.parametrize("rows", [(1 << 16) - 1, 1 << 16])
+def test_long_columns_are_the_same_bytes_in_parts(rows: int, monkeypatch: pytest.MonkeyPatch):
+    each = np.arange(rows)
+    columns = {"zeros": 0 * each, "equal": 0 * each + 7, "even": 9 - 3 * each}
+    columns |= {f"{bits} bits": (each % 5 << bits) - 300 for bits in (1, 9, 20, 50)}
+    table = Table(dict.fromkeys(columns, 1), appended=list(columns))
+    table.make_room(rows)
+    table.high = rows
+    for name, numbers in columns.items():
+        table.columns[name][:rows] = numbers
+    whole = b"".join(snapshot_writer.write_table(table, table.still()))
+    monkeypatch.setattr(snapshot_writer, "ROWS_A_STEP", 10_000)
+    pieces = list(snapshot_writer.write_table(table, table.still()))
+    assert b"".join(pieces) == whole
+    assert max(map(len, pieces)) == 80_000

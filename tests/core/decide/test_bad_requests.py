@@ -1,0 +1,160 @@
+"""What cannot be, or goes wrong halfway: a clear refusal with its numbers, and nothing half done."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.core.model import commands, rejections
+from raftalloc.core.model.commands import HIGH, LOW, Constraint, SetQueue
+from raftalloc.core.model.events import Ended, Granted, Preempting, PromiseDropped, Spared
+from raftalloc.core.model.records import QUEUED
+from raftalloc.core.model.rejections import describe, remedy_of
+from raftalloc.core.query import views
+from tests.core.support.commands import Talk, allocate, node, quota, there
+
+PREEMPT = SetQueue(preemption=commands.LOWER_PRIORITY, grace_ms=5000, min_run_ms=0)
+
+
+@pytest.fixture
+def talk() -> Talk:
+    return Talk()
+
+
+def refused(talk: Talk, command) -> tuple[str, str]:
+    """(code, field), and that nothing was granted or queued."""
+    before = (talk.state.live_count(), talk.state.waiting_count())
+    rejection = there(talk.ask(2000, command).rejection)
+    assert (talk.state.live_count(), talk.state.waiting_count()) == before
+    assert describe(rejection)
+    assert remedy_of(rejection)
+    return rejection.code, rejection.field
+
+
+def zone(operator: int, *values: str) -> Constraint:
+    return Constraint("zone", operator, values)
+
+
+@pytest.mark.parametrize(
+    "constraints",
+    [
+        (zone(commands.IN, "a"), zone(commands.NOT_IN, "a")),
+        (zone(commands.IN, "a"), zone(commands.IN, "b")),
+        (zone(commands.EXISTS), zone(commands.GT, "3")),
+    ],
+)
+def test_constraints_that_contradict_each_other_are_refused_even_to_who_would_wait(
+    talk, constraints
+):
+    talk.ask(1000, node("n1", cpu=8000, attributes=(("zone", "a"),)), node("n2", cpu=8000))
+    asks = allocate("x", cpu=1000, wait_ms=90_000, constraints=constraints)
+    assert refused(talk, asks) == (rejections.UNSATISFIABLE, "constraints")
+
+
+def test_a_gang_larger_than_the_fleet_is_refused_with_how_many_it_could_hold(talk):
+    talk.ask(1000, node("n1", cpu=2000), node("n2", cpu=1000))
+    gang = allocate("x", cpu=1000, count=4, gang=True, wait_ms=90_000)
+    assert refused(talk, gang) == (rejections.UNSATISFIABLE, "count")
+    rejection = there(talk.ask(2000, gang).rejection)
+    assert dict(rejection.numbers) == {"members": 4, "members_possible": 3}
+
+
+def test_a_device_model_that_nobody_has_is_refused(talk):
+    talk.ask(1000, node("n1", ("T4", "T4"), cpu=8000))
+    asks = allocate("x", gpu=1000, gpu_models=("H100",), wait_ms=90_000)
+    assert refused(talk, asks) == (rejections.UNSATISFIABLE, "gpu_models")
+
+
+def test_a_resize_beyond_the_quota_leaves_what_is_held_as_it_was(talk):
+    talk.ask(1000, node("n1", cpu=8000, memory=8192), quota("x", cpu=3000))
+    talk.ask(1000, allocate("x", cpu=2000, memory=1024))
+    before = views.allocation(talk.state, 1)
+    bigger = commands.Resize(1, 1, "x", (("cpu", 4000), ("memory", 512)))
+    assert refused(talk, bigger) == (rejections.QUOTA_EXCEEDED, "resources.cpu")
+    assert views.allocation(talk.state, 1) == before
+    assert dict(there(views.node(talk.state, "n1")).used) == {"cpu": 2000, "memory": 1024}
+
+
+# -- a victim that vanishes in its grace period ------------------------------------------------------
+
+
+def preempted(talk: Talk) -> None:
+    """Two victims, one with a lease, are told to make room on n1."""
+    talk.ask(1000, PREEMPT, node("n1", cpu=2000))
+    talk.ask(1000, allocate("v", cpu=1000, priority=LOW, lease_ttl_ms=3000))
+    talk.ask(1000, allocate("v", cpu=1000, priority=LOW))
+    talk.ask(2000, allocate("x", cpu=2000, priority=HIGH, wait_ms=90_000))
+    assert sorted(e.allocation_id for e in talk.happened(Preempting)) == [1, 2]
+
+
+def test_victims_that_give_back_early_let_their_preemptor_start_at_once(talk):
+    preempted(talk)
+    talk.ask(2500, commands.Release(1, 1, "v"))
+    assert talk.happened(Granted) == []
+    talk.ask(2600, commands.Release(2, 2, "v"))
+    assert [g.agent_id for g in talk.happened(Granted)] == ["x"]
+    talk.ask(9000, commands.Tick())
+    assert talk.happened(Ended) == []
+
+
+def test_a_victim_whose_lease_runs_out_in_its_grace_ends_by_that(talk):
+    preempted(talk)
+    talk.ask(4000, commands.Tick())
+    assert [(e.allocation_id, e.reason) for e in talk.happened(Ended)] == [(1, "LEASE_EXPIRED")]
+    talk.ask(7000, commands.Tick())
+    assert [(e.allocation_id, e.reason) for e in talk.happened(Ended)] == [(2, "PREEMPTED")]
+    assert [g.agent_id for g in talk.happened(Granted)] == ["x"]
+
+
+def test_a_victim_that_goes_with_its_node_leaves_the_preemptor_waiting(talk):
+    preempted(talk)
+    talk.ask(3000, commands.RemoveNode("n1", force=True))
+    assert {e.reason for e in talk.happened(Ended)} == {"NODE_REMOVED"}
+    assert len(talk.happened(PromiseDropped)) == 1
+    assert (talk.state.live_count(), talk.state.waiting_count()) == (0, 1)
+    talk.ask(4000, node("n2", cpu=2000))
+    assert [(g.agent_id, g.node_id) for g in talk.happened(Granted)] == [("x", "n2")]
+
+
+# -- a node lost in the middle of a gang -------------------------------------------------------------
+
+
+def test_a_gang_whose_node_is_lost_while_it_waits_for_victims_starts_nowhere_in_part(talk):
+    talk.ask(1000, PREEMPT, node("n1", cpu=1000), node("n2", cpu=1000))
+    talk.ask(1000, allocate("v", cpu=1000, priority=LOW, count=2))
+    gang = allocate("x", cpu=1000, count=2, gang=True, priority=HIGH, wait_ms=90_000)
+    assert talk.ask(2000, gang).status == QUEUED
+    assert len(talk.happened(Preempting)) == 2
+    talk.ask(3000, commands.MarkLost("n2"))
+    assert talk.happened(Granted) == []
+    assert len(talk.happened(PromiseDropped)) == 1
+    assert sorted(e.allocation_id for e in talk.happened(Spared)) == [1, 2]
+    talk.ask(9000, commands.Tick())
+    assert (talk.happened(Ended), talk.happened(Granted)) == ([], [])
+    assert talk.state.live_count() == 2
+
+
+def test_a_node_that_is_lost_in_the_entry_of_a_gang_takes_none_of_it(talk):
+    talk.ask(1000, node("n1", cpu=1000), node("n2", cpu=1000))
+    gang = allocate("x", cpu=1000, count=2, gang=True, wait_ms=90_000)
+    assert talk.ask(2000, commands.MarkLost("n2"), gang).status == QUEUED
+    assert talk.happened(Granted) == []
+    talk.ask(3000, commands.MarkReturned("n2"))
+    assert sorted(g.node_id for g in talk.happened(Granted)) == ["n1", "n2"]
+
+
+def test_a_live_gang_keeps_its_members_while_one_of_its_nodes_is_lost(talk):
+    """A lost node may come back: nothing ends until it is removed, and then only what was there."""
+    talk.ask(1000, node("n1", cpu=1000), node("n2", cpu=1000))
+    talk.ask(1000, allocate("x", cpu=1000, count=2, gang=True))
+    talk.ask(2000, commands.MarkLost("n2"))
+    assert talk.happened(Ended) == []
+    talk.ask(3000, commands.RemoveNode("n2", force=True))
+    assert [(e.node_id, e.reason) for e in talk.happened(Ended)] == [("n2", "NODE_REMOVED")]
+    assert talk.state.live_count() == 1
+
+
+def test_who_waits_is_listed_with_the_index_at_which_it_came(talk):
+    talk.ask(1000, node("n1", cpu=1000), allocate("a", cpu=1000))
+    waiting = talk.ask(2000, allocate("b", cpu=1000, wait_ms=90_000))
+    talk.ask(3000, commands.Tick())
+    assert there(views.waiting(talk.state, waiting.subject)).index == 2

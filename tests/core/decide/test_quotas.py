@@ -1,0 +1,215 @@
+"""Changes of the quota tree: each thing that an operator may ask has its one answer."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.core import machine
+from raftalloc.core.decide import quotas
+from raftalloc.core.model.commands import ApplyQuotas, Asked, Entry, Release
+from raftalloc.core.model.events import Granted, QuotaDeleted, QuotaSet
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode, QuotaPassed
+from raftalloc.core.model.records import DONE, GRANTED, QUEUED, REJECTED
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.query import views
+from raftalloc.core.state.root import State
+from tests.core.support.commands import Talk, allocate, code_of, node, quota, there
+
+CPU = (("cpu", 4000),)
+
+
+def apply(*nodes: QuotaNode, deleted: tuple[tuple[str, int], ...] = ()) -> ApplyQuotas:
+    return ApplyQuotas(nodes, deleted)
+
+
+@pytest.fixture
+def talk() -> Talk:
+    talk = Talk()
+    talk.ask(1000, node("n1", cpu=16_000))
+    talk.ask(
+        1001, apply(QuotaNode("org", "root"), QuotaNode("team", "org"), QuotaNode("a", "team", CPU))
+    )
+    talk.ask(1002, allocate("a", cpu=3000))
+    return talk
+
+
+def names(talk: Talk) -> list[str]:
+    return [q.name for q in views.quotas(talk.state)]
+
+
+REFUSED = {
+    "a parent that is not there": (apply(QuotaNode("x", "nowhere")), "UNKNOWN_QUOTA"),
+    "a node above itself": (apply(QuotaNode("org", "a")), "QUOTA_CYCLE"),
+    "a circle of several changes": (apply(QuotaNode("org", "team"), QuotaNode("team", "org")), "QUOTA_CYCLE"),
+    "root under something": (apply(QuotaNode("root", "org")), "QUOTA_CYCLE"),
+    "to delete what is charged": (apply(deleted=(("a", -1),)), "QUOTA_IN_USE"),
+    "to delete what has nodes below": (apply(deleted=(("team", -1),)), "QUOTA_IN_USE"),
+    "to delete root": (apply(deleted=(("root", -1),)), "QUOTA_IN_USE"),
+    "to delete what is not there": (apply(deleted=(("x", -1),)), "UNKNOWN_QUOTA"),
+    "a parent that is deleted": (apply(QuotaNode("a", "team"), deleted=(("team", -1),)), "QUOTA_IN_USE"),
+    "another version": (apply(QuotaNode("a", "team", version=1)), "QUOTA_CHANGED"),
+    "what others deleted": (apply(deleted=(("a", 1),)), "QUOTA_CHANGED"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_it_is_refused_and_nothing_is_changed(talk, name):
+    command, code = REFUSED[name]
+    before = views.quotas(talk.state)
+    with_more = ApplyQuotas((QuotaNode("fine", "root"), *command.nodes), command.deleted)
+    assert code_of(talk.ask(2000, with_more)) == code
+    assert views.quotas(talk.state) == before
+
+
+def test_two_administrators_change_one_node_and_the_second_is_told(talk):
+    seen = there(views.quota(talk.state, "a")).version
+    one = QuotaNode("a", "team", (("cpu", 5000),), version=seen)
+    other = QuotaNode("a", "team", (("cpu", 6000),), version=seen)
+    assert talk.ask(2000, apply(one)).status == DONE
+    refused = talk.ask(2001, apply(other))
+    assert code_of(refused) == "QUOTA_CHANGED"
+    assert refused.rejection == Rejection(
+        "QUOTA_CHANGED", "version", "a", (("given", 2), ("version", 4))
+    )
+    assert dict(there(views.quota(talk.state, "a")).limits) == {"cpu": 5000}
+
+
+def test_a_subtree_moves_with_what_is_charged(talk):
+    tree = (QuotaNode("other", "root", (("cpu", 1000),)), QuotaNode("team", "other"))
+    assert talk.ask(2000, apply(*tree)).status == DONE
+    assert dict(there(views.quota(talk.state, "other")).used) == {"cpu": 3000}
+    assert dict(there(views.quota(talk.state, "org")).used) == {}
+    assert code_of(talk.ask(2001, allocate("a", cpu=1))) == "QUOTA_EXCEEDED", (
+        "it stands above a limit"
+    )
+    talk.ask(2002, Release(1, 1, "a"))
+    assert talk.ask(2003, allocate("a", cpu=1000)).status == GRANTED
+
+
+def test_limits_and_nominals_below_use_are_taken_and_nothing_more_is_granted(talk):
+    low = Allowance(nominal=(("cpu", 1000),), borrowing=(("cpu", 0),))
+    assert talk.ask(2000, apply(QuotaNode("a", "team", allowance=low))).status == DONE
+    assert code_of(talk.ask(2001, allocate("a", cpu=1))) == "QUOTA_EXCEEDED"
+    assert dict(there(views.quota(talk.state, "a")).borrowed) == {"cpu": 2000}
+
+
+def test_parents_and_children_come_and_go_in_one_change(talk):
+    made = (QuotaNode("leaf", "middle"), QuotaNode("middle", "top"), QuotaNode("top", "root"))
+    assert talk.ask(2000, apply(*made)).count == 3
+    assert [e.name for e in talk.happened(QuotaSet)] == ["top", "middle", "leaf"]
+    assert talk.ask(2001, apply(deleted=(("top", -1), ("leaf", -1), ("middle", -1)))).count == 3
+    assert [e.name for e in talk.happened(QuotaDeleted)] == ["leaf", "middle", "top"]
+
+
+def test_what_is_so_already_is_no_event(talk):
+    assert talk.ask(2000, apply(QuotaNode("a", "team", CPU))).count == 0
+    assert talk.happened(QuotaSet) == []
+
+
+def test_an_initial_tree_is_taken_once():
+    talk = Talk()
+    first, second = (ApplyQuotas((QuotaNode(name, "root"),), initial=True) for name in "ab")
+    talk.ask(1000, first)
+    talk.ask(1001, second)
+    assert names(talk) == ["root", "default", "a"]
+
+
+def test_an_initial_tree_leaves_a_group_alone_that_has_limits():
+    talk = Talk()
+    talk.ask(1000, quota("root", cpu=5000))
+    talk.ask(1001, ApplyQuotas((QuotaNode("a", "root"),), initial=True))
+    assert names(talk) == ["root", "default"]
+
+
+def test_a_tree_too_large_is_refused(talk, monkeypatch):
+    monkeypatch.setattr(quotas, "QUOTAS_MAX", 6)
+    many = [QuotaNode(f"t{at}", "root") for at in range(3)]
+    assert code_of(talk.ask(2000, apply(*many))) == "LIMIT_REACHED"
+
+
+def test_of_a_million_nodes_those_beyond_the_limit_leave_nothing_behind():
+    state, statuses, at_once = State.genesis(), [], 16_000
+    for index, first in enumerate(range(0, 6 * at_once, at_once), 1):
+        nodes = tuple(QuotaNode(f"t{at}", "root", CPU) for at in range(first, first + at_once))
+        before = state.quotas.count(), state.quotas.limit.nbytes
+        outcome = machine.apply(state, Entry(1000, "r1", (Asked(apply(*nodes)),)), index).outcomes[
+            0
+        ]
+        statuses.append(outcome.status)
+        if outcome.status != DONE:
+            assert code_of(outcome) == "LIMIT_REACHED"
+            assert (state.quotas.count(), state.quotas.limit.nbytes) == before
+    assert statuses == [DONE] * 4 + [REJECTED] * 2
+
+
+def test_nominals_whose_sum_does_not_fit_are_refused(talk):
+    most = Allowance(nominal=(("cpu", 1 << 59),))
+    nodes = [QuotaNode(f"t{at}", "root", allowance=most) for at in range(3)]
+    assert code_of(talk.ask(2000, apply(*nodes))) == "LIMIT_REACHED"
+
+
+def test_a_tree_too_deep_is_refused(talk):
+    line = [QuotaNode(f"t{at}", f"t{at - 1}" if at else "root") for at in range(32)]
+    assert code_of(talk.ask(2000, apply(*line))) == "LIMIT_REACHED"
+
+
+def test_unknown_agent_types_are_refused_where_default_says_so(talk):
+    talk.ask(2000, apply(QuotaNode("default", "root", allowance=Allowance(refuse_unknown=True))))
+    refused = talk.ask(2001, allocate("stranger", cpu=1))
+    assert refused.rejection == Rejection("UNKNOWN_QUOTA", "agent_type.unknown", "stranger")
+    assert talk.ask(2002, allocate("a", cpu=1)).status == GRANTED
+
+
+# -- agents and numbers ------------------------------------------------------------------------------
+
+
+def test_each_agent_holds_so_much_and_its_line_does_not_block_others(talk):
+    each = Allowance(agent_limits=(("cpu", 1000),))
+    talk.ask(2000, apply(QuotaNode("b", "root", allowance=each)))
+    for agent in ("b_1", "b_2"):
+        assert talk.ask(2001, allocate(agent, agent_type="b", cpu=1000)).status == GRANTED
+    waits = talk.ask(2002, allocate("b_1", agent_type="b", cpu=500, wait_ms=9000))
+    assert waits.status == QUEUED
+    assert waits.rejection is not None
+    numbers = (("asked.cpu", 500), ("limit.cpu", 1000), ("used.cpu", 1000))
+    assert waits.rejection == Rejection("QUOTA_EXCEEDED", "agent_id", "b", numbers)
+    assert talk.ask(2003, allocate("b_3", agent_type="b", cpu=500, wait_ms=9000)).status == GRANTED
+    held = next(a for a in views.allocations(talk.state, limit=9) if a.agent_id == "b_1")
+    talk.ask(2004, Release(held.allocation_id, held.token, "b_1"))
+    assert [g.agent_id for g in talk.happened(Granted)] == ["b_1"]
+
+
+def test_the_nearest_node_decides_what_an_agent_may_hold(talk):
+    everyone, these = (Allowance(agent_limits=(("cpu", amount),)) for amount in (1000, 2000))
+    tree = (QuotaNode("root", "", allowance=everyone), QuotaNode("b", "root", allowance=these))
+    talk.ask(2000, apply(*tree))
+    assert talk.ask(2001, allocate("b", cpu=2000)).status == GRANTED
+    assert code_of(talk.ask(2002, allocate("c", cpu=2000))) == "QUOTA_EXCEEDED"
+
+
+def test_so_many_allocations_at_a_time(talk):
+    rules = Allowance(allocations_max=3, agent_allocations_max=2)
+    talk.ask(2000, apply(QuotaNode("b", "root", allowance=rules)))
+    agents = ["b_1", "b_1", "b_1", "b_2", "b_3"]
+    told = [talk.ask(2001, allocate(who, agent_type="b", cpu=1)) for who in agents]
+    assert [one.status == GRANTED for one in told] == [True, True, False, True, False]
+    fields = [one.rejection.field for one in told if one.rejection]
+    assert fields == ["agent_id.count", "count"]
+
+
+def test_a_soft_quota_grants_and_says_so(talk):
+    rules = Allowance(agent_limits=(("cpu", 500),), allocations_max=0, soft=True)
+    talk.ask(2000, apply(QuotaNode("b", "root", (("cpu", 1000),), allowance=rules)))
+    assert talk.ask(2001, allocate("b", cpu=1500)).status == GRANTED
+    marks = [(e.rule, e.kind, e.limit, e.used) for e in talk.happened(QuotaPassed)]
+    assert marks == [
+        ("limit", "cpu", 1000, 1500),
+        ("allocations", "", 0, 1),
+        ("agent", "cpu", 500, 1500),
+    ]
+
+
+def test_a_weight_of_nothing_is_served_last(talk):
+    talk.ask(2000, apply(QuotaNode("b", "root", weight=0)))
+    talk.ask(2001, allocate("b", cpu=1000))
+    assert there(views.quota(talk.state, "b")).share_millionths > 10**12

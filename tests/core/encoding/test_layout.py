@@ -1,0 +1,176 @@
+"""Records as columns: what goes in comes out, whatever the names are."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftalloc.core.columnar import columns
+from raftalloc.core.columnar.columns import pack_numbers, unpack_column, unpack_numbers
+from raftalloc.core.encoding.fields import Strings
+from raftalloc.core.encoding.layout import Family, Layout
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import Constraint
+from raftalloc.core.model.quantities import Vector
+
+texts = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
+int64 = st.integers(-(1 << 63), (1 << 63) - 1)
+vectors = st.lists(st.tuples(texts, int64), max_size=4).map(tuple)
+pairs = st.lists(st.tuples(texts, texts), max_size=3).map(tuple)
+constraints = st.lists(
+    st.builds(
+        Constraint,
+        texts,
+        st.sampled_from(sorted(commands.OPERATOR_NAMES)),
+        st.lists(texts, max_size=3).map(tuple),
+    ),
+    max_size=3,
+).map(tuple)
+
+
+@dataclass(frozen=True, slots=True)
+class Everything:
+    """A field of each type that there is a layout for."""
+
+    number: int
+    flag: bool
+    text: str
+    vector: Vector
+    names: tuple[str, ...]
+    pairs: tuple[tuple[str, str], ...]
+    constraints: tuple[Constraint, ...] = ()
+
+
+everything = st.builds(
+    Everything,
+    int64,
+    st.booleans(),
+    texts,
+    vectors,
+    st.lists(texts, max_size=3).map(tuple),
+    pairs,
+    constraints,
+)
+
+
+@given(st.lists(everything, max_size=6))
+def test_records_come_back_as_they_were(records):
+    strings, layout = Strings(), Layout(Everything)
+    packed = layout.pack(records, strings)
+    assert layout.unpack(packed, strings.texts, len(records)) == records
+    assert len(strings.texts) == len(set(strings.texts)), "a text is written once"
+
+
+@given(st.lists(st.sampled_from([commands.Tick(), commands.Cordon("n"), commands.OpenSession()])))
+def test_records_of_several_types_keep_their_order(records):
+    family = Family((commands.Cordon, commands.Tick, commands.OpenSession))
+    strings = Strings()
+    packed = family.pack(records, strings)
+    assert family.unpack(packed, strings.texts) == records
+
+
+def test_a_field_of_a_type_without_layout_is_refused_at_once():
+    @dataclass(frozen=True)
+    class Odd:
+        where: complex
+
+    Odd.__annotations__["where"] = complex
+    with pytest.raises(KeyError):
+        Layout(Odd)
+
+
+@pytest.mark.parametrize("numbers", [[], [0, 0], [-1], [7]])
+def test_a_text_that_is_not_there_is_refused(numbers):
+    column = b"".join(n.to_bytes(8, "little", signed=True) for n in numbers)
+    with pytest.raises((ValueError, IndexError)):
+        Layout(commands.Cordon).unpack([column], ["n"], 1)
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        5,
+        [1, 2],
+        [-1, b"", b""],
+        [1, [0, 0], 1],
+        [1, -1, 1],
+        [1, 7, 1],
+        [1 << 40, 0, 0],
+        [1, b"\0" * 16, 1],
+        [1, 0, [0, b"123"]],
+    ],
+)
+def test_a_list_that_is_longer_or_shorter_than_it_says_is_refused(column):
+    quota = commands.SetQuota("q", "", (("cpu", 1),))
+    packed = Layout(commands.SetQuota).pack([quota], Strings())
+    packed[2] = column
+    with pytest.raises((ValueError, IndexError, TypeError)):
+        Layout(commands.SetQuota).unpack(packed, ["q", "", "cpu"], 1)
+
+
+near = st.builds(
+    lambda low, above: [low + each for each in above],
+    st.integers(-9, 9),
+    st.lists(st.integers(0, 1 << 33), max_size=80),
+)
+evenly = st.builds(
+    lambda first, step, count: [first + step * n for n in range(count)],
+    int64.filter(lambda n: abs(n) < 1 << 62),
+    st.integers(-(1 << 33), 1 << 33),
+    st.integers(0, 80),
+)
+one_off = st.builds(
+    lambda numbers, at: [n + (i == at) for i, n in enumerate(numbers)], evenly, st.integers(0, 80)
+)
+
+
+@given(
+    st.one_of(
+        st.lists(int64, max_size=80), near, evenly, one_off, st.lists(st.booleans(), max_size=80)
+    )
+)
+def test_a_column_is_the_same_bytes_whoever_writes_it(numbers):
+    """As a list or as an array, short or long; and comes back either way."""
+    packed = pack_numbers(numbers)
+    assert pack_numbers(np.array(numbers, np.int64)) == packed
+    if len(numbers) >= 2:
+        assert columns._pack_few(numbers) == columns._pack_many(np.array(numbers, np.int64))
+    assert unpack_numbers(packed, len(numbers)) == numbers
+    assert unpack_column(packed, len(numbers)).tolist() == numbers
+
+
+def test_a_column_that_says_little_is_short():
+    assert pack_numbers([7] * 1000) == 7
+    assert pack_numbers(range(5, 2005, 2)) == [5, 2]
+    assert pack_numbers([1000, 1002, 1001]) == [1000, b"\0\2\1"]
+    assert pack_numbers([0, 1 << 31, 5])[1][4:8] == b"\0\0\0\x80"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "2",
+        "2:",
+        "2:4:zone",
+        "-1:",
+        "1:4:zone",
+        "2:4:zone1:9",
+        "2:99:zone1:1",
+        "9999999999:",
+        "2:4:zone2:-1",
+        "٢:4:zone1:3",
+    ],
+)
+def test_a_constraint_that_is_damaged_or_new_is_refused(text):
+    commands_of = Layout(commands.Allocate)
+    strings = Strings()
+    packed = commands_of.pack(
+        [commands.Allocate("a", "a", "", 1, (), constraints=(Constraint("k", 3),))], strings
+    )
+    damaged = [text if one == "2:1:k1:3" else one for one in strings.texts]
+    with pytest.raises((ValueError, IndexError)):
+        commands_of.unpack(packed, damaged, 1)

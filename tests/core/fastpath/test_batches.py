@@ -1,0 +1,226 @@
+"""Batches: decided as columns, and nobody can tell: what the walks of `test_machine_stateful` rarely come to."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.core import settle
+from raftalloc.core.codec import entries
+from raftalloc.core.encoding.blocks import Asks
+from raftalloc.core.fastpath import kernel, quota_guard, runner
+from raftalloc.core.fastpath.kernel import KERNEL, Kernel, mark_of, run
+from raftalloc.core.fastpath.runner import going_together
+from raftalloc.core.machine import apply
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import (
+    Allocate,
+    Asked,
+    Cordon,
+    Entry,
+    Origin,
+    RegisterNode,
+    Release,
+    Uncordon,
+)
+from raftalloc.core.model.records import GRANTED
+from raftalloc.core.scheduler import admission
+from raftalloc.core.state import sessions
+from raftalloc.core.state.allocations import Leases
+from raftalloc.core.state.quotas import Quotas
+from raftalloc.core.state.root import State
+from tests.core.support.busy_walks import busy_walk
+from tests.core.support.choices import SeededDice
+from tests.core.support.commands import allocate
+from tests.core.support.rig import in_batches
+from tests.core.support.walk import Walk
+
+KNOWN = {
+    State: {
+        "asks", "budgets", "covered", "deadlines", "delegations", "fleet", "fragments", "freed", "hopeless", "index",
+        "kinds", "labelled", "leases", "names", "next_id", "now_ms", "possible", "preemptions", "profiles", "promises",
+        "queue", "quotas", "reservations", "rules_version", "sessions", "shares", "token", "weighed_version",
+        "workload",
+    },
+    Quotas: {
+        "_held_cells", "_places", "_rows", "_used_cells", "allocations", "allocations_max", "allowances", "below",
+        "children", "free_rows", "held", "holders", "implicit", "lending", "limit", "names", "parents", "past",
+        "soft", "used", "version", "versions", "weights", "overruns", "bursts", "bursting", "unchecked",
+        "adjustments",
+    },
+}  # fmt: skip
+"""Parts of the state that `core/fastpath/eligibility.py` has an answer for."""
+
+
+@pytest.mark.parametrize("part", KNOWN, ids=lambda part: part.__name__)
+def test_a_new_part_of_the_state_is_thought_of(part):
+    """Does it have a say in a plain Allocate or Release? Then `plain.is_plain` is to exclude it; then put it here."""
+    assert set(vars(part())) == KNOWN[part]
+
+
+def test_a_new_column_of_leases_is_thought_of():
+    """Must it be 0 for a lease that a batch may end (`plain.LEASE`), and is it 0 for one that a batch made (`bulk`)?"""
+    assert list(Leases().table.columns)[-1] == "replaces"
+    assert len(Leases().table.columns) == 31
+
+
+@pytest.fixture(params=[False, True], ids=["", "little at a time"])
+def bounds(request, monkeypatch):
+    """What one entry does by itself, and what a session remembers: as they are, and so little that it shows."""
+    if request.param:
+        monkeypatch.setattr(settle, "FIRED_MAX", 2)
+        monkeypatch.setattr(admission, "ADMITTED_MAX", 2)
+        monkeypatch.setattr(sessions, "WINDOW", 24)
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.usefixtures("bounds")
+def test_a_busy_fleet_is_the_same_in_batches(seed):
+    assert busy_walk(seed, 60, Walk.rush).rig.together > 60
+
+
+@pytest.mark.parametrize("seed", [2, 4])
+@pytest.mark.usefixtures("bounds")
+def test_renewals_are_the_same_in_batches(seed):
+    """Also where requests wait and windows are booked; rarely not as it should be, or twice."""
+    walk, dice = Walk(judged=False), SeededDice(seed)
+    walk.begin(dice)
+    walk.ask(dice, commands.OpenSession())
+    between = (
+        walk.burst, walk.burst, walk.rush, walk.reserve, walk.fleet, walk.limit, walk.pause, walk.until_due,
+        walk.hold, walk.again,
+    )  # fmt: skip
+    renewed = 0
+    for _ in range(80):
+        dice.pick(between)(dice)
+        walk.flush()
+        live, before = sorted(walk.world.live), walk.rig.together
+        for _ in range(dice.pick((9, 20, 40)) if live else 0):
+            grant = walk.world.live[dice.pick(live)].grant
+            token = grant.token + dice.pick([0] * 30 + [1])
+            extension_ms = dice.pick([0] * 30 + [500])
+            renew = commands.Renew(grant.allocation_id, token, grant.agent_id, extension_ms)
+            walk.batch.append(
+                Asked(renew, Origin("local") if dice.pick(range(20)) else walk.origin(dice))
+            )
+        walk.flush()
+        renewed += walk.rig.together - before
+    assert renewed > 60
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_fleet_of_many_nodes_is_filled_the_same_in_batches(seed, monkeypatch):
+    """So many that they stand in several leaves, which fill up and are spread anew; by compiled code as well.
+
+    And more different demands than are remembered. Between the entries some nodes change one by one, or others are
+    there, and now and then another kind is asked for.
+    """
+    monkeypatch.setattr(runner, "RANKED_MIN", 1)
+    compiled = Kernel()
+    assert compiled.load()
+    assert compiled.run is not None
+    dice, alone = SeededDice(seed), State.genesis()
+    ways = [(run, State.genesis()), (compiled.run, State.genesis())]
+    sizes = (1000, 4000, 16_000, 64_000)
+    fleet: list[commands.Command] = [
+        RegisterNode(
+            f"n{at}",
+            provider=False,
+            capacity=(("cpu", dice.pick(sizes)), ("disk", 500), ("memory", dice.pick(sizes))),
+        )
+        for at in range(300)
+    ]
+    fleet += [Cordon(f"n{at}") for at in range(0, 300, 41)]
+    fleet.append(commands.SetQuota("t", "root", (("cpu", 900_000),)))
+    # One waits for its quota, one for a node: beside them the others go on.
+    fleet.append(commands.SetQuota("poor", "root", (("cpu", 1),)))
+    fleet += [allocate("poor", cpu=1), allocate("poor", cpu=1, wait_ms=10**6)]
+    fleet += [allocate("z", disk=500, duration_ms=900), allocate("z", disk=500, wait_ms=10**6)]
+    held: list[Release] = []
+    asked = fleet
+    for index in range(1, 16):
+        entry = Entry(index, "r1", tuple(map(Asked, asked)))
+        applied = apply(alone, entry, index)
+        for loop, together in ways:
+            with in_batches(loop):
+                same = apply(together, Entry(index, "r1", Asks.of(entry.asked)), index)
+            assert entries.encode_events(same.happened) == entries.encode_events(applied.happened)
+            assert entries.encode_state(together) == entries.encode_state(alone)
+        granted = [outcome for outcome in applied.outcomes if outcome.status == GRANTED]
+        held += [
+            Release(outcome.subject + at, outcome.token + at, "a")
+            for outcome in granted
+            for at in range(outcome.count)
+        ]
+        asked = []
+        for _ in range(120):
+            if dice.pick((True, False, False)) and held:
+                asked.append(held.pop(dice.pick(range(len(held)))))
+                continue
+            demand = (
+                ("cpu", dice.pick((500, 1000, 2000, 3000))),
+                *([("disk", dice.pick((50, 100)))] if index % 4 == 3 else []),
+                ("memory", dice.pick((100, 200, 300, 400, 500, 700, 1000, 2000, 3000, 5000, 9000))),
+            )
+            count = dice.pick((1, 1, 1, 4))
+            asked.append(Allocate("a", "t", "", commands.LOW, demand, count=count))
+        asked += dice.pick(
+            (
+                [],
+                [Cordon(f"n{dice.pick(range(300))}")],
+                [Uncordon(f"n{at}") for at in range(0, 300, 41)],
+                [RegisterNode(f"more{index}", provider=False, capacity=(("cpu", 64_000),))],
+                [Allocate("a", "t", "", commands.LOW, (("memory", 10),), policy=commands.SPREAD)],
+            )
+        )
+    assert len(held) > 400
+
+
+def test_what_is_granted_in_batches_is_remembered_as_if_it_were_granted_one_by_one():
+    """With a half-life so short that its weights begin anew now and then."""
+    walk, dice = Walk(judged=False), SeededDice(5)
+    walk.begin(dice)
+    walk.ask(dice, commands.SetQueue(half_life_ms=20))
+    walk.ask(dice, commands.OpenSession())
+    for _ in range(20):
+        walk.rush(dice)
+        walk.pause(dice)
+    walk.flush()
+    assert walk.rig.together > 20
+    assert walk.rig.state.quotas.past.since_ms > 1_000_000
+
+
+def test_a_batch_that_is_asked_again_is_looked_at_once_in_a_while(monkeypatch):
+    """Each of its commands takes the general path: to look at all that are left each time would take minutes."""
+    KERNEL.load()
+    if KERNEL.run is None:
+        monkeypatch.setattr(KERNEL, "run", run)
+    looked_at = 0
+
+    def counted(state, run):
+        nonlocal looked_at
+        looked_at += len(run.releases)
+        return going_together(state, run)
+
+    monkeypatch.setattr(runner, "going_together", counted)
+    state, count = State.genesis(), 1000
+    register = RegisterNode("n1", provider=False, capacity=(("cpu", 1 << 40),))
+    opened = apply(state, Entry(1, "n1", [Asked(register), Asked(commands.OpenSession())]), 1)
+    session = opened.outcomes[-1].subject
+    request = allocate("a", cpu=1)
+    apply(state, Entry(2, "n1", [Asked(request)]), 2)  # from now on the quota of the agent is there
+    asked = [Asked(request, commands.Origin("local", session, at + 1)) for at in range(count)]
+    data = entries.encode_entry(Entry(2, "n1", asked))
+    first = apply(state, entries.decode_entry(data), 3)
+    assert looked_at == count
+    again = apply(state, entries.decode_entry(data), 4)
+    assert [each.subject for each in again.outcomes] == [each.subject for each in first.outcomes]
+    assert looked_at < 10 * count
+
+
+def test_compiled_code_of_another_version_is_told_from_this(monkeypatch):
+    """numba looks at the file of one function alone: what else it calls, and their numbers, must be in its name."""
+    before = mark_of((run, quota_guard.allowed))
+    assert mark_of((run, quota_guard.allowed)) == before
+    assert mark_of((run, kernel.placed)) != before
+    monkeypatch.setattr(quota_guard, "NO_LIMIT", 5)
+    assert mark_of((run, quota_guard.allowed)) != before

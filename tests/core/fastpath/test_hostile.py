@@ -1,0 +1,150 @@
+"""Batches of callers who mean no good, on a fleet so small that everything meets: the same as one by one.
+
+A batch reckons with all of its commands before it knows which are refused. An exception there would stop every replica.
+For a longer search: `HOSTILE_SEEDS=1000 ./scripts/test tests/core/fastpath/test_hostile.py`.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+
+import pytest
+
+from raftalloc.core.invariants import check
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import COUNT_MAX, Asked, Command, Origin, Release, Renew
+from raftalloc.core.model.events import Granted
+from raftalloc.core.model.periods import DAY, ROLLING
+from raftalloc.core.model.quantities import AMOUNT_MAX, DURATION_MS_MAX
+from raftalloc.core.model.quota_spec import PREEMPT, Allowance, Budget, QuotaNode
+from raftalloc.core.model.records import DONE, GRANTED, REJECTED
+from tests.core.fastpath.test_bounds import Twice
+from tests.core.fastpath.test_queue_guard import told
+from tests.core.fastpath.test_quota_guard import cpu, window
+from tests.core.support.choices import Dice, SeededDice
+from tests.core.support.commands import allocate, node, quota
+
+SEEDS = int(os.environ.get("HOSTILE_SEEDS", "30"))
+TREE = {"p": "root", "a": "p", "b": "p", "c": "root"}
+MIDNIGHT_MS = 86_400_000
+ALLOWANCES = (
+    *[Allowance()] * 8,
+    Allowance(cpu(3), lending=cpu(1)),
+    Allowance(cpu(AMOUNT_MAX), borrowing=cpu(AMOUNT_MAX)),
+    Allowance(agent_limits=cpu(4), allocations_max=9),
+    Allowance(agent_allocations_max=3, soft=True),
+    Allowance(budgets=(Budget("cpu", 30, DAY),)),
+    Allowance(budgets=(Budget("cpu", 100, ROLLING, 60_000, PREEMPT),)),
+)
+
+
+def beside_one_who_waits() -> tuple[Twice, Release]:
+    """By shares within a group, and owed a start."""
+    twice = Twice()
+    twice.ask(1, [node("n", cpu=8, memory=20), *(quota(*each) for each in TREE.items())])
+    held = twice.ask(1, [allocate("a", cpu=1), allocate("b", cpu=1, duration_ms=5000)]).outcomes[0]
+    twice.ask(1, [allocate("b", cpu=7, wait_ms=99_000)])
+    return twice, Release(held.subject, held.token, "a")
+
+
+def test_what_is_given_back_twice_counts_once_in_the_order():
+    twice, release = beside_one_who_waits()
+    outcomes = twice.ask(1, [release, release, allocate("c", memory=1)]).outcomes
+    assert [each.status for each in outcomes] == [DONE, REJECTED, GRANTED]
+
+
+def test_an_array_may_ask_for_more_than_int64_holds():
+    twice, _ = beside_one_who_waits()
+    assert (
+        twice.ask(1, [allocate("c", memory=AMOUNT_MAX, count=COUNT_MAX)]).outcomes[0].status
+        == REJECTED
+    )
+
+
+def request(dice: Dice) -> Command:
+    amount = dice.pick((1, 1, 1, 1, 2, 7, AMOUNT_MAX))
+    kinds = dice.pick(
+        (["cpu"], ["cpu"], ["memory"], ["cpu", "memory"], ["api_quota"], ["cpu", "disk"])
+    )
+    return replace(
+        allocate(dice.pick("ax")),
+        demand=tuple((kind, amount) for kind in kinds),
+        agent_type=dice.pick("aabbccpz"),
+        count=dice.pick((1, 1, 1, 1, 3, COUNT_MAX if amount == AMOUNT_MAX else 1)),
+        gang=dice.pick(range(9)) == 0,
+        priority=dice.pick((commands.MEDIUM,) * 4 + (commands.LOW, commands.HIGH)),
+        duration_ms=dice.pick((0, 1, 2000, 5000, 20_000, DURATION_MS_MAX)),
+        lease_ttl_ms=dice.pick((0, 0, 2000, DURATION_MS_MAX)),
+        wait_ms=dice.pick((0, 2000, 99_000)) * (amount > 1),
+    )
+
+
+def of_a_holder(dice: Dice, twice: Twice, granted: list[Granted]) -> Command:
+    """Also of what has ended, is another's, or is about to be granted."""
+    known = [(each.allocation_id, each.token, each.agent_id) for each in granted[-9:]]
+    ident, token, agent = dice.pick(
+        [*known, (twice.alone.next_id, twice.alone.token + 1, "a"), ((1 << 63) - 1, 1, "a")]
+    )
+    token, agent = dice.pick([(token, agent)] * 6 + [(1, agent), (token, "nobody")])
+    return Release(ident, token, agent) if dice.pick(range(4)) else Renew(ident, token, agent)
+
+
+def of_an_operator(dice: Dice, now_ms: int) -> Command:
+    name = dice.pick(list(TREE))
+    choices: tuple[Command, ...] = (
+        commands.ApplyQuotas(
+            (QuotaNode(name, TREE[name], dice.pick(((), cpu(6))), allowance=dice.pick(ALLOWANCES)),)
+        ),
+        commands.SetQueue(
+            order=dice.pick(commands.ORDERS),
+            backfill=dice.pick(commands.BACKFILLS),
+            half_life_ms=dice.pick((0, 0, 60_000)),
+        ),
+        commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0, grace_ms=1000),
+        window(now_ms + dice.pick((0, 1000)), name, cpu=2),
+        node(
+            "m",
+            cpu=dice.pick((3, 30)),
+            memory=dice.pick((20, AMOUNT_MAX)),
+            disk=dice.pick((0, 5)),
+        ),
+        commands.Cordon("m"),
+        commands.RemoveNode("m"),
+    )
+    return dice.pick(choices)
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_whatever_a_batch_asks_it_is_decided_as_one_by_one(seed: int):
+    dice, twice, now_ms = SeededDice(seed), Twice(), MIDNIGHT_MS - 6000
+    tree = tuple(
+        QuotaNode(name, above, allowance=dice.pick(ALLOWANCES)) for name, above in TREE.items()
+    )
+    fleet = [
+        node("n", cpu=8, memory=20),
+        node("m", cpu=6, disk=5),
+        node("api", provider=True, api_quota=9),
+    ]
+    session = (
+        twice.ask(now_ms, [commands.OpenSession(), *fleet, commands.ApplyQuotas(tree)])
+        .outcomes[0]
+        .subject
+    )
+    granted: list[Granted] = []
+    sequence = 9
+    for _ in range(20):
+        now_ms += dice.pick((0, 0, 1, 999, 1000, 2000, 60_000))
+        asked = [Asked(of_an_operator(dice, now_ms))] * dice.pick((0, 0, 1))
+        for _ in range(dice.pick((1, 4, 9))):
+            command = (
+                request(dice) if dice.pick(range(5)) < 3 else of_a_holder(dice, twice, granted)
+            )
+            sequence += 1
+            named = replace(Origin(), session=session, sequence=sequence - dice.pick((0, 0, 0, 3)))
+            asked += [Asked(command, dice.pick((Origin(), Origin(), named)))] * dice.pick(
+                (1, 1, 1, 2)
+            )
+        granted += told(twice.ask(now_ms, asked), Granted)
+    assert granted
+    assert check(twice.together) == []

@@ -1,0 +1,145 @@
+"""Job arrays whose members are decided together: nobody can tell, whatever comes between and however few fit."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.core.encoding.blocks import Asks
+from raftalloc.core.encoding.results import of_types
+from raftalloc.core.fastpath import runner
+from raftalloc.core.fastpath.job_arrays import wanted
+from raftalloc.core.machine import apply
+from raftalloc.core.model import commands, records
+from raftalloc.core.model.commands import COUNT_MAX, Asked, Entry, Origin
+from raftalloc.core.model.events import Ended, Granted
+from raftalloc.core.state.root import State
+from tests.core.fastpath.test_bounds import Twice
+from tests.core.support.busy_walks import busy_walk
+from tests.core.support.choices import Dice, SeededDice
+from tests.core.support.commands import allocate, node, provider, quota, vector
+from tests.core.support.rig import in_batches
+from tests.core.support.walk import Walk
+
+COUNTS = (1, 1, 1, 2, 3, 7, 12, 40)
+
+
+def crowd(walk: Walk, dice: Dice) -> None:
+    """Arrays among plain requests and releases; rarely one whose members wait, or that is not plain."""
+    live = sorted(walk.world.live)
+    for _ in range(dice.pick((1, 2, 5, 12))):
+        origin = walk.origin(dice)
+        if dice.pick((True, False)) and live:
+            grants = [walk.world.live[dice.pick(live)].grant for _ in range(dice.pick((1, 5, 20)))]
+            for grant in grants:
+                release = commands.Release(grant.allocation_id, grant.token, grant.agent_id)
+                walk.batch.append(Asked(release, Origin(grant.principal)))
+            continue
+        demand = vector({dice.pick(("cpu", "memory", "api_quota")): dice.pick((1, 50, 400))})
+        command = walk.allocate_command(
+            dice, demand=demand, gpu_models=(), constraints=(), count=dice.pick(COUNTS),
+            gang=not dice.pick(range(4)), policy=commands.BEST_FIT, protected=False, requeue=False,
+            wait_ms=dice.pick((0, 0, 0, 0, 0, 200)),
+        )  # fmt: skip
+        walk.batch.append(Asked(command, origin))
+        if origin.session or origin.key:
+            walk.done.append(walk.batch[-1])
+    walk.flush()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_arrays_in_a_busy_fleet_are_the_same_in_batches(seed):
+    """Where quotas and nodes are full some members start, or none; attempts are repeated."""
+    assert busy_walk(seed, 30, crowd).rig.together > 60
+
+
+@pytest.fixture
+def twice() -> Twice:
+    """With room for 50, of which one quota allows 20."""
+    both = Twice()
+    opened = both.ask(
+        1, [commands.OpenSession(), node("n1", cpu=30), node("n2", cpu=20), quota("few", cpu=20)]
+    )
+    assert opened.outcomes[0].subject == 1
+    return both
+
+
+@pytest.mark.parametrize("agent", ["few", "new"])
+@pytest.mark.parametrize("wait_ms", [0, 1000])
+@pytest.mark.parametrize("others", [0, 5])
+def test_of_an_array_that_is_too_large_those_start_that_fit(twice, agent, wait_ms, others):
+    """In a session: who asks again is told the same, also where the rest waits."""
+    array = allocate(agent, cpu=1, count=60, wait_ms=wait_ms)
+    between = [Asked(allocate("few", cpu=1, count=2))] * others
+    asked = [*between, Asked(array, Origin("local", 1, 1)), *between]
+    applied = twice.ask(2, asked)
+    fit = (20 if agent == "few" else 50) - 2 * others
+    granted = applied.outcomes[others]
+    assert (granted.status, granted.count) == (records.GRANTED, fit)
+    told = [event for event in of_types(applied.happened, Granted) if isinstance(event, Granted)]
+    assert [event.request_id for event in told].count(granted.subject) == fit
+    assert twice.alone.waiting_count() == (wait_ms > 0)
+    again = twice.ask(3, [*between, Asked(array, Origin("local", 1, 1))]).outcomes[-1]
+    assert (again.subject, again.count, again.replayed) == (granted.subject, fit, True)
+
+
+def test_members_of_many_arrays_go_together_up_to_as_many_as_one_may_have(monkeypatch):
+    """What is made ready for one run is bounded, whatever an entry asks."""
+    made: list[int] = []
+    decide = runner.decide
+
+    def watched(state, run):
+        made.append(len(run.releases))
+        return decide(state, run)
+
+    monkeypatch.setattr(runner, "decide", watched)
+    state = State.genesis()
+    apply(state, Entry(1, "r1", [Asked(node("n1", cpu=10**6)), Asked(allocate(cpu=1))]), 1)
+    asked = [Asked(allocate(cpu=1, count=COUNT_MAX // 4 - 1))] * 6
+    assert wanted(asked) == wanted(Asks.of(asked)) == 6 * (COUNT_MAX // 4 - 1)
+    with in_batches():
+        apply(state, Entry(2, "r1", Asks.of(asked)), 2)
+    assert state.live_count() == 1 + wanted(asked)
+    assert made == [COUNT_MAX - 4, COUNT_MAX // 2 - 2]
+
+
+@pytest.mark.parametrize("count", [20, 21, 50])
+@pytest.mark.parametrize("agent", ["few", "new", "old"])
+def test_of_a_gang_all_start_together_or_none(twice, agent, count):
+    """Where their quota is known they are counted first, and then decided as columns."""
+    twice.ask(2, [quota("old")] if agent == "old" else [])
+    granted = twice.ask(3, [allocate(agent, cpu=1, count=count, gang=True)]).outcomes[0]
+    assert granted.count == (0 if agent == "few" and count > 20 else count)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_gangs_at_the_edge_of_what_fits_are_the_same_in_batches(seed):
+    """The kernel must not stop half way: a gang that is counted wrongly would stop every replica."""
+    both, dice, now_ms = Twice(), SeededDice(seed), 1
+    live: dict[int, Granted] = {}
+    fleet: list[commands.Command] = [
+        node(f"n{at}", cpu=dice.pick((3, 5, 8, 13)), memory=dice.pick((4, 9, 20)))
+        for at in range(dice.pick((2, 5, 8)))
+    ]
+    fleet += [provider(f"p{at}", api_quota=dice.pick((3, 7, 11))) for at in range(2)]
+    fleet += [quota("team", cpu=dice.pick((6, 15, 40)))]
+    fleet += [quota(name, dice.pick(("team", "root")), cpu=dice.pick((5, 12, 30))) for name in "ab"]
+    both.ask(now_ms, fleet)
+    for _ in range(25):
+        now_ms += dice.pick((0, 0, 1, 5, 50))
+        kinds = dice.pick((("cpu",), ("memory",), ("cpu", "memory"), ("cpu", "api_quota")))
+        request = allocate(
+            dice.pick("ab"), **{kind: dice.pick((1, 1, 2, 3)) for kind in kinds},
+            count=dice.pick((2, 3, 5, 8, 13)), gang=dice.pick((True, True, True, False)),
+            duration_ms=dice.pick((0, 0, 20, 100)), wait_ms=dice.pick((0, 0, 1000)),
+            priority=dice.pick(commands.PRIORITIES),
+        )  # fmt: skip
+        asked: list[commands.Command] = [request]
+        if dice.pick((True, False)) and live:
+            grant = live[dice.pick(sorted(live))]
+            asked.append(commands.Release(grant.allocation_id, grant.token, grant.agent_id))
+        happened = both.ask(now_ms, asked).happened
+        for each in (one.event for one in happened):
+            if isinstance(each, Granted):
+                live[each.allocation_id] = each
+            elif isinstance(each, Ended):
+                del live[each.allocation_id]

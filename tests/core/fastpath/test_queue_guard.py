@@ -1,0 +1,206 @@
+"""Batches beside those who wait: decided as columns, and nobody can tell, whoever waits and for what."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.core.encoding.results import of_types
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import Asked
+from raftalloc.core.model.events import Granted, Promised, Unpromised
+from raftalloc.core.model.placement_spec import Terms
+from raftalloc.core.scheduler import admission
+from tests.core.fastpath.test_bounds import Twice
+from tests.core.support.choices import Dice, SeededDice
+from tests.core.support.commands import allocate, node, quota, vector
+from tests.core.support.walk import TYPES, Walk
+
+
+def crowd(walk: Walk, dice: Dice) -> None:
+    """Small requests, most of which fit, and what is given back; rarely one that is to wait."""
+    live = sorted(walk.world.live)
+    for _ in range(dice.pick((5, 12, 30))):
+        if dice.pick((True, False)) and live:
+            grant = walk.world.live[live.pop(dice.pick(range(len(live))))].grant
+            release = commands.Release(grant.allocation_id, grant.token, grant.agent_id)
+            walk.batch.append(Asked(release, commands.Origin(grant.principal)))
+            continue
+        demand = vector({dice.pick(("cpu", "memory", "api_quota")): dice.pick((1, 20, 300))})
+        command = walk.allocate_command(
+            dice, demand=demand, gpu_models=(), constraints=(), count=dice.pick((1, 1, 1, 1, 9)),
+            gang=dice.pick((True, False)), policy=commands.BEST_FIT, protected=False, requeue=False,
+            wait_ms=dice.pick((0, 0, 0, 0, 0, 600_000)),
+        )  # fmt: skip
+        walk.batch.append(Asked(command))
+    walk.flush()
+
+
+def large(walk: Walk, dice: Dice) -> None:
+    """One that waits for much, for long."""
+    demand = vector({"cpu": dice.pick((2000, 3900, 4000)), "memory": dice.pick((500, 2000))})
+    walk.ask(dice, walk.allocate_command(dice, demand=demand, gpu_models=(), wait_ms=600_000))
+
+
+def over_quota(walk: Walk, dice: Dice) -> None:
+    """A team that has used up what it may."""
+    name = dice.pick(TYPES)
+    walk.ask(dice, commands.SetQuota(name, "", vector({"cpu": 10})))
+    walk.ask(dice, allocate(name, cpu=30, wait_ms=600_000))
+
+
+@pytest.mark.parametrize("order", [commands.FIFO, commands.PRIORITY_WITH_FAIRSHARE])
+@pytest.mark.parametrize("seed", [7, 8])
+def test_others_go_on_in_batches_beside_those_who_wait(seed, order):
+    walk, dice = Walk(judged=False), SeededDice(seed)
+    walk.begin(dice)
+    walk.ask(dice, commands.SetQueue(order=order))
+    between = (large, over_quota, Walk.fleet, Walk.pause, Walk.until_due, Walk.hold, Walk.burst)
+    beside = 0
+    for _ in range(40):
+        before, waits = walk.rig.together, walk.rig.state.waiting_count()
+        crowd(walk, dice)
+        if waits:
+            beside += walk.rig.together - before
+        if dice.pick((True, False)):
+            dice.pick(between)(walk, dice)
+            walk.flush()
+    assert beside > 40
+
+
+@pytest.fixture
+def twice() -> Twice:
+    return Twice()
+
+
+def told(applied, what):
+    return list(of_types(applied.happened, what))
+
+
+def release(outcome, agent="a"):
+    return commands.Release(outcome.subject, outcome.token, agent)
+
+
+def stir(twice, at_ms):
+    """Who has just come to wait is looked at when the next is given back; before, nothing goes together."""
+    node_id = f"stirred{at_ms}"
+    held = twice.ask(at_ms, [node(node_id, disk=1), allocate("s", disk=1)]).outcomes[1]
+    twice.ask(at_ms, [release(held, "s")])
+    assert not twice.together.queue.lines.unknown().any()
+
+
+def test_what_a_quota_gets_back_starts_who_waits_for_it(twice):
+    held = twice.ask(
+        1, [node("n1", cpu=100), quota("few", cpu=2), *[allocate("few", cpu=1)] * 2]
+    ).outcomes[2:]
+    twice.ask(2, [allocate("few", cpu=1, wait_ms=1000)])
+    between = [allocate("b", cpu=1)] * 5
+    applied = twice.ask(3, [*between, release(held[0], "few"), *between])
+    assert len(told(applied, Granted)) == 11
+    assert twice.together.waiting_count() == 0
+
+
+def test_what_is_promised_is_left_to_who_waits_for_it(twice):
+    """The fuller of two nodes would be taken first."""
+    running = [allocate(cpu=4, duration_ms=1000)]
+    twice.ask(1, [node("n1", cpu=10), *running, node("n2", cpu=8), allocate(cpu=10, wait_ms=9000)])
+    promised = twice.ask(2, [allocate(cpu=1)])
+    assert told(promised, Promised)
+    stir(twice, 2)
+    granted = told(twice.ask(3, [allocate(cpu=1)] * 6), Granted)
+    assert {event.node_id for event in granted} == {"n2"}
+    twice.ask(1001, [])
+    assert twice.together.waiting_count() == 0
+
+
+def promised(twice, *waits):
+    """On n1, of whose 10 cores 4 are free again at 1000; n2 is too small for who waits. Both have 6 free now."""
+    running = allocate("x", cpu=4, duration_ms=999)
+    fleet = [node("n1", cpu=10), running, node("n2", cpu=6), node("n3", disk=9)]
+    twice.ask(1, [*fleet, *waits])
+    made = twice.ask(2, [allocate("a", disk=1)])
+    assert len(told(made, Promised)) == len(waits)
+    stir(twice, 2)
+
+
+def nodes_of(applied):
+    return [event.node_id for event in told(applied, Granted)]
+
+
+def test_beside_a_promise_goes_what_it_leaves(twice):
+    """And what is over by then takes nothing of that."""
+    promised(twice, allocate("a", cpu=7, wait_ms=9000))
+    short, long = allocate("a", cpu=1, duration_ms=500), allocate("a", cpu=1)
+    assert nodes_of(twice.ask(3, [short, short, *[long] * 6])) == ["n1"] * 5 + ["n2"] * 3
+
+
+def test_who_stands_before_the_holder_of_a_promise_goes_where_it_likes(twice):
+    promised(twice, allocate("a", cpu=7, wait_ms=9000))
+    urgent = allocate("a", cpu=1, priority=commands.CRITICAL)
+    assert nodes_of(twice.ask(3, [urgent] * 5)) == ["n1"] * 5
+
+
+def test_a_promise_that_is_over_takes_nothing_of_what_is_promised_behind_it(twice):
+    first = allocate("a", cpu=7, duration_ms=500, wait_ms=9000)
+    promised(twice, first, allocate("a", cpu=8, wait_ms=9000))
+    assert nodes_of(twice.ask(3, [allocate("a", cpu=1)] * 4)) == ["n1"] * 2 + ["n2"] * 2
+
+
+def test_as_soon_as_anything_ends_a_start_is_looked_for(twice):
+    labelled = Terms(labels=(("team", "red"),))
+    twice.ask(
+        1, [node("n1", cpu=10), allocate(cpu=1), allocate(cpu=10, wait_ms=9000, terms=labelled)]
+    )
+    stir(twice, 2)
+    asked = [allocate(cpu=1), allocate(cpu=1, duration_ms=500), *[allocate(cpu=1)] * 3]
+    assert told(twice.ask(2, asked), Unpromised)
+
+
+def test_there_is_hope_again_where_one_without_an_end_has_gone(twice):
+    running = [allocate(cpu=4), allocate(cpu=3, duration_ms=1000)]
+    endless = twice.ask(1, [node("n1", cpu=10), *running, node("n2", memory=99)]).outcomes[1]
+    twice.ask(2, [allocate(cpu=10, wait_ms=9000)])
+    assert not told(twice.ask(3, [allocate(memory=1)]), Promised)
+    stir(twice, 3)
+    asked = [allocate(memory=1), release(endless), *[allocate(memory=1)] * 3]
+    assert told(twice.ask(4, asked), Promised)
+
+
+def test_who_falls_behind_by_what_it_is_granted_lets_others_past(twice):
+    """What was promised to it is then in the way of others no more."""
+    calls = node("p1", provider=True, api_quota=1000)
+    twice.ask(
+        1,
+        [
+            calls,
+            node("n1", cpu=10),
+            allocate("x", cpu=4, duration_ms=1000),
+            allocate("b", api_quota=100),
+        ],
+    )
+    twice.ask(2, [allocate("a", cpu=10, wait_ms=9000)])
+    twice.ask(3, [allocate("b", cpu=5, wait_ms=9000)])
+    assert twice.together.waiting_count() == 2
+    stir(twice, 4)
+    twice.ask(4, [allocate("a", api_quota=50, priority=commands.CRITICAL)] * 6)
+    assert twice.together.waiting_count() == 1
+
+
+def test_who_is_yet_to_be_looked_at_is_not_passed(twice, monkeypatch):
+    monkeypatch.setattr(admission, "ADMITTED_MAX", 2)
+    held = twice.ask(1, [node("n1", cpu=10), allocate(cpu=10)]).outcomes[1]
+    twice.ask(2, [allocate("b", cpu=1, wait_ms=1000)] * 9)
+    twice.ask(3, [release(held), *[allocate("c", cpu=1)] * 6])
+    assert twice.together.live_count() == 10
+
+
+@pytest.mark.parametrize("given_back", [False, True])
+def test_a_start_is_promised_as_soon_as_shares_put_somebody_behind(twice, given_back):
+    """Before, those who ask stand before who waits, and owe nothing."""
+    fleet = [node("n1", cpu=10), node("n2", memory=100), allocate("x", cpu=4, duration_ms=1000)]
+    held = twice.ask(1, [*fleet, allocate("large", memory=10)]).outcomes[-1]
+    twice.ask(2, [allocate("large", cpu=10, wait_ms=9000)])
+    stir(twice, 2)
+    asked = [allocate("small", memory=1 if given_back else 3)] * 3
+    assert not told(twice.ask(3, asked), Promised)
+    asked = [release(held, "large"), *asked] if given_back else asked
+    assert told(twice.ask(4, asked), Promised)

@@ -1,0 +1,380 @@
+"""Rejection codes, fields and subjects. Wording is in rejection_wording.json; update it with `--rewrite`."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftalloc.core.decide import admin, idempotency, reservations
+from raftalloc.core.model import commands, rejections
+from raftalloc.core.model.commands import Asked, Constraint, Origin, ReturnBudget
+from raftalloc.core.model.events import Refused
+from raftalloc.core.model.quota_spec import Allowance, Budget, QuotaNode
+from raftalloc.core.model.records import REJECTED
+from raftalloc.core.model.rejections import CODES, Rejection, describe, remedy_of
+from raftalloc.core.scheduler import admission
+from raftalloc.core.state import queue
+from tests.core.support.choices import SeededDice
+from tests.core.support.commands import Talk, allocate, node, provider, quota, reserve
+from tests.core.support.walk import Walk
+
+
+@pytest.fixture(autouse=True)
+def _no_dashes(monkeypatch):
+    """A number that a sentence wants and a refusal does not give is an error here."""
+
+    def missing(self, key):
+        raise AssertionError(f"no number for {key}")
+
+    monkeypatch.setattr(rejections._Placeholders, "__missing__", missing)
+
+
+@pytest.fixture
+def talk():
+    """A small fleet with one allocation (1, token 1), a window ahead (2) and a session (3)."""
+    talk = Talk()
+    talk.rig.judged = False
+    talk.ask(1000, node("n1", ("T4", "A100"), cpu=4000, memory=1024), node("n2", memory=8192))
+    talk.ask(1000, provider("p", api_quota=1000), quota("q", cpu=500), quota("r", "q"))
+    talk.ask(1000, allocate("a", cpu=1000, lease_ttl_ms=60_000))
+    talk.ask(1000, reserve("a", cpu=2000, start_ms=5000, duration_ms=1000), commands.OpenSession())
+    return talk
+
+
+@pytest.fixture
+def check_wording(request):
+    path = Path(__file__).with_name("rejection_wording.json")
+
+    def check(name, rejection):
+        expected = json.loads(path.read_text(encoding="utf-8"))
+        actual = [describe(rejection), remedy_of(rejection)]
+        if request.config.getoption("--rewrite"):
+            expected[name] = actual
+            path.write_text(json.dumps(expected, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+        assert actual == expected[name]
+
+    return check
+
+
+BUDGET = Allowance(budgets=(Budget("cpu", 9_000_000),))
+EAST = (Constraint("zone", commands.IN, ("east",)),)
+
+
+def apply(*nodes: QuotaNode, **more: Any) -> commands.ApplyQuotas:
+    return commands.ApplyQuotas(nodes, **more)
+
+
+CASES = {
+    "QUOTA_CHANGED": (
+        apply(QuotaNode("q", "root", version=7)),
+        ("version", "q"),
+    ),
+    "QUOTA_EXCEEDED": (
+        allocate("q", cpu=501),
+        ("resources.cpu", "q"),
+    ),
+    "NO_CAPACITY": (
+        allocate("a", cpu=3500),
+        ("resources.cpu", "cpu"),
+    ),
+    "UNSATISFIABLE": (
+        allocate("a", memory=9216),
+        ("resources.memory", "memory"),
+    ),
+    "UNSATISFIABLE constraints": (
+        allocate("a", cpu=100, constraints=EAST),
+        ("constraints", "cpu"),
+    ),
+    "UNSATISFIABLE gpu_models": (
+        allocate("a", gpu=2000, gpu_models=("T4",)),
+        ("gpu_models", "gpu"),
+    ),
+    "UNSATISFIABLE count": (
+        allocate("a", cpu=2000, count=3, gang=True),
+        ("count", ""),
+    ),
+    "UNSATISFIABLE count of a provider": (
+        allocate("a", api_quota=400, count=3, gang=True),
+        ("count", ""),
+    ),
+    "UNSATISFIABLE resources": (
+        allocate("a", cpu=100, memory=2048),
+        ("resources", ""),
+    ),
+    "UNKNOWN_KIND": (allocate("a", disk__nvme=1), ("resources.disk.nvme", "disk.nvme")),
+    "WRONG_SCOPE": (node("n3", api_quota=5), ("capacity.api_quota", "api_quota")),
+    "WRONG_SCOPE of a row": (provider("n1", api_quota=5), ("provider", "n1")),
+    "UNKNOWN_ALLOCATION": (
+        commands.Release(99, 1, "a"),
+        ("allocation_id", "99"),
+    ),
+    "UNKNOWN_ALLOCATION of a request": (
+        commands.Cancel(99, "a"),
+        ("request_id", "99"),
+    ),
+    "STALE_TOKEN": (commands.Renew(1, 9, "a"), ("fencing_token", "1")),
+    "WRONG_OWNER": (
+        commands.Renew(1, 1, "b"),
+        ("agent_id", "allocation 1"),
+    ),
+    "NOT_WAITING": (commands.Cancel(1, "a"), ("request_id", "1")),
+    "UNKNOWN_NODE": (commands.Cordon("n9"), ("node_id", "n9")),
+    "NODE_IN_USE": (commands.RemoveNode("n1"), ("node_id", "n1")),
+    "UNKNOWN_QUOTA": (commands.DeleteQuota("x"), ("agent_type", "x")),
+    "UNKNOWN_QUOTA as parent": (commands.SetQuota("x", "y", ()), ("parent", "y")),
+    "QUOTA_IN_USE": (
+        commands.DeleteQuota("a"),
+        ("agent_type", "a"),
+    ),
+    "QUOTA_IN_USE of root": (
+        commands.DeleteQuota("root"),
+        ("agent_type", "root"),
+    ),
+    "QUOTA_CYCLE": (commands.SetQuota("q", "r", ()), ("parent", "q")),
+    "QUOTA_CYCLE of root": (
+        commands.SetQuota("root", "q", ()),
+        ("parent", "root"),
+    ),
+    "UNKNOWN_RESERVATION": (commands.CancelReservation(99), ("id", "99")),
+    "UNKNOWN_RESERVATION of a draw": (
+        allocate("a", cpu=1, reservation_id=99),
+        ("reservation_id", "99"),
+    ),
+    "RESERVATION_NOT_OPEN": (
+        allocate("a", cpu=1, reservation_id=2),
+        ("reservation_id", "2"),
+    ),
+    "WINDOW_PAST": (
+        reserve("a", cpu=1, start_ms=900, duration_ms=1),
+        ("start_ms", ""),
+    ),
+    "RULES_UNKNOWN": (
+        commands.SwitchRules(0),
+        ("version", "0"),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_refusal_is_a_sentence_with_its_numbers(talk, check_wording, name):
+    command, expected = CASES[name]
+    refused = talk.ask(1000, command)
+    assert refused.status == REJECTED
+    assert refused.rejection.code == name.split()[0]
+    assert (refused.rejection.field, refused.rejection.subject) == expected
+    check_wording(name, refused.rejection)
+    assert talk.happened(Refused)[0].numbers == refused.rejection.numbers
+
+
+LATER: dict[str, tuple[list[Any], int, tuple[str, str]]] = {
+    "ALREADY_ENDED": (
+        [commands.Release(1, 1, "a"), commands.Renew(1, 1, "a")],
+        1001,
+        ("allocation_id", "1"),
+    ),
+    "LEASE_EXPIRED": (
+        [commands.Tick(), commands.Renew(1, 1, "a")],
+        90_000,
+        ("allocation_id", "1"),
+    ),
+    "NO_LEASE": (
+        [allocate("b", cpu=1), commands.Renew(4, 2, "b")],
+        1001,
+        ("allocation_id", "4"),
+    ),
+    "NOT_RESIZABLE": (
+        [allocate("b", cpu=1), commands.Resize(4, 2, "b", (("api_quota", 1),))],
+        1001,
+        ("resources", "4"),
+    ),
+    "NOT_MIGRATABLE": (
+        [allocate("b", api_quota=1), commands.Migrate(4)],
+        1001,
+        ("allocation_id", "4"),
+    ),
+    "NODE_STATE": (
+        [commands.MarkLost("n1"), commands.Cordon("n1")],
+        1001,
+        ("node_id", "n1"),
+    ),
+    "NODE_STATE of a draw": (
+        [commands.Drain("n1"), allocate("a", cpu=1, reservation_id=2)],
+        5000,
+        ("reservation_id", "n1"),
+    ),
+    "RESERVATION_EXHAUSTED": (
+        [commands.Tick(), allocate("a", cpu=700, count=3, reservation_id=2)],
+        5000,
+        ("resources.cpu", "2"),
+    ),
+    "RESERVATION_EXHAUSTED of another kind": (
+        [commands.Tick(), allocate("a", gpu=500, reservation_id=2)],
+        5000,
+        ("resources.gpu", "2"),
+    ),
+    "NO_CAPACITY gpu_models": (
+        [allocate("b", gpu=1000, gpu_models=("A100",)), allocate("b", gpu=300, gpu_models=("A100",))],
+        1001,
+        ("gpu_models", "gpu"),
+    ),
+    "NO_CAPACITY count": (
+        [allocate("b", cpu=2000, duration_ms=9), allocate("b", cpu=1000, count=2, gang=True, duration_ms=9)],
+        1001,
+        ("count", ""),
+    ),
+    "NO_CAPACITY duration_ms": (
+        [commands.Tick(), allocate("b", cpu=2000)],
+        1001,
+        ("duration_ms", ""),
+    ),
+    "NO_CAPACITY extension_ms": (
+        [allocate("b", cpu=1000, duration_ms=4000), reserve("b", cpu=1000, start_ms=5500, duration_ms=9),
+         commands.Renew(4, 2, "b", 5000)],
+        1001,
+        ("extension_ms", "cpu"),
+    ),
+    "NO_CAPACITY resources": (
+        [allocate("b", memory=1000, cpu=100), allocate("b", memory=1000, cpu=100)],
+        1001,
+        ("resources", ""),
+    ),
+    "KEY_EXPIRED": (
+        [commands.Tick(), Asked(commands.Tick(), Origin("local", 99, 1))],
+        1001,
+        ("idempotency.session", ""),
+    ),
+    "KEY_REUSED": (
+        [Asked(commands.Tick(), Origin(key="k")), Asked(commands.Cordon("n1"), Origin(key="k"))],
+        1001,
+        ("idempotency", ""),
+    ),
+    "UNKNOWN_DELEGATION": ([ReturnBudget(9)], 1001, ("delegation_id", "9")),
+    "BUDGET_EXCEEDED": (
+        [apply(QuotaNode("q", "root", allowance=BUDGET)), allocate("q", cpu=1500, duration_ms=7_200_000)],
+        1001,
+        ("duration_ms", "q"),
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", LATER)
+def test_a_refusal_after_something_else_is_one_too(talk, check_wording, name):
+    asked, at_ms, expected = LATER[name]
+    refused = talk.ask(at_ms, *asked)
+    assert refused.status == REJECTED
+    assert refused.rejection.code == name.split()[0]
+    assert (refused.rejection.field, refused.rejection.subject) == expected
+    check_wording(name, refused.rejection)
+
+
+LIMITS = {
+    "kinds": (admin, "KINDS_MAX", 9, node("n3", disk__x=1), ("capacity", "kinds")),
+    "nodes": (admin, "ROWS_MAX", 3, node("n3", cpu=1), ("node_id", "nodes")),
+    "quotas": (admin, "QUOTAS_MAX", 2, quota("new"), ("agent_type", "quotas")),
+    "quotas by a request": (admission, "QUOTAS_MAX", 2, allocate("new", cpu=1), ("agent_type", "quotas")),
+    "levels of quotas": (admin, "QUOTA_DEPTH_MAX", 1, quota("new"), ("parent", "levels of quotas")),
+    "sessions": (admin, "SESSIONS_MAX", 1, commands.OpenSession(), ("session", "sessions")),
+    "waiting requests": (
+        queue, "WAITING_MAX", 0, allocate("a", cpu=3500, wait_ms=9), ("wait_ms", "waiting requests"),
+    ),
+    "reservations": (
+        reservations, "RESERVATIONS_MAX", 1, reserve("a", cpu=1, start_ms=9000, duration_ms=1),
+        ("workflow_id", "reservations"),
+    ),
+    "cpu": (admin, "FLEET_AMOUNT_MAX", 6000, node("n3", cpu=3000), ("capacity.cpu", "cpu")),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", LIMITS)
+def test_every_limit_says_what_it_is(talk, check_wording, name, monkeypatch):
+    module, limit, value, command, expected = LIMITS[name]
+    monkeypatch.setattr(module, limit, value)
+    refused = talk.ask(1000, command)
+    assert refused.rejection.code == "LIMIT_REACHED"
+    assert (refused.rejection.field, refused.rejection.subject) == expected
+    check_wording(f"LIMIT_REACHED {name}", refused.rejection)
+
+
+def test_exhausted_keys_say_how_many_there_may_be(talk, check_wording, monkeypatch):
+    monkeypatch.setattr(idempotency, "KEYS_MAX", 0)
+    refused = talk.ask(1000, Asked(commands.Tick(), Origin(key="k")))
+    assert refused.rejection == Rejection("KEYS_EXHAUSTED", "idempotency.key", "", (("limit", 0),))
+    check_wording("KEYS_EXHAUSTED", refused.rejection)
+
+
+def test_every_code_is_shown_here():
+    shown = {name.split()[0] for name in (*CASES, *LATER)} | {"LIMIT_REACHED", "KEYS_EXHAUSTED"}
+    assert shown == set(CODES)
+
+
+@pytest.mark.parametrize("code", CODES)
+def test_every_code_has_a_remedy(code):
+    assert remedy_of(Rejection(code))
+
+
+@pytest.mark.parametrize(
+    ("rejection", "waiting_helps"),
+    [
+        (Rejection("QUOTA_EXCEEDED"), True),
+        (Rejection("NO_CAPACITY", "duration_ms"), True),
+        (Rejection("UNSATISFIABLE"), False),
+        (Rejection("UNKNOWN_NODE"), False),
+    ],
+)
+def test_only_who_has_a_wait_and_would_be_helped_is_told_to_wait(rejection, waiting_helps):
+    assert "wait" not in remedy_of(rejection)
+    told = remedy_of(rejection, may_wait=True)
+    assert ("`wait`" in told) == waiting_helps
+    assert told.endswith(remedy_of(rejection))
+
+
+@pytest.mark.parametrize("wait_ms", [0, 60_000])
+def test_nobody_is_told_to_wait_for_more_than_a_quota_ever_allows(talk, wait_ms):
+    talk.ask(1000, quota("a", cpu=2000))
+    request = allocate("a", cpu=2001, wait_ms=wait_ms)
+    refused = talk.ask(1000, request).rejection
+    assert "wait" not in remedy_of(refused, may_wait=True)
+    assert "release" not in remedy_of(refused)
+    refused = talk.ask(1000, allocate("a", cpu=2000)).rejection
+    assert "`wait`" in remedy_of(refused, may_wait=True)
+    spent = Rejection("BUDGET_EXCEEDED", numbers=(("asked_time.cpu", 2), ("budget_time.cpu", 1)))
+    assert "wait" not in remedy_of(spent, may_wait=True)
+
+
+def test_whatever_is_refused_on_a_walk_is_a_sentence():
+    walk, dice = Walk(judged=False), SeededDice(11)
+    walk.begin(dice)
+    told: list[str] = []
+    follow = walk.rig.audit.follow
+
+    def listen(entry, applied):
+        follow(entry, applied)
+        told.extend(describe(o.rejection) for o in applied.outcomes if o.rejection)
+
+    walk.rig.audit.follow = listen  # type: ignore[method-assign]  # to look over its shoulder
+    for _ in range(150):
+        walk.step(dice)
+    assert len(told) > 30
+    assert not [sentence for sentence in told if "{" in sentence]
+
+
+def test_every_code_has_exactly_one_spec():
+    constants = [name for name, value in vars(rejections).items() if name == value]
+    assert sorted(spec.code for spec in rejections.SPECS) == sorted(constants)
+
+
+def test_counts_are_not_scaled_when_a_quota_is_named_after_a_resource_kind():
+    numbers = (("asked", 1), ("limit", 2), ("used", 2))
+    gpu, team = (
+        describe(Rejection("QUOTA_EXCEEDED", "count", name, numbers)) for name in ("gpu", "team")
+    )
+    assert gpu == team.replace("team", "gpu")
+
+
+def test_a_number_by_its_name():
+    rejection = Rejection("WINDOW_PAST", numbers=(("late_ms", 7),))
+    assert rejection.number("late_ms") == 7
+    assert rejection.number("early_ms") == 0

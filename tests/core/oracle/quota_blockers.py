@@ -1,0 +1,140 @@
+"""The part of the verifier of certificates that knows quotas: by the words of docs/quotas.md and of Kueue's formulas.
+
+It reads views alone, and computes everything anew: what is charged where, what is own, lent and borrowed, what agents
+hold. Each rule of each node from the leaf up is one inequality, `asked <= left`, and no rule says anything of another.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from raftalloc.core.model.commands import Allocate
+from raftalloc.core.model.quota_spec import NO_COUNT
+from raftalloc.core.model.records import Quota
+from raftalloc.core.query import views
+from raftalloc.core.state.root import State
+from tests.core.oracle.budgets import LONGEST_MS
+from tests.core.oracle.quota_spec import Forest
+
+
+@dataclass
+class Rule:
+    """One rule of one node, by its name in a certificate. kind: '' where allocations are counted."""
+
+    name: str
+    quota: str
+    kind: str
+    asked: int
+    left: int
+    raised: bool = False
+
+
+class Tree:
+    """The quotas of a state, as a request meets them."""
+
+    def __init__(self, state: State, request: Allocate) -> None:
+        self.request = request
+        self.known = {quota.name: quota for quota in views.quotas(state, with_implicit=True)}
+        self.leaf = request.agent_type if request.agent_type in self.known else "default"
+        self.chain = list(self.above(self.leaf))
+        self.allocations = views.allocations(state, limit=1 << 30)
+        self.windows = {each.reservation_id: each for each in views.reservations(state)}
+
+    def above(self, name: str) -> Iterator[str]:
+        """A node and its ancestors."""
+        while name:
+            yield name
+            name = self.known[name].parent
+
+    def rules(self, members: int) -> Iterator[Rule]:
+        """Every rule on the way up, but those of soft nodes."""
+        for quota in (self.known[name] for name in self.chain):
+            used, limits = dict(quota.used), dict(quota.limits)
+            for kind, amount in self.request.demand:
+                if kind in limits and not quota.allowance.soft:
+                    left = limits[kind] - used.get(kind, 0)
+                    yield Rule("limit", quota.name, kind, amount * members, left)
+        for kind, amount in self.request.demand:
+            for name, left in self.lent(kind):
+                yield Rule("borrowing", name, kind, amount * members, left)
+        for quota in (self.known[name] for name in self.chain):
+            most = quota.allowance.allocations_max
+            if most != NO_COUNT and not quota.allowance.soft:
+                yield Rule("allocations", quota.name, "", members, most - quota.allocations)
+        yield from self.of_agent(members)
+        for quota in (self.known[name] for name in self.chain):
+            for use in quota.budgets if not quota.allowance.soft else ():
+                kind, longest = use.budget.kind, LONGEST_MS[use.budget.period]
+                asked = dict(self.request.demand).get(kind, 0) * members
+                span_ms = min(self.request.duration_ms or 1, longest)
+                if asked:
+                    seconds = -(-asked * span_ms // 1000)
+                    yield Rule("budget", quota.name, kind, seconds, use.left)
+
+    def lent(self, kind: str) -> Iterator[tuple[str, int]]:
+        """(node, what the leaf could have by the rule of that node alone), by resource_node.go of Kueue."""
+        forest, names = self.forest(kind)
+        own = 0
+        for name in self.chain:
+            row = names.index(name)
+            one, used, local = forest.nodes[row], forest.usage(row), forest.local(row)
+            if name == "root":
+                if one.nominal is not None:
+                    yield name, forest.quota(row) - used + own
+                return
+            own += max(0, local - used)
+            if one.borrowing is not None:
+                stored = forest.quota(row) - local
+                yield name, stored - max(0, used - local) + one.borrowing + own
+
+    def forest(self, kind: str) -> tuple[Forest, list[str]]:
+        names = sorted(self.known, key=lambda name: name != "root")
+        quotas = [self.known[name] for name in names]
+        forest = Forest([names.index(q.parent) if q.parent else -1 for q in quotas])
+        for quota, one in zip(quotas, forest.nodes, strict=True):
+            rules = quota.allowance
+            one.nominal = dict(rules.nominal).get(kind)
+            one.borrowing = None if rules.soft else dict(rules.borrowing).get(kind)
+            one.lending = dict(rules.lending).get(kind)
+            if rules.soft and quota.name == "root":
+                one.nominal = None
+            below = [other for other in quotas if other.parent == quota.name]
+            one.own = _used(quota, kind) - sum(_used(other, kind) for other in below)
+        return forest, names
+
+    def of_agent(self, members: int) -> Iterator[Rule]:
+        """Limits per agent: of each kind, and of the number, the nearest node that names it."""
+        seen: set[str] = set()
+        for quota in (self.known[name] for name in self.chain):
+            for kind, limit in quota.allowance.agent_limits:
+                asked = dict(self.request.demand).get(kind, 0)
+                if kind not in seen and asked and not quota.allowance.soft:
+                    left = limit - self.held(quota, kind)
+                    yield Rule("agent", quota.name, kind, asked * members, left)
+                seen.add(kind)
+        for quota in (self.known[name] for name in self.chain):
+            most = quota.allowance.agent_allocations_max
+            if most != NO_COUNT:
+                if not quota.allowance.soft:
+                    left = most - self.held(quota, "")
+                    yield Rule("agent_allocations", quota.name, "", members, left)
+                return
+
+    def held(self, quota: Quota, kind: str) -> int:
+        """What the agent holds at and below a node; kind '': how many allocations."""
+        held = 0
+        for one in self.allocations:
+            window = self.windows.get(one.reservation_id)
+            charged = window.agent_type if window else one.agent_type
+            if one.agent_id == self.request.agent_id and quota.name in self.above(charged):
+                held += dict(one.demand).get(kind, 0) if kind else 1
+        for window in self.windows.values():
+            mine = window.open and window.agent_id == self.request.agent_id
+            if mine and kind and quota.name in self.above(window.agent_type):
+                held += dict(window.remaining).get(kind, 0)
+        return held
+
+
+def _used(quota: Quota, kind: str) -> int:
+    return dict(quota.used).get(kind, 0)

@@ -1,0 +1,41 @@
+"""What a certificate proposes for a quota, as the command that does it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from raftalloc.core.decide.quotas import as_it_is
+from raftalloc.core.model.commands import ApplyQuotas
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.records import Change
+from raftalloc.core.state.root import State
+from tests.core.support.commands import there
+
+
+def raised(state: State, change: Change) -> ApplyQuotas:
+    """The quota as it is, but for the one amount that the change names."""
+    node = there(as_it_is(state, change.subject))
+    if change.rule == "limit":
+        return ApplyQuotas((replace(node, limits=_more(node.limits, change)),))
+    return ApplyQuotas((replace(node, allowance=_allowance(node, change)),))
+
+
+def _allowance(node: QuotaNode, change: Change) -> Allowance:
+    rules = node.allowance
+    match change.rule:
+        case "borrowing" if node.name == "root":  # which has nobody to borrow from
+            return replace(rules, nominal=_more(rules.nominal, change))
+        case "borrowing":
+            return replace(rules, borrowing=_more(rules.borrowing, change))
+        case "allocations":
+            return replace(rules, allocations_max=rules.allocations_max + change.amount)
+        case "agent":
+            return replace(rules, agent_limits=_more(rules.agent_limits, change))
+        case "agent_allocations":
+            return replace(rules, agent_allocations_max=rules.agent_allocations_max + change.amount)
+    raise AssertionError(change)
+
+
+def _more(amounts: Vector, change: Change) -> Vector:
+    return tuple((kind, amount + change.amount * (kind == change.kind)) for kind, amount in amounts)

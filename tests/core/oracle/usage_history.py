@@ -1,0 +1,96 @@
+"""Past use as naively as the rest of the second allocator: amounts x how long, summed up as time goes by.
+
+Only the weight of a moment is taken from the core; here it is charged for what was held between two moments, there for
+each change, at every node above, and never summed up.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from raftalloc.core.model import events
+from raftalloc.core.state.usage_history import LOOK_MS, ONE, power_of_two
+
+if TYPE_CHECKING:
+    from tests.core.oracle.reference import World
+
+Uses = Counter[tuple[str, str]]
+"""(quota node, kind) -> of the node itself."""
+DOUBLINGS_MAX = 256
+
+
+class Remembered:
+    """What everyone in a world has used, since when, and how it fades."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.spent: Uses = Counter()
+        self.since_ms = self.half_life_ms = self.reset = 0
+
+    def is_on(self) -> bool:
+        return bool(self.half_life_ms or self.reset)
+
+    def moment(self, at_ms: int) -> int:
+        passed = at_ms - self.since_ms
+        return power_of_two(passed, self.half_life_ms) if self.half_life_ms else passed
+
+    def held_now(self) -> Uses:
+        found: Uses = Counter()
+        for _, kind, quota, amount in self.world.charges(None):
+            found[quota, kind] += amount
+        return +found
+
+    def pass_time(self, now_ms: int) -> None:
+        """Charge for what was held until then."""
+        now_ms = max(self.world.now_ms, now_ms)
+        if self.half_life_ms or self.reset:
+            for place, amount in self.held_now().items():
+                self.spent[place] += amount * (self.moment(now_ms) - self.moment(self.world.now_ms))
+        self.world.now_ms = now_ms
+
+    def take(self, event: Any, carry_out: Callable[[Any], None]) -> None:
+        """Carry out an event, and what it does to what is remembered."""
+        before = self.held_now() if self.half_life_ms else None
+        if isinstance(event, events.QuotaDeleted):
+            parent = self.world.quotas[event.name].parent
+            for name, kind in list(self.spent):
+                if name == event.name:
+                    self.spent[parent, kind] += self.spent.pop((name, kind))
+        carry_out(event)
+        match event:
+            case events.QueueSet(half_life_ms=half_life_ms, reset=reset):
+                if (half_life_ms, reset) != (self.half_life_ms, self.reset):
+                    self.begin(half_life_ms, reset)
+            case events.PastReset():
+                self.begin(0, event.reset)
+            case _:
+                old = self.world.now_ms - self.since_ms >= DOUBLINGS_MAX * self.half_life_ms
+                if before is not None and old and before != self.held_now():
+                    self.begin(self.half_life_ms, 0)
+
+    def begin(self, half_life_ms: int, reset: int) -> None:
+        weight = self.moment(self.world.now_ms) if self.half_life_ms or self.reset else 0
+        kept = ONE if half_life_ms and weight else 0
+        self.spent = Counter(
+            {at: spent * kept // weight for at, spent in self.spent.items() if kept}
+        )
+        self.half_life_ms, self.reset, self.since_ms = half_life_ms, reset, self.world.now_ms
+
+    def used_by(self, quota: str) -> tuple[dict[str, int], int]:
+        """What was used at and below a node by the end of these five minutes, and the parts of a unit it is told in."""
+        held, sees_ms = self.held_now(), (self.world.now_ms // LOOK_MS + 1) * LOOK_MS
+        if not (self.half_life_ms or self.reset):
+            spent, parts = held, 1
+        else:
+            parts, more = (
+                self.moment(sees_ms),
+                self.moment(sees_ms) - self.moment(self.world.now_ms),
+            )
+            spent = self.spent + Counter({at: amount * more for at, amount in held.items()})
+        found: dict[str, int] = {}
+        for (name, kind), amount in spent.items():
+            if quota in self.world.path(name):
+                found[kind] = found.get(kind, 0) + amount
+        return found, parts

@@ -1,0 +1,178 @@
+"""A walk in which requests have terms, arrays are gangs, and others are preempted and resized: every grant is allowed.
+
+What the reference allocator knows nothing of, it does not judge here; `bound_by_terms` does. That all ways to run the
+log come to the same bytes, and the laws, are checked as in every walk. RAFTALLOC_HYPOTHESIS=long looks for longer.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftalloc.core.codec.entries import encode_state
+from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import Allocate, Asked
+from raftalloc.core.model.placement_spec import (
+    GANG_LAYOUT_NAMES,
+    GANG_STRICT_PACK,
+    GANG_STRICT_SPREAD,
+    Affinity,
+    Alternative,
+    Spread,
+    Terms,
+    Toleration,
+)
+from raftalloc.core.model.records import FITS_NOW
+from raftalloc.core.query.explain import explain, explain_waiting
+from tests.core.oracle.placement_spec import Judge
+from tests.core.support.choices import Dice, SeededDice
+from tests.core.support.walk import ONE_IN_EIGHT, ONE_IN_FOUR, ONE_IN_TWO, Walk
+
+MORE = os.environ.get("RAFTALLOC_HYPOTHESIS") == "long"
+SEEDS = range(300 if MORE else 4)
+STEPS = 300 if MORE else 80
+KEYS = ("zone", "zone", "", "rack")
+LABELS = (("app", "web"), ("app", "web"), ("app", "db"), ("workflow", "w"), ("agent_type", "t0"))
+LAYOUTS = (*GANG_LAYOUT_NAMES, GANG_STRICT_SPREAD, GANG_STRICT_PACK)
+
+
+class TermsWalk(Walk):
+    """The walk of everything, with terms in three of four requests."""
+
+    def __init__(self) -> None:
+        super().__init__(judged=False)
+        self.judge = Judge()
+        self.met: set[str] = set()
+
+    def flush(self, *, follower_folds: bool = False) -> None:
+        asked, self.batch = self.batch, []
+        applied = self.rig.enter(self.now_ms, asked, follower_folds=follower_folds)
+        self.judge.observe(self.rig.log[-1], applied)
+        self.met |= {type(item.event).__name__ for item in applied.happened}
+
+    def allocate_command(self, dice: Dice, **fixed: Any) -> Allocate:
+        command = super().allocate_command(dice, **fixed)
+        if command.reservation_id or dice.pick(ONE_IN_FOUR):
+            return command
+        return replace(command, terms=self.terms(dice, command))
+
+    def terms(self, dice: Dice, command: Allocate) -> Terms:
+        """Some of each, a few at a time; what belongs to gangs only where there is one."""
+        gang = command.gang and command.count > 1
+        other = Alternative((("cpu", dice.pick((500, 1000, 2001))),))
+        return Terms(
+            pool=dice.pick(("", "", "", "", "", "", "audits")),
+            scorers=dice.pick(((), (), (("fgd", 2), ("spread", 1)))),
+            tolerations=dice.pick(((), (Toleration(),), (Toleration("gpu", ("only",)),))),
+            labels=dice.pick(((), LABELS[:1], LABELS[:1], LABELS[2:3])),
+            spread=(self._spread(dice),) if dice.pick(ONE_IN_FOUR) else (),
+            affinity=(self._affinity(dice),) if dice.pick(ONE_IN_TWO) else (),
+            alternatives=(other,) if dice.pick(ONE_IN_FOUR) else (),
+            gang_min=dice.pick((0, 1, 2)) if gang else 0,
+            gang_layout=dice.pick(LAYOUTS) if gang else 0,
+            gang_key=dice.pick(KEYS) if gang else "",
+        )
+
+    def _spread(self, dice: Dice) -> Spread:
+        return Spread(
+            dice.pick(KEYS), dice.pick(LABELS), dice.pick((1, 1, 2)), dice.pick(ONE_IN_FOUR)
+        )
+
+    def _affinity(self, dice: Dice) -> Affinity:
+        return Affinity(
+            dice.pick(KEYS), dice.pick(LABELS), dice.pick(ONE_IN_TWO), dice.pick(ONE_IN_FOUR)
+        )
+
+    def _node(self, dice: Dice, node_id: str) -> commands.RegisterNode:
+        command = super()._node(dice, node_id)
+        attributes = dict(command.attributes)
+        if dice.pick(ONE_IN_TWO):
+            attributes["rack"] = dice.pick(("r1", "r2"))
+        if dice.pick(ONE_IN_TWO):
+            attributes["pool"] = "audits"
+        taints = (("gpu", dice.pick(("only", "old"))),) if dice.pick(ONE_IN_EIGHT) else ()
+        soft = (("old", ""),) if dice.pick(ONE_IN_EIGHT) else ()
+        return replace(
+            command,
+            attributes=tuple(sorted(attributes.items())),
+            taints=taints,
+            soft_taints=soft,
+        )
+
+
+def walked(seed: int, steps: int = STEPS) -> TermsWalk:
+    walk, dice = TermsWalk(), SeededDice(seed)
+    walk.begin(dice)
+    walk.batch.append(Asked(commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0)))
+    for _ in range(steps):
+        walk.step(dice)
+    walk.flush()
+    return walk
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(0 if MORE else 600)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_every_grant_stands_where_its_terms_allow(seed):
+    walked(20_000 + seed)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", range(3))
+def test_nobody_waits_for_room_that_is_there(seed):
+    """Without promises, windows and quotas in the way: whoever waits has no node to stand on."""
+    walk, dice = TermsWalk(), SeededDice(30_000 + seed)
+    walk.begin(dice)
+    walk.batch.append(Asked(commands.SetQueue(backfill=commands.GREEDY, ageing_ms=0)))
+    found = 0
+    actions = [walk.allocate, walk.burst, walk.hold, walk.hold, walk.pause, walk.fleet]
+    for _ in range(STEPS):
+        dice.pick(actions)(dice)
+        walk.flush()
+        walk.flush()  # what did not fit into one settle
+        assert walk.judge.lone_ones_that_fit() == []
+        found += len(walk.judge.world.waiting)
+    assert found > STEPS // 4
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_what_is_explained_is_what_happens():
+    """Of a request that nobody made yet: FITS_NOW where the very next entry would grant it, and only there."""
+    walk, dice = TermsWalk(), SeededDice(7)
+    walk.begin(dice)
+    for _ in range(STEPS):
+        walk.step(dice)
+        walk.flush()
+        state = walk.rig.state
+        before = encode_state(state)
+        command = walk.allocate_command(dice, wait_ms=0)
+        told = explain(state, command)
+        queued = as_queued(state, command, commands.Origin())
+        assert told.nodes >= told.feasible
+        for ident in list(walk.judge.world.waiting)[:2]:
+            waiting = explain_waiting(state, ident)
+            assert waiting is not None
+            assert waiting.verdict != FITS_NOW
+        assert encode_state(state) == before
+        walk.batch.append(Asked(command))
+        walk.flush()
+        started = [
+            a for a in walk.judge.world.live.values() if a.grant.request_id == queued.request_id
+        ]
+        assert bool(started) == (told.verdict == FITS_NOW), (command, told)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_walk_meets_what_it_is_about():
+    wanted, seed = {"Granted", "Preempting", "Promised", "Resized", "Withdrawn", "Aged"}, 20_000
+    while wanted and seed < 20_020:
+        wanted -= walked(seed, 100).met
+        seed += 1
+    assert not wanted

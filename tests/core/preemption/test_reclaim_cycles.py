@@ -1,0 +1,26 @@
+"""No circles: a bounded part of what `python -m tests.core.support.reclaim_cycles` looks at."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import pytest
+
+from tests.core.support.reclaim_cycles import look
+
+ONCE: Final = {
+    "two that took from each other": 15_159,
+    "three in a circle": 22_441,
+    "one that was an owner until another's preemption was done": 23_822,
+}
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_groups_that_went_round_once_come_to_rest(name):
+    look(range(ONCE[name], ONCE[name] + 1))
+
+
+def test_no_victim_takes_back_from_its_preemptor():
+    states, victims = look(range(150))
+    assert states > 20
+    assert victims > 30

@@ -1,0 +1,91 @@
+"""What agents hold under a quota: compared with what the grants say."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import ApplyQuotas
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.query import agent_usage, views
+from raftalloc.core.query.agent_usage import NO_RULE, AgentUse
+from tests.core.support.choices import SeededDice
+from tests.core.support.commands import Talk, allocate, node, reserve
+from tests.core.support.walk import Walk
+
+
+def naive(talk_state, under: str) -> dict[tuple[str, str], Counter[str]]:
+    found: dict[tuple[str, str], Counter[str]] = {}
+    below = {quota.name for quota in views.quotas(talk_state, with_implicit=True, under=under)}
+    for one in views.allocations(talk_state, limit=1 << 30):
+        window = views.reservation(talk_state, one.reservation_id)
+        charged = window.agent_type if window else one.agent_type
+        if charged in below:
+            held = found.setdefault((one.agent_id, charged), Counter())
+            held.update(dict(one.demand))
+            held[""] += 1
+    for window in views.reservations(talk_state):
+        if window.open and window.agent_type in below:
+            held = found.setdefault((window.agent_id, window.agent_type), Counter())
+            held.update(dict(window.remaining))
+    return found
+
+
+def as_told(uses: list[AgentUse]) -> dict[tuple[str, str], Counter[str]]:
+    return {
+        (use.agent_id, use.quota): Counter({**dict(use.used), "": use.allocations}) for use in uses
+    }
+
+
+def test_it_is_what_the_grants_say_on_random_walks():
+    seen = 0
+    for seed in range(1, 5):
+        walk, dice = Walk(judged=False), SeededDice(seed)
+        walk.begin(dice)
+        for step in range(80):
+            walk.step(dice)
+            if step % 20 != 19:
+                continue
+            walk.flush()
+            state = walk.rig.state
+            for under in ("root", "default", "t0"):
+                uses, left_out = agent_usage.agents(state, under, limit=1000)
+                assert left_out == 0
+                assert as_told(uses) == naive(state, under), (seed, step, under)
+                seen += len(uses)
+    assert seen > 20
+
+
+def test_limits_are_those_of_the_nearest_node_and_say_whose():
+    talk = Talk()
+    talk.ask(1000, node("n1", cpu=64_000, memory=65_536))
+    org = Allowance(agent_limits=(("cpu", 9000), ("memory", 4096)), agent_allocations_max=7)
+    team = Allowance(agent_limits=(("cpu", 5000),))
+    tree = (
+        QuotaNode("org", "root", allowance=org),
+        QuotaNode("team", "org", allowance=team),
+        QuotaNode("a", "team"),
+    )
+    talk.ask(1001, ApplyQuotas(tree))
+    talk.ask(1002, *[allocate("a_1", agent_type="a", cpu=1000)] * 3)
+    talk.ask(1002, allocate("a_2", agent_type="a", cpu=2000), allocate("b", cpu=1000))
+    (first, second), left_out = agent_usage.agents(talk.state, "org", limit=10)
+    assert (first.agent_id, first.allocations, first.used) == ("a_1", 3, (("cpu", 3000),))
+    assert first.limits == (("cpu", 5000), ("memory", 4096))
+    assert first.limited_by == (("cpu", "team"), ("memory", "org"))
+    assert (first.allocations_max, second.agent_id, left_out) == (7, "a_2", 0)
+    (only,), left_out = agent_usage.agents(talk.state, "root", limit=1)
+    assert left_out == 2
+    (b,), _ = agent_usage.agents(talk.state, "b", limit=10)
+    assert (only.agent_id, b.allocations_max) == ("a_1", NO_RULE)
+    assert agent_usage.agents(talk.state, "nowhere", limit=10) == ([], 0)
+
+
+def test_an_open_window_is_held_by_its_owner():
+    talk = Talk()
+    talk.ask(1000, node("n1", cpu=8000))
+    talk.ask(1000, reserve("r", cpu=3000, start_ms=2000, duration_ms=5000))
+    assert agent_usage.agents(talk.state, "root", limit=9) == ([], 0)
+    talk.ask(2000, commands.Tick())
+    (use,), _ = agent_usage.agents(talk.state, "root", limit=9)
+    assert (use.agent_id, use.allocations, use.used) == ("r", 0, (("cpu", 3000),))

@@ -1,0 +1,314 @@
+"""Certificates: an independent verifier believes every one, of directed states and of random walks."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftalloc.core.codec.entries import decode_entry
+from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.machine import apply
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import Allocate, Constraint, Origin
+from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.records import DONE, GRANTED, Blocker, Certificate, Change
+from raftalloc.core.query.blockers import certify
+from raftalloc.core.state.root import State
+from tests.core.oracle.blockers import verify
+from tests.core.oracle.quota_remedies import raised
+from tests.core.support.commands import Talk, allocate, code_of, node, provider, quota, reserve
+from tests.service.past import walked
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+EAST = (Constraint("zone", commands.IN, ("east",)),)
+
+
+def proof(state: State, request: Allocate) -> Certificate:
+    return certify(state, as_queued(state, request, Origin()))
+
+
+@pytest.fixture
+def talk() -> Talk:
+    talk = Talk()
+    talk.ask(1000, node("small", cpu=4000, memory=8192, attributes=(("zone", "east"),)))
+    talk.ask(1000, node("large", cpu=8000, memory=4096), node("gone", cpu=8000, memory=8192))
+    talk.ask(1000, provider("p", api_quota=1000), commands.Cordon("gone"))
+    talk.ask(1001, allocate("x", cpu=3000, constraints=EAST))
+    talk.ask(1001, allocate("y", cpu=6000, memory=1024))
+    return talk
+
+
+def test_what_fits_needs_no_proof(talk: Talk):
+    request = allocate("a", cpu=1000)
+    assert proof(talk.state, request) == Certificate((), ())
+    assert verify(talk.state, request, Certificate((), ())) == []
+
+
+def test_the_fewest_filters_that_every_node_falls_to_and_what_is_short_on_the_nearest(talk: Talk):
+    request = allocate("a", cpu=3000)
+    found = proof(talk.state, request)
+    # small has 1 of 4 free, large 2 of 8; gone is cordoned, and else free: one thing stands in the way there.
+    assert found.sets == (
+        (Blocker("NODE_STATE", "", "", 1, 2), Blocker("NO_CAPACITY", "", "cpu", 3000, 2000)),
+    )
+    assert found.changes == (Change("FREE", "large", "cpu", 1000),)
+    assert verify(talk.state, request, found) == []
+
+
+def test_a_constraint_leaves_only_what_satisfies_it(talk: Talk):
+    request = allocate("a", cpu=2000, constraints=EAST)
+    found = proof(talk.state, request)
+    assert found.changes == (Change("FREE", "small", "cpu", 1000),)
+    assert verify(talk.state, request, found) == []
+    nowhere = (Constraint("zone", commands.IN, ("moon",)),)
+    request = allocate("a", cpu=2000, constraints=nowhere)
+    found = proof(talk.state, request)
+    assert found.sets == ((Blocker("CONSTRAINTS", "zone", "", 1, 0),),)
+    assert found.changes == (Change("ADD", "", "cpu", 2000),)
+
+
+def test_every_quota_and_provider_is_a_set_of_its_own(talk: Talk):
+    talk.ask(1002, quota("org", cpu=1500), quota("a", "org", cpu=1000), quota("root", cpu=9500))
+    request = allocate("a", cpu=2000, api_quota=1500)
+    found = proof(talk.state, request)
+    assert [blockers[0].subject for blockers in found.sets] == ["a", "org", "root", ""]
+    assert found.changes == (
+        Change("RAISE_QUOTA", "a", "cpu", 1000, rule="limit"),
+        Change("RAISE_QUOTA", "org", "cpu", 500, rule="limit"),
+        Change("RAISE_QUOTA", "root", "cpu", 1500, rule="limit"),
+        Change("GROW", "p", "api_quota", 500),
+    )
+    assert verify(talk.state, request, found) == []
+
+
+def allowed(talk: Talk) -> Allocate:
+    """A request that several rules of several nodes forbid; of `team` both a limit and what it may borrow."""
+    org = Allowance(nominal=(("cpu", 1000),), borrowing=(("cpu", 500),))
+    team = Allowance(
+        borrowing=(("cpu", 300),), agent_limits=(("cpu", 1200),), agent_allocations_max=0
+    )
+    tree = (
+        QuotaNode("org", "root", allowance=org),
+        QuotaNode("team", "org", limits=(("cpu", 1100),), allowance=team),
+        QuotaNode("a", "team", allowance=Allowance(allocations_max=0)),
+    )
+    assert talk.ask(1002, commands.ApplyQuotas(tree)).status == DONE
+    return allocate("a", cpu=2000)
+
+
+def test_every_rule_that_forbids_it_is_a_set_and_a_change_of_its_own(talk: Talk):
+    request = allowed(talk)
+    found = proof(talk.state, request)
+    assert found.changes == (
+        Change("RAISE_QUOTA", "team", "cpu", 900, rule="limit"),
+        Change("RAISE_QUOTA", "team", "cpu", 1700, rule="borrowing"),
+        Change("RAISE_QUOTA", "org", "cpu", 500, rule="borrowing"),
+        Change("RAISE_QUOTA", "a", "", 1, rule="allocations"),
+        Change("RAISE_QUOTA", "team", "cpu", 800, rule="agent"),
+        Change("RAISE_QUOTA", "team", "", 1, rule="agent_allocations"),
+    )
+    assert verify(talk.state, request, found) == []
+
+
+def test_who_raises_just_what_is_proposed_has_it_started(talk: Talk):
+    request = allowed(talk)
+    for change in proof(talk.state, request).changes:
+        assert code_of(talk.ask(1003, request)) == "QUOTA_EXCEEDED"
+        assert talk.ask(1003, raised(talk.state, change)).status == DONE
+    assert talk.ask(1003, request).status == GRANTED
+
+
+def test_root_borrows_from_nobody_and_has_its_own_raised(talk: Talk):
+    closed = QuotaNode("root", "", allowance=Allowance(nominal=(("cpu", 9500),)))
+    assert talk.ask(1002, commands.ApplyQuotas((closed,))).status == DONE
+    request = allocate("a", cpu=2000)
+    (change,) = proof(talk.state, request).changes
+    assert change == Change("RAISE_QUOTA", "root", "cpu", 1500, rule="borrowing")
+    assert talk.ask(1003, raised(talk.state, change)).status == DONE
+    assert talk.ask(1003, request).status == GRANTED
+
+
+def test_the_verifier_misses_every_rule_that_is_left_out_and_every_unit_too_few_or_many(talk: Talk):
+    request = allowed(talk)
+    found = proof(talk.state, request)
+    for row in range(len(found.changes)):
+        sets = found.sets[:row] + found.sets[row + 1 :]
+        assert verify(talk.state, request, replace(found, sets=sets))
+        changes = found.changes[:row] + found.changes[row + 1 :]
+        assert verify(talk.state, request, replace(found, changes=changes))
+        for by in (-1, 1):
+            one = replace(found.changes[row], amount=found.changes[row].amount + by)
+            changes = (*found.changes[:row], one, *found.changes[row + 1 :])
+            assert verify(talk.state, request, replace(found, changes=changes))
+
+
+def test_a_gang_is_told_how_many_of_it_would_fit(talk: Talk):
+    request = allocate("a", cpu=1000, count=5, gang=True)
+    found = proof(talk.state, request)
+    assert found.sets == ((Blocker("NO_CAPACITY", "count", "", 5, 3),),)
+    assert found.changes == (Change("FEWER", "", "", 2),)
+    assert proof(talk.state, allocate("a", cpu=1000, count=3, gang=True)).sets == ()
+
+
+def test_a_window_ahead_is_told_by_the_longest_run_before_it(talk: Talk):
+    talk.ask(1002, reserve("r", cpu=2000, start_ms=9_000, duration_ms=1000))
+    talk.ask(1002, commands.Cordon("small"))
+    request = allocate("a", cpu=1000, duration_ms=60_000)
+    found = proof(talk.state, request)
+    assert found.sets == ((Blocker("RESERVED", "", "", 1, 0),),)
+    (change,) = found.changes
+    assert (change.what, change.amount) == ("SHORTER", 9_000 - talk.state.now_ms)
+    assert proof(talk.state, allocate("a", cpu=1000, duration_ms=change.amount)).sets == ()
+    assert proof(talk.state, allocate("a", cpu=1000, duration_ms=change.amount + 1)).sets
+
+
+def test_without_a_fleet_a_node_must_be_added():
+    request = allocate("a", cpu=1000)
+    state = State.genesis()
+    found = proof(state, request)
+    assert found.changes == (Change("ADD", "", "cpu", 1000),)
+    assert verify(state, request, found) == []
+
+
+def test_a_provider_that_is_not_ready_is_made_so_before_one_is_added(talk: Talk):
+    talk.ask(1002, commands.Cordon("p"))
+    for calls, changes in (
+        (100, (Change("READY", "p", "", 1),)),
+        (1500, (Change("READY", "p", "", 1), Change("GROW", "p", "api_quota", 500))),
+    ):
+        request = allocate("a", cpu=1000, api_quota=calls)
+        found = proof(talk.state, request)
+        assert found.changes == changes
+        assert verify(talk.state, request, found) == []
+
+
+def test_who_offers_other_kinds_is_not_asked_for_more_of_this_one(talk: Talk):
+    talk.ask(1002, provider("db", db_connections=50_000), commands.RemoveNode("p"))
+    request = allocate("a", cpu=1000, api_quota=100)
+    assert proof(talk.state, request).changes == (Change("ADD", "", "api_quota", 100),)
+
+
+def test_one_provider_that_comes_back_may_help_with_several_kinds(talk: Talk):
+    """`p` is nearest for calls and `q` for connections; but `q` has calls enough as well."""
+    talk.ask(1002, provider("q", api_quota=500, db_connections=5000))
+    talk.ask(1002, commands.Cordon("p"), commands.Cordon("q"))
+    request = allocate("a", cpu=1000, api_quota=100, db_connections=1000)
+    found = proof(talk.state, request)
+    assert len(found.sets) == 2
+    assert found.changes == (Change("READY", "q", "", 1),)
+    assert verify(talk.state, request, found) == []
+
+
+@pytest.mark.parametrize(
+    ("held", "gpu", "models", "short"),
+    [
+        # (GPUs held of two T4 and one A100, in order), asked, accepted models, what must be given back
+        ((1000, 1000, 1000), 1000, (), 1000),
+        ((700, 1000, 1000), 500, (), 200),
+        ((700, 800, 1000), 2000, ("T4",), 1500),
+        ((1000, 1000, 0), 1000, ("T4",), 1000),
+        ((1000, 1000, 300), 1000, ("A100",), 300),
+    ],
+)
+def test_gpus_in_use_are_to_be_given_back_and_none_added(
+    held: tuple[int, ...], gpu: int, models: tuple[str, ...], short: int
+):
+    talk = Talk()
+    talk.ask(1000, node("n1", ("T4", "T4", "A100"), cpu=8000))
+    for units, model in zip(held, ("T4", "T4", "A100"), strict=True):
+        if units:
+            assert talk.ask(1001, allocate("x", gpu=units, gpu_models=(model,))).token
+    request = allocate("a", cpu=1000, gpu=gpu, gpu_models=models)
+    assert proof(talk.state, request).changes == (Change("FREE", "n1", "gpu", short),)
+
+
+def test_where_no_node_has_so_many_devices_of_a_model_one_must_be_added():
+    talk = Talk()
+    talk.ask(1000, node("n1", ("T4", "A100"), cpu=8000))
+    request = allocate("a", gpu=2000, gpu_models=("T4",))
+    assert proof(talk.state, request).changes == (Change("ADD", "", "gpu", 2000),)
+
+
+def test_where_no_provider_and_no_node_will_do_one_of_each_must_be_added(talk: Talk):
+    talk.ask(1002, commands.RemoveNode("p"))
+    nowhere = (Constraint("zone", commands.IN, ("moon",)),)
+    request = allocate("a", cpu=2000, api_quota=100, constraints=nowhere)
+    found = proof(talk.state, request)
+    assert found.changes == (Change("ADD", "", "api_quota", 100), Change("ADD", "", "cpu", 2000))
+    assert verify(talk.state, request, found) == []
+
+
+@functools.cache
+def log(seed: int) -> Sequence[bytes]:
+    return walked(seed)
+
+
+@settings(max_examples=60, deadline=None)
+@given(
+    seed=st.integers(1, 2),
+    share=st.integers(1, 100),
+    cpu=st.sampled_from((0, 500, 1001, 4000, 9000)),
+    memory=st.sampled_from((0, 512, 2048, 9000)),
+    calls=st.sampled_from((0, 100, 1001, 5000)),
+    agent=st.sampled_from(("a_0", "a_1", "new")),
+    agent_type=st.sampled_from(("t0", "t1", "t2", "nobody")),
+    constraints=st.sampled_from(((), EAST, (Constraint("generation", commands.GT, ("2",)),))),
+)
+def test_the_verifier_believes_every_certificate(
+    seed: int,
+    share: int,
+    cpu: int,
+    memory: int,
+    calls: int,
+    agent: str,
+    agent_type: str,
+    constraints: tuple[Constraint, ...],
+):
+    entries = log(seed)
+    state = State.genesis()
+    for index, entry in enumerate(entries[: max(1, len(entries) * share // 100)], 1):
+        apply(state, decode_entry(entry), index)
+    if state.reservations.any_booked():
+        return  # a proof in time is tested above
+    amounts = (("api_quota", calls), ("cpu", cpu), ("memory", memory))
+    demand = tuple((kind, amount) for kind, amount in amounts if amount)
+    if not demand or not all(state.kinds.column(kind) >= 0 for kind, _ in demand):
+        return
+    request = Allocate(agent, agent_type, "", 2, demand, constraints=constraints)
+    found = proof(state, request)
+    assert verify(state, request, found) == [], found
+
+
+@pytest.mark.parametrize(
+    "lie",
+    [
+        Certificate((), ()),
+        Certificate(((Blocker("NO_CAPACITY", "", "cpu", 3000, 2000),),), ()),
+        Certificate(
+            ((Blocker("NODE_STATE", "", "", 1, 2), Blocker("NO_CAPACITY", "", "cpu", 3000, 2000)),),
+            (Change("FREE", "large", "cpu", 999),),
+        ),
+        Certificate(
+            ((Blocker("NODE_STATE", "", "", 1, 2), Blocker("NO_CAPACITY", "", "cpu", 3000, 2000)),),
+            (Change("FREE", "large", "cpu", 1001),),
+        ),
+        Certificate(
+            (
+                (
+                    Blocker("NODE_STATE", "", "", 1, 2),
+                    Blocker("NO_CAPACITY", "", "cpu", 3000, 1999),
+                ),
+            ),
+            (Change("FREE", "large", "cpu", 1000),),
+        ),
+    ],
+)
+def test_the_verifier_believes_no_lie(talk: Talk, lie: Certificate):
+    assert verify(talk.state, allocate("a", cpu=3000), lie)

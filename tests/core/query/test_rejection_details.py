@@ -1,0 +1,50 @@
+"""Refusals as they are told: the log keeps them as ever, and the state says whose something is."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.core.model.commands import (
+    Asked,
+    Cancel,
+    CancelReservation,
+    Command,
+    Origin,
+    Release,
+    Renew,
+)
+from raftalloc.core.model.rejections import describe, remedy_of
+from raftalloc.core.query.rejection_details import as_told
+from tests.core.support.commands import Talk, allocate, node, reserve, there
+
+ALICE, BOB = Origin("alice"), Origin("bob")
+
+
+@pytest.fixture
+def talk() -> Talk:
+    """Of alice: an allocation (1), a request that waits (2), and a window ahead (3)."""
+    talk = Talk()
+    talk.ask(1000, node("n1", cpu=4000))
+    talk.ask(1000, allocate("a", cpu=3000), allocate("a", cpu=3000, wait_ms=9000), origin=ALICE)
+    talk.ask(1000, reserve("a", cpu=500, start_ms=20_000, duration_ms=1000), origin=ALICE)
+    return talk
+
+
+@pytest.mark.parametrize("command", [Release(1, 1, "a"), Cancel(2, "a"), CancelReservation(3)])
+def test_who_asks_for_what_another_principal_holds_is_told_whose_it_is(
+    talk: Talk, command: Command
+):
+    refused = there(talk.ask(1000, command, origin=BOB).rejection)
+    assert refused.code == "WRONG_OWNER"
+    assert "alice" not in describe(refused), "the log has it as ever"
+    told = as_told(talk.state, Asked(command, BOB), refused)
+    assert (told.code, told.field, told.subject) == ("WRONG_OWNER", "principal", "alice")
+    assert "alice" in describe(told)
+    assert "certificate" in remedy_of(told)
+
+
+def test_of_ones_own_it_is_the_agent_that_is_another(talk: Talk):
+    command = Renew(1, 1, "b")
+    refused = there(talk.ask(1000, command, origin=ALICE).rejection)
+    assert as_told(talk.state, Asked(command, ALICE), refused) == refused
+    assert (refused.code, refused.field) == ("WRONG_OWNER", "agent_id")

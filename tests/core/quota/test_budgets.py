@@ -1,0 +1,212 @@
+"""Budgets over time: the calendar, accounts to the millisecond, and what the group does when one is spent."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftalloc.core.model import periods
+from raftalloc.core.model.calendars import DAY_MS
+from raftalloc.core.model.commands import ApplyQuotas, Release, Renew, SetQueue, Tick
+from raftalloc.core.model.events import (
+    BudgetReached,
+    BudgetRenewed,
+    Ended,
+    Granted,
+    Preempting,
+    Spared,
+)
+from raftalloc.core.model.periods import ALL, DAY, MONTH, ROLLING, WEEK
+from raftalloc.core.model.quota_spec import PREEMPT, Allowance, Budget, QuotaNode
+from raftalloc.core.model.records import GRANTED, QUEUED
+from raftalloc.core.preemption import over_budget
+from raftalloc.core.state.budgets import Account
+from tests.core.oracle.budgets import start_of
+from tests.core.support.choices import SeededDice
+from tests.core.support.commands import Talk, allocate, code_of, node
+from tests.core.support.walk import Walk
+
+MINUTE = 60_000
+HOUR = 60 * MINUTE
+CPU_HOUR = 3_600_000
+"""Unit-seconds of one core for an hour."""
+moments = st.integers(0, 4_102_444_800_000)  # until 2100
+
+
+@given(moments, st.sampled_from((DAY, WEEK, MONTH)))
+def test_a_period_ends_where_the_calendar_has_it(at_ms, period):
+    end_ms = periods.end_after(period, 0, at_ms)
+    assert at_ms < end_ms
+    assert start_of(period, end_ms) == end_ms
+    assert start_of(period, end_ms - 1) == start_of(period, at_ms)
+    assert end_ms - start_of(period, at_ms) <= periods.longest_ms(period, 0)
+
+
+@given(
+    st.lists(st.tuples(st.integers(1, 40_000), st.integers(0, 5)), min_size=1, max_size=60),
+    st.integers(60_000, 100_000),
+)
+def test_of_a_rolling_period_no_span_of_its_length_is_left_out(uses, length_ms):
+    """What counts is at least what was used in the last length_ms, and no more than in a step and a period more."""
+    budget = Budget("cpu", 1 << 40, ROLLING, length_ms, warnings=())
+    account = Account(budget, 0, periods.end_after(ROLLING, length_ms, 0), 0)
+    history, now_ms = [], 0
+    for wait_ms, rate in uses:
+        history.append((now_ms, account.rate))
+        now_ms += wait_ms
+        if 0 < account.due_ms() <= now_ms:
+            account.renew(now_ms)
+        spans = [
+            sum(
+                rate * max(0, end - max(begin, now_ms - span_ms))
+                for (begin, rate), end in zip(
+                    history, [*(at for at, _ in history[1:]), now_ms], strict=True
+                )
+            )
+            for span_ms in (length_ms, length_ms + 2 * periods.step_ms(length_ms))
+        ]
+        assert spans[0] <= account.spent_at(now_ms) <= spans[1]
+        account.use(rate, now_ms)
+
+
+def budgets(name: str, *wanted: Budget, parent: str = "root", soft: bool = False) -> ApplyQuotas:
+    return ApplyQuotas((QuotaNode(name, parent, allowance=Allowance(soft=soft, budgets=wanted)),))
+
+
+@pytest.fixture
+def talk() -> Talk:
+    """A team with ten core-hours a day, and an agent type below it."""
+    talk = Talk()
+    talk.ask(0, node("n1", cpu=64_000), SetQueue(grace_ms=60_000))
+    talk.ask(0, budgets("team", Budget("cpu", 10 * CPU_HOUR, DAY, at_zero=PREEMPT)))
+    talk.ask(0, budgets("a", parent="team"))
+    return talk
+
+
+def told(talk: Talk) -> list[tuple[int, int]]:
+    """(thousandths, unit-seconds) of what was reached in the last entry."""
+    return [(event.thousandths, event.spent) for event in talk.happened(BudgetReached)]
+
+
+def test_what_is_spent_is_told_at_the_very_millisecond(talk):
+    talk.ask(0, allocate("a", cpu=4000))
+    talk.ask(2 * HOUR - 1, Tick())
+    assert told(talk) == []
+    talk.ask(2 * HOUR, Tick())
+    assert told(talk) == [(800, 8 * CPU_HOUR)]
+    talk.ask(2 * HOUR, Release(1, 1, "a"))
+    talk.ask(9 * HOUR, allocate("a", cpu=2000))
+    talk.ask(9 * HOUR + 45 * MINUTE - 1, Tick())
+    assert told(talk) == []
+    talk.ask(9 * HOUR + 45 * MINUTE, Tick())
+    assert told(talk) == [(950, 95 * CPU_HOUR // 10)]
+
+
+def test_several_thresholds_at_once_are_told_by_the_highest(talk):
+    talk.ask(0, allocate("a", cpu=4000))
+    talk.ask(0, budgets("team", Budget("cpu", CPU_HOUR, DAY)))
+    talk.ask(HOUR, Tick())
+    assert told(talk) == [(ALL, 4 * CPU_HOUR)]
+
+
+def test_who_runs_on_ends_after_the_grace(talk):
+    talk.ask(0, allocate("a", cpu=10_000), allocate("a", cpu=10_000, protected=True))
+    talk.ask(0, allocate("b", cpu=10_000))
+    talk.ask(HOUR // 2, Tick())
+    (victim,) = talk.happened(Preempting)
+    assert (victim.allocation_id, victim.deadline_ms) == (1, HOUR // 2 + 60_000)
+    assert code_of(talk.ask(HOUR // 2, allocate("a", cpu=1))) == "BUDGET_EXCEEDED"
+    talk.ask(HOUR // 2 + 60_000, Tick())
+    assert [event.allocation_id for event in talk.happened(Ended)] == [1]
+
+
+def test_who_waits_starts_in_the_next_period_and_who_was_to_end_is_spared(talk):
+    talk.ask(23 * HOUR, SetQueue(grace_ms=12 * HOUR), allocate("a", cpu=20_000))
+    talk.ask(23 * HOUR + HOUR // 2, Tick())
+    assert len(talk.happened(Preempting)) == 1
+    waits = talk.ask(23 * HOUR + HOUR // 2, allocate("a", cpu=1000, duration_ms=HOUR, wait_ms=HOUR))
+    assert waits.status == QUEUED
+    assert waits.rejection is not None
+    assert (waits.rejection.code, waits.rejection.field, waits.rejection.subject) == (
+        "BUDGET_EXCEEDED",
+        "duration_ms",
+        "team",
+    )
+    assert dict(waits.rejection.numbers) == {
+        "asked_time.cpu": 3_600_000,
+        "left_time.cpu": 0,
+        "budget_time.cpu": 36_000_000,
+    }
+    talk.ask(24 * HOUR, Tick())
+    (renewed,) = talk.happened(BudgetRenewed)
+    assert (renewed.spent, renewed.ends_ms) == (20 * CPU_HOUR, 2 * DAY_MS)
+    assert [event.allocation_id for event in talk.happened(Spared)] == [1]
+    assert [event.allocation_id for event in talk.happened(Granted)] == [2]
+
+
+def test_what_would_overrun_by_itself_is_refused_and_what_never_fits_does_not_wait(talk):
+    fits = allocate("a", cpu=5000, duration_ms=2 * HOUR)
+    assert talk.ask(0, fits).status == GRANTED
+    more = talk.ask(HOUR, allocate("a", cpu=5000, duration_ms=HOUR + 1))
+    assert code_of(more) == "BUDGET_EXCEEDED"
+    never = talk.ask(HOUR, allocate("a", cpu=10_001, duration_ms=HOUR, wait_ms=DAY_MS))
+    assert code_of(never) == "BUDGET_EXCEEDED", "it would wait in vain"
+    longer = talk.ask(HOUR, Renew(1, 1, "a", extension_ms=HOUR + 1))
+    assert code_of(longer) == "BUDGET_EXCEEDED"
+    assert talk.ask(HOUR, Renew(1, 1, "a", extension_ms=HOUR)).status != "REJECTED"
+
+
+def test_a_shorter_run_passes_one_that_is_too_long_for_what_is_left(talk):
+    talk.ask(0, allocate("a", cpu=64_000, duration_ms=60_000))
+    long, short = (
+        allocate("a", cpu=1000, duration_ms=hours * HOUR, wait_ms=DAY_MS // 2) for hours in (9, 2)
+    )
+    talk.ask(1, long, short)
+    talk.ask(60_000, Tick())
+    assert [event.request_id for event in talk.happened(Granted)] == [3]
+
+
+def test_a_budget_that_changes_keeps_what_is_spent(talk):
+    talk.ask(0, allocate("a", cpu=5000))
+    talk.ask(HOUR, budgets("team", Budget("cpu", 5 * CPU_HOUR, DAY)))
+    assert told(talk) == [(ALL, 5 * CPU_HOUR)]
+    talk.ask(
+        HOUR, budgets("team", Budget("cpu", 20 * CPU_HOUR, DAY), Budget("cpu", CPU_HOUR, WEEK))
+    )
+    (of_day, of_week) = talk.state.budgets.by_row[talk.state.quotas.row("team")]
+    assert (of_day.spent_at(HOUR), of_week.spent_at(HOUR)) == (5 * CPU_HOUR * 1000, 0)
+
+
+def test_a_soft_node_only_tells(talk):
+    talk.ask(0, budgets("team", Budget("cpu", CPU_HOUR, DAY, at_zero=PREEMPT), soft=True))
+    talk.ask(0, allocate("a", cpu=1000))
+    talk.ask(HOUR, allocate("a", cpu=1000))
+    assert told(talk) == [(ALL, CPU_HOUR)]
+    assert talk.happened(Granted)
+    assert not talk.happened(Preempting)
+
+
+def test_many_are_told_to_end_a_part_at_a_time(talk, monkeypatch):
+    monkeypatch.setattr(over_budget, "CUT_MAX", 2)
+    talk.rig.judged = False  # the audit would have them all at once
+    talk.ask(0, *[allocate("a", cpu=2000)] * 5)
+    cut = []
+    for _ in range(3):
+        talk.ask(HOUR, Tick())
+        cut += [event.allocation_id for event in talk.happened(Preempting)]
+    assert cut == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_walk_among_budgets(seed):
+    """Everything that uses and gives back, while budgets come, are spent and begin anew."""
+    walk, dice = Walk(), SeededDice(seed)
+    walk.begin(dice)
+    actions = (
+        *[walk.allocate] * 6, *[walk.budgets] * 2, *[walk.hold] * 3, *[walk.until_due] * 4, *[walk.pause] * 2,
+        walk.reserve, walk.draw, walk.queue, walk.lead, walk.fleet, walk.same_again, walk.burst,
+    )  # fmt: skip
+    for _ in range(120):
+        dice.pick(actions)(dice)
+    walk.flush()

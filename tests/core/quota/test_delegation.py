@@ -1,0 +1,190 @@
+"""Budgets that agents hand on: nobody spends more than was given, whatever happens to it meanwhile."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import (
+    ApplyQuotas,
+    DelegateBudget,
+    Origin,
+    Release,
+    Renew,
+    Resize,
+    ReturnBudget,
+    TakeLead,
+    Tick,
+)
+from raftalloc.core.model.events import DelegationEnded
+from raftalloc.core.model.periods import DAY
+from raftalloc.core.model.placement_spec import Terms
+from raftalloc.core.model.quota_spec import Allowance, Budget, QuotaNode
+from raftalloc.core.model.rejections import describe
+from tests.core.support.choices import SeededDice
+from tests.core.support.commands import Talk, allocate, code_of, node
+from tests.core.support.walk import TYPES, Walk
+
+HOUR = 3_600_000
+CPU_HOUR = 3_600_000
+
+
+@pytest.fixture
+def talk() -> Talk:
+    """A team with ten core-hours a day, and two agent types below it."""
+    talk = Talk()
+    budget = Allowance(budgets=(Budget("cpu", 10 * CPU_HOUR, DAY),))
+    team = QuotaNode("team", "root", allowance=budget)
+    talk.ask(0, node("n1", cpu=64_000))
+    talk.ask(0, ApplyQuotas((team, QuotaNode("boss", "team"), QuotaNode("child", "team"))))
+    return talk
+
+
+def hand_on(token: str, hours: int, parent: str = "", agent: str = "boss") -> DelegateBudget:
+    return DelegateBudget(token, agent, agent, (("cpu", hours * CPU_HOUR),), 20 * HOUR, parent)
+
+
+def by(token: str, cores: int, hours: int, agent: str = "child") -> commands.Allocate:
+    return allocate(agent, cpu=cores * 1000, duration_ms=hours * HOUR, terms=Terms(budget=token))
+
+
+def left(talk: Talk, token: str) -> int:
+    """Whole core-hours."""
+    found: int = talk.state.delegations.by_token[token].left["cpu"]
+    return found // (1000 * CPU_HOUR)
+
+
+def test_a_child_spends_what_it_was_given_and_no_more(talk):
+    talk.ask(0, hand_on("t", 4))
+    assert talk.ask(0, by("t", 1, 3)).count == 1
+    refused = talk.ask(0, by("t", 2, 1))
+    assert code_of(refused) == "BUDGET_EXCEEDED"
+    assert (refused.rejection.field, refused.rejection.subject) == ("terms.budget_token", "team")
+    assert refused.rejection.number("asked_time.cpu") == 7_200_000
+    assert refused.rejection.number("left_time.cpu") == 3_600_000
+    assert talk.ask(0, by("t", 1, 1)).count == 1
+    assert left(talk, "t") == 0
+
+
+def test_what_is_handed_on_is_set_aside_from_others(talk):
+    talk.ask(0, hand_on("t", 4))
+    assert code_of(talk.ask(0, allocate("boss", cpu=7000, duration_ms=HOUR))) == "BUDGET_EXCEEDED"
+    assert talk.ask(0, allocate("boss", cpu=6000, duration_ms=HOUR)).count == 1
+    assert code_of(talk.ask(HOUR, hand_on("u", 1))) == "BUDGET_EXCEEDED"
+    assert talk.ask(HOUR, by("t", 4, 1)).count == 1
+
+
+def test_what_is_not_used_comes_back(talk):
+    talk.ask(0, hand_on("t", 4))
+    talk.ask(0, by("t", 2, 2))
+    talk.ask(HOUR, Release(2, 1, "child"))
+    assert left(talk, "t") == 2
+    assert talk.ask(HOUR, ReturnBudget(1)).subject == 1
+    assert talk.happened(DelegationEnded)[0].left == (("cpu", 2 * CPU_HOUR),)
+    assert code_of(talk.ask(HOUR, by("t", 1, 1))) == "BUDGET_EXCEEDED"
+    assert talk.ask(HOUR, allocate("boss", cpu=8000, duration_ms=HOUR)).count == 1
+
+
+def test_parts_of_parts_end_with_the_whole_and_give_back_to_who_is_left(talk):
+    talk.ask(0, hand_on("t", 8))
+    talk.ask(0, hand_on("u", 5, "t", "child"))
+    talk.ask(0, hand_on("v", 3, "u", "child"))
+    assert code_of(talk.ask(0, hand_on("w", 3, "u", "child"))) == "BUDGET_EXCEEDED"
+    talk.ask(0, by("v", 1, 2))
+    talk.ask(HOUR, ReturnBudget(2))
+    assert [event.delegation_id for event in talk.happened(DelegationEnded)] == [3, 2]
+    assert left(talk, "t") == 6
+    talk.ask(HOUR, Release(4, 1, "child"))
+    assert left(talk, "t") == 7, "an hour was used, and the other comes back to the nearest"
+    assert list(talk.state.delegations.by_id) == [1]
+
+
+def test_it_ends_by_itself_and_with_a_new_leader_as_well(talk):
+    talk.ask(0, hand_on("t", 4))
+    talk.ask(0, by("t", 1, 1))
+    talk.ask(5 * HOUR, TakeLead("r2", 4 * HOUR))
+    assert left(talk, "t") == 3, "whoever notices late, no more was spent than was taken"
+    talk.ask(20 * HOUR, Tick())
+    assert [event.reason for event in talk.happened(DelegationEnded)] == ["EXPIRED"]
+
+
+def test_longer_and_larger_takes_more(talk):
+    talk.ask(0, hand_on("t", 4))
+    talk.ask(0, by("t", 1, 1))
+    assert code_of(talk.ask(0, Renew(2, 1, "child", 4 * HOUR))) == "BUDGET_EXCEEDED"
+    talk.ask(0, Renew(2, 1, "child", HOUR))
+    assert left(talk, "t") == 2
+    assert code_of(talk.ask(0, Resize(2, 1, "child", (("cpu", 3000),)))) == "BUDGET_EXCEEDED"
+    talk.ask(0, Resize(2, 1, "child", (("cpu", 2000),)))
+    assert left(talk, "t") == 0
+
+
+REFUSED = {
+    "a type that is not below the quota": (by("t", 1, 1, "stranger"), "BUDGET_EXCEEDED"),
+    "a token that nobody minted": (by("x", 1, 1), "BUDGET_EXCEEDED"),
+    "without an end": (by("t", 1, 0), "BUDGET_EXCEEDED"),
+    "a token again": (hand_on("t", 1), "KEY_REUSED"),
+    "of a parent that is not there": (hand_on("u", 1, "x"), "UNKNOWN_DELEGATION"),
+    "of a quota without a budget": (hand_on("u", 1, agent="stranger"), "UNKNOWN_DELEGATION"),
+    "back what was never given": (ReturnBudget(77), "UNKNOWN_DELEGATION"),
+}
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_it_is_refused(talk, name):
+    command, code = REFUSED[name]
+    talk.ask(0, hand_on("t", 4))
+    refused = talk.ask(0, command)
+    assert code_of(refused) == code
+    assert "{" not in describe(refused.rejection)
+
+
+def test_only_who_minted_it_gives_it_back(talk):
+    talk.ask(0, hand_on("t", 4))
+    assert code_of(talk.ask(0, ReturnBudget(1), origin=Origin("other"))) == "WRONG_OWNER"
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_walk_in_which_budgets_are_handed_on(seed):
+    """The second allocator knows from the grants alone what is left of each part."""
+    walk, dice = Walk(), SeededDice(seed)
+    walk.begin(dice)
+    plenty = Allowance(budgets=(Budget("cpu", CPU_HOUR, DAY),))
+    walk.ask(dice, ApplyQuotas(tuple(QuotaNode(name, "root", allowance=plenty) for name in TYPES)))
+    actions = (
+        *[walk.hand_on] * 6, *[walk.hold] * 3, walk.allocate, walk.burst, walk.budgets, walk.pause,
+        walk.until_due, walk.lead,
+    )  # fmt: skip
+    for _ in range(90):
+        dice.pick(actions)(dice)
+    walk.flush()
+    assert walk.world.handed
+    assert walk.world.taken
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_whatever_is_asked_in_whatever_order_nobody_overspends(talk, seed):
+    """`invariants` adds up every delegation after each entry, on replicas that applied, folded and were restored."""
+    dice, now_ms, tokens = SeededDice(seed), 0, [""]
+    for step in range(150):
+        live = talk.state.leases.rows
+        what = dice.pick(
+            ("hand", "ask", "ask", "ask", "wait", "release", "renew", "back", "restore")
+        )
+        now_ms += dice.pick((0, 0, 1, HOUR // 3, HOUR))
+        token, agent = dice.pick(tokens), dice.pick(("boss", "child"))
+        if what == "hand":
+            tokens.append(f"t{step}")
+            talk.ask(now_ms, hand_on(tokens[-1], dice.pick((1, 2, 4)), token, agent))
+        elif what in ("ask", "wait") or not live:
+            talk.ask(now_ms, by(token, dice.pick((1, 2, 3)), dice.pick((1, 2, 5)), agent))
+        elif what == "back":
+            talk.ask(now_ms, ReturnBudget(dice.pick([*talk.state.delegations.by_id, 0])))
+        elif what == "restore":
+            talk.rig.restore()
+        else:
+            ident = dice.pick(sorted(live))
+            row = talk.state.leases.row(ident)
+            whose = talk.state.names.text(talk.state.leases.get(row, "agent"))
+            held = ident, talk.state.leases.get(row, "token"), whose
+            talk.ask(now_ms, Release(*held) if what == "release" else Renew(*held, HOUR // 2))

@@ -1,0 +1,243 @@
+"""Requests with alternatives: proofs of each, the earliest start of any, victims for the first they suffice for."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftalloc.core.codec.entries import decode_entry
+from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.machine import apply
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import Allocate, Origin
+from raftalloc.core.model.events import Granted, Preempting, Promised
+from raftalloc.core.model.placement_spec import Alternative, Terms
+from raftalloc.core.model.records import FITS_NOW, Blocker, Certificate, Change
+from raftalloc.core.query import explain
+from raftalloc.core.query.blockers import certify
+from raftalloc.core.state.root import State
+from tests.core.oracle.blockers import verify
+from tests.core.support.commands import Talk, allocate, node, provider, quota, vector
+from tests.service.past import walked
+
+
+def else_(*amounts: dict[str, int]) -> Terms:
+    return Terms(alternatives=tuple(Alternative(vector(each)) for each in amounts))
+
+
+@pytest.fixture
+def talk() -> Talk:
+    made = Talk()
+    made.rig.judged = False  # the audit knows no terms; what is restored, folded and reborn is compared all the same
+    return made
+
+
+def proof(state: State, request: Allocate) -> Certificate:
+    return certify(state, as_queued(state, request, Origin()))
+
+
+def options_of(request: Allocate) -> list[Allocate]:
+    """Each as a request of its own."""
+    plain = replace(request, terms=replace(request.terms, alternatives=()))
+    others = [replace(plain, demand=each.demand) for each in request.terms.alternatives]
+    return [plain, *others]
+
+
+def check_proof(state: State, request: Allocate) -> Certificate:
+    """Each is proved by itself, by a proof that the verifier believes; the least change is the least."""
+    found = proof(state, request)
+    proofs = [proof(state, option) for option in options_of(request)]
+    for option, one in zip(options_of(request), proofs, strict=True):
+        assert verify(state, option, one) == []
+    if not all(one.sets for one in proofs):
+        assert found == Certificate((), ())
+        return found
+    assert {blocker.alternative for each in found.sets for blocker in each} == {*range(len(proofs))}
+    for number, one in enumerate(proofs):
+        mine = [each for each in found.sets if each[0].alternative == number]
+        assert [strip(blockers) for blockers in mine] == list(one.sets)
+    efforts = [
+        (any(change.what in ("ADD", "GROW") for change in one.changes), len(one.changes), number)
+        for number, one in enumerate(proofs)
+    ]
+    least = min(efforts)[2]
+    assert {change.alternative for change in found.changes} == {least}
+    assert strip(found.changes) == proofs[least].changes
+    return found
+
+
+def strip(items: Any) -> Any:
+    return tuple(replace(item, alternative=0) for item in items)
+
+
+def test_a_proof_tells_what_blocks_each_and_the_least_that_lets_one_start(talk: Talk):
+    talk.ask(1_000, node("n1", cpu=4000, memory=4096), provider("p", api_quota=1000))
+    talk.ask(1_001, allocate("x", cpu=3000), quota("a", cpu=2500, memory=512))
+    request = allocate("a", cpu=3000, terms=else_({"memory": 1024}, {"api_quota": 5000}))
+    found = check_proof(talk.state, request)
+    assert found.sets == (
+        (Blocker("QUOTA_EXCEEDED", "a", "cpu", 3000, 2500, rule="limit"),),
+        (Blocker("NO_CAPACITY", "", "cpu", 3000, 1000),),
+        (Blocker("QUOTA_EXCEEDED", "a", "memory", 1024, 512, 1, rule="limit"),),
+        (Blocker("NO_PROVIDER", "", "api_quota", 5000, 1000, 2),),
+    )
+    assert found.changes == (Change("RAISE_QUOTA", "a", "memory", 512, 1, rule="limit"),)
+    told = explain.explain(talk.state, request)
+    assert sorted({blocker.alternative for blocker in told.blockers}) == [0, 1, 2]
+
+
+def test_of_an_alternative_that_fits_there_is_nothing_to_prove(talk: Talk):
+    talk.ask(1_000, node("n1", cpu=4000, memory=4096))
+    request = allocate("a", cpu=9000, terms=else_({"cpu": 8000}, {"memory": 1024}))
+    assert check_proof(talk.state, request) == Certificate((), ())
+    told = explain.explain(talk.state, request)
+    assert (told.verdict, told.chosen, told.alternative) == (FITS_NOW, "n1", 2)
+
+
+def test_an_alternative_of_an_unknown_kind_is_blocked_by_that(talk: Talk):
+    talk.ask(1_000, node("n1", cpu=4000))
+    request = allocate("a", cpu=9000, terms=else_({"disk__tape": 5}))
+    found = proof(talk.state, request)
+    assert found.sets[-1] == (Blocker("UNKNOWN_KIND", "disk.tape", "disk.tape", 5, 0, 1),)
+    assert found.changes == (Change("GROW", "n1", "cpu", 5000),)
+
+
+@settings(max_examples=60, deadline=None)
+@given(
+    seed=st.integers(1, 2),
+    share=st.integers(1, 100),
+    amounts=st.lists(
+        st.fixed_dictionaries(
+            {},
+            optional={
+                "cpu": st.sampled_from((500, 1001, 4000, 9000)),
+                "memory": st.sampled_from((512, 2048, 9000)),
+                "api_quota": st.sampled_from((100, 1001, 5000)),
+            },
+        ).filter(bool),
+        min_size=2,
+        max_size=4,
+    ),
+    agent_type=st.sampled_from(("t0", "t1", "nobody")),
+)
+def test_the_verifier_believes_the_proof_of_each(
+    seed: int, share: int, amounts: list[dict[str, int]], agent_type: str
+):
+    entries = walked(seed)
+    state = State.genesis()
+    for index, entry in enumerate(entries[: max(1, len(entries) * share // 100)], 1):
+        apply(state, decode_entry(entry), index)
+    if state.reservations.any_booked() or state.promises.by_id:
+        return  # what is ahead in time is no matter for this verifier
+    request = Allocate("a", agent_type, "", 2, vector(amounts[0]), terms=else_(*amounts[1:]))
+    check_proof(state, request)
+
+
+def test_the_earliest_start_of_any_is_promised_and_kept(talk: Talk):
+    talk.ask(1_000, node("n1", cpu=4000), node("n2", memory=8192, cpu=500))
+    talk.ask(1_000, allocate("x", cpu=3000, duration_ms=20_000))
+    talk.ask(1_000, allocate("y", memory=8000, duration_ms=9_000))
+    request = allocate(
+        "a", cpu=4000, wait_ms=600_000, duration_ms=5_000, priority=commands.HIGH,
+        terms=else_({"memory": 4096}),
+    )  # fmt: skip
+    talk.ask(1_000, request)
+    # Somebody would pass: first it is promised the start of its alternative, which is sooner.
+    talk.ask(2_000, allocate("b", cpu=1000, duration_ms=1_000))
+    (promised,) = talk.happened(Promised)
+    assert (promised.demand, promised.start_ms) == ((("memory", 4096),), 10_000)
+    assert promised.nodes == ("n2",)
+    # Nobody behind may still be there then.
+    talk.ask(3_001, allocate("d", memory=4096, duration_ms=60_000))
+    assert talk.happened(Granted) == []
+    talk.ask(10_000, commands.Tick())
+    (granted,) = talk.happened(Granted)
+    assert (granted.agent_id, granted.alternative, granted.node_id) == ("a", 1, "n2")
+
+
+def test_an_alternative_that_a_quota_blocks_is_promised_nothing(talk: Talk):
+    talk.ask(1_000, node("n1", cpu=4000), node("n2", memory=8192, cpu=500), quota("a", memory=10))
+    talk.ask(1_000, allocate("x", cpu=3000, duration_ms=20_000))
+    talk.ask(1_000, allocate("y", memory=8000, duration_ms=9_000))
+    request = allocate(
+        "a", cpu=4000, wait_ms=600_000, duration_ms=5_000, priority=commands.HIGH,
+        terms=else_({"memory": 4096}),
+    )  # fmt: skip
+    talk.ask(1_000, request)
+    talk.ask(2_000, allocate("b", cpu=1000, duration_ms=1_000))
+    (promised,) = talk.happened(Promised)
+    assert (promised.demand, promised.start_ms) == ((("cpu", 4000),), 21_000)
+
+
+def test_where_a_quota_blocks_what_it_asks_for_first_an_alternative_is_promised(talk: Talk):
+    talk.ask(1_000, node("n1", cpu=4000, memory=8192), quota("a", cpu=10))
+    talk.ask(1_000, allocate("a", cpu=10, duration_ms=900_000))
+    talk.ask(1_000, allocate("y", memory=8000, duration_ms=9_000))
+    request = allocate(
+        "a", cpu=10, memory=4096, wait_ms=600_000, duration_ms=5_000, priority=commands.HIGH,
+        terms=else_({"memory": 4096}),
+    )  # fmt: skip
+    talk.ask(1_000, request)
+    talk.ask(2_000, allocate("b", memory=100, duration_ms=1_000))
+    (promised,) = talk.happened(Promised)
+    assert (promised.demand, promised.start_ms) == ((("memory", 4096),), 10_000)
+
+
+def test_victims_make_room_for_the_first_alternative_that_they_suffice_for(talk: Talk):
+    serve = commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0, grace_ms=5_000)
+    talk.ask(1_000, serve, node("n1", cpu=4000, memory=4096), quota("a", memory=10))
+    talk.ask(1_000, allocate("x", cpu=4000, memory=4096, priority=commands.LOW))
+    request = allocate(
+        "a", cpu=9000, wait_ms=600_000, priority=commands.HIGH,
+        terms=else_({"memory": 4096}, {"cpu": 3000}, {"cpu": 1000}),
+    )  # fmt: skip
+    talk.ask(2_000, request)
+    assert len(talk.happened(Preempting)) == 1
+    (claim,) = talk.happened(Promised)
+    assert (claim.demand, claim.held) == ((("cpu", 3000),), True)
+    talk.ask(7_000, commands.Tick())
+    (granted,) = talk.happened(Granted)
+    assert (granted.demand, granted.alternative) == ((("cpu", 3000),), 2)
+
+
+amount = st.sampled_from((500, 1000, 2000, 3000, 4000))
+wanted = st.fixed_dictionaries(
+    {
+        "agent": st.sampled_from(("a", "b", "c")),
+        "priority": st.integers(1, 4),
+        "first": amount,
+        "others": st.lists(st.tuples(st.sampled_from(("cpu", "memory")), amount), max_size=3),
+        "wait_ms": st.sampled_from((0, 60_000)),
+        "duration_ms": st.sampled_from((0, 3_000, 9_000)),
+        "count": st.sampled_from((1, 1, 2)),
+        "gang": st.booleans(),
+        "requeue": st.booleans(),
+    }
+)
+
+
+@settings(max_examples=40, deadline=None)
+@given(steps=st.lists(st.tuples(st.integers(0, 4_000), wanted), min_size=4, max_size=14))
+def test_every_state_decides_the_same_about_them(steps: list[tuple[int, dict[str, Any]]]):
+    """Restored, folded and reborn states give the same bytes, and the laws hold (`rig`)."""
+    made = Talk()
+    made.rig.judged = False
+    serve = commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0, grace_ms=2_000)
+    nodes = (node("n1", cpu=4000, memory=2048), node("n2", cpu=2000, memory=4096))
+    made.ask(1_000, serve, *nodes, quota("c", cpu=3000))
+    at_ms = 1_000
+    for later_ms, fields in steps:
+        at_ms += later_ms
+        fields = dict(fields)
+        others = [{kind: units} for kind, units in fields.pop("others")]
+        request = allocate(
+            fields.pop("agent"), cpu=fields.pop("first"), terms=else_(*others), **fields
+        )
+        made.ask(at_ms, request)
+    for _ in range(6):
+        at_ms += 2_500
+        made.ask(at_ms, commands.Tick())

@@ -1,0 +1,23 @@
+"""A fleet with much to do: crowds that ask, and what else happens between them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftalloc.core.model import commands
+from tests.core.support.choices import Dice, SeededDice
+from tests.core.support.walk import Walk
+
+
+def busy_walk(seed: int, crowds: int, crowd: Callable[[Walk, Dice], None]) -> Walk:
+    """Nodes and limits that change, leases that run out, attempts that are repeated."""
+    walk, dice = Walk(judged=False), SeededDice(seed)
+    walk.begin(dice)
+    walk.ask(dice, commands.OpenSession())
+    between = (walk.fleet, walk.limit, walk.pause, walk.until_due, walk.again, walk.hold)
+    for _ in range(crowds):
+        crowd(walk, dice)
+        if dice.pick((True, False)):
+            dice.pick(between)(dice)
+    walk.flush()
+    return walk
