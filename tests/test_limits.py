@@ -12,7 +12,7 @@ from raftalloc.config import load_config
 from raftalloc.core.model.quota_spec import Allowance
 from raftalloc.core.query import views
 from raftalloc.errors import ConfigError
-from raftalloc.raft.local import LocalNetwork
+from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.composition import open_replica
 from raftalloc.server.embedded import LocalTransport
 from raftalloc.server.initial import initial_commands, initial_quotas

@@ -12,13 +12,12 @@ import typer
 from raftalloc.cli import output
 from raftalloc.cli.connection import guarded
 from raftalloc.errors import DataDirectoryError, InvalidRequest
-from raftalloc.raft.inspection import check_unused, log_directory, overview
-from raftalloc.raft.skipping import skip_entry
+from raftalloc.raft.offline import check_unused, log_directory, overview, skip_entry
 from raftalloc.storage.directory import stopped_at
 from raftalloc.system import SystemClock, SystemDisk, SystemRng
 
 if TYPE_CHECKING:
-    from raftalloc.raft.inspection import Overview, Shown
+    from raftalloc.raft.offline import Overview, Shown
 
 app = typer.Typer(no_args_is_help=True, help="The Raft log of a replica that is stopped.")
 

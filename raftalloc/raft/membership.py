@@ -5,12 +5,14 @@ moment it is appended, and no longer once it is cut off. One change differs from
 at most, so any two majorities of neighbours have a member in common (Raft dissertation, 4.1); a new replica learns
 without a vote first (4.2.1). The seat is given to a data directory, known by its incarnation, and not to a name: a
 replica that comes back with an empty disk has voted and acknowledged what it does not remember.
+
+A member of the Raft group as the engine knows it.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Self
 
 import msgpack
 
@@ -167,3 +169,21 @@ def _known(seats: Seats, replica_id: str) -> Seat:
 
 def _in_order(seats: Seats) -> Seats:
     return tuple(sorted(seats, key=lambda seat: seat.replica_id))
+
+
+class Peer(str):
+    """The text of its id: sets and dictionaries of members find it without a call of Python's.
+
+    By shape it is a node of pysyncobj, whose own are hashed and compared by methods: half a dozen times a message.
+    """
+
+    __slots__ = ("address", "id")
+
+    id: str
+    address: tuple[str, int]
+
+    def __new__(cls, replica_id: str, address: tuple[str, int] = ("", 0)) -> Self:
+        """`address`: IP and port of its Raft."""
+        peer = super().__new__(cls, replica_id)
+        peer.id, peer.address = replica_id, address
+        return peer

@@ -19,7 +19,7 @@ from raftalloc.api.unparsed import as_type
 from raftalloc.config import embedded_config
 from raftalloc.config.options import Storage
 from raftalloc.errors import OutcomeUnknown, RaftallocError, ReplicaFailed
-from raftalloc.raft.local import LocalNetwork
+from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.composition import open_replica
 from raftalloc.server.parts import system_ports
 from raftalloc.server.rpc import Call

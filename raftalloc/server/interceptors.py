@@ -1,7 +1,7 @@
 """What every call passes: a limit on how many there are, a name for the logs, a deadline, a count.
 
 A bug in a servicer is logged here, once, and answered with INTERNAL; it does not stop the replica, since what a
-servicer does changes no state. (A bug in `apply` does: see raft/member.py.)
+servicer does changes no state. (A bug in `apply` does: see raft/node/member.py.)
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from raftalloc.config import Config, Replica
     from raftalloc.ports import Net
-    from raftalloc.raft.local import LocalNetwork
+    from raftalloc.raft.transport.memory import LocalNetwork
     from raftalloc.server.composition import RunningReplica
     from raftalloc.server.parts import Ports
 

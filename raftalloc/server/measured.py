@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.raft.replica import Replica
+from raftalloc.raft.syncobj import Replica
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

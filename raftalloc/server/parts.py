@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import RaftallocError
-from raftalloc.raft.beside import Beside
-from raftalloc.raft.disk import SystemLogDisk
-from raftalloc.raft.journal import check_log
-from raftalloc.raft.local import LocalNetwork
+from raftalloc.raft.config import Timing
 from raftalloc.raft.membership import voters_of
-from raftalloc.raft.segments import Identity
-from raftalloc.raft.timing import Timing
+from raftalloc.raft.node.interfaces import Beside
+from raftalloc.raft.transport.memory import LocalNetwork
+from raftalloc.raft.wal.disk import SystemLogDisk
+from raftalloc.raft.wal.journal import check_log
+from raftalloc.raft.wal.segments import Identity
 from raftalloc.security.contexts import TlsContexts
 from raftalloc.server.compiling import LOADING
 from raftalloc.server.initial import initial_commands

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.core.codec import entries
 from raftalloc.errors import DataDirectoryError
 from raftalloc.raft import membership
-from raftalloc.raft.disk import SystemLogDisk
-from raftalloc.raft.journal import Journal
-from raftalloc.raft.segments import Identity
+from raftalloc.raft.wal.disk import SystemLogDisk
+from raftalloc.raft.wal.journal import Journal
+from raftalloc.raft.wal.segments import Identity
 from raftalloc.server.seats import first_seats
 from raftalloc.service.indexing import keys_of
 from raftalloc.service.recovery import Manifest, digest_of

@@ -9,12 +9,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from raftalloc.raft.timing import DEFAULT_TIMING
+from raftalloc.raft.config import DEFAULT_TIMING
 from raftalloc.security.contexts import TlsContexts
 from raftalloc.security.files import TlsFiles
 from tests.bench.children import answer_lines, own_cpu_seconds
 from tests.bench.proposing import load
-from tests.raft.replicas import Group
+from tests.raft.support.replicas import Group
 
 
 class _Member(Group):

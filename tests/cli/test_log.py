@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 from raftalloc.cli.main import app
 from raftalloc.core.codec.entries import encode_entry
 from raftalloc.core.model.commands import Asked, Cordon, Entry, Tick
-from raftalloc.raft.disk import SystemLogDisk
-from raftalloc.raft.journal import SEGMENT_BYTES, Journal
-from raftalloc.raft.segments import Identity
+from raftalloc.raft.wal.disk import SystemLogDisk
+from raftalloc.raft.wal.journal import SEGMENT_BYTES, Journal
+from raftalloc.raft.wal.segments import Identity
 
 if TYPE_CHECKING:
     from pathlib import Path

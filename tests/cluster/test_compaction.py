@@ -11,7 +11,7 @@ from raftalloc.cli.demo import collect, oracle
 from raftalloc.cli.demo.oracle import Acknowledged
 from raftalloc.cli.group import LocalGroup
 from raftalloc.client.client import Client
-from raftalloc.raft.inspection import log_directory, overview
+from raftalloc.raft.offline import log_directory, overview
 from tests.cluster.test_group import more_than, register, worker
 from tests.waiting import PATIENCE_S
 

@@ -38,11 +38,11 @@ from raftalloc.core.machine import apply
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.events import Event
-from raftalloc.raft.inspection import Overview
-from raftalloc.raft.journal import Journal
-from raftalloc.raft.messages import KINDS
-from raftalloc.raft.segments import Header
-from raftalloc.raft.transport import Transport
+from raftalloc.raft.offline import Overview
+from raftalloc.raft.transport.base import Transport
+from raftalloc.raft.transport.messages import KINDS
+from raftalloc.raft.wal.journal import Journal
+from raftalloc.raft.wal.segments import Header
 from raftalloc.server.render_events import detail_json
 from raftalloc.server.restore import Restored
 from raftalloc.service.gossip import Gossip

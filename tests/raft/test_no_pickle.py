@@ -11,9 +11,9 @@ import pysyncobj.pickle
 import pytest
 
 import raftalloc
-from raftalloc.raft.frames import HEAD_BYTES_MAX, Assembler, decode
+from raftalloc.raft.transport.frames import HEAD_BYTES_MAX, Assembler, decode
 from raftalloc.security.channel import PlainChannel
-from tests.raft.replicas import Group
+from tests.raft.support.replicas import Group
 
 if TYPE_CHECKING:
     from tests.conftest import Ports, Run

@@ -33,7 +33,7 @@ from raftalloc.client.columns import allocations_of
 from raftalloc.client.transport import GrpcTransport
 from raftalloc.config import load_config
 from raftalloc.errors import InvalidRequest, NoLeader, OutcomeUnknown, Rejected, Unavailable
-from raftalloc.raft.local import LocalNetwork
+from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.composition import RunningReplica, open_replica
 from raftalloc.server.grpc_server import GrpcServer
 from raftalloc.server.parts import system_ports

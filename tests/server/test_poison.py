@@ -15,7 +15,7 @@ from raftalloc.cli.main import app
 from raftalloc.core import machine
 from raftalloc.core.model.commands import Allocate
 from raftalloc.errors import OutcomeUnknown, RaftallocError
-from raftalloc.raft.local import LocalNetwork
+from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.composition import open_replica
 from raftalloc.server.embedded import LocalTransport
 from raftalloc.server.parts import system_ports

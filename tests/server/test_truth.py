@@ -11,7 +11,7 @@ from raftalloc.client.client import Client
 from raftalloc.core.codec import entries
 from raftalloc.core.model.events import Granted
 from raftalloc.errors import OutcomeUnknown, Unavailable
-from raftalloc.raft.local import LocalNetwork
+from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.composition import open_replica
 from raftalloc.server.grpc_server import GrpcServer
 from raftalloc.server.parts import system_ports

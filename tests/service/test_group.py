@@ -10,10 +10,10 @@ import pytest
 from raftalloc.core import invariants
 from raftalloc.core.model.commands import Asked, Origin
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Unavailable
-from raftalloc.raft.disk import SystemLogDisk
-from raftalloc.raft.local import LocalNetwork
-from raftalloc.raft.replica import Replica
-from raftalloc.raft.timing import Timing
+from raftalloc.raft.config import Timing
+from raftalloc.raft.syncobj import Replica
+from raftalloc.raft.transport.memory import LocalNetwork
+from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.service.clock import ClusterClock
 from raftalloc.service.engine import Engine
 from raftalloc.service.submit import Submitter

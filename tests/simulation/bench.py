@@ -9,8 +9,8 @@ from typing import Any
 
 from raftalloc.errors import NoLeader
 from raftalloc.ports import Seat
-from raftalloc.raft.orphaned import Orphaned
-from raftalloc.raft.quorum import CANDIDATE, FOLLOWER, LEADER
+from raftalloc.raft.protocol.fast_election import Orphaned
+from raftalloc.raft.protocol.quorum import CANDIDATE, FOLLOWER, LEADER
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import DataDirectoryError, NoLeader
-from raftalloc.raft.quorum import CANDIDATE, FOLLOWER, LEADER
+from raftalloc.raft.protocol.quorum import CANDIDATE, FOLLOWER, LEADER
 from tests.simulation.bench import A, B, Bench, C, D, E
 from tests.simulation.directed_members import ABOUT_MEMBERS
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from raftalloc.errors import Rejected
 from raftalloc.raft import membership
-from raftalloc.raft.quorum import CANDIDATE, LEADER
+from raftalloc.raft.protocol.quorum import CANDIDATE, LEADER
 from tests.simulation.bench import A, B, Bench, C, D, Peer, seats_of
 
 OLD, NEW = b"o" * 16, b"n" * 16

@@ -7,15 +7,15 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftalloc.ports import Image
-from raftalloc.raft import replica
-from raftalloc.raft.beside import Beside
-from raftalloc.raft.caretaking import Caretaking
-from raftalloc.raft.journal import Journal
-from raftalloc.raft.offering import Offer, Parcel
-from raftalloc.raft.quorum import FOLLOWER, LEADER
-from raftalloc.raft.segments import Identity
-from raftalloc.raft.sending import BATCH_BYTES, WINDOW_BYTES
-from raftalloc.raft.timing import Timing
+from raftalloc.raft import syncobj
+from raftalloc.raft.config import Timing
+from raftalloc.raft.node.interfaces import Beside
+from raftalloc.raft.protocol.interim_leader import Caretaking
+from raftalloc.raft.protocol.quorum import FOLLOWER, LEADER
+from raftalloc.raft.protocol.replication import BATCH_BYTES, WINDOW_BYTES
+from raftalloc.raft.protocol.snapshot_send import Offer, Parcel
+from raftalloc.raft.wal.journal import Journal
+from raftalloc.raft.wal.segments import Identity
 from raftalloc.service.engine import Engine
 from raftalloc.service.vouching import Vouching
 from raftalloc.storage.memory import MemoryStore
@@ -25,7 +25,7 @@ from tests.simulation.dice import Dice
 from tests.simulation.directed import SCHEDULES
 from tests.simulation.disk import SimulatedDisk
 
-_LOG: Any = replica._Log
+_LOG: Any = syncobj._Log
 
 
 def journal_of(count: int, size: int = 1) -> Journal:

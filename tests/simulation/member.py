@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 from raftalloc.core.codec.entries import encode_entry
 from raftalloc.core.model.commands import Asked, Entry, Tick
 from raftalloc.ports import Seat
-from raftalloc.raft.beside import Beside
+from raftalloc.raft.config import Timing
 from raftalloc.raft.membership import voters_of
-from raftalloc.raft.replica import Replica
-from raftalloc.raft.timing import Timing
+from raftalloc.raft.node.interfaces import Beside
+from raftalloc.raft.syncobj import Replica
 from raftalloc.service.backfill import Backfill
 from raftalloc.service.clock import ClusterClock
 from raftalloc.service.digests import Digests

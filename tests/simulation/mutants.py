@@ -1,6 +1,6 @@
 """Corrections taken away again, one at a time: a simulator that does not notice proves nothing.
 
-`stock` takes away all of `raftalloc/raft/handlers.py`: what is left is pysyncobj 0.3.17 as it comes. `faults` are those
+`stock` takes away all of `raftalloc/raft/protocol/handlers.py`: what is left is pysyncobj 0.3.17 as it comes. `faults` are those
 under which a mutant shows soonest; the others are drawn as well when they are asked for by name.
 """
 
@@ -14,17 +14,17 @@ from pysyncobj import SyncObj
 
 from raftalloc.core import machine
 from raftalloc.core.state.sessions import Sessions
-from raftalloc.raft import replica
-from raftalloc.raft.caretaking import Caretaking
-from raftalloc.raft.gate import Gate
-from raftalloc.raft.handlers import Handlers
-from raftalloc.raft.installing import Installing
-from raftalloc.raft.journal import Journal
-from raftalloc.raft.offering import Offering
-from raftalloc.raft.quorum import LEADER, Quorum
-from raftalloc.raft.reading import Reading
-from raftalloc.raft.seating import Seating
-from raftalloc.raft.sending import Sending
+from raftalloc.raft import syncobj
+from raftalloc.raft.protocol.conf_change import Seating
+from raftalloc.raft.protocol.durability_gate import Gate
+from raftalloc.raft.protocol.handlers import Handlers
+from raftalloc.raft.protocol.interim_leader import Caretaking
+from raftalloc.raft.protocol.quorum import LEADER, Quorum
+from raftalloc.raft.protocol.read_index import Reading
+from raftalloc.raft.protocol.replication import Sending
+from raftalloc.raft.protocol.snapshot_install import Installing
+from raftalloc.raft.protocol.snapshot_send import Offering
+from raftalloc.raft.wal.journal import Journal
 from raftalloc.service import digests
 from raftalloc.service.clock import ClusterClock
 from raftalloc.service.engine import Engine
@@ -37,7 +37,7 @@ from tests.simulation.disk import SimulatedFile
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_LOG: Any = replica._Log
+_LOG: Any = syncobj._Log
 WIRE = (faults.LOSS, faults.SLOW, faults.ONE_WAY, faults.ISOLATE, faults.AIM)
 TAILS = (faults.FLOOD, faults.ISOLATE, faults.ONE_WAY, faults.SLOW, faults.KILL)
 CUTS = (faults.ISOLATE, faults.ONE_WAY, faults.RING, faults.PAUSE, faults.SLOW, faults.BREAK)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftalloc.raft.offering import Offering
+from raftalloc.raft.protocol.snapshot_send import Offering
 from raftalloc.service.engine import Engine
 from raftalloc.service.recovery import state_of
 

@@ -11,14 +11,14 @@ import contextvars
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from raftalloc.raft.frames import Assembler, Encoder, decode
-from raftalloc.raft.local import LocalNetwork
+from raftalloc.raft.transport.frames import Assembler, Encoder, decode
+from raftalloc.raft.transport.memory import LocalNetwork
 from tests.simulation.clock import CURRENT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.raft.local import LocalTransport
+    from raftalloc.raft.transport.memory import LocalTransport
     from tests.simulation.clock import ReplicaClock
     from tests.simulation.dice import Dice
     from tests.simulation.loop import VirtualLoop

@@ -47,7 +47,7 @@ def test_other_libraries_and_our_stdlib_loggers_are_written_the_same_way():
     stream = written("json")
     logging.getLogger("grpc").warning("lost %s", "it")
     logging.getLogger("grpc").info("not this")
-    logging.getLogger("raftalloc.raft.member").info("applied")
+    logging.getLogger("raftalloc.raft.node.member").info("applied")
     records = [json.loads(line) for line in stream.getvalue().splitlines()]
     assert [record["event"] for record in records] == ["lost it", "applied"]
     assert {record["replica"] for record in records} == {"n1"}

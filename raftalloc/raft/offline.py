@@ -1,0 +1,177 @@
+"""Looking at a Raft log that nobody uses, without changing it.
+
+Marking an entry of a stopped replica's Raft log as one to be skipped: the one change that is made offline.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.errors import DataDirectoryError, InvalidRequest
+from raftalloc.raft.wal.disk import SystemLogDisk
+from raftalloc.raft.wal.journal import LOCK, Journal
+from raftalloc.raft.wal.records import KIND_NAMES, Record
+from raftalloc.raft.wal.recovery import read_log
+from raftalloc.raft.wal.segments import SUFFIX, Identity
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftalloc.raft.wal.recovery import Segment
+
+COMMAND_OFFSET: Final = 1
+"""An entry begins with a byte that says whether it is a proposal (0) or Raft's own."""
+
+
+@dataclass(frozen=True, slots=True)
+class Overview:
+    """What a log says, as a whole.
+
+    first_index..last_index are the entries it holds; nothing, where the last is below the first. unfinished_bytes: of a
+    write that was cut short at the end, and will be cut off by the next start.
+    """
+
+    directory: str
+    cluster_id: str
+    replica_id: str
+    segments: int
+    batches: int
+    first_index: int
+    last_index: int
+    term: int
+    vote: str | None
+    commit_index: int
+    unfinished_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Shown:
+    """One record of a log, and the batch it is in. `entry`: what was proposed; None for all but proposals."""
+
+    segment: str
+    offset: int
+    batch: int
+    kind: str
+    a: int
+    b: int
+    payload: bytes
+    entry: bytes | None
+
+
+def log_directory(path: str) -> str:
+    """`path` itself, or the `raft` in it where it is a replica's data directory. Raises DataDirectoryError."""
+    for directory in (path, str(Path(path) / "raft")):
+        if any(name.endswith(SUFFIX) for name in SystemLogDisk().list(directory)):
+            return directory
+    raise DataDirectoryError(
+        f"{path}: holds no Raft log; name a replica's data directory, or its raft directory"
+    )
+
+
+def check_unused(directory: str) -> None:
+    """Raises DataDirectoryError where a process holds the log."""
+    try:
+        descriptor = os.open(f"{directory}/{LOCK}", os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError as error:
+        holder = os.read(descriptor, 32).decode("ascii", "replace").strip() or "unknown"
+        raise DataDirectoryError(
+            f"{directory}: in use by pid {holder}; stop that replica first, or look at a copy"
+        ) from error
+    finally:
+        os.close(descriptor)
+
+
+def overview(directory: str, show: Callable[[Shown], None] | None = None) -> Overview:
+    """Read all of a log, checksums too. `show` sees every record. Raises DataDirectoryError: damaged, or in use."""
+    check_unused(directory)
+
+    def visit(segment: Segment, offset: int, batch: int, records: list[Record]) -> None:
+        if show is not None:
+            for record in records:
+                show(_shown(segment, offset, batch, record))
+
+    found = read_log(SystemLogDisk(), directory, None, visit)
+    if found is None:
+        raise DataDirectoryError(f"{directory}: holds no Raft log")
+    contents, header = found.contents, found.segments[-1].header
+    return Overview(
+        directory=directory,
+        cluster_id=header.cluster_id,
+        replica_id=header.replica_id,
+        segments=len(found.segments),
+        batches=found.last - found.segments[0].header.batch,
+        first_index=contents.base,
+        last_index=contents.next_index - 1,
+        term=contents.current_term,
+        vote=contents.vote,
+        commit_index=min(contents.commit, contents.next_index - 1),
+        unfinished_bytes=found.torn_end - found.end,
+    )
+
+
+def _shown(segment: Segment, offset: int, batch: int, record: Record) -> Shown:
+    kind, a, b, payload = record
+    is_proposal = KIND_NAMES[kind] == "entry" and payload[:COMMAND_OFFSET] == b"\0"
+    return Shown(
+        segment=segment.path,
+        offset=offset,
+        batch=batch,
+        kind=KIND_NAMES[kind],
+        a=a,
+        b=b,
+        payload=payload,
+        entry=payload[COMMAND_OFFSET:] if is_proposal else None,
+    )
+
+
+REASON_CHARACTERS_MAX = 500
+
+
+def skip_entry(
+    directory: str, index: int, *, at_ms: int, reason: str, token: Callable[[int], bytes]
+) -> Shown:
+    """Append a record that says so; answers the entry. The log is locked meanwhile, and whole after a crash.
+
+    directory: that of the log. token: so many unpredictable bytes. Raises DataDirectoryError (in use, damaged),
+    InvalidRequest (no such entry, not one that was proposed, already skipped).
+    """
+    entries: dict[int, Shown] = {}
+
+    def see(record: Shown) -> None:
+        if record.kind == "entry" and record.a == index:
+            entries[index] = record
+
+    found = overview(directory, see)
+    _check(index, found.first_index, found.last_index, entries.get(index), reason)
+    identity = Identity(found.cluster_id, found.replica_id)
+    journal = Journal(SystemLogDisk(), directory, identity, token=token)
+    try:
+        if index in journal.skips:
+            raise InvalidRequest("index", f"entry {index} is skipped already", "start the replica")
+        journal.skip(index, at_ms, reason)
+        journal.flush()
+        if journal.failure is not None:
+            raise journal.failure
+    finally:
+        journal.close()
+    return entries[index]
+
+
+def _check(index: int, first: int, last: int, entry: Shown | None, reason: str) -> None:
+    """Raises InvalidRequest."""
+    if not 0 < len(reason.strip()) <= REASON_CHARACTERS_MAX:
+        problem = f"{len(reason)} characters"
+        raise InvalidRequest("reason", problem, f"say why in 1 to {REASON_CHARACTERS_MAX}")
+    if entry is None or not first <= index <= last:
+        problem = f"{index} is not in this log, which holds {first}..{last}"
+        raise InvalidRequest("index", problem, "raftalloc log dump shows what there is")
+    if entry.entry is None:
+        raise InvalidRequest("index", f"entry {index} is Raft's own", "only what was proposed")

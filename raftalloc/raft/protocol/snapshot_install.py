@@ -1,0 +1,417 @@
+"""Taking a snapshot from the leader: the follower's side.
+
+Chunks gather aside, on the disk (incoming.py). Once all are there and their digest is right, nothing is applied until
+the snapshot has taken the place of the state: first the service makes it durable, then the log is rebased behind it and
+that is durable, and then the state is swapped. Whatever is killed in between, the next start finds the snapshot and
+finishes the rest.
+
+S13 Entries behind the snapshot stay, if the log holds the snapshot's last entry with the same term.
+S14 A snapshot that is not ahead of what is committed here is not taken.
+S8  A replica whose state does not reach the beginning of its log asks for a snapshot, and does not stand for election
+    unless nobody else can be elected (caretaking.py).
+
+A snapshot on its way in, aside on the disk until all of it is there.
+
+Chunks are hashed and written in their order, off the event loop, and only what is written is confirmed: so no more of
+it is in memory than the leader's window, and a few chunks that overtook others. Nothing is synced: the file is of this
+run of the process, and the next one removes it. Before it is used it is read back, and hashed again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from raftalloc.errors import DataDirectoryError
+from raftalloc.ports import Image
+from raftalloc.raft.protocol.handlers import Message
+from raftalloc.raft.protocol.snapshot_send import Offering, Parcel
+from raftalloc.raft.wal.recovery import REMEDY
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from raftalloc.ports import LogDisk, LogFile
+
+logger = logging.getLogger(__name__)
+
+DISK_SECONDS: Final = 5.0
+"""After the disk did not take a snapshot, none is taken for so long."""
+
+
+class Installing(Offering):
+    """The part of a SyncObj that takes snapshots. See Sending."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        """Takes what SyncObj takes."""
+        self._incoming: Incoming | None = None
+        self._installing = 0
+        self._no_disk_until = 0.0
+        self._wants = 0
+        self._durable_waiters: list[tuple[int, asyncio.Future[None]]] = []
+        super().__init__(*arguments, **options)
+
+    def resume(self) -> None:
+        """At the start: finish what was cut short, and see whether the state reaches the beginning of the log.
+
+        Raises DataDirectoryError where it does not, and nobody could be asked for a snapshot; or where the state has
+        entries that the log lacks, though it had them first.
+        """
+        journal, machine = self._SyncObj__raftLog, self._owner.machine
+        remove_leftovers(self._owner.log_disk, self._owner.directory)
+        held = machine.installed()
+        if (
+            held is not None
+            and held.index >= journal.first_index - 1
+            and journal.term_at(held.index) != held.term
+        ):
+            journal.install(held.index, held.term, held.members)
+        first = journal.first_index
+        reached = machine.begin(first)
+        if reached and journal.is_new:
+            raise DataDirectoryError(
+                f"{self._owner.directory}: there is no Raft log, though the state beside it ends at index {reached}: "
+                "what this replica voted and acknowledged is gone; put the log back, or move the whole data directory "
+                "away and rebuild the replica from the others"
+            )
+        if reached > journal.last_index:
+            raise DataDirectoryError(
+                f"{self._owner.directory}: the Raft log ends at index {journal.last_index}, though the state beside it "
+                f"ends at {reached}: its end is missing, and with it what this replica voted and acknowledged; {REMEDY}"
+            )
+        if first > 1 and reached < first - 1:
+            if not self._SyncObj__otherNodes:
+                raise DataDirectoryError(
+                    f"the state ends at index {reached}, and the Raft log begins at {first}: what is between is "
+                    "gone with the snapshot that had it; restore a backup"
+                )
+            logger.warning(
+                "the state ends at index %d, and the Raft log begins at %d; waiting for a snapshot of the leader",
+                reached,
+                first,
+            )
+            self._wants = first - 1
+        self._SyncObj__raftLastApplied = max(1, first - 1)
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether nothing may be applied: the state is, or waits to be, replaced by a snapshot."""
+        return bool(self._installing or self._wants)
+
+    def ask_before_standing(self) -> None:
+        """See Handlers. Who has no state cannot serve."""
+        if self.is_paused and not self._may_stand_paused():
+            self._put_off_election()
+        else:
+            super().ask_before_standing()
+
+    def _may_stand_paused(self) -> bool:
+        """Whether nobody can be elected but this replica (caretaking.py)."""
+        return False
+
+    def _on_timeout_now(self, node: Any, message: Message) -> None:
+        if not self.is_paused:
+            super()._on_timeout_now(node, message)
+
+    def _also_answered(self) -> Message:
+        """See Handlers."""
+        wants = {"wants": self._wants} if self._wants and not self._installing else {}
+        return {**super()._also_answered(), **wants}
+
+    def handle_other(self, node: Any, message: Message) -> None:
+        """See Handlers."""
+        if message["type"] == "snapshot_chunk":
+            self._on_chunk(node, message)
+        else:
+            super().handle_other(node, message)
+
+    def _on_chunk(self, node: Any, message: Message) -> None:
+        if message["term"] < self._SyncObj__raftCurrentTerm:
+            self._answer_chunk(node, message["digest"], 0)
+            return
+        self._follow(node, message)
+        incoming = self._incoming
+        if self._installing:
+            if incoming is not None and incoming.is_of(message):
+                self._answer_chunk(node, incoming.digest, incoming.size)
+            return
+        if not self._lacks(message["index"]):
+            self.drop_incoming()
+            self._answer_chunk(node, message["digest"], 0, taken=True)
+            return
+        if incoming is None or not incoming.is_of(message):
+            if message["offset"]:
+                self._answer_chunk(node, message["digest"], 0)
+                return
+            if self.now() < self._no_disk_until:
+                return
+            incoming = self._begin_incoming(message)
+        incoming.sender = node
+        if not incoming.take(message["offset"], message["data"]):
+            self._answer_chunk(node, incoming.digest, incoming.written)
+
+    def _begin_incoming(self, message: Message) -> Incoming:
+        self.drop_incoming()
+        owner = self._owner
+        incoming = Incoming(owner.log_disk, owner.directory, message, written=self._on_written)
+        self._incoming = incoming
+        return incoming
+
+    def drop_incoming(self) -> None:
+        """It will not be taken: another is on its way, or none is needed."""
+        incoming, self._incoming = self._incoming, None
+        if incoming is not None:
+            incoming.drop()
+
+    def _on_written(self, incoming: Incoming, error: OSError | None) -> None:
+        """More of it is in the file. When all is: begin, or have it sent again."""
+        if error is not None:
+            self._not_written(incoming, error)
+            return
+        confirmed = incoming.written
+        if confirmed >= incoming.size:
+            if incoming.is_right:
+                self._installing = incoming.index
+                self._owner.spawn(self._install(incoming))
+            else:
+                self._came_damaged(incoming)
+                confirmed = 0
+        self._answer_chunk(incoming.sender, incoming.digest, confirmed)
+
+    def _not_written(self, incoming: Incoming, error: OSError) -> None:
+        logger.warning("the snapshot at index %d cannot be kept: %s", incoming.index, error)
+        self._no_disk_until = self.now() + DISK_SECONDS
+        self._installing = 0
+        self.drop_incoming()
+
+    def _came_damaged(self, incoming: Incoming) -> None:
+        logger.warning(
+            "the snapshot at index %d came damaged; it is asked for again", incoming.index
+        )
+        self._installing = 0
+        self.drop_incoming()
+
+    def _lacks(self, index: int) -> bool:
+        """Whether a snapshot is ahead of what we have; of a state that was lost, whether it reaches far enough."""
+        return index >= self._wants if self._wants else index > self._SyncObj__raftCommitIndex
+
+    def _answer_chunk(self, node: Any, digest: bytes, offset: int, *, taken: bool = False) -> None:
+        self._SyncObj__transport.send(
+            node,
+            {
+                "type": "snapshot_answer",
+                "term": self._SyncObj__raftCurrentTerm,
+                "digest": digest,
+                "offset": offset,
+                "taken": taken,
+                "next_node_idx": self._SyncObj__raftCommitIndex + 1,
+            },
+        )
+
+    async def _install(self, incoming: Incoming) -> None:
+        try:
+            content = await incoming.content()
+        except OSError as error:
+            self._not_written(incoming, error)
+            return
+        if content is None:
+            self._came_damaged(incoming)
+            return
+        try:
+            image = Parcel(incoming.index, incoming.term, content, incoming.digest).image()
+        except ValueError as error:
+            raise DataDirectoryError(f"the leader's snapshot cannot be read: {error}") from error
+        del content
+        await self._owner.machine.keep(image)
+        self._SyncObj__raftLog.install(image.index, image.term, image.members)
+        await self._durable()
+        self._owner.machine.adopt(image)
+        self._installed(image)
+
+    def _installed(self, image: Image) -> None:
+        """Go on behind it."""
+        logger.info("installed the leader's snapshot at index %d", image.index)
+        self._SyncObj__raftLastApplied = max(self._SyncObj__raftLastApplied, image.index)
+        if image.index > self._SyncObj__raftCommitIndex:
+            self._SyncObj__raftCommitIndex = image.index
+            self._SyncObj__raftLog.setRaftCommitIndex(image.index)
+        self.restore_members(image.index, image.members)
+        self._forget_callers(image.index)
+        incoming, self._incoming = self._incoming, None
+        self._installing = self._wants = 0
+        leader = self._SyncObj__raftLeader
+        if incoming is not None:
+            incoming.drop()
+        if incoming is not None and leader in self._SyncObj__otherNodes:
+            self._answer_chunk(leader, incoming.digest, incoming.size, taken=True)
+        self._owner.driver.kick()
+
+    def _forget_callers(self, index: int) -> None:
+        """Nobody will hear what became of entries up to `index`, for they are not applied here."""
+        raise NotImplementedError
+
+    async def _durable(self) -> None:
+        """Wait until all that the log holds now is on the disk."""
+        journal = self._SyncObj__raftLog
+        mark = journal.mark
+        journal.sync()
+        while journal.durable_mark < mark:
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._durable_waiters.append((mark, waiter))
+            await waiter
+
+    def _wake_durable(self) -> None:
+        """More is on the disk."""
+        waiters, self._durable_waiters = self._durable_waiters, []
+        for mark, waiter in waiters:
+            if mark > self._SyncObj__raftLog.durable_mark:
+                self._durable_waiters.append((mark, waiter))
+            elif not waiter.done():
+                waiter.set_result(None)
+
+
+NAME: Final = "incoming.tmp"
+AHEAD_CHUNKS_MAX: Final = 8
+PIECE_BYTES: Final = 4 << 20
+"""Read back at a time: whatever else waits for the disk has its turn in between."""
+
+
+def remove_leftovers(disk: LogDisk, directory: str) -> None:
+    """What a run before this one had not taken. Raises OSError."""
+    if NAME in disk.list(directory):
+        disk.remove(f"{directory}/{NAME}")
+
+
+class Incoming:
+    """What has come of one snapshot."""
+
+    def __init__(
+        self,
+        disk: LogDisk,
+        directory: str,
+        message: dict[str, Any],
+        *,
+        written: Callable[[Incoming, OSError | None], None],
+    ) -> None:
+        """message: the first chunk's. written: hears that more of it is in the file, or why it is not."""
+        self.index: int = message["index"]
+        self.term: int = message["index_term"]
+        self.size: int = message["size"]
+        self.digest: bytes = message["digest"]
+        self.sender: Any = None
+        """Who sent the last chunk, and hears how much there is."""
+        self.written = 0
+        """Bytes from the beginning that are in the file."""
+        self._received = 0
+        self._hash = hashlib.blake2b(digest_size=len(self.digest) or 1)
+        self._ahead: dict[int, bytes] = {}
+        self._pending: list[bytes] = []
+        self._disk = disk
+        self._path = f"{directory}/{NAME}"
+        self._file: LogFile | None = None
+        self._is_writing = self._is_over = False
+        self._on_written = written
+
+    def is_of(self, message: dict[str, Any]) -> bool:
+        """Whether a chunk belongs to it. The same snapshot of another leader does."""
+        return bool(self.digest == message["digest"] and self.index == message["index"])
+
+    @property
+    def bytes_in_memory(self) -> int:
+        """Of chunks that are not written yet."""
+        return sum(map(len, (*self._pending, *self._ahead.values())))
+
+    @property
+    def is_right(self) -> bool:
+        """Whether all that came is what was sent."""
+        return self._received == self.size and self._hash.digest() == self.digest
+
+    def take(self, offset: int, data: bytes) -> bool:
+        """A chunk; those that overtook another wait for it, a few. Whether it is new, and so will be written."""
+        if offset > self._received:
+            is_new = offset not in self._ahead and len(self._ahead) < AHEAD_CHUNKS_MAX
+            if is_new:
+                self._ahead[offset] = data
+            return is_new
+        if offset < self._received or not data:
+            return False
+        self._add(data)
+        while self._received in self._ahead:
+            self._add(self._ahead.pop(self._received))
+        self._write()
+        return True
+
+    async def content(self) -> bytes | None:
+        """Read back, once all is written; None where the disk has something else. Raises OSError."""
+        pieces: list[bytes] = []
+        again = hashlib.blake2b(digest_size=len(self.digest) or 1)
+        for offset in range(0, self.size, PIECE_BYTES):
+            piece = await self._read(offset)
+            again.update(piece)
+            pieces.append(piece)
+        return b"".join(pieces) if again.digest() == self.digest else None
+
+    def drop(self) -> None:
+        """Let go of it, and of the file."""
+        if self._is_over:
+            return
+        self._is_over = True
+        self._pending.clear()
+        self._ahead.clear()
+        self._disk.submit(self._remove, lambda _error: None)
+
+    def _add(self, data: bytes) -> None:
+        self._received += len(data)
+        self._hash.update(data)
+        self._pending.append(data)
+
+    def _write(self) -> None:
+        """All that is pending, in one go, unless a write is under way."""
+        if self._is_writing or not self._pending or self._is_over:
+            return
+        content, self._pending = b"".join(self._pending), []
+        at = self.written
+        self._is_writing = True
+
+        def work() -> None:
+            if self._file is None:
+                self._file = self._disk.create(self._path, max(self.size, 1))
+            self._file.write_at(at, content)
+
+        def done(error: OSError | None) -> None:
+            self._is_writing = False
+            if self._is_over:
+                return
+            if error is None:
+                self.written += len(content)
+                self._write()
+            self._on_written(self, error)
+
+        self._disk.submit(work, done)
+
+    async def _read(self, offset: int) -> bytes:
+        read: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        found: list[bytes] = []
+
+        def work() -> None:
+            assert self._file is not None, "written before it is read"
+            found.append(self._file.read(offset, min(PIECE_BYTES, self.size - offset)))
+
+        def done(error: OSError | None) -> None:
+            if read.done():
+                return
+            if error is None:
+                read.set_result(found[0])
+            else:
+                read.set_exception(error)
+
+        self._disk.submit(work, done)
+        return await read
+
+    def _remove(self) -> None:
+        if self._file is not None:
+            self._file.close()
+            self._disk.remove(self._path)
+            self._file = None

@@ -1,0 +1,188 @@
+"""A snapshot on its way in: aside on the disk, little of it in memory, and nothing that is not what was sent."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+from typing import TYPE_CHECKING
+
+from raftalloc.raft.protocol.snapshot_install import (
+    AHEAD_CHUNKS_MAX,
+    NAME,
+    Incoming,
+    remove_leftovers,
+)
+from tests.raft.protocol.test_snapshots import SHORT, three, write
+from tests.raft.support.logs import disk_of
+from tests.raft.support.replicas import CLOCK, Group
+from tests.waiting import until
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from tests.conftest import Run
+    from tests.simulation.disk import SimulatedDisk
+
+CHUNK = 1000
+CONTENT = bytes(range(256)) * 100
+PLACE = f"raft/{NAME}"
+
+
+def arriving(
+    disk: SimulatedDisk, content: bytes = CONTENT
+) -> tuple[Incoming, list[OSError | None]]:
+    told: list[OSError | None] = []
+    first = {
+        "index": 9,
+        "index_term": 2,
+        "size": len(content),
+        "digest": hashlib.blake2b(content, digest_size=32).digest(),
+    }
+    incoming = Incoming(disk, "raft", first, written=lambda _incoming, error: told.append(error))
+    return incoming, told
+
+
+def chunks() -> list[tuple[int, bytes]]:
+    return [(at, CONTENT[at : at + CHUNK]) for at in range(0, len(CONTENT), CHUNK)]
+
+
+def read_back(disk: SimulatedDisk, incoming: Incoming) -> bytes | None:
+    async def story() -> bytes | None:
+        reading = asyncio.ensure_future(incoming.content())
+        while not reading.done():
+            await asyncio.sleep(0)
+            disk.run_one()
+        return reading.result()
+
+    return asyncio.run(story())
+
+
+def test_chunks_go_to_the_disk_as_they_come_in_whatever_order_and_twice():
+    disk = disk_of()
+    incoming, told = arriving(disk)
+    rows = chunks()
+    for one, other in zip(rows[::2], rows[1::2], strict=True):
+        assert incoming.take(*other)
+        assert incoming.take(*one)
+        assert not incoming.take(*one), "it is there already"
+        disk.run_one()
+        assert incoming.bytes_in_memory == 0
+        assert incoming.written == other[0] + len(other[1])
+    assert set(told) == {None}
+    assert incoming.is_right
+    assert read_back(disk, incoming) == CONTENT
+    incoming.drop()
+    disk.drain()
+    assert not disk.list("raft")
+
+
+def test_what_overtakes_too_many_others_is_not_kept():
+    disk = disk_of()
+    incoming, _ = arriving(disk)
+    first, *rest = chunks()
+    taken = [incoming.take(*row) for row in rest]
+    assert taken.count(True) == AHEAD_CHUNKS_MAX
+    assert incoming.bytes_in_memory == AHEAD_CHUNKS_MAX * CHUNK
+    assert incoming.take(*first)
+    disk.drain()
+    assert incoming.written == (1 + AHEAD_CHUNKS_MAX) * CHUNK
+    assert incoming.bytes_in_memory == 0
+
+
+def test_what_waits_for_a_slow_disk_is_not_confirmed_and_written_in_one_go():
+    disk = disk_of()
+    incoming, told = arriving(disk)
+    for row in chunks()[:4]:
+        incoming.take(*row)
+    assert incoming.written == 0, "the leader waits: its window is full"
+    assert disk.run_one()
+    assert incoming.written == CHUNK
+    assert disk.run_one()
+    assert incoming.written == 4 * CHUNK
+    assert told == [None, None]
+
+
+def test_a_bit_that_turns_over_on_the_way_or_on_the_disk_is_noticed():
+    for at in (0, 4_711, len(CONTENT) - 1):
+        disk = disk_of()
+        incoming, _ = arriving(disk)
+        for row in chunks():
+            incoming.take(*row)
+        disk.drain()
+        assert incoming.is_right
+        disk.files[PLACE].content[at] ^= 1
+        assert read_back(disk, incoming) is None
+        damaged, _ = arriving(disk)
+        for offset, data in chunks():
+            here = at - offset
+            flipped = (
+                data[:here] + bytes([data[here] ^ 1]) + data[here + 1 :]
+                if 0 <= here < len(data)
+                else data
+            )
+            damaged.take(offset, flipped)
+        assert not damaged.is_right
+    longer, _ = arriving(disk_of(), CONTENT[:-1])
+    for row in chunks():
+        longer.take(*row)
+    assert not longer.is_right
+
+
+def test_a_full_disk_is_said_and_a_snapshot_that_is_dropped_says_nothing_more():
+    disk = disk_of()
+    disk.fail("create", errno.ENOSPC)
+    incoming, told = arriving(disk)
+    incoming.take(*chunks()[0])
+    disk.drain()
+    assert [error.errno for error in told if error is not None] == [errno.ENOSPC]
+    assert incoming.written == 0
+    disk.mend()
+    other, told = arriving(disk)
+    other.take(*chunks()[0])
+    other.drop()
+    disk.drain()
+    assert told == []
+    assert not disk.list("raft")
+
+
+def test_what_a_killed_run_left_is_removed():
+    disk = disk_of()
+    incoming, _ = arriving(disk)
+    incoming.take(*chunks()[0])
+    disk.drain()
+    disk.kill()
+    assert disk.list("raft") == [NAME]
+    remove_leftovers(disk, "raft")
+    assert not disk.list("raft")
+
+
+def test_a_replica_takes_a_snapshot_by_way_of_its_disk_and_leaves_nothing_behind(
+    tmp_path: Path, run: Run
+):
+    async def story() -> None:
+        group: Group = three(tmp_path)
+        await group.start(timing=SHORT)
+        await group.leader()
+        await group.stop("c")
+        aside = tmp_path / "c" / NAME
+        aside.write_bytes(b"of a run before")
+        leader = await group.leader()
+        await write(leader, 100, 12_000)
+        group.forget(leader.replica_id)
+        await group.start("c", timing=SHORT)
+        assert not aside.exists()
+        was_there = False
+        machine = group.machines["c"]
+        async with asyncio.timeout(20):
+            while not machine.adopted:
+                was_there = was_there or aside.exists()
+                await CLOCK.sleep(0)
+        assert was_there
+        await until(lambda: not aside.exists())
+        await until(lambda: machine.index == leader.applied_index)
+        assert machine.applied == group.machines[leader.replica_id].applied
+        await group.stop()
+        assert group.fatal == []
+
+    run(story())

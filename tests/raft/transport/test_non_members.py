@@ -1,0 +1,116 @@
+"""Replicas that are no members as far as one knows, over real links: heard where Raft needs them, and no more."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.ports import Seat
+from raftalloc.raft import membership
+from raftalloc.raft.transport.accept_limits import ASKS, GUESTS_MAX, Guests
+from raftalloc.system import SystemClock
+from tests.certificates import Authority
+from tests.raft.support.replicas import CLOCK, Group
+from tests.raft.transport.test_tcp_members import End, node
+from tests.waiting import until
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from tests.conftest import Ports, Run
+
+
+def test_a_member_that_was_away_is_led_by_one_that_it_does_not_know(
+    tmp_path: Path, run: Run, free_ports: Ports
+):
+    """Of a, b, c, c is away while d comes and b goes; then a is lost. Only c and d are there, and d is strange to c."""
+
+    async def story() -> None:
+        ports = free_ports(4)
+        group = Group(tmp_path, 3, ports=ports[:3])
+        await group.start()
+        leader = await group.leader()
+        await leader.propose(b"kept")
+        await group.agree()
+        await leader.transfer("a") if leader.replica_id != "a" else None
+        leader = await group.leader()
+        await group.stop("c")
+        group.join("d", ports[3])
+        await group.start("d")
+        seat = Seat("d", f"127.0.0.1:{ports[3]}", "", "", is_voter=False, incarnation=b"")
+        await leader.add_member(seat)
+        await until(lambda: membership.voters_of(leader.members) == set("abcd"))
+        await leader.propose(b"with four")
+        await leader.remove_member("b")
+        await leader.propose(b"of a and d")
+        await group.stop("b")
+        await group.agree(["a", "d"])
+        await group.stop("a")
+        group.peers = {name: at for name, at in group.peers.items() if name != "d"}
+        await group.start("c")
+        group.peers = {**group.peers, "d": ("127.0.0.1", ports[3])}
+        assert {seat.replica_id for seat in group.replicas["c"].members} == set("abc")
+        new = await group.leader(("c", "d"))
+        assert new.replica_id == "d", "c lacks what is committed"
+        await new.propose(b"of d and c")
+        log = await group.agree(["c", "d"])
+        assert [entry for _, entry in log] == [b"kept", b"with four", b"of a and d", b"of d and c"]
+        assert {seat.replica_id for seat in group.replicas["c"].members} == set("acd")
+        await group.stop()
+        assert group.fatal == []
+
+    run(story(), timeout=60)
+
+
+def test_of_a_guest_only_what_raft_needs_is_heard_and_it_becomes_a_member_on_its_link(
+    tmp_path: Path, run: Run, free_ports: Ports
+):
+    authority = Authority(tmp_path, "g")
+
+    async def story() -> None:
+        ports = dict(zip("ab", free_ports(2), strict=True))
+        a, b = End(authority, "a", ports, "b"), End(authority, "b", ports, "")
+        b.wire.guest = lambda replica_id: node(replica_id, 0)
+        a.open()
+        b.open()
+        await until(lambda: a.wire.links == ("b",) and b.wire.links == ("a",))
+        assert b.links == [], "the engine does not hear that it is there"
+        ask = {"type": "pre_vote", "term": 1, "last_log_index": 1, "last_log_term": 1}
+        for message in (
+            {"type": "response_vote", "term": 2},
+            {"type": "gossip", "term": 3, "gossip": b""},
+            {"type": "blocks_wanted", "after": 0, "until": 9, "offset": 0},
+            ask,
+        ):
+            a.wire.send(node("b", 0), message)
+        await until(lambda: b.heard)
+        assert b.heard == [("a", 1)]
+        assert b.wire.send(node("a", 0), {"type": "response_vote", "term": 5}), "it is answered"
+        await until(lambda: a.heard == [("b", 5)])
+        for _ in range(500):
+            a.wire.send(node("b", 0), ask)
+        await CLOCK.sleep(0.3)
+        assert len(b.heard) < 150, "more often than anybody needs to ask"
+        b.wire.addNode(node("a", ports["a"]))
+        assert b.links == ["+a"]
+        a.wire.send(node("b", 0), {"type": "response_vote", "term": 6})
+        await until(lambda: b.heard[-1] == ("a", 6))
+        b.wire.dropNode(node("a", 0))
+        assert b.links == ["+a", "-a"]
+        a.wire.destroy()
+        b.wire.destroy()
+
+    run(story())
+
+
+def test_there_are_a_few_guests_at_most():
+    guests = Guests(SystemClock(), lambda replica_id: replica_id)
+    for number in range(GUESTS_MAX):
+        assert guests.admits(f"g{number}")
+        guests.enter(f"g{number}")
+    assert not guests.admits("one more")
+    assert guests.admits("g0"), "who is here may come again"
+    guests.leave("g0")
+    assert guests.admits("one more")
+    assert guests.hears("g0", "append_entries") is None
+    assert guests.hears("g1", "append_entries") == "g1"
+    assert all(guests.hears("g1", kind) == "g1" for kind in ASKS)
