@@ -13,8 +13,8 @@ from raftalloc.api.v1 import admin_pb2, events_pb2
 from raftalloc.core.codec import entries
 from raftalloc.core.state.root import State
 from raftalloc.errors import Compacted, InvalidRequest
-from raftalloc.service.retention import first_since
-from raftalloc.service.rewind import MissingBlocks, Rewound
+from raftalloc.service.fsm.retention import first_since
+from raftalloc.service.reads.rewind import MissingBlocks, Rewound
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.storage.snapshots import Snapshots
 from raftalloc.system import SystemDisk

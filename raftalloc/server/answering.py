@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from raftalloc.core.model.records import Outcome
     from raftalloc.core.state.fleet import Mask
     from raftalloc.core.state.root import State
-    from raftalloc.service.submit import Answer
+    from raftalloc.service.leader.proposer import Answer
 
 IN_OTHERS: Final = -1
 _GRANTED: Final = {

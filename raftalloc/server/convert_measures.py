@@ -9,7 +9,7 @@ from raftalloc.core.model.quantities import KINDS_MAX, NODE, Vector, scope_of
 from raftalloc.core.state.node_load import FULL
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert
-from raftalloc.service.reports import VALID_MS
+from raftalloc.service.leader.heartbeats import VALID_MS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

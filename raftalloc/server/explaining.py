@@ -18,14 +18,14 @@ from raftalloc.core.query.explain_migration import explain_move
 from raftalloc.core.quota import checks
 from raftalloc.core.state.quotas import ROOT
 from raftalloc.server import render
-from raftalloc.service.decisions import decision
+from raftalloc.service.reads.decisions import decision
 
 if TYPE_CHECKING:
     from raftalloc.core.model.commands import Allocate, Migrate
     from raftalloc.core.model.events import Queued
     from raftalloc.core.query.node_comparison import Candidate
     from raftalloc.core.state.root import State
-    from raftalloc.service.decisions import Decision
+    from raftalloc.service.reads.decisions import Decision
 
 _WORDS: Final = {
     records.RAISE_QUOTA: "raise the quota {subject} by {amount}",

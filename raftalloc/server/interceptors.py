@@ -14,7 +14,7 @@ from raftalloc.errors import InvalidRequest, Overloaded, RaftallocError
 from raftalloc.server.checks import name
 from raftalloc.server.rpc import REQUEST_ID
 from raftalloc.server.status import PassedOn, code_of
-from raftalloc.service.past import SECONDS_MAX as PAST_SECONDS_MAX
+from raftalloc.service.reads.past_states import SECONDS_MAX as PAST_SECONDS_MAX
 from raftalloc.telemetry.logs import bind_request, get_logger, is_debug
 
 if TYPE_CHECKING:

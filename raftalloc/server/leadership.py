@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.ports import Consensus
-    from raftalloc.service.ticker import Ticker
+    from raftalloc.service.leader.ticker import Ticker
 
 
 class Leadership:

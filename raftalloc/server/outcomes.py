@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import types_pb2
     from raftalloc.core.model.commands import Asked
     from raftalloc.core.state.root import State
-    from raftalloc.service.submit import Answer
+    from raftalloc.service.leader.proposer import Answer
 
 
 def allocate_response(

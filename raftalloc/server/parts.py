@@ -28,21 +28,20 @@ from raftalloc.server.leadership import Leadership
 from raftalloc.server.measured import MeasuredLogDisk, MeasuredReplica, MeasuredStore
 from raftalloc.server.quarantine import Quarantine
 from raftalloc.server.seats import first_seats
-from raftalloc.service.backfill import Backfill
-from raftalloc.service.clock import ClusterClock
-from raftalloc.service.digests import Digests
-from raftalloc.service.engine import Engine, EntryFailed
-from raftalloc.service.estimates import Estimates
-from raftalloc.service.gossip import Gossip
-from raftalloc.service.images import Images
-from raftalloc.service.past import PastStates
-from raftalloc.service.query import Queries
-from raftalloc.service.retention import Retention
-from raftalloc.service.skips import Skips
-from raftalloc.service.submit import Submitter
-from raftalloc.service.ticker import Ticker
-from raftalloc.service.vouching import Vouching
-from raftalloc.service.watch import Watches
+from raftalloc.service.fsm.clock import ClusterClock
+from raftalloc.service.fsm.engine import Engine, EntryFailed
+from raftalloc.service.fsm.retention import Retention
+from raftalloc.service.leader.proposer import Submitter
+from raftalloc.service.leader.ticker import Ticker
+from raftalloc.service.peers.divergence import Digests, Vouching
+from raftalloc.service.peers.event_repair import Backfill
+from raftalloc.service.peers.gossip import Gossip
+from raftalloc.service.peers.skipped_entries import Skips
+from raftalloc.service.peers.snapshot_transfer import Images
+from raftalloc.service.reads.estimates import Estimates
+from raftalloc.service.reads.history import Queries
+from raftalloc.service.reads.past_states import PastStates
+from raftalloc.service.watch.streams import Watches
 from raftalloc.storage.directory import mark_stopped, open_directory, stopped_at
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore

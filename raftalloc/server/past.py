@@ -12,13 +12,13 @@ from raftalloc.api.v1.ledger_pb2 import ReportRequest, ReportResponse
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks
 from raftalloc.server.worker_errors import error_of
-from raftalloc.service.forecast import Forecast
-from raftalloc.service.past import At, ReaderError
+from raftalloc.service.reads.forecast import Forecast
+from raftalloc.service.reads.past_states import At, ReaderError
 
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call, Rpc
-    from raftalloc.service.clock import ClusterClock
-    from raftalloc.service.past import PastStates
+    from raftalloc.service.fsm.clock import ClusterClock
+    from raftalloc.service.reads.past_states import PastStates
 
 Answer = TypeVar("Answer", bound=Message)
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from raftalloc.ports import Disk
-    from raftalloc.service.digests import Divergence
+    from raftalloc.service.peers.divergence import Divergence
 
 log = get_logger(__name__)
 

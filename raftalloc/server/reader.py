@@ -1,4 +1,4 @@
-"""The process of a reader: it holds one past state, and answers from it (service/past.py is its other side).
+"""The process of a reader: it holds one past state, and answers from it (service/reads/past_states.py is its other side).
 
     python -m raftalloc.server.reader EVENTS_DIRECTORY POLICY
 
@@ -25,9 +25,9 @@ from raftalloc.server.explaining import explain_decision
 from raftalloc.server.reporting import Report
 from raftalloc.server.still import StillReads
 from raftalloc.server.worker_errors import refusal_of
-from raftalloc.service.forecast import forecast
-from raftalloc.service.past import ANSWERED
-from raftalloc.service.rewind import MissingBlocks, Rewound, SnapshotDirectory
+from raftalloc.service.reads.forecast import forecast
+from raftalloc.service.reads.past_states import ANSWERED
+from raftalloc.service.reads.rewind import MissingBlocks, Rewound, SnapshotDirectory
 from raftalloc.storage.snapshots import Snapshots
 from raftalloc.system import SystemDisk, read_frame, write_frame
 

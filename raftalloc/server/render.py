@@ -18,13 +18,13 @@ from raftalloc.core.model.periods import text_of_time
 from raftalloc.core.model.quantities import scale_of, text_of, unit_of
 from raftalloc.core.quota import checks
 from raftalloc.server.status import rejection_message
-from raftalloc.service.forecast import UNKNOWN_BECAUSE
+from raftalloc.service.reads.forecast import UNKNOWN_BECAUSE
 
 if TYPE_CHECKING:
     from raftalloc.core.model.commands import Allocate
     from raftalloc.core.model.quantities import Vector
-    from raftalloc.service.forecast import Estimate
-    from raftalloc.service.query import Past
+    from raftalloc.service.reads.forecast import Estimate
+    from raftalloc.service.reads.history import Past
 
 _LIVE: Final = types_pb2.Allocation.STATE_LIVE
 _WAITING: Final = types_pb2.Allocation.STATE_WAITING

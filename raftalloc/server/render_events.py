@@ -13,7 +13,7 @@ from raftalloc.api.v1 import events_pb2
 from raftalloc.core.encoding.layout import Layout
 from raftalloc.core.encoding.results import EVENTS
 from raftalloc.core.model import events
-from raftalloc.service.indexing import about
+from raftalloc.service.fsm.indexing import about
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
     from raftalloc.core.model.commands import Constraint
     from raftalloc.core.model.quantities import Vector
-    from raftalloc.service.query import HistoryRow
-    from raftalloc.service.watching import Seen
+    from raftalloc.service.reads.history import HistoryRow
+    from raftalloc.service.watch.subscriptions import Seen
 
 EVENT_TYPES: Final[tuple[str, ...]] = tuple(kind.__name__ for kind in get_args(events.Event))
 

@@ -22,8 +22,8 @@ from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
 from raftalloc.server.seats import first_seats
-from raftalloc.service.indexing import keys_of
-from raftalloc.service.recovery import Manifest, digest_of
+from raftalloc.service.fsm.indexing import keys_of
+from raftalloc.service.fsm.recovery import Manifest, digest_of
 from raftalloc.storage.backups import Head, head_of, read_backup
 from raftalloc.storage.directory import open_directory
 from raftalloc.storage.rocks import RocksStore

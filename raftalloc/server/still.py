@@ -22,18 +22,18 @@ from raftalloc.server.servicers.usage import UsageServicer
 from raftalloc.server.servicers.writes import Writer
 from raftalloc.server.still_state import StillState
 from raftalloc.server.whatif import WhatIfServicer
-from raftalloc.service.estimates import StillEstimates
+from raftalloc.service.reads.estimates import StillEstimates
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from raftalloc.server.convert_terms import Preference
     from raftalloc.server.rpc import Rpc
-    from raftalloc.service.clock import ClusterClock
-    from raftalloc.service.engine import Engine
-    from raftalloc.service.query import Queries
-    from raftalloc.service.submit import Submitter
-    from raftalloc.service.ticker import Ticker
+    from raftalloc.service.fsm.clock import ClusterClock
+    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.leader.proposer import Submitter
+    from raftalloc.service.leader.ticker import Ticker
+    from raftalloc.service.reads.history import Queries
 
 
 STATE_PART_BYTES: Final = 1 << 20

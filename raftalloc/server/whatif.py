@@ -16,10 +16,10 @@ from raftalloc.server import checks, convert, explaining, render, steps
 from raftalloc.server.outcomes import allocate_response
 from raftalloc.server.render_events import event_message
 from raftalloc.server.status import rejection_message
-from raftalloc.service.engine import spoken_of
-from raftalloc.service.submit import Answer
-from raftalloc.service.watching import Seen
-from raftalloc.service.whatif import Fork, TooMuch
+from raftalloc.service.fsm.engine import spoken_of
+from raftalloc.service.leader.proposer import Answer
+from raftalloc.service.reads.whatif import Fork, TooMuch
+from raftalloc.service.watch.subscriptions import Seen
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from raftalloc.server.convert_terms import Preference
     from raftalloc.server.rpc import Call
     from raftalloc.server.still_state import StillState
-    from raftalloc.service.whatif import Taken
+    from raftalloc.service.reads.whatif import Taken
 
 EVENTS_SHOWN_MAX: Final = 100
 QUEUE_SHOWN_MAX: Final = 1_000

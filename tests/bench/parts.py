@@ -41,7 +41,7 @@ TABLE: Final = {
     "raftalloc.api": "convert",
     "raftalloc.server": "convert",
     # What comes together, and who waits for it.
-    "raftalloc.service.submit": "gather",
+    "raftalloc.service.leader.proposer": "gather",
     "raftalloc.raft": "raft",
     "pysyncobj": "raft",
     # The members' network.
@@ -60,7 +60,7 @@ TABLE: Final = {
     # Entries, events and snapshots as bytes, and the names under which events are found.
     "raftalloc.core.codec.entries": "codec",
     "raftalloc.core.codec.snapshot_writer": "codec",
-    "raftalloc.service.indexing": "codec",
+    "raftalloc.service.fsm.indexing": "codec",
     # The core is called at these doors; what lies behind serves all of them.
     "raftalloc.core": CALLER,
     "raftalloc.core.machine": "decide",

@@ -19,8 +19,8 @@ from raftalloc.server import packed
 from raftalloc.server.answering import answer_of
 from raftalloc.server.forms import Forms
 from raftalloc.server.roles import Roles
-from raftalloc.service.engine import spoken_of_all
-from raftalloc.service.submit import Answer
+from raftalloc.service.fsm.engine import spoken_of_all
+from raftalloc.service.leader.proposer import Answer
 from tests.bench.job import CPU, MEMORY
 from tests.bench.kernel import BATCH, made
 from tests.bench.ours import release, request

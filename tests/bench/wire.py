@@ -20,8 +20,8 @@ from raftalloc.server.answering import answer_of
 from raftalloc.server.forms import Forms
 from raftalloc.server.outcomes import allocate_response
 from raftalloc.server.roles import Roles
-from raftalloc.service.engine import spoken_of_all
-from raftalloc.service.submit import Answer
+from raftalloc.service.fsm.engine import spoken_of_all
+from raftalloc.service.leader.proposer import Answer
 from tests.bench.job import AGENTS, CPU, MEMORY, nodes
 from tests.bench.ours import request
 from tests.bench.registry import Bench, Context

@@ -45,9 +45,9 @@ from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Header
 from raftalloc.server.render_events import detail_json
 from raftalloc.server.restore import Restored
-from raftalloc.service.gossip import Gossip
-from raftalloc.service.indexing import about, keys_of
-from raftalloc.service.recovery import Manifest
+from raftalloc.service.fsm.indexing import about, keys_of
+from raftalloc.service.fsm.recovery import Manifest
+from raftalloc.service.peers.gossip import Gossip
 from raftalloc.storage.backups import Head
 
 GOLDEN = Path(__file__).with_name("golden")

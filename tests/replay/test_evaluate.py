@@ -44,11 +44,11 @@ from raftalloc.replay.evaluation import Change, OtherRun
 from raftalloc.replay.following import Following
 from raftalloc.replay.history import DirectoryHistory, GroupHistory, Start
 from raftalloc.server import parts
-from raftalloc.service.retention import Retention
+from raftalloc.service.fsm.retention import Retention
 from raftalloc.storage.snapshots import Snapshots
 from raftalloc.system import SystemDisk
 from tests.server.asking import allocate_request, ask, opened, register
-from tests.service.past import walked
+from tests.service.support.past_states import walked
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence

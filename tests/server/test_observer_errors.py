@@ -9,10 +9,10 @@ from raftalloc import Client, RaftallocError
 from raftalloc.api.v1.fleet_pb2 import ListNodesRequest, RegisterNodeRequest
 from raftalloc.server.composition import STRICT_OBSERVERS, RunningReplica
 from raftalloc.server.embedded import open_embedded
-from raftalloc.service.digests import Digests
-from raftalloc.service.estimates import Estimates
-from raftalloc.service.past import PastStates
-from raftalloc.service.watching import Audience
+from raftalloc.service.peers.divergence import Digests
+from raftalloc.service.reads.estimates import Estimates
+from raftalloc.service.reads.past_states import PastStates
+from raftalloc.service.watch.subscriptions import Audience
 from raftalloc.telemetry.observers import ObserverGuard
 from tests.telemetry.test_metrics import values
 

@@ -24,8 +24,8 @@ from raftalloc.server.answering import answer_of
 from raftalloc.server.forms import Forms
 from raftalloc.server.roles import Roles
 from raftalloc.server.rpc import parsed
-from raftalloc.service.engine import spoken_of_all
-from raftalloc.service.submit import Answer
+from raftalloc.service.fsm.engine import spoken_of_all
+from raftalloc.service.leader.proposer import Answer
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import node
 from tests.core.support.rig import in_batches

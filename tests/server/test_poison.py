@@ -19,7 +19,7 @@ from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.server.composition import open_replica
 from raftalloc.server.embedded import LocalTransport
 from raftalloc.server.parts import system_ports
-from raftalloc.service.engine import EntryFailed
+from raftalloc.service.fsm.engine import EntryFailed
 from raftalloc.system import SystemClock
 from tests.server.asking import allocate_request, ask, register
 from tests.server.test_group import configured

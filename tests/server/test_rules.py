@@ -14,10 +14,10 @@ from raftalloc.core.model.commands import SwitchRules
 from raftalloc.core.state import root
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected, ReplicaFailed
 from raftalloc.server.servicers import admin
-from raftalloc.service import gossip
+from raftalloc.service.peers import gossip
 from raftalloc.storage.memory import MemoryStore
 from tests.server.test_group import group
-from tests.service.fakes import Replica, entry_of
+from tests.service.support.fakes import Replica, entry_of
 from tests.waiting import until
 
 if TYPE_CHECKING:

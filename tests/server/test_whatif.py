@@ -26,13 +26,13 @@ from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.errors import Compacted, InvalidRequest, Rejected
 from raftalloc.server.rpc import Call
 from raftalloc.server.still import StillReads
-from raftalloc.service.past import At
-from raftalloc.service.whatif import ENTRIES_MAX
+from raftalloc.service.reads.past_states import At
+from raftalloc.service.reads.whatif import ENTRIES_MAX
 from raftalloc.storage.memory import MemoryStore
 from tests.server.asking import allocate_request, ask, opened, register
-from tests.service.past import past_of
-from tests.service.test_past import few, replica_after
-from tests.service.test_whatif import log, state_after
+from tests.service.reads.test_past_states import few, replica_after
+from tests.service.reads.test_whatif import log, state_after
+from tests.service.support.past_states import past_of
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -364,7 +364,7 @@ def test_every_sort_of_step_can_be_tried_on_any_state(run: Run):
 def test_what_lets_too_much_happen_is_refused_with_its_step(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("raftalloc.service.whatif.ENTRIES_MAX", 3)
+    monkeypatch.setattr("raftalloc.service.reads.whatif.ENTRIES_MAX", 3)
 
     async def story() -> None:
         reads = StillReads(default_policy=BEST_FIT)

@@ -16,8 +16,8 @@ from raftalloc.raft.protocol.replication import BATCH_BYTES, WINDOW_BYTES
 from raftalloc.raft.protocol.snapshot_send import Offer, Parcel
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
-from raftalloc.service.engine import Engine
-from raftalloc.service.vouching import Vouching
+from raftalloc.service.fsm.engine import Engine
+from raftalloc.service.peers.divergence import Vouching
 from raftalloc.storage.memory import MemoryStore
 from raftalloc.system import SystemClock
 from tests.simulation.bench import A, B, C, Peer, _Base, seats_of

@@ -13,23 +13,22 @@ from raftalloc.raft.config import Timing
 from raftalloc.raft.membership import voters_of
 from raftalloc.raft.node.interfaces import Beside
 from raftalloc.raft.syncobj import Replica
-from raftalloc.service.backfill import Backfill
-from raftalloc.service.clock import ClusterClock
-from raftalloc.service.digests import Digests
-from raftalloc.service.engine import Engine
-from raftalloc.service.gossip import Gossip
-from raftalloc.service.images import Images
-from raftalloc.service.recording import Pace
-from raftalloc.service.skips import Skips
-from raftalloc.service.submit import BATCH_BYTES_MAX, Submitter
-from raftalloc.service.ticker import Ticker
-from raftalloc.service.vouching import Vouching
+from raftalloc.service.fsm.clock import ClusterClock
+from raftalloc.service.fsm.engine import Engine
+from raftalloc.service.fsm.snapshotter import Pace
+from raftalloc.service.leader.proposer import BATCH_BYTES_MAX, Submitter
+from raftalloc.service.leader.ticker import Ticker
+from raftalloc.service.peers.divergence import Digests, Vouching
+from raftalloc.service.peers.event_repair import Backfill
+from raftalloc.service.peers.gossip import Gossip
+from raftalloc.service.peers.skipped_entries import Skips
+from raftalloc.service.peers.snapshot_transfer import Images
 from raftalloc.storage.memory import MemoryStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftalloc.service.digests import Divergence
+    from raftalloc.service.peers.divergence import Divergence
     from tests.simulation.clock import ReplicaClock
     from tests.simulation.dice import Dice
     from tests.simulation.disk import SimulatedDisk

@@ -25,11 +25,11 @@ from raftalloc.raft.protocol.replication import Sending
 from raftalloc.raft.protocol.snapshot_install import Installing
 from raftalloc.raft.protocol.snapshot_send import Offering
 from raftalloc.raft.wal.journal import Journal
-from raftalloc.service import digests
-from raftalloc.service.clock import ClusterClock
-from raftalloc.service.engine import Engine
-from raftalloc.service.images import Images
-from raftalloc.service.vouching import Vouching
+from raftalloc.service.fsm.clock import ClusterClock
+from raftalloc.service.fsm.engine import Engine
+from raftalloc.service.peers import divergence
+from raftalloc.service.peers.divergence import Vouching
+from raftalloc.service.peers.snapshot_transfer import Images
 from tests.simulation import faults
 from tests.simulation import mutants_snapshots as snapshots
 from tests.simulation.disk import SimulatedFile
@@ -411,7 +411,7 @@ MUTANTS = {
             "no-alarm",
             "alarm",
             "nobody compares digests, and a bit has turned over",
-            ((digests, "judge", lambda own, others, needed: digests.Judgement.AGREED),),
+            ((divergence, "judge", lambda own, others, needed: divergence.Judgement.AGREED),),
             (faults.FLIP, faults.SLOW),
         ),
         Mutant(

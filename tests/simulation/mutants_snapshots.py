@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.raft.protocol.snapshot_send import Offering
-from raftalloc.service.engine import Engine
-from raftalloc.service.recovery import state_of
+from raftalloc.service.fsm.engine import Engine
+from raftalloc.service.fsm.recovery import state_of
 
 if TYPE_CHECKING:
     from raftalloc.ports import Image

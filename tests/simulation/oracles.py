@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
     from raftalloc.core.model.commands import Origin
     from raftalloc.core.model.records import Outcome
-    from raftalloc.service.engine import Decided, Engine
-    from raftalloc.service.submit import Answer
+    from raftalloc.service.fsm.engine import Decided, Engine
+    from raftalloc.service.leader.proposer import Answer
     from tests.simulation.member import Life, SimStore
 
 DIGEST_ENTRIES = 100

@@ -42,7 +42,7 @@ from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavail
 
 if TYPE_CHECKING:
     from raftalloc.core.model.records import Outcome
-    from raftalloc.service.submit import Answer
+    from raftalloc.service.leader.proposer import Answer
     from tests.simulation.dice import Dice
     from tests.simulation.member import Life
 

@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftalloc.core.model.records import Outcome
-    from raftalloc.service.digests import Divergence
-    from raftalloc.service.engine import Decided
-    from raftalloc.service.submit import Answer
+    from raftalloc.service.fsm.engine import Decided
+    from raftalloc.service.leader.proposer import Answer
+    from raftalloc.service.peers.divergence import Divergence
 
 FAULT_SECONDS = 30.0
 HEALED_SECONDS = 15.0

@@ -34,7 +34,7 @@ def test_json_is_one_object_a_line_with_replica_request_and_fields():
     assert record == {
         "event": "snapshot written",
         "level": "info",
-        "logger": "raftalloc.service.engine",
+        "logger": "raftalloc.service.fsm.engine",
         "replica": "n1",
         "request_id": "r7",
         "principal": "local",

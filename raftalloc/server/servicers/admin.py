@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from raftalloc.server.leadership import Leadership
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writes import Writer
-    from raftalloc.service.engine import Engine
-    from raftalloc.service.gossip import Gossip
+    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.peers.gossip import Gossip
 
 
 class AdminServicer(ReplicasServicer):

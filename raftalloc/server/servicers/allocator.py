@@ -23,7 +23,7 @@ from raftalloc.server.outcomes import allocate_response
 from raftalloc.server.roles import Roles
 from raftalloc.server.servicers.writes import Writer
 from raftalloc.server.status import INDEX, rejected
-from raftalloc.service.estimates import estimate_of
+from raftalloc.service.reads.estimates import estimate_of
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from raftalloc.server.convert_terms import Preference
     from raftalloc.server.past import PastReads
     from raftalloc.server.rpc import Call
-    from raftalloc.service.engine import Engine
-    from raftalloc.service.estimates import Estimating
-    from raftalloc.service.query import Queries
+    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.reads.estimates import Estimating
+    from raftalloc.service.reads.history import Queries
 
 EVENTS_MAX: Final = 1 << 30
 

@@ -9,15 +9,14 @@ from raftalloc.api.v1 import events_pb2
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import checks, convert
 from raftalloc.server.render_events import EVENT_TYPES, event_message, history_row
-from raftalloc.service.filters import FILTERS_MAX, Change
-from raftalloc.service.watching import EventFilter
+from raftalloc.service.watch.subscriptions import FILTERS_MAX, Change, EventFilter
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from raftalloc.server.rpc import Call
-    from raftalloc.service.query import Queries
-    from raftalloc.service.watch import Seens, Watches
+    from raftalloc.service.reads.history import Queries
+    from raftalloc.service.watch.streams import Seens, Watches
 
 
 class EventsServicer:

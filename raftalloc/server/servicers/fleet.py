@@ -15,8 +15,8 @@ from raftalloc.server.status import rejected
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writes import Writer
-    from raftalloc.service.engine import Engine
-    from raftalloc.service.ticker import Ticker
+    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.leader.ticker import Ticker
 
 
 class FleetServicer:

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 from raftalloc.api.v1 import queue_pb2
 from raftalloc.core.query import views
 from raftalloc.server import checks, convert, render
-from raftalloc.service.estimates import estimate_of
+from raftalloc.service.reads.estimates import estimate_of
 
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writes import Writer
-    from raftalloc.service.engine import Engine
-    from raftalloc.service.estimates import Estimating
+    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.reads.estimates import Estimating
 
 
 class QueueServicer:

@@ -14,14 +14,14 @@ from raftalloc.core.query import agent_usage, views
 from raftalloc.core.state.quotas import ROOT
 from raftalloc.server import checks, convert, render_quotas
 from raftalloc.server.status import rejected
-from raftalloc.service.past import At
+from raftalloc.service.reads.past_states import At
 
 if TYPE_CHECKING:
     from raftalloc.core.state.root import State
     from raftalloc.server.past import PastReads
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writes import Writer
-    from raftalloc.service.engine import Engine
+    from raftalloc.service.fsm.engine import Engine
 
 AGENTS_MAX: Final = 1_000
 """Of one answer."""

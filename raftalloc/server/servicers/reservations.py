@@ -14,7 +14,7 @@ from raftalloc.server.status import rejected
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
     from raftalloc.server.servicers.writes import Writer
-    from raftalloc.service.engine import Engine
+    from raftalloc.service.fsm.engine import Engine
 
 
 class ReservationsServicer:

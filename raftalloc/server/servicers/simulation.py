@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import simulation_pb2
 from raftalloc.server import convert, steps
-from raftalloc.service.past import At
+from raftalloc.service.reads.past_states import At
 
 if TYPE_CHECKING:
     from raftalloc.server.past import PastReads

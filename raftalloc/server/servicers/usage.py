@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import ledger_pb2, usage_pb2
     from raftalloc.server.past import PastReads
     from raftalloc.server.rpc import Call
-    from raftalloc.service.clock import ClusterClock
-    from raftalloc.service.engine import Engine
+    from raftalloc.service.fsm.clock import ClusterClock
+    from raftalloc.service.fsm.engine import Engine
 
 
 class UsageServicer:

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from raftalloc.core.model.commands import Command
     from raftalloc.core.model.records import Outcome
     from raftalloc.server.rpc import Call
-    from raftalloc.service.engine import Engine
-    from raftalloc.service.submit import Answer, Submitter
+    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.leader.proposer import Answer, Submitter
 
 
 class Writer:

@@ -22,7 +22,7 @@ from raftalloc.core.state.root import State
 from tests.core.oracle.blockers import verify
 from tests.core.oracle.quota_remedies import raised
 from tests.core.support.commands import Talk, allocate, code_of, node, provider, quota, reserve
-from tests.service.past import walked
+from tests.service.support.past_states import walked
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

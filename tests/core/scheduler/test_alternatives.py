@@ -22,7 +22,7 @@ from raftalloc.core.query.blockers import certify
 from raftalloc.core.state.root import State
 from tests.core.oracle.blockers import verify
 from tests.core.support.commands import Talk, allocate, node, provider, quota, vector
-from tests.service.past import walked
+from tests.service.support.past_states import walked
 
 
 def else_(*amounts: dict[str, int]) -> Terms:

@@ -1,0 +1,355 @@
+"""Who listens to what happens: listeners by what they want, so that an event costs only those who want it.
+
+Each listener stands under one thing that its filter names: a subject, else an agent, a workflow, or types. An event is
+looked up under each of its own; of an entry that is columns, objects are made only of rows that somebody may want.
+
+What one stream of events has heard and not yet given out: bounded, and with the reason why it ends.
+
+The filters of one stream of events, which come and go while it is open.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from dataclasses import dataclass, field
+from operator import itemgetter
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import numpy as np
+
+from raftalloc.core.encoding.blocks import Lazy
+from raftalloc.core.encoding.results import Happenings
+from raftalloc.errors import InvalidRequest, Overloaded
+from raftalloc.service.fsm.indexing import SUBJECTS
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.encoding.blocks import Columns
+    from raftalloc.core.model.events import Event, Happened
+    from raftalloc.ports import Clock, Timer
+    from raftalloc.service.fsm.engine import Decided
+
+_TEXTS: Final = ("agent_id", "workflow_id")
+_NAMED: Final = ("subject", *_TEXTS, "type")
+_ALL: Final = ""
+
+
+@dataclass(frozen=True, slots=True)
+class EventFilter:
+    """Which events are wanted; what is empty or 0 does not filter. `types` are names of core.events."""
+
+    types: tuple[str, ...] = ()
+    agent_id: str = ""
+    workflow_id: str = ""
+    subject: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Seen:
+    """One event, where and when. sequence: its number within the entry, counted before filtering."""
+
+    index: int
+    sequence: int
+    at_ms: int
+    event: Event
+
+
+def pick(
+    index: int, at_ms: int, happened: Iterable[Happened], wanted: EventFilter
+) -> Iterator[Seen]:
+    """What is wanted of an entry."""
+    for sequence, item in enumerate(happened):
+        if is_wanted(item.event, wanted):
+            yield Seen(index, sequence, at_ms, item.event)
+
+
+def is_wanted(event: Event, wanted: EventFilter) -> bool:
+    """Whether an event passes every filter that is set."""
+    kind = type(event)
+    return (
+        (not wanted.types or kind.__name__ in wanted.types)
+        and (not wanted.agent_id or getattr(event, "agent_id", "") == wanted.agent_id)
+        and (not wanted.workflow_id or getattr(event, "workflow_id", "") == wanted.workflow_id)
+        and (not wanted.subject or getattr(event, SUBJECTS[kind], 0) == wanted.subject)
+    )
+
+
+_ANY: Final = EventFilter()
+Part: TypeAlias = "tuple[int, Sequence[Seen]]"
+"""The number of a filter, and events of one entry that it lets through."""
+
+
+class Listener:
+    """One filter of a stream, and its number among those of the stream."""
+
+    def __init__(self, backlog: Backlog, wanted: EventFilter, number: int = 0) -> None:
+        """Hears nothing until it joins an audience."""
+        self.wanted = wanted
+        self.number = number
+        self._backlog = backlog
+
+    def hear(self, index: int, events: Sequence[Seen]) -> None:
+        """An entry was decided, with these events that are wanted."""
+        self._backlog.add(index, (self.number, events))
+
+
+class Audience:
+    """Every listener, by what it wants."""
+
+    def __init__(self) -> None:
+        """Nobody listens."""
+        # What is named -> its value -> listeners, in the order in which they came.
+        self._under: dict[str, dict[str | int, dict[Listener, None]]] = {
+            name: {} for name in (*_NAMED, _ALL)
+        }
+        # How many of them want each type; "": every type.
+        self._types: Counter[str] = Counter()
+
+    def join(self, listener: Listener) -> None:
+        """It hears of every entry from now on that has something for it."""
+        for name, value in _places_of(listener.wanted):
+            self._under[name].setdefault(value, {})[listener] = None
+        self._types.update(listener.wanted.types or [""])
+
+    def leave(self, listener: Listener) -> None:
+        """It hears nothing more. Also if it never joined."""
+        for name, value in _places_of(listener.wanted):
+            some = self._under[name].get(value, {})
+            if listener not in some:
+                return
+            del some[listener]
+            if not some:
+                del self._under[name][value]
+        self._types.subtract(listener.wanted.types or [""])
+
+    def tell(self, decided: Decided) -> None:
+        """What became of an entry, to those who want something of it."""
+        found = self.find(decided.index, decided.at_ms, decided.happened)
+        for listener, events in found.items():
+            listener.hear(decided.index, events)
+
+    def find(
+        self, index: int, at_ms: int, happened: Sequence[Happened]
+    ) -> dict[Listener, Sequence[Seen]]:
+        """Who wants something of an entry, and what."""
+        everything = self._under[_ALL].get(0)
+        whole: dict[Listener, Sequence[Seen]] = {}
+        if everything and happened:
+            all_of_it = Lazy(len(happened), lambda: list(pick(index, at_ms, happened, _ANY)))
+            whole = dict.fromkeys(everything, all_of_it)
+        heard: dict[Listener, list[Seen]] = {}
+        for sequence, event in self._perhaps_wanted(happened):
+            seen = None
+            for listener in self._who(event):
+                if is_wanted(event, listener.wanted):
+                    seen = seen or Seen(index, sequence, at_ms, event)
+                    heard.setdefault(listener, []).append(seen)
+        return {**whole, **heard}
+
+    def _who(self, event: Event) -> Iterator[Listener]:
+        """Those who stand under anything that the event speaks of: no listener does twice."""
+        under = self._under
+        if by := under["type"]:
+            yield from by.get(type(event).__name__, ())
+        for name in _TEXTS:
+            if by := under[name]:
+                yield from by.get(getattr(event, name, ""), ())
+        if (by := under["subject"]) and (name := SUBJECTS[type(event)]):
+            yield from by.get(getattr(event, name), ())
+
+    def _perhaps_wanted(self, happened: Sequence[Happened]) -> Iterable[tuple[int, Event]]:
+        """Events, with their numbers in the entry, among which are all that anybody wants."""
+        if not any(self._under[name] for name in _NAMED):
+            return ()
+        if not isinstance(happened, Happenings):
+            return enumerate(item.event for item in happened)
+        found: list[tuple[int, Event]] = []
+        numbers = np.frombuffer(happened.rows.numbers, np.uint8)
+        for number, columns in happened.rows.columns.items():
+            places = self._rows(columns)
+            if len(places):
+                sequences = np.flatnonzero(numbers == number)[places]
+                found += zip(sequences.tolist(), columns.take(places).records(), strict=True)
+        return sorted(found, key=itemgetter(0))
+
+    def _rows(self, columns: Columns) -> Column:
+        """Places of those of one type that somebody may want."""
+        kind, under = columns.layout.record_type, self._under
+        if kind.__name__ in under["type"]:
+            return np.arange(columns.count)
+        wanted = np.zeros(columns.count, np.bool_)
+        if not (self._types[""] or self._types[kind.__name__]):
+            return np.flatnonzero(wanted)
+        for name in _TEXTS:
+            if under[name] and hasattr(kind, name):
+                wanted |= columns.translate(name, under[name].__contains__) > 0
+        if under["subject"] and (subject := SUBJECTS[kind]):
+            wanted |= np.isin(columns.column(subject), list(under["subject"]))
+        return np.flatnonzero(wanted)
+
+
+def _places_of(wanted: EventFilter) -> list[tuple[str, str | int]]:
+    """What a listener stands under: the one thing that the fewest events speak of."""
+    for name in ("subject", *_TEXTS):
+        if value := getattr(wanted, name):
+            return [(name, value)]
+    return [("type", name) for name in dict.fromkeys(wanted.types)] or [(_ALL, 0)]
+
+
+EVENTS_MAX: Final = 1_024
+"""Given out at a time, so that others get their turn in between; an entry is not divided, however many it has."""
+
+
+@dataclass(slots=True)
+class Heard:
+    """Parts of entries up to `index`. filters: if not 0, so many of the stream's are heard from there on."""
+
+    index: int
+    parts: list[Part] = field(default_factory=list)
+    filters: int = 0
+
+
+class Backlog:
+    """Entries that something was heard of. Belongs to one stream, which is its only reader."""
+
+    def __init__(self, clock: Clock, entries_max: int) -> None:
+        """Nothing was heard yet."""
+        self._clock = clock
+        self._entries_max = entries_max
+        self._heard: deque[Heard] = deque()
+        self._error: Exception | None = None
+        self._wake = asyncio.Event()
+        self._timer: Timer | None = None
+
+    def add(self, index: int, part: Part) -> None:
+        """An entry was decided, with these events that one of the stream's filters lets through."""
+        if heard := self._at(index):
+            heard.parts.append(part)
+
+    def begin(self, index: int, filters: int) -> None:
+        """So many filters, of all that the stream ever had, are heard from behind this entry on."""
+        if heard := self._at(index):
+            heard.filters = filters
+
+    def end(self, error: Exception) -> None:
+        """Nothing more comes; the first reason counts."""
+        self._error = self._error or error
+        self._wake.set()
+
+    def abort(self, index: int, error: Exception) -> None:
+        """End the stream before entry `index`, dropping any part of it so that the client resumes there."""
+        if self._heard and self._heard[-1].index == index:
+            self._heard.pop()
+        self.end(error)
+
+    def close(self) -> None:
+        """Nobody reads any more."""
+        self._heard.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    async def rest(self, seconds: float) -> None:
+        """Let what happens gather for so long."""
+        if not seconds:
+            return
+        rested = asyncio.Event()
+        self._timer = self._clock.call_later(seconds, rested.set)
+        await rested.wait()
+
+    async def listen(self, seconds: float) -> Heard | None:
+        """What was heard; None after `seconds` without. What is left is given out before the end is raised."""
+        if not self._heard and self._error is None:
+            self._timer = self._clock.call_later(seconds, self._wake.set)
+            await self._wake.wait()
+            self._timer.cancel()
+        self._wake.clear()
+        if not self._heard:
+            if self._error is not None:
+                raise self._error
+            return None
+        found, count = Heard(0), 0
+        while self._heard and count < EVENTS_MAX:
+            heard = self._heard.popleft()
+            found.index, found.filters = heard.index, heard.filters or found.filters
+            found.parts += heard.parts
+            count += sum(len(events) for _, events in heard.parts)
+        return found
+
+    def _at(self, index: int) -> Heard | None:
+        """Where what is heard of the newest entry belongs. None: the stream has ended."""
+        # Once one is dropped, the next must be too: the stream ends there, and is resumed without a gap.
+        if self._error is not None:
+            return None
+        if not self._heard or self._heard[-1].index != index:
+            if len(self._heard) >= self._entries_max:
+                self.end(
+                    Overloaded("this watcher reads too slowly; go on from the last index it saw")
+                )
+                return None
+            self._heard.append(Heard(index))
+        self._wake.set()
+        return self._heard[-1]
+
+
+FILTERS_MAX: Final = 4_096
+"""Of one stream, at a time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """Filters that a stream has from now on, and numbers of those that it has no longer."""
+
+    added: Sequence[EventFilter] = ()
+    dropped: Sequence[int] = ()
+
+
+class Filters:
+    """Each has a number: how many came before it on this stream."""
+
+    def __init__(self, backlog: Backlog, first: Change) -> None:
+        """They hear of nothing until they join an audience, but of what is asked of `audience`."""
+        self.audience = Audience()
+        self.count = 0
+        """Of all that there ever were."""
+        self._backlog = backlog
+        self._listeners: dict[int, Listener] = {}
+        self._change(first)
+
+    def join(self, audience: Audience) -> None:
+        """Hear of what happens from now on."""
+        self.audience = audience
+        for listener in self._listeners.values():
+            audience.join(listener)
+
+    async def follow(self, changes: AsyncIterator[Change], head: Callable[[], int]) -> None:
+        """Make these changes as they come; one that cannot be made ends the stream. head: index of the last entry."""
+        try:
+            async for change in changes:
+                self._change(change)
+                self._backlog.begin(head(), self.count)
+        except Exception as error:  # noqa: BLE001 - the stream raises it, and is what is waited for
+            self._backlog.end(error)
+
+    def leave(self) -> None:
+        """Hear nothing more."""
+        for listener in self._listeners.values():
+            self.audience.leave(listener)
+
+    def _change(self, change: Change) -> None:
+        for row, number in enumerate(change.dropped):
+            listener = self._listeners.pop(number, None)
+            if listener is None:
+                problem = f"{number} is the number of no filter of this stream"
+                raise InvalidRequest(f"dropped[{row}]", problem, "drop each that was added once")
+            self.audience.leave(listener)
+        if len(self._listeners) + len(change.added) > FILTERS_MAX:
+            problem = f"makes more than {FILTERS_MAX} filters on this stream"
+            raise InvalidRequest("added", problem, "open another stream")
+        for wanted in change.added:
+            listener = self._listeners[self.count] = Listener(self._backlog, wanted, self.count)
+            self.count += 1
+            self.audience.join(listener)

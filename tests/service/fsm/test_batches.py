@@ -1,0 +1,120 @@
+"""What the shell makes of runs that were decided as columns is what it makes of commands that came one by one."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from raftalloc.core.encoding.blocks import Asks
+from raftalloc.core.encoding.results import Happenings, count_by, of_types
+from raftalloc.core.machine import apply
+from raftalloc.core.model.commands import Entry
+from raftalloc.core.model.events import Ended, Granted, Refused
+from raftalloc.core.query import views
+from raftalloc.core.query.allocation_columns import Grants
+from raftalloc.core.state.root import State
+from raftalloc.service.fsm.engine import NOTHING, Decided, spoken_of, spoken_of_all
+from raftalloc.service.fsm.indexing import keys_of
+from raftalloc.service.watch.subscriptions import Audience, Backlog, EventFilter, Listener, pick
+from tests.core.support.choices import SeededDice
+from tests.core.support.rig import in_batches
+from tests.core.support.walk import Walk
+from tests.service.support.fakes import FakeClock
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftalloc.service.watch.subscriptions import Seen
+
+
+def _live(state, ids):
+    found = (views.allocation(state, each) for each in ids)
+    return [each for each in found if each is not None]
+
+
+@pytest.fixture(scope="module")
+def both():
+    """(applied one by one, applied in batches) of each entry."""
+    walk, dice = Walk(judged=False), SeededDice(8)
+    walk.begin(dice)
+    for _ in range(25):
+        walk.rush(dice)
+        walk.hold(dice)
+    walk.flush()
+    alone, together, found = State.genesis(), State.genesis(), []
+    for index, entry in enumerate(walk.rig.log, 1):
+        with in_batches():
+            asked = Asks.of(entry.asked) if entry.asked else ()
+            batched = apply(together, Entry(entry.at_ms, "r1", asked), index)
+        one_by_one = apply(alone, entry, index)
+        spoken = [*map(spoken_of, (asked.command for asked in entry.asked), one_by_one.outcomes)]
+        told = Grants.of(together, spoken_of_all(entry.asked, batched.outcomes))
+        assert [*told] == [tuple(_live(alone, ids)) for ids in spoken]
+        found.append((one_by_one, batched))
+    return found
+
+
+def test_they_are_found_under_the_same_keys(both):
+    assert any(isinstance(batched.happened, Happenings) for _, batched in both)
+    for alone, batched in both:
+        assert keys_of(batched.happened) == keys_of(alone.happened)
+
+
+def test_they_are_counted_the_same(both):
+    for alone, batched in both:
+        for event, name in ((Granted, "agent_type"), (Ended, "reason"), (Refused, "code")):
+            assert count_by(batched.happened, event, name) == count_by(alone.happened, event, name)
+        wanted = (Refused, Ended)
+        assert [*of_types(batched.happened, *wanted)] == [*of_types(alone.happened, *wanted)]
+
+
+class Ear(Listener):
+    """Keeps all."""
+
+    def __init__(self, wanted: EventFilter) -> None:
+        super().__init__(Backlog(FakeClock(), 1), wanted)
+        self.kept: list[Seen] = []
+
+    def hear(self, index: int, events: Sequence[Seen]) -> None:
+        assert events
+        assert {seen.index for seen in events} == {index}
+        self.kept += events
+
+
+def test_each_watcher_hears_what_it_wants_of_either_and_nothing_else(both):
+    granted = [
+        one.event for alone, _ in both for one in alone.happened if isinstance(one.event, Granted)
+    ]
+    agents = {event.agent_id for event in granted}
+    flows = {event.workflow_id for event in granted}
+    wanted = [
+        EventFilter(),
+        *(EventFilter(agent_id=agent) for agent in sorted(agents)),
+        *(EventFilter(workflow_id=flow, types=("Ended", "Granted")) for flow in sorted(flows)),
+        *(EventFilter(subject=number, agent_id=min(agents)) for number in range(1, 200)),
+        *(EventFilter(subject=number) for number in range(1, 200)),
+        EventFilter(agent_id="nobody"),
+        EventFilter(types=("Refused", "Ended")),
+    ]
+    for among in (wanted, wanted[:1], wanted[1:3], wanted[-205:-2], wanted[-2:]):
+        for part in range(2):
+            audience, ears = Audience(), [Ear(each) for each in among]
+            for ear in ears:
+                audience.join(ear)
+            for index, applied in enumerate(both, 1):
+                happened = applied[part].happened
+                audience.tell(Decided(index, 7, "r1", (), happened, (), NOTHING))
+            for ear in ears:
+                expected = [
+                    seen
+                    for index, (alone, _) in enumerate(both, 1)
+                    for seen in pick(index, 7, alone.happened, ear.wanted)
+                ]
+                assert ear.kept == expected
+                audience.leave(ear)
+            assert not any(
+                audience.find(index, 7, applied[part].happened)
+                for index, applied in enumerate(both, 1)
+            )
+    assert any(ear.kept for ear in ears)

@@ -1,0 +1,102 @@
+"""States written down in turns, while entries go on being applied."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from raftalloc.core.codec.entries import content_digest, encode_state
+from raftalloc.errors import ReplicaFailed
+from raftalloc.service.fsm.snapshotter import Pace, Recorder
+from raftalloc.storage.memory import MemoryStore
+from tests.service.support.fakes import Replica, ask, entry_of, node, settle
+
+if TYPE_CHECKING:
+    from raftalloc.service.fsm.snapshotter import Recorded
+    from tests.conftest import Run
+
+STEP_BY_STEP = Pace(at_once_rows=0, turn_seconds=0, pause_seconds=0.01)
+
+
+def slow(replica: Replica) -> Recorder:
+    """From now on every state takes many turns."""
+    recorder = Recorder(replica.clock, failed=replica.engine.fail, pace=STEP_BY_STEP)
+    replica.engine._recorder = recorder
+    return recorder
+
+
+def fill(replica: Replica, first: int, count: int) -> None:
+    for index in range(first, first + count):
+        command = node() if replica.engine.index == 0 else ask(f"a{index}")
+        replica.engine.apply(index, entry_of(command, at_ms=1_000 + index))
+
+
+def test_a_state_that_is_written_in_turns_is_that_of_its_index(run: Run):
+    async def story() -> None:
+        replica = await Replica().open()
+        slow(replica)
+        heard: list[Recorded] = []
+        wanted: list[tuple[int, bytes, str]] = []
+        fill(replica, 3, 5)
+        for index in (8, 9, 10):
+            state = replica.engine.state
+            wanted.append((state.index, encode_state(state), content_digest(state)))
+            replica.engine.record(heard.append)
+            await replica.clock.advance(0.5)
+            assert len(heard) < len(wanted)
+            fill(replica, index, 1)
+        await replica.clock.advance(20)
+        assert [(each.index, each.state, each.digest) for each in heard] == wanted
+        await replica.close()
+
+    run(story())
+
+
+def test_who_asks_at_the_same_index_gets_the_same_bytes(run: Run):
+    async def story() -> None:
+        replica = await Replica().open()
+        slow(replica)
+        fill(replica, 3, 5)
+        heard: list[Recorded] = []
+        replica.engine.record(heard.append)
+        replica.engine.record(heard.append)
+        await replica.clock.advance(10)
+        assert len(heard) == 2
+        assert heard[0] is heard[1]
+        await replica.close()
+
+    run(story())
+
+
+def test_a_snapshot_that_is_under_way_is_finished_before_the_engine_closes(run: Run):
+    async def story() -> None:
+        store = MemoryStore()
+        replica = await Replica(store, snapshot_entries=6).open()
+        slow(replica)
+        fill(replica, 3, 5)
+        await settle()
+        assert await store.snapshots() == []
+        before = replica.engine.digests()
+        await replica.close()
+        assert await store.snapshots() == [6]
+        again = await Replica(store).open()
+        assert again.engine.digests() == before
+        await again.close()
+
+    run(story())
+
+
+def test_who_waits_for_a_snapshot_hears_that_the_replica_has_failed(run: Run):
+    async def story() -> None:
+        replica = await Replica().open()
+        slow(replica)
+        fill(replica, 3, 5)
+        written = replica.engine._queue_snapshot()
+        replica.engine.fail(OSError("the disk is full"))
+        with pytest.raises(ReplicaFailed, match="the disk is full"):
+            await written
+        assert replica.engine.state.leases.table._stills == []
+        await replica.close()
+
+    run(story())

@@ -1,0 +1,167 @@
+"""What is foretold is what comes, to the millisecond, where what is taken for granted holds; and changes nothing."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftalloc.core import machine
+from raftalloc.core.codec.entries import content_digest, decode_state, encode_state
+from raftalloc.core.model import commands
+from raftalloc.core.model.commands import Asked, Entry, Tick
+from raftalloc.core.model.events import Granted, Withdrawn
+from raftalloc.core.state.root import State
+from raftalloc.service.reads import forecast as module
+from raftalloc.service.reads.forecast import (
+    NOTHING_ENDS,
+    TOO_FAR,
+    WAIT_ENDS_FIRST,
+    Forecast,
+    forecast,
+)
+from tests.service.support.fakes import ask, node
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+START_MS = 1_000_000
+
+
+def state_of(*entries: tuple[int, Sequence[commands.Command]]) -> State:
+    """A state after entries at these times after the start."""
+    state = State.genesis()
+    for index, (at_ms, given_) in enumerate(entries, 1):
+        asked = tuple(Asked(command) for command in given_)
+        machine.apply(state, Entry(START_MS + at_ms, "r1", asked), index)
+    return state
+
+
+def what_comes(state: State) -> tuple[dict[int, int], dict[int, int]]:
+    """When each that waits starts, or goes, if a leader does nothing but tick until nobody of them waits."""
+    state = decode_state(encode_state(state))
+    left, starts, over = dict.fromkeys(state.queue.requests), {}, {}
+    while left and (due_ms := machine.next_due_ms(state)):
+        at_ms = max(due_ms, state.now_ms)
+        ticked = machine.apply(state, Entry(at_ms, "r1", (Asked(Tick()),)), state.index + 1)
+        for item in ticked.happened:
+            match item.event:
+                case Granted(request_id=ident) if ident in left:
+                    starts[ident] = at_ms
+                    del left[ident]
+                case Withdrawn(request_id=ident) if ident in left:
+                    over[ident] = at_ms
+                    del left[ident]
+    return starts, over
+
+
+requests = st.fixed_dictionaries(
+    {
+        "cpu": st.integers(1, 8),
+        "wait_ms": st.sampled_from((0, 5_000, 60_000, 3_600_000)),
+        "duration_ms": st.sampled_from((0, 1_000, 1_500, 7_000, 30_000, 600_000)),
+        "count": st.sampled_from((1, 1, 2, 5)),
+        "gang": st.booleans(),
+        "priority": st.integers(1, 4),
+        "agent_type": st.sampled_from(("a", "b", "limited")),
+    }
+)
+
+
+@settings(max_examples=60, deadline=None)
+@given(
+    wanted=st.lists(st.tuples(st.integers(0, 3_000), requests), min_size=3, max_size=18),
+    order=st.sampled_from(commands.ORDERS),
+    backfill=st.sampled_from(commands.BACKFILLS),
+)
+def test_what_is_foretold_comes_if_nobody_else_asks(
+    wanted: list[tuple[int, dict[str, Any]]], order: int, backfill: int
+):
+    serve = commands.SetQueue(order=order, backfill=backfill, ageing_ms=20_000)
+    limit = commands.SetQuota("limited", "", (("cpu", 9_000),))
+    entries: list[tuple[int, list[commands.Command]]] = [
+        (0, [serve, limit, node("n1", cpu=8), node("n2", cpu=6)])
+    ]
+    at_ms = 0
+    for later_ms, fields in wanted:
+        at_ms += later_ms
+        entries.append((at_ms, [ask(f"{fields['agent_type']}_{len(entries)}", **fields)]))
+    state = state_of(*entries)
+    digest = content_digest(state)
+    found = forecast(state)
+    starts, over = what_comes(state)
+    assert (found.starts, found.over) == (starts, over)
+    assert content_digest(state) == digest, "foretelling changed the state"
+    assert Forecast.unpacked(found.packed()) == found
+    for ident in state.queue.requests:
+        estimate = found.of(ident)
+        assert estimate.start_ms == starts.get(ident, 0)
+        assert bool(estimate.unknown) == (ident not in starts)
+
+
+def test_leases_are_taken_to_be_renewed_until_the_duration_ends():
+    holder = ask("a", cpu=4, lease_ttl_ms=1_000, duration_ms=90_000)
+    first = ask("b", cpu=4, wait_ms=600_000, lease_ttl_ms=1_000, duration_ms=50_000)
+    second = ask("c", cpu=4, wait_ms=600_000)
+    state = state_of((0, [node(cpu=4), holder, first, second]))
+    found = forecast(state)
+    assert found.starts == {2: START_MS + 90_000, 3: START_MS + 140_000}
+    assert "leases are renewed" in found.assumptions
+
+
+def test_where_nothing_is_known_to_end_that_is_said():
+    state = state_of((0, [node(cpu=4), ask("a", cpu=4), ask("b", cpu=1, wait_ms=60_000)]))
+    assert forecast(state).of(2).unknown == NOTHING_ENDS
+
+
+def test_a_wait_that_ends_first_is_said():
+    holders = [ask("a", cpu=2, duration_ms=10_000), ask("a", cpu=2, duration_ms=90_000)]
+    state = state_of((0, [node(cpu=4), *holders, ask("b", cpu=4, wait_ms=60_000)]))
+    assert forecast(state).of(3).unknown == WAIT_ENDS_FIRST
+
+
+def test_a_start_beyond_what_is_looked_at_is_said(monkeypatch: pytest.MonkeyPatch):
+    holders = [ask("a", cpu=1, duration_ms=1_000 * (n + 1)) for n in range(8)]
+    state = state_of((0, [node(cpu=8), *holders, ask("b", cpu=8, wait_ms=600_000)]))
+    assert forecast(state).of(9).start_ms == START_MS + 8_000
+    monkeypatch.setattr(module, "STEPS_MAX", 5)
+    assert forecast(state).of(9).unknown == TOO_FAR
+
+
+def test_where_many_lines_wait_fewer_moments_are_looked_at(monkeypatch: pytest.MonkeyPatch):
+    holders = [ask("a", cpu=1, duration_ms=1_000 * (n + 1)) for n in range(8)]
+    waits = [ask(f"b{n}", cpu=n + 1, wait_ms=600_000, duration_ms=1_000) for n in range(8)]
+    state = state_of((0, [node(cpu=8), *holders, *waits]))
+    assert forecast(state).of(16).start_ms
+    monkeypatch.setattr(module, "LINES_MAX", 9)
+    short = forecast(state)
+    assert short.of(9).start_ms
+    assert short.of(16).unknown == TOO_FAR
+    assert short.is_whole
+
+
+def test_it_goes_no_further_than_for_who_is_wanted():
+    holders = [ask("a", cpu=1, duration_ms=1_000 * (n + 1)) for n in range(8)]
+    waits = [ask(f"b{n}", cpu=n + 1, wait_ms=600_000, duration_ms=1_000) for n in range(8)]
+    state = state_of((0, [node(cpu=8), *holders, *waits]))
+    whole, part = forecast(state), forecast(state, [10, 77])
+    assert part.of(10) == whole.of(10)
+    assert (part.knows([10]), part.knows([16]), part.is_whole) == (True, False, False)
+    assert part.until_ms < whole.until_ms
+
+
+def test_victims_that_are_told_end_and_no_other_is_preempted():
+    serve = commands.SetQueue(preemption=commands.LOWER_PRIORITY, grace_ms=5_000, min_run_ms=60_000)
+    old: list[commands.Command] = [node(cpu=4), ask("a", cpu=2, priority=1)]
+    young = [ask("a", cpu=2, priority=1, duration_ms=900_000)]
+    high = [ask("b", cpu=2, priority=4, wait_ms=3_600_000) for _ in range(2)]
+    state = state_of((0, [serve, *old]), (61_000, young), (62_000, high))
+    found = forecast(state)
+    assert found.starts == {3: START_MS + 67_000, 4: START_MS + 961_000}
+    assert found.assumptions[-1].startswith("nobody is preempted")
+
+
+def test_of_who_did_not_wait_nothing_is_known():
+    assert forecast(state_of((0, [node()]))).of(77).start_ms == 0
