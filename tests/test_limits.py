@@ -13,10 +13,10 @@ from raftalloc.core.model.quota_spec import Allowance
 from raftalloc.core.query import views
 from raftalloc.errors import ConfigError
 from raftalloc.raft.transport.memory import LocalNetwork
-from raftalloc.server.composition import open_replica
 from raftalloc.server.embedded import LocalTransport
-from raftalloc.server.initial import initial_commands, initial_quotas
-from raftalloc.server.parts import system_ports
+from raftalloc.server.wiring.bootstrap import initial_commands, initial_quotas
+from raftalloc.server.wiring.components import system_ports
+from raftalloc.server.wiring.replica import open_replica
 from raftalloc.system import SystemClock
 from tests.core.support.commands import Talk, allocate, code_of, node, there
 

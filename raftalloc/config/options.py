@@ -206,7 +206,7 @@ class Replica:
 class Config:
     """All of it. `replicas` is empty where the one replica is embedded; `path` is the file it came from, or empty.
 
-    quotas: the nodes that a new group is to start with, as they stand there; `raftalloc.server.initial` reads them.
+    quotas: the nodes that a new group is to start with, as they stand there; `raftalloc.server.wiring.bootstrap` reads them.
     """
 
     cluster_id: str

@@ -12,8 +12,8 @@ from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.quantities import scale_of
-from raftalloc.server import convert_adjustments
-from raftalloc.server.render_events import detail_json
+from raftalloc.server.convert import quotas
+from raftalloc.server.convert.events import detail_json
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -37,7 +37,7 @@ class Trial:
     @classmethod
     def of(cls, quota: str, rule: quotas_pb2.Adjustment) -> Trial:
         """From the message. Raises InvalidRequest."""
-        return cls(quota, convert_adjustments.adjustments("rule", [rule])[0])
+        return cls(quota, quotas.adjustments("rule", [rule])[0])
 
     def missing(self, state: State) -> ApplyQuotas | None:
         """What gives the quota its rule; None: it has it, or there is no such quota yet."""

@@ -20,9 +20,9 @@ from raftalloc.config import embedded_config
 from raftalloc.config.options import Storage
 from raftalloc.errors import OutcomeUnknown, RaftallocError, ReplicaFailed
 from raftalloc.raft.transport.memory import LocalNetwork
-from raftalloc.server.composition import open_replica
-from raftalloc.server.parts import system_ports
 from raftalloc.server.rpc import Call
+from raftalloc.server.wiring.components import system_ports
+from raftalloc.server.wiring.replica import open_replica
 from raftalloc.storage.directory import IDENTITY
 from raftalloc.system import SystemClock
 from raftalloc.telemetry.logs import get_logger
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping, Sequence
 
     from raftalloc.ports import Clock
-    from raftalloc.server.backend import Backend
-    from raftalloc.server.composition import RunningReplica
     from raftalloc.server.rpc import Rpc
+    from raftalloc.server.transport.dispatch import Backend
+    from raftalloc.server.wiring.replica import RunningReplica
 
 Answer = TypeVar("Answer", bound=Message)
 

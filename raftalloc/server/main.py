@@ -19,13 +19,12 @@ from raftalloc.config import load_config
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
 from raftalloc.memory import freeze_anew, keep_freed_memory
 from raftalloc.security.inspection import check_own_files
-from raftalloc.server.compiling import LOADING
-from raftalloc.server.composition import installed_version, open_replica
-from raftalloc.server.descriptors import take_descriptors
-from raftalloc.server.grpc_server import GrpcServer
-from raftalloc.server.http import HttpServer
-from raftalloc.server.initial import initial_commands
-from raftalloc.server.parts import system_ports
+from raftalloc.server.transport.grpc_server import GrpcServer, take_descriptors
+from raftalloc.server.transport.http import HttpServer
+from raftalloc.server.wiring.bootstrap import initial_commands
+from raftalloc.server.wiring.components import system_ports
+from raftalloc.server.wiring.jit_warmup import LOADING
+from raftalloc.server.wiring.replica import installed_version, open_replica
 from raftalloc.system import SystemClock
 from raftalloc.telemetry.logs import configure, get_logger
 
@@ -35,8 +34,8 @@ if TYPE_CHECKING:
     from raftalloc.config import Config, Replica
     from raftalloc.ports import Net
     from raftalloc.raft.transport.memory import LocalNetwork
-    from raftalloc.server.composition import RunningReplica
-    from raftalloc.server.parts import Ports
+    from raftalloc.server.wiring.components import Ports
+    from raftalloc.server.wiring.replica import RunningReplica
 
 EXIT_SOFTWARE: Final = 70
 EXIT_DIRECTORY: Final = 73

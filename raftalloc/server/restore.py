@@ -21,7 +21,7 @@ from raftalloc.raft import membership
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
-from raftalloc.server.seats import first_seats
+from raftalloc.server.wiring.bootstrap import first_seats
 from raftalloc.service.fsm.indexing import keys_of
 from raftalloc.service.fsm.recovery import Manifest, digest_of
 from raftalloc.storage.backups import Head, head_of, read_backup

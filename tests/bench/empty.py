@@ -12,7 +12,7 @@ import grpc
 from raftalloc.cli.loopback import HOST
 from raftalloc.security.contexts import Reloading
 from raftalloc.security.files import TlsFiles
-from raftalloc.server.grpc_server import credentials_of
+from raftalloc.server.transport.grpc_server import credentials_of
 from tests.bench.children import answer_lines, own_cpu_seconds
 
 

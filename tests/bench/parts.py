@@ -35,8 +35,8 @@ TABLE: Final = {
     "asyncio.streams": CALLER,
     "asyncio.unix_events._UnixReadPipeTransport": "store",
     "asyncio.unix_events._UnixWritePipeTransport": "store",
-    "raftalloc.server.accepting": "gRPC",
-    "raftalloc.server.grpc_server": "gRPC",
+    "raftalloc.server.transport.accept_pool": "gRPC",
+    "raftalloc.server.transport.grpc_server": "gRPC",
     # Messages to commands, and outcomes to answers.
     "raftalloc.api": "convert",
     "raftalloc.server": "convert",

@@ -15,10 +15,10 @@ from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import BEST_FIT, Asked, Entry, OpenSession, Origin
 from raftalloc.core.query.allocation_columns import Grants
-from raftalloc.server import packed
-from raftalloc.server.answering import answer_of
-from raftalloc.server.forms import Forms
-from raftalloc.server.roles import Roles
+from raftalloc.server.auth import Roles
+from raftalloc.server.convert import batch_request
+from raftalloc.server.convert.batch_response import answer_of
+from raftalloc.server.convert.request_cache import Forms
 from raftalloc.service.fsm.engine import spoken_of_all
 from raftalloc.service.leader.proposer import Answer
 from tests.bench.job import CPU, MEMORY
@@ -95,7 +95,7 @@ class _Group:
             _, applied = self._applied([Asked(OpenSession(), Origin(_PRINCIPAL))])
             session = applied.outcomes[0].subject
             return allocator_pb2.OpenSessionResponse(session=session), {}
-        rows = packed.read(message, _PRINCIPAL, self._forms, self._roles)
+        rows = batch_request.read(message, _PRINCIPAL, self._forms, self._roles)
         entry, applied = self._applied(rows.asked)
         index, state = self._state.index, self._state
         granted = Grants.of(state, spoken_of_all(entry.asked, applied.outcomes))

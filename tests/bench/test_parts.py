@@ -83,7 +83,7 @@ def test_the_table_names_what_there_is():
 def test_the_longest_name_counts():
     assert parts.part_of("raftalloc.core.machine.apply") == "decide"
     assert parts.part_of("raftalloc.core.columnar.table.Table.add") == parts.CALLER
-    assert parts.part_of("raftalloc.server.packed._whole") == "convert"
+    assert parts.part_of("raftalloc.server.convert.batch_request._whole") == "convert"
     assert parts.part_of("numpy.sum") is None
 
 

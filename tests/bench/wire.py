@@ -15,11 +15,11 @@ from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import BEST_FIT, Asked, Entry, RegisterNode
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.state.root import State
-from raftalloc.server import packed
-from raftalloc.server.answering import answer_of
-from raftalloc.server.forms import Forms
-from raftalloc.server.outcomes import allocate_response
-from raftalloc.server.roles import Roles
+from raftalloc.server.auth import Roles
+from raftalloc.server.convert import batch_request
+from raftalloc.server.convert.batch_response import answer_of
+from raftalloc.server.convert.request_cache import Forms
+from raftalloc.server.convert.responses import allocate_response
 from raftalloc.service.fsm.engine import spoken_of_all
 from raftalloc.service.leader.proposer import Answer
 from tests.bench.job import AGENTS, CPU, MEMORY, nodes
@@ -61,7 +61,7 @@ def _measure(figures: Figures, size: int) -> None:
     ]
     forms, roles = Forms(BEST_FIT), Roles()
     message = timed("pack", lambda: pack(asking))
-    rows = timed("read", lambda: packed.read(message, "bench", forms, roles))
+    rows = timed("read", lambda: batch_request.read(message, "bench", forms, roles))
     data = timed("encode", lambda: encode_entry(Entry(2, "bench", rows.asked)))
     state, entry = _fleet(), decode_entry(data)
     outcomes = apply(state, entry, 2).outcomes

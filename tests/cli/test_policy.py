@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING
 
 from raftalloc.cli.output import Exit
-from tests.server.asking import allocate_request, ask, opened, register
+from tests.server.support.calls import allocate_request, ask, opened, register
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -9,7 +9,7 @@ from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli.output import Exit
 from raftalloc.client.adjustments import adjustment_of
 from raftalloc.errors import InvalidRequest, Rejected
-from tests.server.asking import allocate_request, ask, opened, register
+from tests.server.support.calls import allocate_request, ask, opened, register
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -13,7 +13,7 @@ from raftalloc.client.client import Client
 from raftalloc.client.routing import Router
 from raftalloc.errors import Forbidden, InvalidRequest, OutcomeUnknown
 from tests.client.test_gathering import APPLY, Callers, Wire, gathered, together
-from tests.server.asking import allocate_request, ask, opened, register
+from tests.server.support.calls import allocate_request, ask, opened, register
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from raftalloc.errors import (
     Rejected,
     Unavailable,
 )
-from tests.server.asking import allocate_request, ask, opened, register
+from tests.server.support.calls import allocate_request, ask, opened, register
 from tests.waiting import PATIENCE_S, until
 
 if TYPE_CHECKING:

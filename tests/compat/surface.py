@@ -43,7 +43,7 @@ from raftalloc.raft.transport.base import Transport
 from raftalloc.raft.transport.messages import KINDS
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Header
-from raftalloc.server.render_events import detail_json
+from raftalloc.server.convert.events import detail_json
 from raftalloc.server.restore import Restored
 from raftalloc.service.fsm.indexing import about, keys_of
 from raftalloc.service.fsm.recovery import Manifest

@@ -43,11 +43,11 @@ from raftalloc.replay.evaluate import evaluate
 from raftalloc.replay.evaluation import Change, OtherRun
 from raftalloc.replay.following import Following
 from raftalloc.replay.history import DirectoryHistory, GroupHistory, Start
-from raftalloc.server import parts
+from raftalloc.server.wiring import components
 from raftalloc.service.fsm.retention import Retention
 from raftalloc.storage.snapshots import Snapshots
 from raftalloc.system import SystemDisk
-from tests.server.asking import allocate_request, ask, opened, register
+from tests.server.support.calls import allocate_request, ask, opened, register
 from tests.service.support.past_states import walked
 
 if TYPE_CHECKING:
@@ -382,7 +382,7 @@ def test_of_a_log_whose_beginning_is_gone_all_that_is_left_is_evaluated(
     """From the oldest snapshot there is, not from the newest."""
     monkeypatch.setenv("RAFTALLOC_STORAGE_SNAPSHOT_ENTRIES", "10")
     monkeypatch.setattr(
-        parts, "Retention", lambda store, **_: Retention(store, age_ms_max=0, bytes_max=4_000)
+        components, "Retention", lambda store, **_: Retention(store, age_ms_max=0, bytes_max=4_000)
     )
 
     async def lived() -> tuple[dict[str, Any], list[int]]:

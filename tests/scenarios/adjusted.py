@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.client.adjustments import adjustment_of, told
 from raftalloc.core.model.adjustments import MEASURE_NAMES, Adjustment, Reason
-from raftalloc.server import convert_adjustments, render_quotas
+from raftalloc.server.convert import quotas
 
 if TYPE_CHECKING:
     from collections.abc import MutableMapping
@@ -19,12 +19,12 @@ def take_adjustments(settings: MutableMapping[str, str]) -> tuple[Adjustment, ..
     keys = [key for key in settings if key.startswith(_PREFIX)]
     names = [key.removeprefix(_PREFIX) for key in keys]
     rules = [adjustment_of(name, settings.pop(_PREFIX + name), field=name) for name in names]
-    return convert_adjustments.adjustments("adjustments", rules)
+    return quotas.adjustments("adjustments", rules)
 
 
 def text_of(item: Adjustment | Reason) -> str:
     """A rule as it is written; what was measured as a word and a number."""
     if isinstance(item, Adjustment):
-        return f"{item.name}:{told(render_quotas.adjustment(item))}".replace(" ", "")
+        return f"{item.name}:{told(quotas.adjustment(item))}".replace(" ", "")
     kind = f".{item.kind}" if item.kind else ""
     return f"{MEASURE_NAMES[item.condition.measure]}{kind}:{item.measured}"

@@ -18,7 +18,7 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.errors import InvalidRequest
 from raftalloc.memory import uncollected
-from tests.server.asking import allocate_request, ask, opened, register, rejected
+from tests.server.support.calls import allocate_request, ask, opened, register, rejected
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,8 +10,8 @@ import pytest
 from raftalloc.client.client import Client
 from raftalloc.errors import Unavailable
 from raftalloc.storage.directory import DIVERGED
-from tests.server.asking import allocate_request, ask, register
-from tests.server.test_group import group
+from tests.server.support.calls import allocate_request, ask, register
+from tests.server.test_cluster import group
 from tests.waiting import until
 
 if TYPE_CHECKING:

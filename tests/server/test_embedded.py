@@ -20,7 +20,7 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.errors import DataDirectoryError, InvalidRequest
 from raftalloc.server.embedded import EmbeddedReplica, open_embedded
-from tests.server.asking import allocate_request, ask, ask_all, opened, register, rejected
+from tests.server.support.calls import allocate_request, ask, ask_all, opened, register, rejected
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ import pytest
 
 from raftalloc.client.transport import GrpcTransport
 from raftalloc.server.main import EXIT_CONFIG, EXIT_DIRECTORY, main
-from tests.server.asking import allocate_request, ask, register
+from tests.server.support.calls import allocate_request, ask, register
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

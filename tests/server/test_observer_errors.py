@@ -7,8 +7,8 @@ from prometheus_client import Histogram
 
 from raftalloc import Client, RaftallocError
 from raftalloc.api.v1.fleet_pb2 import ListNodesRequest, RegisterNodeRequest
-from raftalloc.server.composition import STRICT_OBSERVERS, RunningReplica
 from raftalloc.server.embedded import open_embedded
+from raftalloc.server.wiring.replica import STRICT_OBSERVERS, RunningReplica
 from raftalloc.service.peers.divergence import Digests
 from raftalloc.service.reads.estimates import Estimates
 from raftalloc.service.reads.past_states import PastStates

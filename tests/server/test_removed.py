@@ -11,8 +11,8 @@ import pytest
 from raftalloc.api.v1 import admin_pb2, events_pb2, usage_pb2
 from raftalloc.client.client import Client
 from raftalloc.errors import Unavailable
-from tests.server.asking import ask, register
-from tests.server.test_group import group
+from tests.server.support.calls import ask, register
+from tests.server.test_cluster import group
 from tests.waiting import until
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected, Repli
 from raftalloc.server.servicers import admin
 from raftalloc.service.peers import gossip
 from raftalloc.storage.memory import MemoryStore
-from tests.server.test_group import group
+from tests.server.test_cluster import group
 from tests.service.support.fakes import Replica, entry_of
 from tests.waiting import until
 

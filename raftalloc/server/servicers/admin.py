@@ -10,8 +10,9 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import SwitchRules
 from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import InvalidRequest, Rejected
-from raftalloc.server import checks, convert
-from raftalloc.server.servicers.replicas import ReplicasServicer
+from raftalloc.server import validation
+from raftalloc.server.convert import requests
+from raftalloc.server.servicers.members import ReplicasServicer
 from raftalloc.server.status import NO_OTHER_REPLICA
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from raftalloc.ports import Clock, Consensus, EventReader
     from raftalloc.server.leadership import Leadership
     from raftalloc.server.rpc import Call
-    from raftalloc.server.servicers.writes import Writer
+    from raftalloc.server.servicers.writer import Writer
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.peers.gossip import Gossip
 
@@ -56,7 +57,7 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.StatusRequest, call: Call
     ) -> admin_pb2.StatusResponse:
         """This replica, whoever leads."""
-        convert.no_surplus(request)
+        requests.no_surplus(request)
         lowest, stored = await self._store.bounds()
         # From here on nothing is awaited: all figures are of the same moment.
         engine, state, consensus = self._engine, self._engine.state, self._consensus
@@ -105,7 +106,7 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.TransferLeadershipRequest, call: Call
     ) -> admin_pb2.TransferLeadershipResponse:
         """Stand back in favour of another replica."""
-        convert.no_surplus(request)
+        requests.no_surplus(request)
         others = [
             seat.replica_id
             for seat in self._consensus.members
@@ -115,9 +116,9 @@ class AdminServicer(ReplicasServicer):
             raise Rejected(
                 NO_OTHER_REPLICA, "this replica is alone", remedy="nobody could take the lead over"
             )
-        wanted = checks.name("to_replica_id", request.to_replica_id)
+        wanted = validation.name("to_replica_id", request.to_replica_id)
         if wanted and wanted not in others:
-            problem = f"{checks.shown(wanted)} is not one of the others"
+            problem = f"{validation.shown(wanted)} is not one of the others"
             raise InvalidRequest("to_replica_id", problem, f"there are {', '.join(others)}")
         leader_id = await self._consensus.transfer(wanted)
         return admin_pb2.TransferLeadershipResponse(leader_id=leader_id)
@@ -125,14 +126,14 @@ class AdminServicer(ReplicasServicer):
     async def ReadState(
         self, request: admin_pb2.ReadStateRequest, call: Call
     ) -> admin_pb2.ReadStateResponse:
-        """A part of a past state; with a moment the call goes to a reader (server/still.py), and never comes here."""
+        """A part of a past state; with a moment the call goes to a reader (server/worker/read_only.py), and never comes here."""
         raise InvalidRequest("at_index", "is missing", "name the index, or at_time_ms")
 
     async def Snapshot(
         self, request: admin_pb2.SnapshotRequest, call: Call
     ) -> admin_pb2.SnapshotResponse:
         """Write a state snapshot now."""
-        convert.no_surplus(request)
+        requests.no_surplus(request)
         index, path, size = await self._engine.snapshot()
         return admin_pb2.SnapshotResponse(index=index, path=path, bytes=size)
 
@@ -140,7 +141,7 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.RaiseRulesRequest, call: Call
     ) -> admin_pb2.RaiseRulesResponse:
         """Switch to newer rules, once everybody knows them. Repeating it does no harm."""
-        convert.no_surplus(request)
+        requests.no_surplus(request)
         version = request.version
         if version < 1:
             raise InvalidRequest("version", f"{version}", "name rules from 1 on")

@@ -1,36 +1,49 @@
-"""Allocator: asking for resources, keeping them, giving them back."""
+"""Allocator: asking for resources, keeping them, giving them back.
+
+Allocator.List, and Get of many: what lives and waits, as messages or as columns.
+"""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import numpy as np
+
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import Asked, OpenSession
+from raftalloc.core.query import views
+from raftalloc.core.query.allocation_columns import Held
 from raftalloc.errors import InvalidRequest, Rejected
-from raftalloc.server import (
-    answering,
-    checks,
-    convert,
-    explaining,
-    listing,
-    packed,
-    render,
-    repeated,
+from raftalloc.server import validation
+from raftalloc.server.auth import Roles
+from raftalloc.server.convert import (
+    allocate_batch,
+    batch_request,
+    batch_response,
+    explain,
+    requests,
+    responses,
 )
-from raftalloc.server.forms import Forms
-from raftalloc.server.outcomes import allocate_response
-from raftalloc.server.roles import Roles
-from raftalloc.server.servicers.writes import Writer
+from raftalloc.server.convert.batch_response import fill_columns
+from raftalloc.server.convert.request_cache import BATCH_MAX, Forms
+from raftalloc.server.convert.responses import allocate_response
+from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.status import INDEX, rejected
+from raftalloc.server.validation import PAGE_MAX
 from raftalloc.service.reads.estimates import estimate_of
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
     from google.protobuf.message import Message
 
-    from raftalloc.server.convert_terms import Preference
-    from raftalloc.server.past import PastReads
+    from raftalloc.core.columnar.columns import Column
+    from raftalloc.core.model.records import Waiting
+    from raftalloc.core.state.root import State
+    from raftalloc.server.convert.placement import Preference
     from raftalloc.server.rpc import Call
+    from raftalloc.server.servicers.historical import PastReads
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.reads.estimates import Estimating
     from raftalloc.service.reads.history import Queries
@@ -67,8 +80,8 @@ class AllocatorServicer:
         self, request: allocator_pb2.OpenSessionRequest, call: Call
     ) -> allocator_pb2.OpenSessionResponse:
         """Open an idempotency session."""
-        convert.no_surplus(request)
-        origin = convert.keyed_origin(call.principal, "key", request.key)
+        requests.no_surplus(request)
+        origin = requests.keyed_origin(call.principal, "key", request.key)
         asked = Asked(OpenSession(), origin)
         answer = await self._writer.submit([asked], call)
         outcome = self._writer.unless_rejected(asked, answer.outcomes[0])
@@ -85,33 +98,33 @@ class AllocatorServicer:
 
     async def AllocateBatch(self, request: Message, call: Call) -> object:
         """Many requests in one entry of the log. Request and answer: as `repeated` has them."""
-        requests = repeated.read(request, call.principal, self._forms, self._roles)
+        requests = allocate_batch.read(request, call.principal, self._forms, self._roles)
         answer = await self._writer.submit(requests.rows.asked, call)
-        return repeated.answer_of(
-            requests, answering.answer_of(self._engine.state, requests.rows, answer)
+        return allocate_batch.answer_of(
+            requests, batch_response.answer_of(self._engine.state, requests.rows, answer)
         )
 
     async def Apply(self, request: object, call: Call) -> allocator_pb2.ApplyResponse:
         """Many operations as columns, in one entry of the log. request: as `packed.read` takes it."""
-        rows = packed.read(request, call.principal, self._forms, self._roles)
+        rows = batch_request.read(request, call.principal, self._forms, self._roles)
         answer = await self._writer.submit(rows.asked, call) if rows.asked else None
-        message = answering.answer_of(self._engine.state, rows, answer)
-        for each, number in answering.lacking(message, rows):
+        message = batch_response.answer_of(self._engine.state, rows, answer)
+        for each, number in batch_response.lacking(message, rows):
             try:
                 each.renew.allocation.CopyFrom(await self._found(number))
             except Rejected as error:
-                each.failure.CopyFrom(answering.failure(error))
+                each.failure.CopyFrom(batch_response.failure(error))
         return message
 
     async def AllocateStream(self, request: object, call: Call) -> None:
-        """Never called: each message of the stream is an Allocate of its own (server/backend.py)."""
+        """Never called: each message of the stream is an Allocate of its own (server/transport/dispatch.py)."""
         raise AssertionError("a stream of requests is taken apart before it gets here")
 
     async def Renew(
         self, request: allocator_pb2.RenewRequest, call: Call
     ) -> allocator_pb2.RenewResponse:
         """Extend a lease."""
-        asked = self._writer.asked(convert.renew(request), request.idempotency, call)
+        asked = self._writer.asked(requests.renew(request), request.idempotency, call)
         allocation, index = await self._changed(asked, request.allocation_id, call)
         return allocator_pb2.RenewResponse(allocation=allocation, index=index)
 
@@ -119,7 +132,7 @@ class AllocatorServicer:
         self, request: allocator_pb2.ResizeRequest, call: Call
     ) -> allocator_pb2.ResizeResponse:
         """Another size for a live allocation."""
-        asked = self._writer.asked(convert.resize(request), request.idempotency, call)
+        asked = self._writer.asked(requests.resize(request), request.idempotency, call)
         allocation, index = await self._changed(asked, request.allocation_id, call)
         return allocator_pb2.ResizeResponse(allocation=allocation, index=index)
 
@@ -127,7 +140,7 @@ class AllocatorServicer:
         self, request: allocator_pb2.MigrateRequest, call: Call
     ) -> allocator_pb2.MigrateResponse:
         """Another place for a live allocation."""
-        outcome = await self._writer.done(convert.migrate(request), request.idempotency, call)
+        outcome = await self._writer.done(requests.migrate(request), request.idempotency, call)
         return allocator_pb2.MigrateResponse(
             allocation=await self._found(request.allocation_id),
             replacement=await self._found(outcome.subject),
@@ -136,44 +149,44 @@ class AllocatorServicer:
 
     async def Get(self, request: allocator_pb2.GetRequest, call: Call) -> allocator_pb2.GetResponse:
         """One allocation or waiting request, ended ones included; or many that are not."""
-        convert.no_surplus(request)
+        requests.no_surplus(request)
         call.trailing[INDEX] = str(self._engine.index)
         if request.ids:
             if request.id:
                 raise InvalidRequest("ids", "are given beside id", "give one of the two")
-            return listing.get_many(self._engine.state, request.ids)
-        number = checks.required_identifier("id", request.id)
+            return get_many(self._engine.state, request.ids)
+        number = validation.required_identifier("id", request.id)
         return allocator_pb2.GetResponse(allocation=await self._found(number))
 
     async def List(
         self, request: allocator_pb2.ListRequest, call: Call
     ) -> allocator_pb2.ListResponse:
         """Live and waiting, in order of id, by page."""
-        convert.no_surplus(request)
-        return listing.page(self._engine.state, request)
+        requests.no_surplus(request)
+        return page(self._engine.state, request)
 
     async def Explain(
         self, request: allocator_pb2.ExplainRequest, call: Call
     ) -> allocator_pb2.ExplainResponse:
         """Why a request waits, was granted or refused, or what would become of one."""
-        convert.no_surplus(request)
+        requests.no_surplus(request)
         given = [request.HasField("request"), bool(request.request_id), bool(request.event_index)]
         if sum(given) != 1:
             problem = "is given beside another" if sum(given) else "is missing"
             raise InvalidRequest("request_id", problem, "give request_id, request or event_index")
         state, index = self._engine.state, self._engine.index
         if given[0]:
-            command = convert.allocate(request.request, self._default_policy)
-            return explaining.of_request(state, command, call.principal, index)
+            command = requests.allocate(request.request, self._default_policy)
+            return explain.of_request(state, command, call.principal, index)
         if given[1]:
-            number = checks.identifier("request_id", request.request_id)
-            why = explaining.of_waiting(state, number, index)
+            number = validation.identifier("request_id", request.request_id)
+            why = explain.of_waiting(state, number, index)
             if why is None:
                 return await self._decision_of(number)
             why.estimate.CopyFrom(await self._estimate(number))
             return why
-        event_index = checks.identifier("event_index", request.event_index)
-        sequence = checks.whole("event_sequence", request.event_sequence, 0, EVENTS_MAX)
+        event_index = validation.identifier("event_index", request.event_index)
+        sequence = validation.whole("event_sequence", request.event_sequence, 0, EVENTS_MAX)
         return await self._decision(event_index, sequence)
 
     async def _changed(
@@ -183,7 +196,7 @@ class AllocatorServicer:
         answer = await self._writer.submit([asked], call)
         outcome = self._writer.unless_rejected(asked, answer.outcomes[0])
         if answer.granted[0]:
-            return render.allocation(answer.granted[0][0]), outcome.index
+            return responses.allocation(answer.granted[0][0]), outcome.index
         # A retry, and it has ended since.
         return await self._found(number), outcome.index
 
@@ -214,7 +227,7 @@ class AllocatorServicer:
             return  # members behind the next one have no estimate of their own
         found = await self._past.forecast(index, decided.request_id)
         estimate = found.of(decided.request_id)
-        decided.estimate.CopyFrom(render.estimate(estimate, found.assumptions))
+        decided.estimate.CopyFrom(responses.estimate(estimate, found.assumptions))
         if estimate.start_ms:
             decided.estimate_error_ms = decided.at_ms - estimate.start_ms
 
@@ -222,7 +235,7 @@ class AllocatorServicer:
         """When a waiting request would start."""
         found = await self._estimates.newest([number])
         assumptions = found.assumptions if found else ()
-        return render.estimate(estimate_of(found, number), assumptions)
+        return responses.estimate(estimate_of(found, number), assumptions)
 
     async def _found(self, number: int) -> types_pb2.Allocation:
         """Live, waiting or ended. Raises Rejected UNKNOWN_ALLOCATION."""
@@ -230,9 +243,110 @@ class AllocatorServicer:
         if found is None:
             raise rejected(await self._queries.unknown("id", number))
         if isinstance(found, records.Allocation):
-            return render.allocation(found)
+            return responses.allocation(found)
         if isinstance(found, records.Waiting):
-            message = render.waiting(found)
+            message = responses.waiting(found)
             message.estimate.CopyFrom(await self._estimate(number))
             return message
-        return render.past(number, found)
+        return responses.past(number, found)
+
+
+_STATES: Final = (
+    types_pb2.Allocation.STATE_UNSPECIFIED,
+    types_pb2.Allocation.STATE_LIVE,
+    types_pb2.Allocation.STATE_WAITING,
+)
+
+
+def get_many(state: State, ids: Sequence[int]) -> allocator_pb2.GetResponse:
+    """What lives or waits of these, as columns."""
+    validation.at_most("ids", ids, BATCH_MAX)
+    wanted = np.fromiter(ids, np.int64, len(ids))
+    if (wanted <= 0).any():
+        validation.required_identifier("ids", int(wanted.min()))
+    rows = state.leases.rows_of(wanted)
+    others = np.flatnonzero(rows < 0).tolist()
+    waits = dict.fromkeys(ids[place] for place in others)
+    known = {one.request_id: one for one in views.waiting_among(state, waits)}
+    waiting = [(place, known[ids[place]]) for place in others if ids[place] in known]
+    answer = allocator_pb2.GetResponse(index=state.index)
+    fill_columns(answer.columns, state, wanted, rows, waiting)
+    return answer
+
+
+def page(state: State, request: allocator_pb2.ListRequest) -> allocator_pb2.ListResponse:
+    """Live and waiting, in order of id."""
+    if request.state not in _STATES:
+        problem = f"{request.state} is not LIVE or WAITING"
+        raise InvalidRequest("state", problem, "ask Events.History for what has ended")
+    limit = validation.page_size(request.page_size, BATCH_MAX if request.in_columns else PAGE_MAX)
+    live, waiting = _found(state, request, limit + 1)
+    live_ids = state.leases.table.columns["id"][live]
+    ids = np.concatenate([live_ids, np.array([one.request_id for one in waiting], np.int64)])
+    order = ids.argsort(kind="stable")
+    end = min(limit, len(order))
+    # A request of which some members started has the id of its first: both rows go on one page.
+    while end < len(order) and ids[order[end]] == ids[order[end - 1]]:
+        end += 1
+    more, order = end < len(order), order[:end]
+    answer = allocator_pb2.ListResponse(
+        next_page_after=ids.item(order[-1]) if more else 0, index=state.index
+    )
+    rows = np.concatenate([live, np.full(len(waiting), -1)])[order]
+    its_waiting = [
+        (place, waiting[order.item(place) - len(live)])
+        for place in np.flatnonzero(rows < 0).tolist()
+    ]
+    if request.in_columns:
+        fill_columns(answer.columns, state, ids[order], rows, its_waiting)
+    else:
+        answer.allocations.extend(_messages(state, rows, its_waiting))
+    return answer
+
+
+def _messages(
+    state: State, rows: Column, waiting: list[tuple[int, Waiting]]
+) -> Iterator[types_pb2.Allocation]:
+    held, its_waiting = Held(state, rows[rows >= 0]), iter(waiting)
+    positions = iter(range(len(held)))
+    for row in rows.tolist():
+        if row < 0:
+            yield responses.waiting(next(its_waiting)[1])
+        else:
+            yield responses.allocation(held.record(next(positions)))
+
+
+def _found(
+    state: State, request: allocator_pb2.ListRequest, limit: int
+) -> tuple[Column, list[Waiting]]:
+    """Up to `limit` of each sort behind page_after, by id: rows of what lives, and what waits."""
+    after = validation.identifier("page_after", request.page_after)
+    request_id = validation.identifier("request_id", request.request_id)
+    agent_id = validation.name("agent_id", request.agent_id)
+    agent_type = validation.name("agent_type", request.agent_type)
+    workflow_id = validation.name("workflow_id", request.workflow_id)
+    node_id = validation.name("node_id", request.node_id)
+    live: Column = np.zeros(0, np.int64)
+    waiting: list[Waiting] = []
+    if request.state != types_pb2.Allocation.STATE_WAITING:
+        live = views.live_rows(
+            state,
+            agent_id=agent_id,
+            agent_type=agent_type,
+            workflow_id=workflow_id,
+            node_id=node_id,
+            request_id=request_id,
+            after=after,
+            limit=limit,
+        )
+    if request.state != types_pb2.Allocation.STATE_LIVE and not node_id:
+        waiting = views.waiting_requests(
+            state,
+            agent_id=agent_id,
+            agent_type=agent_type,
+            workflow_id=workflow_id,
+            request_id=request_id,
+            after=after,
+            limit=limit,
+        )
+    return live, waiting

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import events_pb2
 from raftalloc.errors import InvalidRequest
-from raftalloc.server import checks, convert
-from raftalloc.server.render_events import EVENT_TYPES, event_message, history_row
+from raftalloc.server import validation
+from raftalloc.server.convert import requests
+from raftalloc.server.convert.events import EVENT_TYPES, event_message, history_row
 from raftalloc.service.watch.subscriptions import FILTERS_MAX, Change, EventFilter
 
 if TYPE_CHECKING:
@@ -31,8 +32,8 @@ class EventsServicer:
         self, request: events_pb2.WatchRequest, call: Call
     ) -> AsyncGenerator[events_pb2.WatchResponse, None]:
         """Events from an index on, and then as they happen."""
-        convert.no_surplus(request)
-        from_index = checks.identifier("from_index", request.from_index)
+        requests.no_surplus(request)
+        from_index = validation.identifier("from_index", request.from_index)
         stream = self._watches.watch(from_index, _filter(request.filter))
         try:
             async for seen in stream:
@@ -47,7 +48,7 @@ class EventsServicer:
     ) -> AsyncGenerator[events_pb2.WatchManyResponse, None]:
         """The same for many filters, which come and go."""
         first = await anext(requests, events_pb2.WatchManyRequest())
-        from_index = checks.identifier("from_index", first.from_index)
+        from_index = validation.identifier("from_index", first.from_index)
         changes = (_change(later, is_first=False) async for later in requests)
         async with aclosing(self._watches.watch_many(from_index, _change(first), changes)) as seens:
             async for seen in seens:
@@ -55,9 +56,9 @@ class EventsServicer:
 
     async def Read(self, request: events_pb2.ReadRequest, call: Call) -> events_pb2.ReadResponse:
         """A page of events by index."""
-        convert.no_surplus(request)
-        limit = checks.page_size(request.page_size)
-        from_index = checks.identifier("from_index", request.from_index)
+        requests.no_surplus(request)
+        limit = validation.page_size(request.page_size)
+        from_index = validation.identifier("from_index", request.from_index)
         page = await self._watches.read(from_index, limit, _filter(request.filter))
         return events_pb2.ReadResponse(
             events=[event_message(each) for each in page.events],
@@ -70,10 +71,10 @@ class EventsServicer:
         self, request: events_pb2.ReadBlocksRequest, call: Call
     ) -> events_pb2.ReadBlocksResponse:
         """A page of blocks, as they are stored."""
-        convert.no_surplus(request)
-        limit = checks.page_size(request.page_size)
+        requests.no_surplus(request)
+        limit = validation.page_size(request.page_size)
         page = await self._watches.blocks(
-            checks.identifier("from_index", request.from_index), limit
+            validation.identifier("from_index", request.from_index), limit
         )
         return events_pb2.ReadBlocksResponse(
             blocks=[events_pb2.Block(index=index, block=data) for index, data in page.blocks],
@@ -87,17 +88,17 @@ class EventsServicer:
         self, request: events_pb2.HistoryRequest, call: Call
     ) -> events_pb2.HistoryResponse:
         """Allocations of an agent or workflow, newest first."""
-        convert.no_surplus(request)
-        limit = checks.page_size(request.page_size)
+        requests.no_surplus(request)
+        limit = validation.page_size(request.page_size)
         if not (request.agent_id or request.workflow_id):
             raise InvalidRequest("agent_id", "is missing", "name an agent_id or a workflow_id")
         page = await self._queries.history(
-            agent_id=checks.name("agent_id", request.agent_id),
-            workflow_id=checks.name("workflow_id", request.workflow_id),
-            from_ms=checks.time_ms("from_ms", request.from_ms),
-            to_ms=checks.time_ms("to_ms", request.to_ms),
+            agent_id=validation.name("agent_id", request.agent_id),
+            workflow_id=validation.name("workflow_id", request.workflow_id),
+            from_ms=validation.time_ms("from_ms", request.from_ms),
+            to_ms=validation.time_ms("to_ms", request.to_ms),
             limit=limit,
-            before=checks.identifier("page_before", request.page_before),
+            before=validation.identifier("page_before", request.page_before),
         )
         return events_pb2.HistoryResponse(
             rows=[history_row(row) for row in page.rows], next_page_before=page.next_before
@@ -106,12 +107,12 @@ class EventsServicer:
 
 def _change(request: events_pb2.WatchManyRequest, *, is_first: bool = True) -> Change:
     """Which filters come and go."""
-    convert.no_surplus(request)
+    requests.no_surplus(request)
     if request.from_index and not is_first:
         raise InvalidRequest(
             "from_index", "is not in the first message", "leave it out, or open another stream"
         )
-    checks.at_most("added", request.added, FILTERS_MAX)
+    validation.at_most("added", request.added, FILTERS_MAX)
     added = [_filter(each, f"added[{row}]") for row, each in enumerate(request.added)]
     return Change(added, request.dropped)
 
@@ -126,12 +127,12 @@ def _answer(seen: Seens) -> events_pb2.WatchManyResponse:
 
 def _filter(wanted: events_pb2.EventFilter, field: str = "filter") -> EventFilter:
     """Which events are wanted; types must be known."""
-    convert.no_surplus(wanted)
+    requests.no_surplus(wanted)
     types = f"{field}.types"
-    checks.at_most(types, wanted.types, len(EVENT_TYPES))
+    validation.at_most(types, wanted.types, len(EVENT_TYPES))
     return EventFilter(
-        types=tuple(checks.one_of(types, each, EVENT_TYPES) for each in wanted.types),
-        agent_id=checks.name(f"{field}.agent_id", wanted.agent_id),
-        workflow_id=checks.name(f"{field}.workflow_id", wanted.workflow_id),
-        subject=checks.identifier(f"{field}.subject", wanted.subject),
+        types=tuple(validation.one_of(types, each, EVENT_TYPES) for each in wanted.types),
+        agent_id=validation.name(f"{field}.agent_id", wanted.agent_id),
+        workflow_id=validation.name(f"{field}.workflow_id", wanted.workflow_id),
+        subject=validation.identifier(f"{field}.subject", wanted.subject),
     )

@@ -9,12 +9,13 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest
-from raftalloc.server import checks, convert, convert_measures, render
+from raftalloc.server import validation
+from raftalloc.server.convert import requests, responses
 from raftalloc.server.status import rejected
 
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
-    from raftalloc.server.servicers.writes import Writer
+    from raftalloc.server.servicers.writer import Writer
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.leader.ticker import Ticker
 
@@ -36,11 +37,11 @@ class FleetServicer:
         self, request: fleet_pb2.RegisterNodeRequest, call: Call
     ) -> fleet_pb2.RegisterNodeResponse:
         """Add a node or provider, or bring one up to date."""
-        command = convert.register_node(request)
+        command = requests.register_node(request)
         outcome = await self._writer.done(command, request.idempotency, call)
         node = views.node(self._engine.state, command.node_id)
         return fleet_pb2.RegisterNodeResponse(
-            node=render.node(node) if node else None,
+            node=responses.node(node) if node else None,
             index=outcome.index,
             heartbeat_timeout_ms=self._heartbeat_timeout_ms,
         )
@@ -49,8 +50,8 @@ class FleetServicer:
         self, request: fleet_pb2.HeartbeatRequest, call: Call
     ) -> fleet_pb2.HeartbeatResponse:
         """Say that nodes live."""
-        convert.no_surplus(request)
-        node_ids, measured = convert.node_ids(request.node_ids), convert_measures.measured(request)
+        requests.no_surplus(request)
+        node_ids, measured = requests.node_ids(request.node_ids), requests.measured(request)
         for place, node_id in enumerate(measured):
             if views.is_provider(self._engine.state, node_id):
                 problem = f"{node_id} is a provider"
@@ -63,22 +64,22 @@ class FleetServicer:
         self, request: fleet_pb2.ListNodesRequest, call: Call
     ) -> fleet_pb2.ListNodesResponse:
         """Nodes and providers by page, or one of them."""
-        convert.no_surplus(request)
-        limit = checks.page_size(request.page_size)
-        node_id = checks.name("node_id", request.node_id)
-        after = checks.name("page_after", request.page_after)
+        requests.no_surplus(request)
+        limit = validation.page_size(request.page_size)
+        node_id = validation.name("node_id", request.node_id)
+        after = validation.name("page_after", request.page_after)
         state, index = self._engine.state, self._engine.index
         if node_id:
             node = views.node(state, node_id)
             if node is None:
                 raise rejected(Rejection(rejections.UNKNOWN_NODE, "node_id", node_id))
-            return fleet_pb2.ListNodesResponse(nodes=[render.node(node)], index=index)
+            return fleet_pb2.ListNodesResponse(nodes=[responses.node(node)], index=index)
         found = views.nodes(
             state, after=after, limit=limit + 1, providers_only=request.providers_only
         )
         page = found[:limit]
         return fleet_pb2.ListNodesResponse(
-            nodes=[render.node(each) for each in page],
+            nodes=[responses.node(each) for each in page],
             next_page_after=page[-1].node_id if len(found) > limit else "",
             index=index,
         )

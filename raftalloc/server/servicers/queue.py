@@ -6,12 +6,13 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import queue_pb2
 from raftalloc.core.query import views
-from raftalloc.server import checks, convert, render
+from raftalloc.server import validation
+from raftalloc.server.convert import requests, responses
 from raftalloc.service.reads.estimates import estimate_of
 
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
-    from raftalloc.server.servicers.writes import Writer
+    from raftalloc.server.servicers.writer import Writer
     from raftalloc.service.fsm.engine import Engine
     from raftalloc.service.reads.estimates import Estimating
 
@@ -29,10 +30,10 @@ class QueueServicer:
         self, request: queue_pb2.GetQueueRequest, call: Call
     ) -> queue_pb2.GetQueueResponse:
         """The settings."""
-        convert.no_surplus(request)
+        requests.no_surplus(request)
         state = self._engine.state
         return queue_pb2.GetQueueResponse(
-            settings=render.queue_settings(state.queue.settings),
+            settings=responses.queue_settings(state.queue.settings),
             waiting_count=state.waiting_count(),
             index=self._engine.index,
         )
@@ -41,12 +42,12 @@ class QueueServicer:
         self, request: queue_pb2.ListQueueRequest, call: Call
     ) -> queue_pb2.ListQueueResponse:
         """Who waits, next first."""
-        convert.no_surplus(request)
-        limit = checks.page_size(request.page_size)
-        after = checks.identifier("page_after", request.page_after)
+        requests.no_surplus(request)
+        limit = validation.page_size(request.page_size)
+        after = validation.identifier("page_after", request.page_after)
         rows = views.queue(self._engine.state, after=after, limit=limit + 1)
         response = queue_pb2.ListQueueResponse(
-            rows=[render.queue_row(row) for row in rows[:limit]],
+            rows=[responses.queue_row(row) for row in rows[:limit]],
             next_page_after=after + limit if len(rows) > limit else 0,
             index=self._engine.index,
         )
@@ -60,5 +61,5 @@ class QueueServicer:
         found = await self._estimates.newest(idents)
         for row in response.rows:
             estimate = estimate_of(found, row.request.id)
-            row.request.estimate.CopyFrom(render.estimate(estimate))
+            row.request.estimate.CopyFrom(responses.estimate(estimate))
         response.assumptions.extend(found.assumptions if found else ())

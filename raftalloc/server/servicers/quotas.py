@@ -12,15 +12,16 @@ from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import agent_usage, views
 from raftalloc.core.state.quotas import ROOT
-from raftalloc.server import checks, convert, render_quotas
+from raftalloc.server import validation
+from raftalloc.server.convert import quotas, requests
 from raftalloc.server.status import rejected
 from raftalloc.service.reads.past_states import At
 
 if TYPE_CHECKING:
     from raftalloc.core.state.root import State
-    from raftalloc.server.past import PastReads
     from raftalloc.server.rpc import Call
-    from raftalloc.server.servicers.writes import Writer
+    from raftalloc.server.servicers.historical import PastReads
+    from raftalloc.server.servicers.writer import Writer
     from raftalloc.service.fsm.engine import Engine
 
 AGENTS_MAX: Final = 1_000
@@ -45,21 +46,19 @@ class QuotasServicer:
         self, request: quotas_pb2.GetQuotaUsageRequest, call: Call
     ) -> quotas_pb2.GetQuotaUsageResponse:
         """Limits and use of one."""
-        convert.no_surplus(request)
-        name = checks.required_name("agent_type", request.agent_type)
+        requests.no_surplus(request)
+        name = validation.required_name("agent_type", request.agent_type)
         quota = views.quota(self._engine.state, name)
         if quota is None:
             raise rejected(Rejection(rejections.UNKNOWN_QUOTA, "agent_type", name))
-        return quotas_pb2.GetQuotaUsageResponse(
-            quota=render_quotas.quota(quota), index=self._engine.index
-        )
+        return quotas_pb2.GetQuotaUsageResponse(quota=quotas.quota(quota), index=self._engine.index)
 
     async def ListQuotas(
         self, request: quotas_pb2.ListQuotasRequest, call: Call
     ) -> quotas_pb2.ListQuotasResponse:
         """All that were set, or one with those below; with those seen in requests only, and with agents, if asked."""
-        convert.no_surplus(request)
-        state, under = self._engine.state, checks.name("under", request.under)
+        requests.no_surplus(request)
+        state, under = self._engine.state, validation.name("under", request.under)
         if self._past is not None and _is_long(state, request):
             answered = quotas_pb2.ListQuotasResponse
             return await self._past.read(At(), LIST_PATH, request, answered, call)
@@ -82,9 +81,9 @@ class QuotasServicer:
             agent_usage.agents(state, under or ROOT, limit=limit) if limit else ([], 0)
         )
         return quotas_pb2.ListQuotasResponse(
-            quotas=[render_quotas.quota(each) for each in found],
+            quotas=[quotas.quota(each) for each in found],
             index=self._engine.index,
-            agents=[render_quotas.agent_use(each) for each in agents],
+            agents=[quotas.agent_use(each) for each in agents],
             agents_left_out=left_out,
         )
 

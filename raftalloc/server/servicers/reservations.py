@@ -8,12 +8,13 @@ from raftalloc.api.v1 import reservations_pb2
 from raftalloc.core.model import rejections
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import views
-from raftalloc.server import checks, convert, render
+from raftalloc.server import validation
+from raftalloc.server.convert import requests, responses
 from raftalloc.server.status import rejected
 
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
-    from raftalloc.server.servicers.writes import Writer
+    from raftalloc.server.servicers.writer import Writer
     from raftalloc.service.fsm.engine import Engine
 
 
@@ -29,20 +30,20 @@ class ReservationsServicer:
         self, request: reservations_pb2.GetReservationRequest, call: Call
     ) -> reservations_pb2.GetReservationResponse:
         """One that is booked or open."""
-        convert.no_surplus(request)
-        number = checks.required_identifier("id", request.id)
+        requests.no_surplus(request)
+        number = validation.required_identifier("id", request.id)
         found = views.reservation(self._engine.state, number)
         if found is None:
             raise rejected(Rejection(rejections.UNKNOWN_RESERVATION, "id", str(number)))
-        return reservations_pb2.GetReservationResponse(reservation=render.reservation(found))
+        return reservations_pb2.GetReservationResponse(reservation=responses.reservation(found))
 
     async def List(
         self, request: reservations_pb2.ListReservationsRequest, call: Call
     ) -> reservations_pb2.ListReservationsResponse:
         """All that are booked or open."""
-        convert.no_surplus(request)
-        workflow_id = checks.name("workflow_id", request.workflow_id)
+        requests.no_surplus(request)
+        workflow_id = validation.name("workflow_id", request.workflow_id)
         found = views.reservations(self._engine.state, workflow_id=workflow_id)
         return reservations_pb2.ListReservationsResponse(
-            reservations=[render.reservation(each) for each in found], index=self._engine.index
+            reservations=[responses.reservation(each) for each in found], index=self._engine.index
         )

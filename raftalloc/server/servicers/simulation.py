@@ -1,16 +1,16 @@
-"""Simulation: commands tried on a copy of the state, which a reader carries out (server/whatif.py)."""
+"""Simulation: commands tried on a copy of the state, which a reader carries out (server/worker/whatif.py)."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import simulation_pb2
-from raftalloc.server import convert, steps
+from raftalloc.server.convert import requests, whatif
 from raftalloc.service.reads.past_states import At
 
 if TYPE_CHECKING:
-    from raftalloc.server.past import PastReads
     from raftalloc.server.rpc import Call
+    from raftalloc.server.servicers.historical import PastReads
 
 PATH: Final = "/raftalloc.api.v1.Simulation/WhatIf"
 
@@ -26,6 +26,6 @@ class SimulationServicer:
         self, request: simulation_pb2.WhatIfRequest, call: Call
     ) -> simulation_pb2.WhatIfResponse:
         """What would come of these steps now; of those at another moment the past takes care by itself."""
-        convert.no_surplus(request)
-        steps.check_count(request.steps)
+        requests.no_surplus(request)
+        whatif.check_count(request.steps)
         return await self._past.read(At(), PATH, request, simulation_pb2.WhatIfResponse, call)

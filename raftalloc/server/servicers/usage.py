@@ -1,17 +1,35 @@
-"""Usage: what is used, of what, by whom."""
+"""Usage: what is used, of what, by whom.
+
+Usage.Report, both sides: the servicer checks and asks; in the reader's process the ledger goes over the log.
+
+The reader takes its state back to where the report begins, opens the ledger with it, and folds the blocks from there on
+as it always does, chain and all; the ledger sees the events of each. So a report is of the log that was proven, costs
+the replica nothing but reading blocks, and is bounded in time and memory like every read of the past.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from raftalloc.analytics.ledger import GROUPINGS, KIND, NODE, Ledger
+from raftalloc.analytics.opening import open_ledger
+from raftalloc.analytics.rates import MODES, RATE_MAX, SUM, Rates
+from raftalloc.api.v1 import ledger_pb2
+from raftalloc.core.codec import entries
+from raftalloc.core.model.quantities import scale_of
 from raftalloc.core.query import views
-from raftalloc.server import convert, render
-from raftalloc.server.reporting import check_report
+from raftalloc.core.state.quotas import QUOTA_DEPTH_MAX
+from raftalloc.errors import InvalidRequest
+from raftalloc.server import validation
+from raftalloc.server.convert import requests, responses
 
 if TYPE_CHECKING:
-    from raftalloc.api.v1 import ledger_pb2, usage_pb2
-    from raftalloc.server.past import PastReads
+    from collections.abc import Sequence
+
+    from raftalloc.api.v1 import usage_pb2
+    from raftalloc.core.state.root import State
     from raftalloc.server.rpc import Call
+    from raftalloc.server.servicers.historical import PastReads
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
 
@@ -31,11 +49,11 @@ class UsageServicer:
         self, request: usage_pb2.UtilizationRequest, call: Call
     ) -> usage_pb2.UtilizationResponse:
         """The whole fleet, per kind."""
-        convert.no_surplus(request)
+        requests.no_surplus(request)
         state = self._engine.state
         # An idle group writes no entries; those who count back from "now" mean the time of this answer.
         at_ms = max(self._clock.now_ms(), state.now_ms)
-        return render.utilization(views.utilization(state), self._engine.index, at_ms)
+        return responses.utilization(views.utilization(state), self._engine.index, at_ms)
 
     async def Report(
         self, request: ledger_pb2.ReportRequest, call: Call
@@ -44,3 +62,97 @@ class UsageServicer:
         check_report(request)
         assert self._past is not None, "a past state was asked for a report"
         return await self._past.report(request)
+
+
+RATES_MAX: Final = 1_000
+LEVEL_DEFAULT: Final = 1
+SECOND_MS: Final = 1000
+
+
+def check_report(request: ledger_pb2.ReportRequest) -> None:
+    """Raises InvalidRequest, with the field."""
+    requests.no_surplus(request)
+    validation.one_of("by", request.by, GROUPINGS)
+    validation.time_ms("from_ms", request.from_ms)
+    validation.time_ms("until_ms", request.until_ms)
+    if request.until_ms and request.until_ms < request.from_ms:
+        problem = f"{request.until_ms} is before from_ms {request.from_ms}"
+        raise InvalidRequest("until_ms", problem, "let it end after it begins")
+    validation.whole("level", request.level, 0, QUOTA_DEPTH_MAX)
+    validation.at_most("rates", request.rates, RATES_MAX)
+    for place, rate in enumerate(request.rates):
+        field = f"rates[{place}]"
+        requests.no_surplus(rate)
+        validation.vector(f"{field}.kind", {rate.kind: 1}, 1, 1)
+        validation.name(f"{field}.node_class", rate.node_class)
+        validation.whole(f"{field}.micros_per_hour", rate.micros_per_hour, 0, RATE_MAX)
+    mode = validation.one_of("billing", request.billing or SUM, MODES)
+    if mode != SUM and request.by in (KIND, NODE):
+        problem = f"{mode!r} bills an allocation as a whole, not by {request.by}"
+        raise InvalidRequest("billing", problem, "bill by sum, or report by something else")
+
+
+class Report:
+    """One report under way, beside the state of a reader."""
+
+    def __init__(self, request: ledger_pb2.ReportRequest, state: State) -> None:
+        """Open the ledger with the state as it was when the stretch began."""
+        self._request = request
+        self._from_index = self._index = state.index
+        mode = request.billing or SUM
+        micros = {(rate.kind, rate.node_class): rate.micros_per_hour for rate in request.rates}
+        level = request.level if request.HasField("level") else LEVEL_DEFAULT
+        self._ledger = Ledger(
+            request.by, from_ms=request.from_ms, level=level, rates=Rates(micros, mode)
+        )
+        open_ledger(self._ledger, state)
+
+    def add(self, blocks: Sequence[tuple[int, bytes]], until_index: int) -> None:
+        """Blocks that were folded, up to an index."""
+        for index, data in blocks:
+            if index <= until_index:
+                block = entries.decode_block(data)
+                self._ledger.add(block.at_ms, entries.decode_events(block.events))
+                self._index = index
+
+    def close(self, until_ms: int) -> ledger_pb2.ReportResponse:
+        """The answer. An imbalance is a bug, and is said rather than shown."""
+        ledger = self._ledger
+        ledger.close(until_ms)
+        wrong = ledger.differences()
+        assert not wrong, f"the ledger does not balance: {wrong}"
+        answer = ledger_pb2.ReportResponse(
+            from_ms=self._request.from_ms,
+            until_ms=until_ms,
+            from_index=self._from_index,
+            index=self._index,
+        )
+        _add_lines(answer, ledger, with_costs=bool(self._request.rates))
+        for kind in ledger.kinds():
+            capacity, overdrawn = ledger.capacity[kind], ledger.overdrawn[kind]
+            answer.totals.add(
+                kind=kind,
+                capacity_unit_seconds=capacity // SECOND_MS,
+                capacity_unit_ms=capacity % SECOND_MS,
+                overdrawn_unit_seconds=overdrawn // SECOND_MS,
+                overdrawn_unit_ms=overdrawn % SECOND_MS,
+                scale=scale_of(kind),
+            )
+        return answer
+
+
+def _add_lines(answer: ledger_pb2.ReportResponse, ledger: Ledger, *, with_costs: bool) -> None:
+    lines = ledger.lines()
+    for line in lines:
+        answer.lines.add(
+            group=line.group,
+            account=line.account,
+            kind=line.kind,
+            node_class=line.node_class,
+            unit_seconds=line.unit_ms // SECOND_MS,
+            unit_ms=line.unit_ms % SECOND_MS,
+            scale=scale_of(line.kind),
+        )
+    if with_costs:
+        for (group, account), micros in ledger.costs().items():
+            answer.costs.add(group=group, account=account, micros=micros)

@@ -22,7 +22,7 @@ from raftalloc.core.model.records import Quota
 from raftalloc.core.query import views
 from raftalloc.core.query.explain import explain_waiting
 from raftalloc.core.quota import adjustment
-from raftalloc.server import convert_adjustments
+from raftalloc.server.convert import quotas
 from tests.core.support.adjustment_walk import adjust
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import Talk, allocate, code_of, node, there
@@ -35,7 +35,7 @@ BUSY = "waits>5s: limit+50%, for=20s"
 def rules(**texts: str) -> tuple[Adjustment, ...]:
     """As people write them."""
     messages = [adjustment_of(name, text, field=name) for name, text in texts.items()]
-    return convert_adjustments.adjustments("adjustments", messages)
+    return quotas.adjustments("adjustments", messages)
 
 
 def team(limits: Vector = CPU, *, parent: str = "root", **texts: str) -> ApplyQuotas:

@@ -10,7 +10,7 @@ import msgpack
 
 from raftalloc.core.codec.entries import encode_entry
 from raftalloc.core.model.commands import BEST_FIT
-from raftalloc.server.reader import Reader
+from raftalloc.server.worker.main import Reader
 from raftalloc.service.reads.past_states import PastStates
 from tests.core.support.choices import SeededDice
 from tests.core.support.walk import Walk

@@ -1,0 +1,124 @@
+"""Requests that were converted before, by their bytes: agents ask for the same again and again.
+
+A command says what is asked and not who asks or which attempt it is, and it never changes, so equal bytes are the same
+command. What is malformed is not remembered: it is checked, and refused, each time.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import allocator_pb2
+from raftalloc.client.packing import form_of
+from raftalloc.core.encoding.blocks import COMMANDS, Columns, of_records
+from raftalloc.core.model import commands
+from raftalloc.errors import InvalidRequest
+from raftalloc.server import validation
+from raftalloc.server.convert import requests
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from raftalloc.server.convert.placement import Preference
+
+BATCH_MAX: Final = 10_000
+FORMS_MAX: Final = 16_384
+FORM_BYTES_MAX: Final = 1_024
+"""Of one that is remembered: together they are a few tens of megabytes at the very most."""
+
+
+LISTS_MAX: Final = 64
+LIST_BYTES_MAX: Final = 1 << 17
+"""The same of whole lists of requests, and of their commands as columns."""
+
+
+@dataclass(frozen=True, slots=True)
+class Listed:
+    """Commands that came together."""
+
+    agent_types: Sequence[str]
+    columns: Columns
+
+
+class Forms:
+    """`allocate(request)` is convert.allocate, remembered. Belongs to one event loop."""
+
+    def __init__(self, default_policy: Preference) -> None:
+        """`default_policy`: for requests that name none."""
+        self._default_policy = default_policy
+        self._known: dict[bytes, commands.Allocate] = {}
+        self._lists: dict[tuple[bytes, ...], Listed] = {}
+
+    def listed(self, key: tuple[bytes, ...]) -> Listed:
+        """Many as bytes, without idempotency. Raises InvalidRequest or DecodeError for the first that is no request."""
+        listed = self._lists.get(key)
+        if listed is None:
+            found = [self._known.get(data) or self._command(data) for data in key]
+            columns = of_records(COMMANDS.layouts[COMMANDS.numbers[commands.Allocate]], found)
+            listed = Listed([each.agent_type for each in found], columns)
+            if sum(map(len, key)) <= LIST_BYTES_MAX:
+                if len(self._lists) >= LISTS_MAX:
+                    del self._lists[next(iter(self._lists))]
+                self._lists[key] = listed
+        return listed
+
+    def allocate(self, request: allocator_pb2.AllocateRequest) -> commands.Allocate:
+        """The command. `request` must have no idempotency. Raises InvalidRequest."""
+        return self._command(request.SerializeToString(), request)
+
+    def _command(
+        self, data: bytes, request: allocator_pb2.AllocateRequest | None = None
+    ) -> commands.Allocate:
+        """request: what the bytes are the form of, where that is at hand."""
+        command = self._known.get(data)
+        if command is None:
+            if request is None:
+                request = allocator_pb2.AllocateRequest.FromString(data)
+                unnamed(request)
+            command = requests.allocate(request, self._default_policy)
+            if len(data) <= FORM_BYTES_MAX:
+                if len(self._known) >= FORMS_MAX:
+                    self._forget()
+                self._known[data] = command
+        return command
+
+    def asked(self, request: allocator_pb2.AllocateRequest, principal: str) -> commands.Asked:
+        """The command, who asks it, and which attempt it is. Raises InvalidRequest."""
+        origin = requests.origin(principal, request.idempotency)
+        return commands.Asked(self._command(form_of(request), request), origin)
+
+    def batch(
+        self, requests: Sequence[allocator_pb2.AllocateRequest], principal: str
+    ) -> list[commands.Asked]:
+        """1..BATCH_MAX requests with together as many members; errors name `requests[3].resources.cpu`."""
+        if not requests:
+            raise InvalidRequest("requests", "is empty", f"give 1 to {BATCH_MAX}")
+        validation.at_most("requests", requests, BATCH_MAX)
+        asked = []
+        for row, request in enumerate(requests):
+            try:
+                asked.append(self.asked(request, principal))
+            except InvalidRequest as error:
+                field = f"requests[{row}].{error.field}"
+                raise InvalidRequest(field, error.problem, error.remedy) from error
+        few_members("requests", sum(max(request.count, 1) for request in requests))
+        return asked
+
+    def _forget(self) -> None:
+        """The older half: who still asks for it is remembered again."""
+        for data in list(self._known)[: FORMS_MAX // 2]:
+            del self._known[data]
+
+
+def unnamed(request: allocator_pb2.AllocateRequest) -> None:
+    """Of a batch: it does not say which attempt it is. Raises InvalidRequest."""
+    if request.HasField("idempotency"):
+        raise InvalidRequest("idempotency", "is given", "it is the row's: session and sequence")
+
+
+def few_members(field: str, members: int) -> None:
+    """Not more members in a batch than may be decided at once. Raises InvalidRequest."""
+    if members > BATCH_MAX:
+        problem = f"count adds up to {members} members"
+        raise InvalidRequest(field, problem, f"at most {BATCH_MAX} in one batch")

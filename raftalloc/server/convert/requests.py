@@ -1,0 +1,507 @@
+"""From API messages to commands of the core. What could never be meant is InvalidRequest here, before it costs much.
+
+Fields are checked in the order of their cost: counts and bounds, then names, then the quantities. What depends on the
+state of the group (an unknown node, a stale token) is no business of this module: the core decides it.
+
+From what nodes measure of their own use, as the API has it, to commands of the core.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.unparsed import first_unknown
+from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.core.model import commands
+from raftalloc.core.model.calendars import PERIOD_NAMES
+from raftalloc.core.model.commands import MeasureNode
+from raftalloc.core.model.constraints import contradictory
+from raftalloc.core.model.quantities import (
+    DEVICE_UNITS,
+    DEVICES_PER_NODE_MAX,
+    DURATION_MS_MAX,
+    GPU,
+    KINDS_MAX,
+    KINDS_PER_REQUEST_MAX,
+    NODE,
+    Vector,
+    scope_of,
+    text_of,
+)
+from raftalloc.core.state.node_load import FULL
+from raftalloc.core.state.planned_starts import PROMISES_MAX
+from raftalloc.core.state.usage_history import HALF_LIFE_MS_MIN, PAST_WEIGHT_MAX
+from raftalloc.errors import InvalidRequest
+from raftalloc.server import validation
+from raftalloc.server.convert import placement
+from raftalloc.service.leader.heartbeats import VALID_MS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from google.protobuf.message import Message
+
+    from raftalloc.api.v1 import fleet_pb2, queue_pb2, quotas_pb2, reservations_pb2
+
+CONSTRAINTS_MAX: Final = 16
+CONSTRAINT_VALUES_MAX: Final = 64
+MODELS_MAX: Final = 16
+ATTRIBUTES_MAX: Final = 64
+LEASE_TTL_MS_MIN: Final = 100
+KEY_BYTES_MAX: Final = 256
+HEARTBEATS_MAX: Final = 1_000
+DEFAULT_QUOTA: Final = "default"
+
+_NUMBERED: Final = re.compile(r"(.+)_[0-9]+")
+_INTEGER: Final = re.compile(r"-?[0-9]{1,18}")
+_OPERATORS: Final = {
+    types_pb2.Constraint.OPERATOR_IN: commands.IN,
+    types_pb2.Constraint.OPERATOR_NOT_IN: commands.NOT_IN,
+    types_pb2.Constraint.OPERATOR_EXISTS: commands.EXISTS,
+    types_pb2.Constraint.OPERATOR_GT: commands.GT,
+    types_pb2.Constraint.OPERATOR_LT: commands.LT,
+}
+
+
+def no_surplus(message: Message) -> None:
+    """Refuse fields that this server does not know: they were meant, and would be ignored."""
+    number = first_unknown(message)
+    if number is not None:
+        known = message.DESCRIPTOR.full_name
+        raise InvalidRequest(
+            f"field {number}", f"is not known in {known}", "leave it out, or upgrade the server"
+        )
+
+
+def agent_type_of(agent_id: str) -> str:
+    """The type of an agent that names none: its id without a trailing `_<digits>` (design 9.14)."""
+    match = _NUMBERED.fullmatch(agent_id)
+    return match[1] if match else agent_id
+
+
+def origin(principal: str, idempotency: types_pb2.Idempotency) -> commands.Origin:
+    """Who asks, and which attempt it is."""
+    no_surplus(idempotency)
+    session, sequence, key = idempotency.session, idempotency.sequence, idempotency.key
+    if not (session or sequence or key):
+        return commands.Origin(principal)
+    if key:
+        if session or sequence:
+            problem = "is given beside session and sequence"
+            raise InvalidRequest("idempotency.key", problem, "give the pair or the key")
+        return keyed_origin(principal, "idempotency.key", key)
+    check_pair(session, sequence)
+    return commands.Origin(principal, session, sequence)
+
+
+def check_pair(session: int, sequence: int) -> None:
+    """Both are given. Raises InvalidRequest."""
+    for field, value in (("session", session), ("sequence", sequence)):
+        if value <= 0:
+            problem = f"{value} is not above 0"
+            remedy = "give the session of OpenSession and a sequence from 1 on"
+            raise InvalidRequest(f"idempotency.{field}", problem, remedy)
+
+
+def keyed_origin(principal: str, field: str, key: str) -> commands.Origin:
+    """An attempt that is named by a free-form key, or by nothing."""
+    if not key:
+        return commands.Origin(principal)
+    if len(key) > KEY_BYTES_MAX or len(key.encode()) > KEY_BYTES_MAX:
+        problem = f"is {len(key)} characters long"
+        raise InvalidRequest(field, problem, f"use at most {KEY_BYTES_MAX} bytes")
+    # A key is its principal's own: nobody is answered with what another asked. No principal holds a NUL.
+    named = f"{principal}\0{key}".encode()
+    return commands.Origin(principal, key=blake2b(named, digest_size=16).hexdigest())
+
+
+def allocate(
+    request: allocator_pb2.AllocateRequest, default_policy: placement.Preference
+) -> commands.Allocate:
+    """One request; `default_policy` stands in where it names none."""
+    no_surplus(request)
+    if request.HasField("columns"):
+        raise InvalidRequest("columns", "is no part of a request", "send it by AllocateStream")
+    count = validation.whole("count", request.count, 0, commands.COUNT_MAX) or 1
+    agent_id = validation.required_name("agent_id", request.agent_id)
+    agent_type = validation.name("agent_type", request.agent_type)
+    demand, models = _demand(request.resources, request.gpu_models)
+    terms = placement.terms_of(request.terms, _demand, count=count, gang=request.gang)
+    if not isinstance(default_policy, int):
+        if not (request.policy or terms.scorers):
+            terms = replace(terms, scorers=default_policy)
+        default_policy = commands.BEST_FIT
+    wait_ms = validation.duration_ms("wait_ms", request.wait_ms)
+    if terms.budget and (request.reservation_id or not request.duration_ms):
+        problem = "pays for what ends, and is no draw from a reservation"
+        raise InvalidRequest("terms.budget_token", problem, "give duration_ms")
+    return commands.Allocate(
+        agent_id=agent_id,
+        agent_type=agent_type or agent_type_of(agent_id),
+        workflow_id=validation.name("workflow_id", request.workflow_id),
+        priority=_priority(request.priority),
+        demand=demand,
+        gpu_models=models,
+        constraints=_constraints(request.constraints),
+        count=count,
+        gang=request.gang,
+        duration_ms=validation.duration_ms("duration_ms", request.duration_ms),
+        lease_ttl_ms=validation.duration_ms("lease_ttl_ms", request.lease_ttl_ms, LEASE_TTL_MS_MIN),
+        wait_ms=wait_ms,
+        policy=_policy(request.policy, default_policy),
+        reservation_id=validation.identifier("reservation_id", request.reservation_id),
+        protected=request.non_preemptible,
+        terms=terms,
+        requeue=_requeue(request, wait_ms),
+    )
+
+
+def _requeue(request: allocator_pb2.AllocateRequest, wait_ms: int) -> bool:
+    """Whether a victim waits again; it must be allowed to wait, and to be a victim."""
+    asked = allocator_pb2.AllocateRequest.OnPreempt
+    if request.on_preempt not in asked.values():
+        problem = f"{request.on_preempt} is no choice"
+        raise InvalidRequest("on_preempt", problem, "give END or REQUEUE, or leave it out")
+    if request.on_preempt != allocator_pb2.AllocateRequest.ON_PREEMPT_REQUEUE:
+        return False
+    if not wait_ms:
+        raise InvalidRequest("on_preempt", "is REQUEUE, but it may not wait", "give wait_ms too")
+    if request.reservation_id or request.non_preemptible:
+        raise InvalidRequest("on_preempt", "is REQUEUE of what is never preempted", "leave it out")
+    return True
+
+
+def renew(request: allocator_pb2.RenewRequest) -> commands.Renew:
+    """Extend a lease."""
+    no_surplus(request)
+    return commands.Renew(
+        allocation_id=validation.required_identifier("allocation_id", request.allocation_id),
+        token=token(request.fencing_token),
+        agent_id=validation.required_name("agent_id", request.agent_id),
+        extension_ms=validation.duration_ms("extension_ms", request.extension_ms),
+    )
+
+
+def resize(request: allocator_pb2.ResizeRequest) -> commands.Resize:
+    """Another size."""
+    no_surplus(request)
+    demand, _ = _demand(request.resources, ())
+    return commands.Resize(
+        allocation_id=validation.required_identifier("allocation_id", request.allocation_id),
+        token=token(request.fencing_token),
+        agent_id=validation.required_name("agent_id", request.agent_id),
+        demand=demand,
+    )
+
+
+def migrate(request: allocator_pb2.MigrateRequest) -> commands.Migrate:
+    """Another place."""
+    no_surplus(request)
+    return commands.Migrate(
+        allocation_id=validation.required_identifier("allocation_id", request.allocation_id),
+        to=validation.name("to_node_id", request.to_node_id),
+        grace_ms=validation.duration_ms("grace_ms", request.grace_ms),
+    )
+
+
+def release(request: allocator_pb2.ReleaseRequest) -> commands.Release:
+    """Give back."""
+    no_surplus(request)
+    return commands.Release(
+        allocation_id=validation.required_identifier("allocation_id", request.allocation_id),
+        token=token(request.fencing_token),
+        agent_id=validation.required_name("agent_id", request.agent_id),
+    )
+
+
+def cancel(request: allocator_pb2.CancelRequest) -> commands.Cancel:
+    """Withdraw what waits."""
+    no_surplus(request)
+    return commands.Cancel(
+        request_id=validation.required_identifier("request_id", request.request_id),
+        agent_id=validation.required_name("agent_id", request.agent_id),
+    )
+
+
+def reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
+    """Book a window."""
+    no_surplus(request)
+    workflow_id = validation.required_name("workflow_id", request.workflow_id)
+    agent_id = validation.name("agent_id", request.agent_id)
+    agent_type = validation.name("agent_type", request.agent_type)
+    if request.start_ms == 0:
+        raise InvalidRequest("start_ms", "is missing", "give a time in the future")
+    if request.duration_ms == 0:
+        raise InvalidRequest("duration_ms", "is missing", "give a length above 0")
+    demand, models = _demand(request.resources, request.gpu_models)
+    return commands.Reserve(
+        agent_id=agent_id,
+        agent_type=agent_type or agent_type_of(agent_id) or DEFAULT_QUOTA,
+        workflow_id=workflow_id,
+        priority=_priority(request.priority),
+        demand=demand,
+        start_ms=validation.time_ms("start_ms", request.start_ms),
+        duration_ms=validation.duration_ms("duration_ms", request.duration_ms),
+        gpu_models=models,
+        constraints=_constraints(request.constraints),
+    )
+
+
+def register_node(request: fleet_pb2.RegisterNodeRequest) -> commands.RegisterNode:
+    """Add or bring up to date a node or provider. A kind with capacity 0 is one that is not offered."""
+    no_surplus(request)
+    validation.at_most("devices", request.devices, DEVICES_PER_NODE_MAX)
+    validation.at_most("attributes", request.attributes, ATTRIBUTES_MAX)
+    node_id = validation.required_name("node_id", request.node_id)
+    devices = _names("devices", request.devices)
+    if request.provider and devices:
+        problem = "are given for a provider"
+        raise InvalidRequest("devices", problem, "GPUs belong to nodes; leave them or provider out")
+    attributes = tuple(
+        (validation.required_name("attributes", key), validation.name(f"attributes.{key}", value))
+        for key, value in sorted(request.attributes.items())
+    )
+    return commands.RegisterNode(
+        node_id=node_id,
+        provider=request.provider,
+        capacity=_capacity(request, len(devices) * DEVICE_UNITS),
+        devices=devices,
+        attributes=attributes,
+        static=request.static,
+        taints=_taints("taints", request.taints),
+        soft_taints=_taints("soft_taints", request.soft_taints),
+    )
+
+
+def _taints(field: str, taints: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    validation.at_most(field, taints, placement.TOLERATIONS_MAX)
+    return tuple(
+        (validation.required_name(field, key), validation.name(f"{field}.{key}", value))
+        for key, value in sorted(taints.items())
+    )
+
+
+def node_ids(values: Sequence[str]) -> list[str]:
+    """The nodes of a heartbeat."""
+    if not values:
+        raise InvalidRequest("node_ids", "is empty", f"give 1 to {HEARTBEATS_MAX}")
+    validation.at_most("node_ids", values, HEARTBEATS_MAX)
+    return [validation.required_name("node_ids", value) for value in values]
+
+
+def drain(request: fleet_pb2.DrainRequest) -> commands.Drain:
+    """Empty a node."""
+    no_surplus(request)
+    return commands.Drain(
+        node_id=validation.required_name("node_id", request.node_id),
+        deadline_ms=validation.time_ms("deadline_ms", request.deadline_ms),
+        moves=not request.in_place,
+    )
+
+
+def set_quota(request: quotas_pb2.SetQuotaRequest) -> commands.SetQuota:
+    """Replace limits; 0 forbids a kind."""
+    no_surplus(request)
+    return commands.SetQuota(
+        name=validation.required_name("agent_type", request.agent_type),
+        parent=validation.name("parent", request.parent),
+        limits=validation.vector("limits", request.limits, KINDS_MAX, 0),
+        weight=validation.whole("weight", request.weight, 0, commands.WEIGHT_MAX),
+    )
+
+
+def set_queue(request: queue_pb2.SetQueueRequest) -> commands.SetQueue:
+    """Serve the queue otherwise; an absent field stays as it is."""
+    no_surplus(request)
+    _one_of("order", request.order, commands.ORDER_NAMES)
+    _one_of("backfill", request.backfill, commands.BACKFILL_NAMES)
+    _one_of("preemption", request.preemption, commands.PREEMPTION_NAMES)
+    _one_of("reclaim", request.reclaim, commands.RECLAIM_NAMES)
+    return commands.SetQueue(
+        order=request.order or commands.LEAVE,
+        ageing_ms=_unless_absent(request, "ageing_ms"),
+        backfill=request.backfill or commands.LEAVE,
+        depth=_unless_absent(request, "backfill_depth", 1, PROMISES_MAX),
+        preemption=request.preemption or commands.LEAVE,
+        grace_ms=_unless_absent(request, "grace_ms"),
+        min_run_ms=_unless_absent(request, "min_run_ms"),
+        per_hour=_unless_absent(request, "preemptions_per_hour", 0, 1_000_000),
+        half_life_ms=_half_life(request),
+        reset=request.reset - 1 if request.reset else commands.LEAVE,
+        past_weight=_unless_absent(request, "past_weight", 0, PAST_WEIGHT_MAX),
+        reclaim=request.reclaim or commands.LEAVE,
+    )
+
+
+def _half_life(request: queue_pb2.SetQueueRequest) -> int:
+    """0 or long enough, and not with a reset."""
+    _one_of(
+        "reset", request.reset, {1: "none", **{n + 1: name for n, name in PERIOD_NAMES.items()}}
+    )
+    if not request.half_life_ms:
+        return _unless_absent(request, "half_life_ms")
+    if request.reset > 1:
+        problem = "is given, and so is half_life_ms"
+        raise InvalidRequest(
+            "reset", problem, "let past use fade by one of them, and leave the other out"
+        )
+    return _unless_absent(request, "half_life_ms", HALF_LIFE_MS_MIN)
+
+
+def _one_of(field: str, value: int, names: Mapping[int, str]) -> None:
+    """An enum that is absent, or one of these."""
+    if value and value not in names:
+        raise InvalidRequest(
+            field, f"{value} is not known", f"there are {', '.join(names.values())}"
+        )
+
+
+def _unless_absent(
+    request: queue_pb2.SetQueueRequest, field: str, low: int = 0, high: int = DURATION_MS_MAX
+) -> int:
+    """A number within its bounds, or LEAVE."""
+    if not request.HasField(field):  # type: ignore[arg-type]  # one of its own fields
+        return commands.LEAVE
+    return validation.whole(field, getattr(request, field), low, high)
+
+
+def _demand(resources: Mapping[str, int], models: Sequence[str]) -> tuple[Vector, tuple[str, ...]]:
+    """What is asked of each kind, and the device models that will do."""
+    if not resources:
+        raise InvalidRequest("resources", "is empty", "ask for at least one kind")
+    demand = validation.vector("resources", resources, KINDS_PER_REQUEST_MAX, 1)
+    validation.at_most("gpu_models", models, MODELS_MAX)
+    gpu = resources.get(GPU, 0)
+    if gpu > DEVICE_UNITS and gpu % DEVICE_UNITS:
+        problem = f"{text_of(GPU, gpu)} GPUs are neither a share of one device nor whole devices"
+        remedy = "ask for less than 1 GPU, or for whole ones"
+        raise InvalidRequest("resources.gpu", problem, remedy)
+    if models and not gpu:
+        problem = "is given, but no gpu is asked for"
+        raise InvalidRequest("gpu_models", problem, "leave it out, or ask for gpu")
+    return demand, _names("gpu_models", models)
+
+
+def _names(field: str, values: Iterable[str]) -> tuple[str, ...]:
+    return tuple(
+        validation.required_name(f"{field}[{row}]", value) for row, value in enumerate(values)
+    )
+
+
+def _priority(value: int) -> int:
+    """PRIORITY_* and the core's numbers are the same, but for 0."""
+    if value == types_pb2.PRIORITY_UNSPECIFIED:
+        return commands.MEDIUM
+    if value not in commands.PRIORITIES:
+        known = ", ".join(commands.PRIORITY_NAMES.values())
+        raise InvalidRequest("priority", f"{value} is not known", f"there are {known}")
+    return value
+
+
+def _policy(value: int, default: int) -> int:
+    """POLICY_* and the core's numbers are the same, but for 0."""
+    if value == types_pb2.POLICY_UNSPECIFIED:
+        return default
+    if value not in commands.POLICIES:
+        known = ", ".join(commands.POLICY_NAMES.values())
+        raise InvalidRequest("policy", f"{value} is not known", f"there are {known}")
+    return value
+
+
+def token(value: int) -> int:
+    """The fencing token of a grant."""
+    if value <= 0:
+        problem = "is missing" if value == 0 else f"{value} is no token"
+        raise InvalidRequest("fencing_token", problem, "give the fencing_token of the grant")
+    return value
+
+
+def _constraints(values: Sequence[types_pb2.Constraint]) -> tuple[commands.Constraint, ...]:
+    validation.at_most("constraints", values, CONSTRAINTS_MAX)
+    found = tuple(_constraint(f"constraints[{row}]", value) for row, value in enumerate(values))
+    key = contradictory(found)
+    if key is not None:
+        problem = f"no value of {validation.shown(key)} satisfies all that is asked of it"
+        remedy = "all constraints must hold: drop one, or name all values that will do in one"
+        raise InvalidRequest("constraints", problem, remedy)
+    return found
+
+
+def _constraint(field: str, value: types_pb2.Constraint) -> commands.Constraint:
+    """One condition, with as many values as its operator takes."""
+    no_surplus(value)
+    operator = _OPERATORS.get(value.operator)
+    if operator is None:
+        known = ", ".join(commands.OPERATOR_NAMES.values())
+        problem = "is missing" if value.operator == 0 else f"{value.operator} is not known"
+        raise InvalidRequest(f"{field}.operator", problem, f"there are {known}")
+    low, high = {
+        commands.EXISTS: (0, 0),
+        commands.GT: (1, 1),
+        commands.LT: (1, 1),
+    }.get(operator, (1, CONSTRAINT_VALUES_MAX))
+    if not low <= len(value.values) <= high:
+        problem = f"has {len(value.values)} items"
+        wanted = str(low) if low == high else f"{low} to {high}"
+        remedy = f"{commands.OPERATOR_NAMES[operator]} takes {wanted}"
+        raise InvalidRequest(f"{field}.values", problem, remedy)
+    key = validation.required_name(f"{field}.key", value.key)
+    values = tuple(validation.name(f"{field}.values", item) for item in value.values)
+    if operator in (commands.GT, commands.LT) and not _INTEGER.fullmatch(values[0]):
+        problem = f"{validation.shown(values[0])} is not a whole number"
+        raise InvalidRequest(f"{field}.values", problem, "give up to 18 digits")
+    return commands.Constraint(key, operator, values)
+
+
+def _capacity(request: fleet_pb2.RegisterNodeRequest, devices: int) -> Vector:
+    """What is offered; `gpu` is what the devices amount to."""
+    capacity = dict(validation.vector("capacity", request.capacity, KINDS_MAX, 0))
+    if capacity.setdefault(GPU, devices) != devices:
+        problem = f"{capacity[GPU]} is not what {len(request.devices)} devices amount to, {devices}"
+        remedy = "list one model name per GPU in devices, and leave gpu out"
+        raise InvalidRequest("capacity.gpu", problem, remedy)
+    offered = tuple(sorted((kind, amount) for kind, amount in capacity.items() if amount))
+    if not offered:
+        raise InvalidRequest("capacity", "is empty", "offer at least one kind, or cordon the node")
+    return offered
+
+
+SHARES_MAX: Final = 10_000
+"""In one heartbeat: ten kinds of each of a thousand nodes."""
+
+
+def measured(request: fleet_pb2.HeartbeatRequest) -> dict[str, dict[str, int]]:
+    """What the nodes of a heartbeat say of their own use."""
+    validation.at_most("measured", request.measured, len(request.node_ids))
+    total = sum(len(use.shares) for use in request.measured)
+    if total > SHARES_MAX:
+        remedy = f"give at most {SHARES_MAX} in one heartbeat"
+        raise InvalidRequest("measured", f"has {total} shares", remedy)
+    heard, found = frozenset(request.node_ids), {}
+    for place, use in enumerate(request.measured):
+        field = f"measured[{place}]"
+        if use.node_id not in heard or use.node_id in found:
+            problem = f"{validation.shown(use.node_id)} is not one of node_ids, or is named twice"
+            raise InvalidRequest(f"{field}.node_id", problem, "a node reports itself, once")
+        found[use.node_id] = dict(_use_shares(f"{field}.shares", use.shares))
+    return found
+
+
+def measure_node(request: fleet_pb2.MeasureNodeRequest) -> MeasureNode:
+    """A node is as busy as this."""
+    no_surplus(request)
+    node_id = validation.required_name("node_id", request.node_id)
+    return MeasureNode(node_id, _use_shares("shares", request.shares), VALID_MS)
+
+
+def _use_shares(field: str, shares: Mapping[str, int]) -> Vector:
+    """Thousandths in use, of kinds that nodes have."""
+    found = validation.vector(field, shares, KINDS_MAX, 0)
+    for kind, share in found:
+        validation.whole(f"{field}.{kind}", share, 0, FULL)
+        if scope_of(kind) != NODE:
+            raise InvalidRequest(f"{field}.{kind}", "lives on no node", "leave it out")
+    return found

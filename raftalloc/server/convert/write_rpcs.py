@@ -1,0 +1,173 @@
+"""The table of simple write RPCs: request type, converter and renderer.
+
+A simple write submits one command, fails if the command is rejected, and builds its response from the outcome and
+the state. Its row in `WRITE_RPCS` serves both the RPC and the what-if step; it needs no servicer method.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+
+from google.protobuf.message import Message
+
+from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, quotas_pb2, reservations_pb2
+from raftalloc.core.model import commands
+from raftalloc.core.query import views
+from raftalloc.server import validation
+from raftalloc.server.convert import quotas, requests, responses
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from raftalloc.core.model.records import Outcome
+    from raftalloc.core.state.root import State
+
+Request = TypeVar("Request", bound=Message)
+
+
+@dataclass(frozen=True, slots=True)
+class WriteRpc(Generic[Request]):
+    """The conversions for one write RPC.
+
+    Attributes:
+        request_type: The request message, which must have an `idempotency` field.
+        to_command: Validates a request and builds its command. Raises InvalidRequest.
+        to_response: Builds the response after the command is applied. If None, the response has only `index` set.
+    """
+
+    request_type: type[Request]
+    to_command: Callable[[Request], commands.Command]
+    to_response: Callable[[Request, Outcome, State], Message] | None = None
+
+
+def _release_response(
+    request: allocator_pb2.ReleaseRequest, outcome: Outcome, state: State
+) -> allocator_pb2.ReleaseResponse:
+    ended = views.ended(state, request.allocation_id)
+    replacement = ended.replacement if ended is not None else 0
+    return allocator_pb2.ReleaseResponse(index=outcome.index, replacement_id=replacement)
+
+
+def _cancel_response(
+    _request: allocator_pb2.CancelRequest, outcome: Outcome, _state: State
+) -> allocator_pb2.CancelResponse:
+    return allocator_pb2.CancelResponse(index=outcome.index, cancelled_count=outcome.count)
+
+
+def _reserve_response(
+    request: reservations_pb2.ReserveRequest, outcome: Outcome, state: State
+) -> reservations_pb2.ReserveResponse:
+    found = views.reservation(state, outcome.subject)
+    if found is not None:
+        return reservations_pb2.ReserveResponse(reservation=responses.reservation(found))
+    # This is a retry, and the reservation has ended since the first attempt.
+    ended = reservations_pb2.Reservation(
+        id=outcome.subject,
+        state=reservations_pb2.Reservation.STATE_ENDED,
+        workflow_id=request.workflow_id,
+        agent_id=request.agent_id,
+        resources=request.resources,
+        start_ms=request.start_ms,
+        end_ms=request.start_ms + request.duration_ms,
+        index=outcome.index,
+    )
+    return reservations_pb2.ReserveResponse(reservation=ended)
+
+
+def _cancel_reservation(
+    request: reservations_pb2.CancelReservationRequest,
+) -> commands.CancelReservation:
+    requests.no_surplus(request)
+    return commands.CancelReservation(validation.required_identifier("id", request.id))
+
+
+def _cordon(request: fleet_pb2.CordonRequest) -> commands.Cordon:
+    requests.no_surplus(request)
+    return commands.Cordon(validation.required_name("node_id", request.node_id))
+
+
+def _uncordon(request: fleet_pb2.UncordonRequest) -> commands.Uncordon:
+    requests.no_surplus(request)
+    return commands.Uncordon(validation.required_name("node_id", request.node_id))
+
+
+def _uncordon_response(
+    request: fleet_pb2.UncordonRequest, outcome: Outcome, state: State
+) -> fleet_pb2.NodeChangeResponse:
+    moving, _ = views.moving(state, request.node_id)
+    return fleet_pb2.NodeChangeResponse(index=outcome.index, moving_count=moving)
+
+
+def _drain_response(
+    request: fleet_pb2.DrainRequest, outcome: Outcome, state: State
+) -> fleet_pb2.NodeChangeResponse:
+    moving, staying = views.moving(state, request.node_id)
+    return fleet_pb2.NodeChangeResponse(
+        index=outcome.index, moving_count=moving, staying_count=staying
+    )
+
+
+def _remove_node(request: fleet_pb2.RemoveNodeRequest) -> commands.RemoveNode:
+    requests.no_surplus(request)
+    return commands.RemoveNode(validation.required_name("node_id", request.node_id), request.force)
+
+
+def _set_quota_response(
+    request: quotas_pb2.SetQuotaRequest, outcome: Outcome, state: State
+) -> quotas_pb2.SetQuotaResponse:
+    quota = views.quota(state, request.agent_type)
+    return quotas_pb2.SetQuotaResponse(
+        quota=quotas.quota(quota) if quota else None, index=outcome.index
+    )
+
+
+def _apply_quotas_response(
+    _request: quotas_pb2.ApplyQuotasRequest, outcome: Outcome, _state: State
+) -> quotas_pb2.ApplyQuotasResponse:
+    return quotas_pb2.ApplyQuotasResponse(changed=outcome.count, index=outcome.index)
+
+
+def _delete_quota(request: quotas_pb2.DeleteQuotaRequest) -> commands.DeleteQuota:
+    requests.no_surplus(request)
+    return commands.DeleteQuota(validation.required_name("agent_type", request.agent_type))
+
+
+def _delegate_response(
+    _request: quotas_pb2.DelegateBudgetRequest, outcome: Outcome, _state: State
+) -> quotas_pb2.DelegateBudgetResponse:
+    return quotas_pb2.DelegateBudgetResponse(delegation_id=outcome.subject, index=outcome.index)
+
+
+def _return_budget(request: quotas_pb2.ReturnBudgetRequest) -> commands.ReturnBudget:
+    requests.no_surplus(request)
+    return commands.ReturnBudget(
+        validation.whole("delegation_id", request.delegation_id, 1, 1 << 62)
+    )
+
+
+def _set_queue_response(
+    _request: queue_pb2.SetQueueRequest, outcome: Outcome, state: State
+) -> queue_pb2.SetQueueResponse:
+    settings = responses.queue_settings(state.queue.settings)
+    return queue_pb2.SetQueueResponse(settings=settings, index=outcome.index)
+
+
+# Not annotated, so that mypy checks each row's functions against its own request type.
+_ROWS: Final = (
+    WriteRpc(allocator_pb2.ReleaseRequest, requests.release, _release_response),
+    WriteRpc(allocator_pb2.CancelRequest, requests.cancel, _cancel_response),
+    WriteRpc(reservations_pb2.ReserveRequest, requests.reserve, _reserve_response),
+    WriteRpc(reservations_pb2.CancelReservationRequest, _cancel_reservation),
+    WriteRpc(fleet_pb2.CordonRequest, _cordon),
+    WriteRpc(fleet_pb2.UncordonRequest, _uncordon, _uncordon_response),
+    WriteRpc(fleet_pb2.DrainRequest, requests.drain, _drain_response),
+    WriteRpc(fleet_pb2.RemoveNodeRequest, _remove_node),
+    WriteRpc(quotas_pb2.SetQuotaRequest, requests.set_quota, _set_quota_response),
+    WriteRpc(quotas_pb2.ApplyQuotasRequest, quotas.apply_quotas, _apply_quotas_response),
+    WriteRpc(quotas_pb2.DeleteQuotaRequest, _delete_quota),
+    WriteRpc(quotas_pb2.DelegateBudgetRequest, quotas.delegate_budget, _delegate_response),
+    WriteRpc(quotas_pb2.ReturnBudgetRequest, _return_budget),
+    WriteRpc(queue_pb2.SetQueueRequest, requests.set_queue, _set_queue_response),
+)
+WRITE_RPCS: Final[Mapping[type[Message], WriteRpc[Any]]] = {row.request_type: row for row in _ROWS}

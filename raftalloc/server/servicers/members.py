@@ -1,0 +1,124 @@
+"""Admin, the part about members: who is in the group, and changing it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import admin_pb2
+from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.ports import Seat
+from raftalloc.raft.membership import REPLICA_LEADS
+from raftalloc.server import validation
+from raftalloc.server.convert import requests
+
+if TYPE_CHECKING:
+    from raftalloc.ports import Consensus
+    from raftalloc.server.rpc import Call
+
+
+REPLICA_ID_CHARACTERS_MAX: Final = 64
+_PLAIN: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.")
+
+
+class ReplicasServicer:
+    """See protos/raftalloc/api/v1/admin.proto."""
+
+    _consensus: Consensus
+
+    async def ListReplicas(
+        self, request: admin_pb2.ListReplicasRequest, call: Call
+    ) -> admin_pb2.ListReplicasResponse:
+        """The members, and how far each is."""
+        requests.no_surplus(request)
+        await self._consensus.read_index()
+        consensus = self._consensus
+        progress, last = consensus.progress(), consensus.commit_index
+        leader_id, strangers = consensus.leader_id, consensus.strangers
+        return admin_pb2.ListReplicasResponse(
+            members=[
+                _member(
+                    seat,
+                    progress.get(seat.replica_id, (last, 0.0)),
+                    leads=seat.replica_id == leader_id,
+                    is_stranger=seat.replica_id in strangers,
+                )
+                for seat in consensus.decided_members
+            ],
+            last_index=last,
+        )
+
+    async def AddReplica(
+        self, request: admin_pb2.AddReplicaRequest, call: Call
+    ) -> admin_pb2.AddReplicaResponse:
+        """One more."""
+        requests.no_surplus(request)
+        seat = Seat(
+            replica_id=_replica_id(request.replica_id),
+            raft=_address("raft_address", request.raft_address),
+            grpc=_address("address", request.address),
+            http=_address("http_address", request.http_address),
+            is_voter=False,
+            incarnation=b"",
+        )
+        return admin_pb2.AddReplicaResponse(index=await self._consensus.add_member(seat))
+
+    async def RemoveReplica(
+        self, request: admin_pb2.RemoveReplicaRequest, call: Call
+    ) -> admin_pb2.RemoveReplicaResponse:
+        """One less."""
+        requests.no_surplus(request)
+        index = await self._consensus.remove_member(_replica_id(request.replica_id))
+        return admin_pb2.RemoveReplicaResponse(index=index)
+
+    async def ReplaceReplica(
+        self, request: admin_pb2.ReplaceReplicaRequest, call: Call
+    ) -> admin_pb2.ReplaceReplicaResponse:
+        """The same name, another data directory. Not the leader's: it has all that was ever acknowledged."""
+        requests.no_surplus(request)
+        replica_id = _replica_id(request.replica_id)
+        if self._consensus.is_leader and replica_id == self._consensus.leader_id:
+            raise Rejected(
+                REPLICA_LEADS,
+                f"{replica_id} leads, so it has not lost its disk",
+                field="replica_id",
+                remedy="see in `raftalloc replica list` which one has; "
+                "to replace this one all the same, `raftalloc admin transfer` first",
+            )
+        index = await self._consensus.replace_member(replica_id)
+        return admin_pb2.ReplaceReplicaResponse(index=index)
+
+
+def _member(
+    seat: Seat, progress: tuple[int, float], *, leads: bool, is_stranger: bool
+) -> admin_pb2.Member:
+    return admin_pb2.Member(
+        replica_id=seat.replica_id,
+        address=seat.grpc,
+        raft_address=seat.raft,
+        http_address=seat.http,
+        voter=seat.is_voter,
+        leader=leads,
+        match_index=progress[0],
+        heard_ms=int(progress[1] * 1000),
+        incarnation=seat.incarnation.hex(),
+        stranger=is_stranger,
+    )
+
+
+def _replica_id(text: str) -> str:
+    name = validation.name("replica_id", text)
+    if not name or len(name) > REPLICA_ID_CHARACTERS_MAX or not set(name) <= _PLAIN:
+        raise InvalidRequest(
+            "replica_id",
+            f"{validation.shown(text)} is no plain name",
+            "use letters, digits, - and _, as cluster.toml does",
+        )
+    return name
+
+
+def _address(field: str, text: str) -> str:
+    """host:port. Raises InvalidRequest."""
+    host, _, port = text.rpartition(":")
+    if not host or not port.isdecimal() or not 1 <= int(port) <= 65_535 or len(text) > 64:
+        raise InvalidRequest(field, f"{validation.shown(text)} is not host:port", "name both")
+    return text

@@ -1,0 +1,76 @@
+"""What all servicers that change something share: the way into the log, and out of it."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from google.protobuf.message_factory import GetMessageClass
+
+from raftalloc.core.model.commands import Asked
+from raftalloc.core.model.records import REJECTED
+from raftalloc.core.query.rejection_details import as_told
+from raftalloc.server.convert import requests
+from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
+from raftalloc.server.rpc import SERVICES
+from raftalloc.server.status import INDEX, rejected
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from google.protobuf.message import Message
+
+    from raftalloc.api.v1 import types_pb2
+    from raftalloc.core.model.commands import Command
+    from raftalloc.core.model.records import Outcome
+    from raftalloc.server.rpc import Call
+    from raftalloc.service.fsm.engine import Engine
+    from raftalloc.service.leader.proposer import Answer, Submitter
+
+
+class Writer:
+    """Submits for a call, and notes the index in its trailing metadata."""
+
+    def __init__(self, submitter: Submitter, engine: Engine) -> None:
+        """Everything goes through this one; the state of the engine says more of a refusal."""
+        self._submitter, self._engine = submitter, engine
+
+    def add_handlers(self, servicer: object, service: str) -> None:
+        """Add a method to `servicer` for each RPC of `service` that has a row in `WRITE_RPCS`."""
+        for method in SERVICES[f"raftalloc.api.v1.{service}"].methods:
+            rpc = WRITE_RPCS.get(GetMessageClass(method.input_type))
+            if rpc is not None:
+                assert not hasattr(servicer, method.name), f"{method.full_name} has two handlers"
+                response_type = GetMessageClass(method.output_type)
+                setattr(servicer, method.name, partial(self._handle, rpc, response_type))
+
+    async def _handle(
+        self, rpc: WriteRpc[Any], response_type: Callable[..., Message], request: Any, call: Call
+    ) -> Message:
+        outcome = await self.done(rpc.to_command(request), request.idempotency, call)
+        if rpc.to_response is None:
+            return response_type(index=outcome.index)
+        return rpc.to_response(request, outcome, self._engine.state)
+
+    def asked(self, command: Command, attempt: types_pb2.Idempotency, call: Call) -> Asked:
+        """A command, who asks it, and which attempt of theirs it is."""
+        return Asked(command, requests.origin(call.principal, attempt))
+
+    async def submit(self, asked: Sequence[Asked], call: Call) -> Answer:
+        """Outcomes of the commands, refusals among them."""
+        answer = await self._submitter.submit(asked)
+        call.trailing[INDEX] = str(answer.index)
+        return answer
+
+    async def done(self, command: Command, attempt: types_pb2.Idempotency, call: Call) -> Outcome:
+        """The outcome of one command; raises Rejected where it is a refusal."""
+        asked = self.asked(command, attempt, call)
+        answer = await self.submit([asked], call)
+        return self.unless_rejected(asked, answer.outcomes[0])
+
+    def unless_rejected(self, asked: Asked, outcome: Outcome) -> Outcome:
+        """The outcome; raises Rejected where it is a refusal."""
+        if outcome.status == REJECTED:
+            assert outcome.rejection is not None, "a refusal says why"
+            raise rejected(as_told(self._engine.state, asked, outcome.rejection))
+        return outcome

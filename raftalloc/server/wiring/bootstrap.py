@@ -1,0 +1,127 @@
+"""What a new group starts with: how its queue is served, and the quotas of `[limits]`.
+
+It is what cluster.toml of the first leader says. After that the group itself knows, and these sections say nothing more
+(`raftalloc queue set`, `raftalloc quota apply`).
+
+The seats of a group's first configuration, in which everybody votes.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import quotas_pb2
+from raftalloc.client import quota_rules
+from raftalloc.core.model import commands
+from raftalloc.core.model.calendars import PERIOD_NAMES
+from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, ROOT
+from raftalloc.errors import InvalidRequest
+from raftalloc.ports import Seat
+from raftalloc.server.convert import quotas
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from raftalloc.config import Config
+    from raftalloc.config.quotas import QuotaSection
+    from raftalloc.raft.membership import Seats
+
+_BACKFILLS: Final = {name: number for number, name in commands.BACKFILL_NAMES.items()}
+_PREEMPTIONS: Final = {name: number for number, name in commands.PREEMPTION_NAMES.items()}
+_RESETS: Final = {name: number for number, name in PERIOD_NAMES.items()}
+_RECLAIMS: Final = {name: number for number, name in commands.RECLAIM_NAMES.items()}
+_ORDERS: Final = {name: order for order, name in commands.ORDER_NAMES.items()}
+
+
+def initial_commands(config: Config) -> tuple[commands.Command, ...]:
+    """What the first leader of a group asks for. Raises ConfigError."""
+    quotas = initial_quotas(config)
+    return (initial_queue(config), *((quotas,) if quotas is not None else ()))
+
+
+def initial_queue(config: Config) -> commands.SetQueue:
+    """How a new group is to serve its queue."""
+    queue = config.queue
+    return commands.SetQueue(
+        initial=True,
+        order=_ORDERS[queue.order],
+        ageing_ms=queue.ageing_ms,
+        backfill=_BACKFILLS[queue.backfill],
+        depth=queue.backfill_depth,
+        preemption=_PREEMPTIONS[queue.preemption],
+        grace_ms=queue.grace_ms,
+        min_run_ms=queue.min_run_ms,
+        per_hour=queue.preemptions_per_hour,
+        half_life_ms=queue.half_life_ms or commands.LEAVE,
+        reset=_RESETS.get(queue.reset, commands.LEAVE),
+        past_weight=queue.past_weight,
+        reclaim=_RECLAIMS[queue.reclaim],
+    )
+
+
+def initial_quotas(config: Config) -> commands.ApplyQuotas | None:
+    """The tree of quotas of a new group; None: nothing is said of it. Raises ConfigError with file, line and key."""
+    sections = {section.name: section for section in config.quotas}
+    if not sections:
+        return None
+    if len(sections) > quotas.NODES_MAX:
+        problem, remedy = (
+            f"has {len(sections)} nodes",
+            f"at most {quotas.NODES_MAX} go together",
+        )
+        raise config.quotas[-1].error("", problem, remedy)
+    request = quotas_pb2.ApplyQuotasRequest()
+    for section in config.quotas:
+        request.nodes.append(_node(section))
+    _check_parents(sections, {node.name: node.parent for node in request.nodes})
+    return replace(quotas.apply_quotas(request), initial=True)
+
+
+def _node(section: QuotaSection) -> quotas_pb2.QuotaNode:
+    """One node, checked alone, so that what is wrong is told where it stands."""
+    at = ".".join(section.path)
+    try:
+        node = quota_rules.node_of(section.name, section.rules, at=at)
+    except InvalidRequest as error:
+        rule = error.field.removeprefix(f"{at}.")
+        raise section.error(rule, error.problem, error.remedy) from error
+    try:
+        quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
+    except InvalidRequest as error:
+        rule = error.field.removeprefix("nodes[0].").removeprefix("allowance.")
+        raise section.error("" if rule == "name" else rule, error.problem, error.remedy) from error
+    return node
+
+
+def _check_parents(sections: Mapping[str, QuotaSection], parents: Mapping[str, str]) -> None:
+    """Every parent is there, and nothing stands above itself: the log would refuse all of it."""
+    for name, section in sections.items():
+        parent = parents[name]
+        if parent and parent not in (ROOT, DEFAULT, *sections):
+            problem = f"there is no node {parent!r:.64}"
+            raise section.error(
+                "parent", problem, f"give it a section, or leave out {name}'s parent"
+            )
+        above, level = parent, 0
+        while above and above != ROOT:
+            above, level = parents.get(above, ""), level + 1
+            if above == name or level >= QUOTA_DEPTH_MAX:
+                problem = f"{name} would stand above itself, or below too many"
+                remedy = f"name a parent that is not below it; at most {QUOTA_DEPTH_MAX} levels"
+                raise section.error("parent", problem, remedy)
+
+
+def first_seats(config: Config, incarnation: Callable[[], bytes]) -> Seats:
+    """By replica id; none where embedded. `incarnation` is asked for each; b"" until the founding names it."""
+    return tuple(
+        Seat(
+            replica_id=each.replica_id,
+            raft=str(each.raft),
+            grpc=str(each.grpc),
+            http=str(each.http),
+            is_voter=True,
+            incarnation=incarnation(),
+        )
+        for each in sorted(config.replicas, key=lambda each: each.replica_id)
+    )

@@ -1,0 +1,85 @@
+"""Rules that adjust quotas from messages: what no state could make right is refused, with the field's name."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.api.v1 import quotas_pb2
+from raftalloc.client.adjustments import adjustment_of, told
+from raftalloc.errors import InvalidRequest
+from raftalloc.server.convert import quotas
+
+Rule = quotas_pb2.Adjustment
+
+
+def node(*rules: quotas_pb2.Adjustment, name: str = "team") -> quotas_pb2.ApplyQuotasRequest:
+    allowance = quotas_pb2.Allowance(nominal={"cpu": 1000}, adjustments=rules)
+    made = quotas_pb2.QuotaNode(name=name, limits={"cpu": 4000}, allowance=allowance)
+    return quotas_pb2.ApplyQuotasRequest(nodes=[made])
+
+
+def rule(text: str = "waits>5m: limit+20%", **changes: object) -> quotas_pb2.Adjustment:
+    made = adjustment_of("busy", text, field="rule")
+    made.MergeFrom(Rule(**changes))  # type: ignore[arg-type]  # fields of the message
+    return made
+
+
+def test_what_is_taken_is_told_as_it_was_written():
+    """Or `quota diff` would find a difference where there is none."""
+    for text in (
+        "waits>5m: limit+20%, for=20m",
+        "waits>5m: limit+20%",
+        "waits>5m: limit+20%, cooldown=1h",
+    ):
+        (made,) = quotas.apply_quotas(node(rule(text))).nodes
+        assert told(quotas.allowance(made.allowance).adjustments[0]) == text
+
+
+def test_what_is_taken_is_shown_the_same_with_its_cooldown():
+    for text, cooldown_ms in (
+        ("waits>5m, fleet<70%: limit+20%, for=20m", 1_200_000),
+        ("waiting>9: weight-0.5, bound.weight=0.1", 600_000),
+        (
+            "nominal.cpu>1%: nominal.cpu-1, bound.cpu=0, until=2027-01-01T00:00:00Z, cooldown=10s",
+            10_000,
+        ),
+    ):
+        (made,) = quotas.apply_quotas(node(rule(text))).nodes
+        (shown,) = quotas.allowance(made.allowance).adjustments
+        assert shown == rule(text, cooldown_ms=cooldown_ms)
+
+
+BAD = {
+    "name": (Rule(), "is missing"),
+    "target": (Rule(name="x"), "is missing"),
+    "conditions": (Rule(name="x", target=Rule.TARGET_LIMIT), "is empty"),
+    "conditions[1].measure": (rule(conditions=[Rule.Condition()]), "is missing"),
+    "conditions[1].amount": (rule(conditions=[Rule.Condition(measure=Rule.MEASURE_FLEET, amount=-1)]), "out of bounds"),
+    "conditions[1].kind": (rule(conditions=[Rule.Condition(measure=Rule.MEASURE_FLEET, kind="x")]), "no resource kind"),
+    "by": (rule(by=20_000), "out of bounds"),
+    "kind": (Rule(name="x", conditions=rule().conditions, target=Rule.TARGET_LIMIT, by=1), "is missing"),
+    "lasts_ms": (rule(lasts_ms=9_999), "out of bounds"),
+    "cooldown_ms": (rule(cooldown_ms=1), "out of bounds"),
+    "expires_ms": (rule(expires_ms=-1), "out of bounds"),
+    "bounds.x": (rule(bounds={"x": 1}), "no kind of resource"),
+    "bounds": (rule("waits>5m: weight+1", bounds={"cpu": 1}), "names a kind"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("field", BAD)
+def test_it_is_refused_by_its_field(field):
+    message, problem = BAD[field]
+    with pytest.raises(InvalidRequest) as caught:
+        quotas.apply_quotas(node(message))
+    assert caught.value.field == f"nodes[0].allowance.adjustments[0].{field}"
+    assert problem in caught.value.problem
+
+
+def test_what_is_not_set_cannot_be_changed_nor_two_rules_have_one_name():
+    for text in ("waits>5m: limit.gpu+1", "waits>5m: borrowing_limit+20%"):
+        with pytest.raises(InvalidRequest, match="to change"):
+            quotas.apply_quotas(node(rule(text)))
+    with pytest.raises(InvalidRequest, match="stands there twice"):
+        quotas.apply_quotas(node(rule(), rule("waits>1m: limit+1%")))
+    with pytest.raises(InvalidRequest, match="has 17 items"):
+        quotas.apply_quotas(node(*[rule()] * 17))

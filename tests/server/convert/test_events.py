@@ -1,0 +1,46 @@
+"""Events as JSON: every field, whatever is written without the encoder."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import fields
+
+from raftalloc.core.machine import apply
+from raftalloc.core.model.events import Ended, Event, Granted, NodeRegistered, QuotaSet
+from raftalloc.core.state.root import State
+from raftalloc.server.convert.events import detail_json
+from tests.core.support.choices import SeededDice
+from tests.core.support.walk import Walk
+
+
+def plain(event: Event) -> dict[str, object]:
+    """What of an event is the same in JSON."""
+    values = {each.name: getattr(event, each.name) for each in fields(event)}
+    return {name: value for name, value in values.items() if isinstance(value, (int, str))}
+
+
+def test_the_detail_has_every_field_of_whatever_happens():
+    walk, dice = Walk(judged=False), SeededDice(3)
+    walk.begin(dice)
+    for _ in range(25):
+        walk.rush(dice)
+        walk.hold(dice)
+    walk.flush()
+    state, kinds = State.genesis(), set()
+    for index, entry in enumerate(walk.rig.log, 1):
+        for item in apply(state, entry, index).happened:
+            detail = json.loads(detail_json(item.event))
+            assert list(detail) == [each.name for each in fields(item.event)]
+            for name, value in plain(item.event).items():
+                assert detail[name] == value
+                assert type(detail[name]) is type(value)
+            if isinstance(item.event, Granted):
+                assert detail["demand"] == dict(item.event.demand)
+                assert detail["suppliers"] == [*item.event.suppliers]
+            kinds.add(type(item.event))
+    assert {Granted, Ended, NodeRegistered, QuotaSet} <= kinds
+
+
+def test_texts_are_escaped():
+    event = Ended(1, *['%s"\\\n\u20ac'] * (len(fields(Ended)) - 1))
+    assert json.loads(detail_json(event)) == {"allocation_id": 1, **plain(event)}

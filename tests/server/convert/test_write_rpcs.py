@@ -1,0 +1,38 @@
+"""The table of write RPCs agrees with the protos and covers the what-if steps."""
+
+import pytest
+
+from raftalloc.api.v1 import simulation_pb2
+from raftalloc.core.model.commands import BEST_FIT
+from raftalloc.core.state.root import State
+from raftalloc.errors import InvalidRequest
+from raftalloc.server.convert.whatif import Steps
+from raftalloc.server.convert.write_rpcs import WRITE_RPCS
+from raftalloc.server.rpc import SERVICES
+
+UNKNOWN_FIELD = b"\xc0\x3e\x01"  # field 1000, varint 1
+METHODS = [method for service in SERVICES.values() for method in service.methods]
+STEPS = [field.name for field in simulation_pb2.WhatIfStep.DESCRIPTOR.fields if field.message_type]
+
+
+@pytest.mark.parametrize("request_type", WRITE_RPCS)
+def test_row_matches_exactly_one_rpc(request_type):
+    (method,) = (each for each in METHODS if each.input_type == request_type.DESCRIPTOR)
+    assert "idempotency" in method.input_type.fields_by_name
+    assert WRITE_RPCS[request_type].to_response or "index" in method.output_type.fields_by_name
+
+
+@pytest.mark.parametrize("request_type", WRITE_RPCS)
+def test_converter_rejects_unknown_fields(request_type):
+    with pytest.raises(InvalidRequest) as raised:
+        WRITE_RPCS[request_type].to_command(request_type.FromString(UNKNOWN_FIELD))
+    assert raised.value.field == "field 1000"
+
+
+@pytest.mark.parametrize("name", STEPS)
+def test_what_if_step_has_a_validating_converter(name):
+    step = simulation_pb2.WhatIfStep()
+    getattr(step, name).MergeFromString(UNKNOWN_FIELD)
+    with pytest.raises(InvalidRequest) as raised:
+        Steps(default_policy=BEST_FIT, principal="local").asked(step, State.genesis())
+    assert raised.value.field == "field 1000"
