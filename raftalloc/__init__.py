@@ -10,26 +10,32 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raftalloc.client.allocation import Allocation
     from raftalloc.client.client import Client
-    from raftalloc.client.queueing import QueueSettings
-    from raftalloc.client.requests import Constraint, Operator, Policy, Priority, ResourceRequest
-    from raftalloc.client.reservation import Reservation
-    from raftalloc.client.results import (
-        HistoryRecord,
-        KindQuota,
-        KindUtilization,
-        QuotaUsage,
-        Refusal,
-        UtilizationMetrics,
-    )
-    from raftalloc.client.terms import (
+    from raftalloc.client.handles.allocation import Allocation
+    from raftalloc.client.handles.reservation import Reservation
+    from raftalloc.client.model.placement import (
         Affinity,
         Alternative,
         GangLayout,
         Spread,
         Terms,
         Toleration,
+    )
+    from raftalloc.client.model.queue import QueueSettings
+    from raftalloc.client.model.requests import (
+        Constraint,
+        Operator,
+        Policy,
+        Priority,
+        ResourceRequest,
+    )
+    from raftalloc.client.model.results import (
+        HistoryRecord,
+        KindQuota,
+        KindUtilization,
+        QuotaUsage,
+        Refusal,
+        UtilizationMetrics,
     )
     from raftalloc.errors import (
         Compacted,
@@ -53,45 +59,45 @@ if TYPE_CHECKING:
 __version__ = "0.1.0"
 
 _HOMES = {
-    "Affinity": "raftalloc.client.terms",
-    "Allocation": "raftalloc.client.allocation",
-    "Alternative": "raftalloc.client.terms",
+    "Affinity": "raftalloc.client.model.placement",
+    "Allocation": "raftalloc.client.handles.allocation",
+    "Alternative": "raftalloc.client.model.placement",
     "Client": "raftalloc.client.client",
     "Compacted": "raftalloc.errors",
     "ConfigError": "raftalloc.errors",
-    "Constraint": "raftalloc.client.requests",
+    "Constraint": "raftalloc.client.model.requests",
     "DataDirectoryError": "raftalloc.errors",
     "Forbidden": "raftalloc.errors",
-    "GangLayout": "raftalloc.client.terms",
-    "HistoryRecord": "raftalloc.client.results",
+    "GangLayout": "raftalloc.client.model.placement",
+    "HistoryRecord": "raftalloc.client.model.results",
     "InvalidRequest": "raftalloc.errors",
-    "KindQuota": "raftalloc.client.results",
-    "KindUtilization": "raftalloc.client.results",
+    "KindQuota": "raftalloc.client.model.results",
+    "KindUtilization": "raftalloc.client.model.results",
     "NoLeader": "raftalloc.errors",
     "NotLeader": "raftalloc.errors",
-    "Operator": "raftalloc.client.requests",
+    "Operator": "raftalloc.client.model.requests",
     "OutcomeUnknown": "raftalloc.errors",
     "Overloaded": "raftalloc.errors",
-    "Policy": "raftalloc.client.requests",
-    "Priority": "raftalloc.client.requests",
-    "QueueSettings": "raftalloc.client.queueing",
-    "QuotaUsage": "raftalloc.client.results",
+    "Policy": "raftalloc.client.model.requests",
+    "Priority": "raftalloc.client.model.requests",
+    "QueueSettings": "raftalloc.client.model.queue",
+    "QuotaUsage": "raftalloc.client.model.results",
     "RaftallocError": "raftalloc.errors",
-    "Refusal": "raftalloc.client.results",
+    "Refusal": "raftalloc.client.model.results",
     "Rejected": "raftalloc.errors",
     "ReplicaFailed": "raftalloc.errors",
-    "Reservation": "raftalloc.client.reservation",
+    "Reservation": "raftalloc.client.handles.reservation",
     "ResourceManager": "raftalloc.manager",
-    "ResourceRequest": "raftalloc.client.requests",
-    "Spread": "raftalloc.client.terms",
+    "ResourceRequest": "raftalloc.client.model.requests",
+    "Spread": "raftalloc.client.model.placement",
     "SyncAllocation": "raftalloc.manager",
     "SyncResourceManager": "raftalloc.manager",
-    "Terms": "raftalloc.client.terms",
+    "Terms": "raftalloc.client.model.placement",
     "TlsFiles": "raftalloc.security.files",
-    "Toleration": "raftalloc.client.terms",
+    "Toleration": "raftalloc.client.model.placement",
     "Unauthenticated": "raftalloc.errors",
     "Unavailable": "raftalloc.errors",
-    "UtilizationMetrics": "raftalloc.client.results",
+    "UtilizationMetrics": "raftalloc.client.model.results",
 }
 
 __all__ = [

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.client.client import Client
-from raftalloc.client.quota_calls import set_rules
+from raftalloc.client.stubs.quotas import set_rules
 from raftalloc.config import load_config
 from raftalloc.core.model.quota_spec import Allowance
 from raftalloc.core.query import views

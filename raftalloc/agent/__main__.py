@@ -20,7 +20,7 @@ from raftalloc.agent.machine import discover
 from raftalloc.agent.node import NodeAgent
 from raftalloc.agent.use import Meter
 from raftalloc.client.client import Client
-from raftalloc.client.quantities import units_of
+from raftalloc.client.model.quantities import units_of
 from raftalloc.config import load_config, tls_of_client
 from raftalloc.errors import InvalidRequest, RaftallocError
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.agent.machine import Machine, discover
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.client.names import check_name
+from raftalloc.client.model.names import check_name
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Unavailable
 
 if TYPE_CHECKING:

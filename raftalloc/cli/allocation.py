@@ -11,7 +11,7 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, connected
 from raftalloc.cli.releasing import release
-from raftalloc.client.allocation import check_end
+from raftalloc.client.handles.allocation import check_end
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

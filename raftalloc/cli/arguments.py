@@ -12,7 +12,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import types_pb2
-from raftalloc.client.quantities import check_kind, units_of
+from raftalloc.client.model.quantities import check_kind, units_of
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import InvalidRequest
 

@@ -11,7 +11,7 @@ import typer
 from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, connected, group_now_ms
-from raftalloc.client.adjustments import change_told, reasons_told
+from raftalloc.client.model.adjustments import change_told, reasons_told
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, Self
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli.loopback import HOST, free_ports, is_free
 from raftalloc.cli.process import Process
-from raftalloc.client.transport import GrpcTransport
+from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import load_config
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError, Unavailable
 from raftalloc.system import SystemClock

@@ -11,7 +11,7 @@ import typer
 from raftalloc.api.v1 import queue_pb2, types_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, connected
-from raftalloc.client.queueing import weight_of
+from raftalloc.client.model.queue import weight_of
 
 app = typer.Typer(no_args_is_help=True, help="How waiting requests are served, and who waits.")
 

@@ -19,11 +19,11 @@ from raftalloc.cli import (
 )
 from raftalloc.cli.connection import Connection, connected
 from raftalloc.cli.quota_options import RuleOptions, whole
-from raftalloc.client import quota_calls
-from raftalloc.client.adjustments import limit_now
-from raftalloc.client.budgets import new_token, unit_s
-from raftalloc.client.names import check_name
-from raftalloc.client.quantities import check_kind
+from raftalloc.client.model.adjustments import limit_now
+from raftalloc.client.model.budgets import new_token, unit_s
+from raftalloc.client.model.names import check_name
+from raftalloc.client.model.quantities import check_kind
+from raftalloc.client.stubs import quotas
 from raftalloc.core.model.quantities import text_of, unit_of
 from raftalloc.errors import InvalidRequest
 
@@ -105,12 +105,12 @@ def set_quota(
     """
     given = quota_options.given(rules, limits, parent, weight)
     name = check_name(agent_type, field="TYPE")
-    if not given and connection.ask(lambda client: quota_calls.is_there(client.quotas, name)):
+    if not given and connection.ask(lambda client: quotas.is_there(client.quotas, name)):
         raise InvalidRequest("limits", "nothing is to be set", "give KIND=AMOUNT, or an option")
 
     if diff:
         return _show_change(connection, name, given)
-    answer = connection.ask(lambda client: quota_calls.set_rules(client.quotas, name, given))
+    answer = connection.ask(lambda client: quotas.set_rules(client.quotas, name, given))
     connection.show(answer, lambda: _draw(answer.quota))
     if not connection.as_json and any(map(given.get, _NEED_RECLAIM)):
         _say_whether_anybody_ends(connection)
@@ -127,9 +127,7 @@ def _say_whether_anybody_ends(connection: Connection) -> None:
 
 def _show_change(connection: Connection, name: str, given: Mapping[str, Any]) -> None:
     """What would be otherwise of one quota."""
-    node, known = connection.ask(
-        lambda client: quota_calls.changed_node(client.quotas, name, given)
-    )
+    node, known = connection.ask(lambda client: quotas.changed_node(client.quotas, name, given))
     request = quotas_pb2.ApplyQuotasRequest(nodes=[node])
     rows = list(quota_file.differences(request, {name: known} if known is not None else {}))
     connection.show(request, lambda: output.console().print(_differences(rows)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli import output
-from raftalloc.client.budgets import told
+from raftalloc.client.model.budgets import told
 from raftalloc.core.model.periods import text_of_time
 
 if TYPE_CHECKING:

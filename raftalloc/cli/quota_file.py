@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Any, assert_never
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.cli import output
-from raftalloc.client import quota_rules
-from raftalloc.client.adjustments import by_name
-from raftalloc.client.budgets import by_kind
+from raftalloc.client.model import quotas
+from raftalloc.client.model.adjustments import by_name
+from raftalloc.client.model.budgets import by_kind
 from raftalloc.config.quotas import QuotaSection, limits_of, nodes_of
 from raftalloc.config.source import Source
 from raftalloc.core.model.quantities import text_of
@@ -60,7 +60,7 @@ def read(path: Path) -> quotas_pb2.ApplyQuotasRequest:
 def _node(section: QuotaSection) -> quotas_pb2.QuotaNode:
     at = ".".join(section.path)
     try:
-        return quota_rules.node_of(section.name, section.rules, at=at)
+        return quotas.node_of(section.name, section.rules, at=at)
     except InvalidRequest as error:
         rule = error.field.removeprefix(f"{at}.")
         raise section.error(rule, error.problem, error.remedy) from error

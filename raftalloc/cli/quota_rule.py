@@ -11,8 +11,8 @@ from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli import output, policy
 from raftalloc.cli.connection import Connection, connected
 from raftalloc.cli.patience import Patience
-from raftalloc.client import quota_calls
-from raftalloc.client.adjustments import adjustment_of, change_told, reasons_told, told
+from raftalloc.client.model.adjustments import adjustment_of, change_told, reasons_told, told
+from raftalloc.client.stubs import quotas
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -40,9 +40,7 @@ _TRIED: Final = "tried"
 def add_rule(connection: Connection, quota: Quota, name: Name, rule: Rule) -> None:
     """Give a quota a rule, or another of that name; `quota rule try` shows beforehand what comes of it."""
     message = adjustment_of(name, rule, field="RULE")
-    answer = connection.ask(
-        lambda client: quota_calls.put_adjustment(client.quotas, quota, message)
-    )
+    answer = connection.ask(lambda client: quotas.put_adjustment(client.quotas, quota, message))
     connection.show(answer, lambda: show_rules([answer.quota]))
 
 
@@ -50,9 +48,7 @@ def add_rule(connection: Connection, quota: Quota, name: Name, rule: Rule) -> No
 @connected
 def remove_rule(connection: Connection, quota: Quota, name: Name) -> None:
     """Take a rule away; what it did is taken back at once."""
-    answer = connection.ask(
-        lambda client: quota_calls.remove_adjustment(client.quotas, quota, name)
-    )
+    answer = connection.ask(lambda client: quotas.remove_adjustment(client.quotas, quota, name))
     connection.show(answer, lambda: output.say(f"{name} is removed", note=f"index {answer.index}"))
 
 

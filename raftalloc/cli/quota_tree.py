@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli import output
-from raftalloc.client.adjustments import limit_now
+from raftalloc.client.model.adjustments import limit_now
 from raftalloc.core.model.quantities import text_of
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ import typer
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, connected
 from raftalloc.cli.migrate import DEADLINE
-from raftalloc.client.rebalancing import MOVES_MAX, Applied, Plan, apply, plan
+from raftalloc.client.handles.rebalance import MOVES_MAX, Applied, Plan, apply, plan
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client

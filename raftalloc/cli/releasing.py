@@ -11,8 +11,8 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import output
 from raftalloc.cli.asked import DEFAULT_AGENT
 from raftalloc.cli.connection import Connection, connected
-from raftalloc.client.packing import ROWS_MAX
-from raftalloc.client.waiting import release_message
+from raftalloc.client.batching.columns import ROWS_MAX
+from raftalloc.client.handles.acquire import release_message
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from raftalloc.cli import output
 from raftalloc.cli.connection import Connection, connected
 from raftalloc.cli.group import leader_of, members_of
 from raftalloc.cli.output import Exit
-from raftalloc.client.secure import Untrusted, WrongName
+from raftalloc.client.rpc.transport import Untrusted, WrongName
 from raftalloc.errors import (
     Forbidden,
     OutcomeUnknown,

@@ -29,8 +29,8 @@ from raftalloc.cli.parameters import disguised, gathered, wanted_by
 from raftalloc.cli.queue import QueueOptions
 from raftalloc.cli.quota_options import RuleOptions
 from raftalloc.cli.registering import capacity_of
-from raftalloc.client import quota_rules
-from raftalloc.client.adjustments import adjustment_of
+from raftalloc.client.model import quotas
+from raftalloc.client.model.adjustments import adjustment_of
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -252,8 +252,8 @@ def quota(
 ) -> Step:
     """Rules of an agent type or group: each that is named is replaced as a whole, the others stay."""
     given = quota_options.given(rules, limits, parent, weight)
-    node = quota_rules.node_of(agent_type, given, at="")
-    names = map(quota_rules.api_name, given)
+    node = quotas.node_of(agent_type, given, at="")
+    names = map(quotas.api_name, given)
     return Step(change_quota=simulation_pb2.ChangeQuotaStep(node=node, given=names))
 
 

@@ -14,7 +14,7 @@ import typer
 
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, connected, group_now_ms
-from raftalloc.client.ledger import UsageReport, rate_messages, report_message
+from raftalloc.client.model.usage import UsageReport, rate_messages, report_message
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:

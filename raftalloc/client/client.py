@@ -11,22 +11,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.client.allocating import AllocatorService
-from raftalloc.client.calls import Caller, loop_time
-from raftalloc.client.events import EventsService
-from raftalloc.client.gathering import Gathering
-from raftalloc.client.routing import Router, check_endpoint
-from raftalloc.client.services import (
+from raftalloc.client.batching.writes import Gathering
+from raftalloc.client.rpc.liveness import Vigil
+from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.routing import Router, check_endpoint
+from raftalloc.client.rpc.transport import GrpcTransport, Transport
+from raftalloc.client.stubs.allocator import AllocatorService
+from raftalloc.client.stubs.services import (
     AdminService,
+    EventsService,
     FleetService,
     QueueService,
     QuotasService,
     ReservationsService,
+    SimulationService,
     UsageService,
 )
-from raftalloc.client.simulation import SimulationService
-from raftalloc.client.transport import GrpcTransport, Transport
-from raftalloc.client.vigil import Vigil
 from raftalloc.errors import InvalidRequest
 from raftalloc.security.files import TlsFiles
 

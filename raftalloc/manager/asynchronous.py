@@ -25,25 +25,25 @@ from raftalloc.api.v1 import (
     types_pb2,
     usage_pb2,
 )
-from raftalloc.client import rebalancing
-from raftalloc.client.allocation import Allocation
 from raftalloc.client.client import TIMEOUT_S, Client
-from raftalloc.client.keepalive import KeepAlive
-from raftalloc.client.ledger import UsageReport, report_message
-from raftalloc.client.names import check_name
-from raftalloc.client.quantities import Amount, limits_of
-from raftalloc.client.queueing import QueueSettings, queue_message
-from raftalloc.client.requests import (
+from raftalloc.client.handles import rebalance
+from raftalloc.client.handles.acquire import Asking
+from raftalloc.client.handles.allocation import Allocation
+from raftalloc.client.handles.keepalive import KeepAlive
+from raftalloc.client.handles.reservation import Reservation
+from raftalloc.client.model.names import check_name
+from raftalloc.client.model.quantities import Amount, limits_of
+from raftalloc.client.model.queue import QueueSettings, queue_message
+from raftalloc.client.model.requests import (
     Constraint,
     Priority,
     ResourceRequest,
     names_of,
     reserve_message,
 )
-from raftalloc.client.reservation import Reservation
-from raftalloc.client.results import HistoryRecord, Refusal, UtilizationMetrics
-from raftalloc.client.times import Length, Moment, index_or_ms, length_ms, moment_ms
-from raftalloc.client.waiting import Asking
+from raftalloc.client.model.results import HistoryRecord, Refusal, UtilizationMetrics
+from raftalloc.client.model.times import Length, Moment, index_or_ms, length_ms, moment_ms
+from raftalloc.client.model.usage import UsageReport, report_message
 from raftalloc.config import load_config, tls_of_client
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.manager.questions import Questions
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
-    from raftalloc.client.rebalancing import Plan
+    from raftalloc.client.handles.rebalance import Plan
     from raftalloc.manager.synchronous import SyncResourceManager
     from raftalloc.security.files import TlsFiles
     from raftalloc.server.embedded import EmbeddedReplica
@@ -320,13 +320,13 @@ class ResourceManager(QuotaCalls, Questions):
         return await self.client.allocator.migrate(request)
 
     async def rebalance(self, *, max_moves: int = 10, apply: bool = False) -> Plan:
-        """Moves that would even out how full the nodes are, each with its gain (`raftalloc.client.rebalancing`).
+        """Moves that would even out how full the nodes are, each with its gain (`raftalloc.client.handles.rebalance`).
 
         apply: they are asked for, too, each checked anew; what is refused by then stays. Else nothing changes.
         """
-        proposed = await rebalancing.plan(self.client, max_moves=max_moves)
+        proposed = await rebalance.plan(self.client, max_moves=max_moves)
         if apply:
-            await rebalancing.apply(self.client, proposed.moves)
+            await rebalance.apply(self.client, proposed.moves)
         return proposed
 
     async def get_allocation_history(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import allocator_pb2, simulation_pb2
-from raftalloc.client.requests import ResourceRequest
-from raftalloc.client.times import Moment, index_or_ms
+from raftalloc.client.model.requests import ResourceRequest
+from raftalloc.client.model.times import Moment, index_or_ms
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client import quota_calls
-from raftalloc.client.adjustments import adjustment_of
-from raftalloc.client.budgets import Delegation, new_token, unit_s
-from raftalloc.client.names import check_name
-from raftalloc.client.quantities import Amount, check_kind, limits_of
-from raftalloc.client.queueing import weight_of
-from raftalloc.client.results import QuotaUsage, parents_first
-from raftalloc.client.times import Length, Moment, index_or_ms, length_ms
+from raftalloc.client.model.adjustments import adjustment_of
+from raftalloc.client.model.budgets import Delegation, new_token, unit_s
+from raftalloc.client.model.names import check_name
+from raftalloc.client.model.quantities import Amount, check_kind, limits_of
+from raftalloc.client.model.queue import weight_of
+from raftalloc.client.model.results import QuotaUsage, parents_first
+from raftalloc.client.model.times import Length, Moment, index_or_ms, length_ms
+from raftalloc.client.stubs import quotas
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -52,7 +52,7 @@ class QuotaCalls:
             name = check_name(agent_type, field="agent_type")
             given = {"limits": resources, "parent": parent, **rules}
             given |= {"weight": weight} if weight else {}
-            done = await quota_calls.set_rules(self.client.quotas, name, given)
+            done = await quotas.set_rules(self.client.quotas, name, given)
             return QuotaUsage(done.quota)
         request = quotas_pb2.SetQuotaRequest(
             agent_type=check_name(agent_type, field="agent_type"),
@@ -70,16 +70,12 @@ class QuotaCalls:
         """
         message = adjustment_of(check_name(name, field="name"), rule, field="rule")
         quota = check_name(agent_type, field="agent_type")
-        return QuotaUsage(
-            (await quota_calls.put_adjustment(self.client.quotas, quota, message)).quota
-        )
+        return QuotaUsage((await quotas.put_adjustment(self.client.quotas, quota, message)).quota)
 
     async def remove_quota_rule(self, agent_type: str, name: str) -> QuotaUsage:
         """Take a rule away; what it did is taken back at once. Raises as above."""
         quota = check_name(agent_type, field="agent_type")
-        return QuotaUsage(
-            (await quota_calls.remove_adjustment(self.client.quotas, quota, name)).quota
-        )
+        return QuotaUsage((await quotas.remove_adjustment(self.client.quotas, quota, name)).quota)
 
     async def delegate_budget(
         self,

@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar
 
 from raftalloc.client.client import TIMEOUT_S
-from raftalloc.client.waiting import ABANDON_S
+from raftalloc.client.handles.acquire import ABANDON_S
 from raftalloc.manager.asynchronous import ResourceManager
 
 if TYPE_CHECKING:
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
-    from raftalloc.client.allocation import Allocation
     from raftalloc.client.client import Client
-    from raftalloc.client.moves import Move
-    from raftalloc.client.quantities import Amount
-    from raftalloc.client.requests import Priority, ResourceRequest
-    from raftalloc.client.reservation import Reservation
-    from raftalloc.client.results import Refusal
-    from raftalloc.client.times import Length
+    from raftalloc.client.handles.allocation import Allocation
+    from raftalloc.client.handles.reservation import Reservation
+    from raftalloc.client.handles.tracking import Move
+    from raftalloc.client.model.quantities import Amount
+    from raftalloc.client.model.requests import Priority, ResourceRequest
+    from raftalloc.client.model.results import Refusal
+    from raftalloc.client.model.times import Length
     from raftalloc.errors import RaftallocError
     from raftalloc.security.files import TlsFiles
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from raftalloc.analytics.tally import Tally
 from raftalloc.api.v1 import allocator_pb2, events_pb2
-from raftalloc.client.events import EventsService
+from raftalloc.client.stubs.services import EventsService
 from raftalloc.core.model.commands import COUNT_MAX
 from raftalloc.core.model.events import (
     Ended,

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
-from raftalloc.client.packing import pack, unpack
+from raftalloc.client.batching.columns import pack, unpack
 from raftalloc.core.model import rejections
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.replay.connection import Connection

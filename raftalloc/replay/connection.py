@@ -10,12 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, Self
 
-from raftalloc.client.allocating import AllocatorService
-from raftalloc.client.calls import Caller, loop_time
-from raftalloc.client.events import EventsService
-from raftalloc.client.routing import Router
-from raftalloc.client.services import FleetService
-from raftalloc.client.transport import GrpcTransport, Transport
+from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.transport import GrpcTransport, Transport
+from raftalloc.client.stubs.allocator import AllocatorService
+from raftalloc.client.stubs.services import EventsService, FleetService
 from raftalloc.security.files import TlsFiles
 
 ATTEMPT_TIMEOUT_S: Final = 5.0

@@ -93,7 +93,7 @@ async def open_embedded(data_dir: str | Path, *, clock: Clock | None = None) -> 
 
 
 class LocalTransport:
-    """The client's Transport (client/transport.py) to the replica of this process."""
+    """The client's Transport (client/rpc/transport.py) to the replica of this process."""
 
     def __init__(self, backend: Backend) -> None:
         """Calls go straight to the servicers."""

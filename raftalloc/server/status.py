@@ -1,4 +1,4 @@
-"""The one table from every "no" and every fault to a gRPC status; the client's counterpart is `client/statuses.py`.
+"""The one table from every "no" and every fault to a gRPC status; the client's counterpart is `client/rpc/status.py`.
 
 Beside code and text a status carries trailing metadata: `raftalloc-error`, the name of the exception in
 `raftalloc.errors`, so that a client tells "not done" from "perhaps done"; and where there are numbers or a field,

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, quotas_pb2, types_pb2
 from raftalloc.cli.group import LocalGroup
 from raftalloc.client.client import Client
-from raftalloc.client.secure import SecureChannels
+from raftalloc.client.rpc.transport import SecureChannels
 from raftalloc.security.files import TlsFiles
 from tests.bench import job
 from tests.bench.children import Child, answer_lines
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
     from pathlib import Path
 
-    from raftalloc.client.sessions import Stamp
+    from raftalloc.client.rpc.sessions import Stamp
     from tests.bench.job import Job
 
 _SERVICE: Final = "/raftalloc.api.v1.Allocator"

@@ -6,10 +6,10 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client.allocating import AllocatorService
-from raftalloc.client.calls import Caller, loop_time
-from raftalloc.client.gathering import Gathering
-from raftalloc.client.routing import Router
+from raftalloc.client.batching.writes import Gathering
+from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.routing import Router
+from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.core.codec.entries import decode_entry, encode_entry, encode_events
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply
@@ -29,7 +29,7 @@ from tests.bench.scale import Load
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftalloc.client.transport import Transport
+    from raftalloc.client.rpc.transport import Transport
     from raftalloc.core.machine import Applied
 
 CALLERS: Final = 64

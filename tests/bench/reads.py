@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli.group import LocalGroup
 from raftalloc.client.client import Client
-from raftalloc.client.secure import SecureChannels
-from raftalloc.client.statuses import READ
+from raftalloc.client.rpc.status import READ
+from raftalloc.client.rpc.transport import SecureChannels
 from raftalloc.security.files import TlsFiles
 from tests.bench import floor, ours
 from tests.bench.children import Child, answer_lines

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from raftalloc.client.routing import is_endpoint
+from raftalloc.client.rpc.routing import is_endpoint
 from tests.bench import guard
 
 pytest.importorskip("numba")

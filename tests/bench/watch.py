@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.v1 import events_pb2
 from raftalloc.cli.group import LocalGroup
 from raftalloc.client.client import Client
-from raftalloc.client.secure import SecureChannels
+from raftalloc.client.rpc.transport import SecureChannels
 from raftalloc.security.files import TlsFiles
 from raftalloc.system import SystemClock
 from tests.bench import floor, ours

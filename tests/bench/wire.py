@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.client.packing import pack, unpack
+from raftalloc.client.batching.columns import pack, unpack
 from raftalloc.core.codec.entries import decode_entry, encode_entry
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply

@@ -58,7 +58,7 @@ def test_every_error_has_its_exit_code_and_no_traceback(error, code, group, raft
     async def fail(*_: object, **__: object) -> None:
         raise error
 
-    monkeypatch.setattr("raftalloc.client.services.UsageService.utilization", fail)
+    monkeypatch.setattr("raftalloc.client.stubs.services.UsageService.utilization", fail)
     shown = raftalloc("usage")
     assert shown.exit_code == code
     assert "Traceback" not in shown.stderr

@@ -11,7 +11,7 @@ from raftalloc.api.quota_fields import FIELDS
 from raftalloc.api.v1 import queue_pb2, quotas_pb2
 from raftalloc.cli.output import Exit
 from raftalloc.cli.quota_options import RuleOptions
-from raftalloc.client import quota_rules
+from raftalloc.client.model import quotas
 from raftalloc.core.model.quota_spec import Allowance
 from raftalloc.errors import Rejected
 
@@ -65,8 +65,8 @@ def test_every_rule_of_an_allowance_can_be_written_in_a_file_and_set_by_an_optio
     assert {spec.name for spec in FIELDS} == named
     assert {spec.attribute for spec in FIELDS} == {field.name for field in fields(Allowance)}
     keys = {field.name for field in fields(RuleOptions)}
-    assert {quota_rules.api_name(key) for key in keys} == named
-    assert {"parent", "limits", "weight", *keys} == set(quota_rules.KEYS)
+    assert {quotas.api_name(key) for key in keys} == named
+    assert {"parent", "limits", "weight", *keys} == set(quotas.KEYS)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli.output import Exit
-from raftalloc.client.adjustments import adjustment_of
+from raftalloc.client.model.adjustments import adjustment_of
 from raftalloc.errors import InvalidRequest, Rejected
 from tests.server.support.calls import allocate_request, ask, opened, register
 

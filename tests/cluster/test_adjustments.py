@@ -9,8 +9,8 @@ import pytest
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2
 from raftalloc.cli.group import LocalGroup
-from raftalloc.client.adjustments import adjustment_of
 from raftalloc.client.client import Client
+from raftalloc.client.model.adjustments import adjustment_of
 from tests.cluster.test_quotas import prepare, read
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2, queue_pb2, qu
 from raftalloc.cli.demo import collect
 from raftalloc.cli.group import LocalGroup
 from raftalloc.cli.output import Exit
-from raftalloc.client.budgets import new_token
 from raftalloc.client.client import Client
+from raftalloc.client.model.budgets import new_token
 from raftalloc.errors import OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ import pytest
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.cli.group import LocalGroup
 from raftalloc.client.client import Client
-from raftalloc.client.transport import GrpcTransport
+from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.errors import Forbidden, Unauthenticated, Unavailable
 from raftalloc.security.authority import Authority
 from raftalloc.security.certificates import Pair, make_ca, make_end

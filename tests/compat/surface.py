@@ -21,8 +21,8 @@ import raftalloc
 from raftalloc import errors
 from raftalloc.cli.demo.report import Report
 from raftalloc.cli.group import GroupError
-from raftalloc.client.rebalancing import Applied, Plan
-from raftalloc.client.secure import Untrusted, WrongName
+from raftalloc.client.handles.rebalance import Applied, Plan
+from raftalloc.client.rpc.transport import Untrusted, WrongName
 from raftalloc.core.codec.entries import (
     CHAIN_START,
     decode_entry,

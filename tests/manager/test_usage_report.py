@@ -14,7 +14,7 @@ from raftalloc.errors import InvalidRequest
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftalloc.client.ledger import UsageReport
+    from raftalloc.client.model.usage import UsageReport
     from tests.conftest import Run
 
 ALL = ("team", "agent_type", "agent", "workflow", "node", "kind", "cause")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftalloc.client.adjustments import adjustment_of
+from raftalloc.client.model.adjustments import adjustment_of
 from raftalloc.core.model.commands import ApplyQuotas, SetQuota, Tick
 from raftalloc.core.model.quota_spec import ANY_VERSION, Allowance, QuotaNode
 from raftalloc.errors import Rejected

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.client.adjustments import adjustment_of, told
+from raftalloc.client.model.adjustments import adjustment_of, told
 from raftalloc.core.model.adjustments import MEASURE_NAMES, Adjustment, Reason
 from raftalloc.server.convert import quotas
 

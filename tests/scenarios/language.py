@@ -41,7 +41,7 @@ from dataclasses import dataclass, field, fields
 from fractions import Fraction
 from hashlib import blake2b
 
-from raftalloc.client.budgets import budget_of
+from raftalloc.client.model.budgets import budget_of
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.adjustments import TARGET_NAMES, Adjustment, Reason
 from raftalloc.core.model.calendars import PERIOD_NAMES

@@ -28,9 +28,9 @@ from raftalloc.api.v1 import (
     types_pb2,
     usage_pb2,
 )
+from raftalloc.client.batching.columns import allocations_of
 from raftalloc.client.client import Client
-from raftalloc.client.columns import allocations_of
-from raftalloc.client.transport import GrpcTransport
+from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import load_config
 from raftalloc.errors import InvalidRequest, NoLeader, OutcomeUnknown, Rejected, Unavailable
 from raftalloc.raft.transport.memory import LocalNetwork

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.client.transport import GrpcTransport
+from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.server.main import EXIT_CONFIG, EXIT_DIRECTORY, main
 from tests.server.support.calls import allocate_request, ask, register
 

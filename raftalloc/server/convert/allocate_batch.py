@@ -23,7 +23,7 @@ from raftalloc.api.v1.allocator_pb2 import (
     Granted,
 )
 from raftalloc.api.v1.types_pb2 import Allocation
-from raftalloc.client import packing
+from raftalloc.client.batching import columns
 from raftalloc.core.columnar import varints
 from raftalloc.core.columnar.columns import repeated
 from raftalloc.server.convert import batch_request
@@ -77,7 +77,7 @@ def read(request: Message, principal: str, forms: Forms, roles: Roles) -> Reques
     asked, each = forms.batch(requests, principal), range(len(requests))
     agent_types = [cast("Allocate", one.command).agent_type for one in asked]
     rows = batch_request.Rows(len(asked), principal, agent_types, asked, each, {})
-    return Requests(rows, list(map(packing.form_of, requests)), each)
+    return Requests(rows, list(map(columns.form_of, requests)), each)
 
 
 def _whole(requests: Sequence[bytes], principal: str, forms: Forms) -> Requests | None:
@@ -112,7 +112,7 @@ def _apart(data: bytes) -> tuple[bytes, bytes, bytes]:
 
 def answer_of(requests: Requests, told: ApplyResponse) -> Any:
     """An `unparsed` AllocateBatchResponse: for each request what a call of its own would have answered."""
-    shared = packing.Grants(requests.forms, told).shared
+    shared = columns.Grants(requests.forms, told).shared
     rests = [
         shared(form, place - 1) if place > 0 else b""
         for form, place in zip(requests.form, told.place[:], strict=True)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.adjustments import COOLDOWN_MS
+from raftalloc.client.model.adjustments import COOLDOWN_MS
 from raftalloc.core.model import commands
 from raftalloc.core.model.adjustments import (
     BORROWING,

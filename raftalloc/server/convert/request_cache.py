@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client.packing import form_of
+from raftalloc.client.batching.columns import form_of
 from raftalloc.core.encoding.blocks import COMMANDS, Columns, of_records
 from raftalloc.core.model import commands
 from raftalloc.errors import InvalidRequest

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import grpc
 
-from raftalloc.client.secure import SecureChannels
+from raftalloc.client.rpc.transport import SecureChannels
 from raftalloc.errors import NoLeader, OutcomeUnknown
 from raftalloc.server.rpc import HOP, PRINCIPAL_KEY, READ, REQUEST_ID
 from raftalloc.server.status import PassedOn, Status

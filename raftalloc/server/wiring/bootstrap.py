@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client import quota_rules
+from raftalloc.client.model.quotas import node_of
 from raftalloc.core.model import commands
 from raftalloc.core.model.calendars import PERIOD_NAMES
 from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, ROOT
@@ -82,7 +82,7 @@ def _node(section: QuotaSection) -> quotas_pb2.QuotaNode:
     """One node, checked alone, so that what is wrong is told where it stands."""
     at = ".".join(section.path)
     try:
-        node = quota_rules.node_of(section.name, section.rules, at=at)
+        node = node_of(section.name, section.rules, at=at)
     except InvalidRequest as error:
         rule = error.field.removeprefix(f"{at}.")
         raise section.error(rule, error.problem, error.remedy) from error

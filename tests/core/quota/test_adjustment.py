@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.client.adjustments import adjustment_of
+from raftalloc.client.model.adjustments import adjustment_of
 from raftalloc.core.codec import entries
 from raftalloc.core.machine import next_due_ms
 from raftalloc.core.model.adjustments import (

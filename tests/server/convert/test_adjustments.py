@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.adjustments import adjustment_of, told
+from raftalloc.client.model.adjustments import adjustment_of, told
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert import quotas
 

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client.columns import allocations_of
+from raftalloc.client.batching.columns import allocations_of
 from raftalloc.core.columnar import unique
 from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from raftalloc.client.transport import Transport
+    from raftalloc.client.rpc.transport import Transport
     from raftalloc.server.embedded import LocalTransport
 
 PACKAGE = "raftalloc.api.v1"

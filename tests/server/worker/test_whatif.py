@@ -20,7 +20,7 @@ from raftalloc.api.v1 import (
     types_pb2,
     usage_pb2,
 )
-from raftalloc.client.adjustments import adjustment_of
+from raftalloc.client.model.adjustments import adjustment_of
 from raftalloc.core.codec.entries import content_digest
 from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.errors import Compacted, InvalidRequest, Rejected

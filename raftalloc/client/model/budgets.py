@@ -1,0 +1,212 @@
+"""Budgets over time as people write them, and as messages.
+
+    100h/month                       a hundred hours of one unit: of a gpu, of a core, of a GB
+    1000000/day                      of api_quota and query_capacity: requests, queries
+    10h/5h                           in any five hours
+    100h/month,preempt,warn=50%      when it is spent, what runs ends too; an event says when half of it is
+
+Hours are those of a whole unit; 600m and 2d will do as well. Several budgets of a kind, each of another period, are a
+list.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import dataclass, field
+from fractions import Fraction
+from typing import TYPE_CHECKING, Any, Final
+
+from raftalloc.api.v1 import quotas_pb2
+from raftalloc.client.model.quantities import check_kind
+from raftalloc.client.model.times import length_ms, moment_of
+from raftalloc.core.model.periods import (
+    ALL,
+    AMOUNT_S_MAX,
+    HOUR_S,
+    WARNINGS,
+    measure_of,
+    name_of,
+    text_of_time,
+)
+from raftalloc.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+    from datetime import datetime
+
+Budget = quotas_pb2.Budget
+_AMOUNT: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,6})?)([smhd]?)")
+_SECONDS_OF: Final = {"s": 1, "m": 60, "h": HOUR_S, "d": 24 * HOUR_S}
+_PERIODS: Final = {
+    "day": Budget.PERIOD_DAY,
+    "week": Budget.PERIOD_WEEK,
+    "month": Budget.PERIOD_MONTH,
+}
+_AT_ZERO: Final = {"refuse": Budget.AT_ZERO_REFUSE, "preempt": Budget.AT_ZERO_PREEMPT}
+_WARN: Final = "warn="
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetFigures:
+    """A budget and what is spent of it: hours of a whole unit, or requests and queries where a kind is a rate.
+
+    budget: as it is written. renews_at: the next period begins, or something comes back. spent_by: when nothing is left
+    if use stays as it is; None: not in this period.
+    """
+
+    kind: str
+    budget: str
+    amount: float
+    spent: float
+    left: float
+    renews_at: datetime | None
+    spent_by: datetime | None
+
+    @classmethod
+    def of(cls, use: quotas_pb2.BudgetUsage) -> BudgetFigures:
+        """From the message."""
+        one, _ = measure_of(use.budget.kind)
+        return cls(
+            kind=use.budget.kind,
+            budget=told(use.budget),
+            amount=use.budget.amount_unit_s / one,
+            spent=use.spent_unit_s / one,
+            left=use.left_unit_s / one,
+            renews_at=moment_of(use.ends_ms),
+            spent_by=moment_of(use.spent_at_ms),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class DelegationFigures:
+    """What is handed on of a budget, by kind, in the same units.
+
+    parent_id: the one that it is a part of; 0: none. left: neither spent, nor taken off for what runs, nor handed on
+    further. ended: it is over, and what runs under it ends in its own time.
+    """
+
+    id: int
+    parent_id: int
+    agent_id: str
+    given: Mapping[str, float]
+    left: Mapping[str, float]
+    allocations_count: int
+    expires_at: datetime | None
+    ended: bool
+
+    @classmethod
+    def of(cls, use: quotas_pb2.DelegationUsage) -> DelegationFigures:
+        """From the message."""
+        units = {each.kind: measure_of(each.kind)[0] for each in use.kinds}
+        return cls(
+            id=use.delegation_id,
+            parent_id=use.parent_id,
+            agent_id=use.agent_id,
+            given={each.kind: each.amount_unit_s / units[each.kind] for each in use.kinds},
+            left={each.kind: each.left_unit_s / units[each.kind] for each in use.kinds},
+            allocations_count=use.allocations_count,
+            expires_at=moment_of(use.expires_ms),
+            ended=use.ended,
+        )
+
+
+def budgets_of(given: Any, *, field: str) -> list[quotas_pb2.Budget]:
+    """`{"gpu": "100h/month"}`, or with a list for each kind. Raises InvalidRequest that names `field`.gpu."""
+    if not hasattr(given, "items"):
+        raise InvalidRequest(field, "is no mapping of kinds", 'write {gpu = "100h/month"}')
+    found = []
+    for kind, written in given.items():
+        check_kind(kind, field)
+        texts = written if isinstance(written, list | tuple) else [written]
+        found += [budget_of(kind, text, field=f"{field}.{kind}") for text in texts]
+    return found
+
+
+def budget_of(kind: str, text: Any, *, field: str) -> quotas_pb2.Budget:
+    """One budget of a kind. Raises InvalidRequest."""
+    head, *words = text.split(",") if isinstance(text, str) else [""]
+    amount, slash, period = head.partition("/")
+    if not slash:
+        example = "1000000/day" if measure_of(kind)[1] else "100h/month"
+        raise InvalidRequest(field, f"{text!r:.40} is no budget", f"write {example}")
+    budget = Budget(kind=kind, amount_unit_s=unit_s(kind, amount, field))
+    if period in _PERIODS:
+        budget.period = _PERIODS[period]
+    else:
+        budget.period, budget.length_ms = Budget.PERIOD_ROLLING, _length_of(period, field)
+    for word in words:
+        _add(budget, word, field)
+    return budget
+
+
+def _length_of(period: str, field: str) -> int:
+    try:
+        return length_ms(period, field=field)
+    except InvalidRequest as error:
+        remedy = "write day, week, month, or a length such as 5h"
+        raise InvalidRequest(field, error.problem, remedy) from error
+
+
+def unit_s(kind: str, text: str, field: str) -> int:
+    """Unit-seconds of `2h`, or of a number of requests; nothing is rounded. Raises InvalidRequest."""
+    found, (one, counted) = _AMOUNT.fullmatch(text), measure_of(kind)
+    if found is None or bool(found[2]) == bool(counted):
+        remedy = f"write a number of {counted}" if counted else "write hours: 100h (or 600m, 2d)"
+        raise InvalidRequest(field, f"{text!r:.40} is no amount of {kind} in time", remedy)
+    scale = one if counted else one // HOUR_S * _SECONDS_OF[found[2]]
+    exact = Fraction(found[1]) * scale
+    if exact.denominator != 1 or not 0 < exact <= AMOUNT_S_MAX:
+        remedy = f"write more than 0, up to {text_of_time(kind, AMOUNT_S_MAX)}, in whole seconds"
+        raise InvalidRequest(field, f"{text!r:.40} cannot be counted", remedy)
+    return exact.numerator
+
+
+def _add(budget: quotas_pb2.Budget, word: str, field: str) -> None:
+    """`preempt`, `refuse`, `warn=50%`, `warn=none`."""
+    share = word.removeprefix(_WARN).removesuffix("%")
+    if word in _AT_ZERO:
+        budget.at_zero = _AT_ZERO[word]
+    elif word == f"{_WARN}none":
+        budget.warnings.append(ALL)
+    elif word.startswith(_WARN) and share.isascii() and share.isdigit() and 0 < int(share) < 100:
+        budget.warnings.append(int(share) * 10)
+    else:
+        remedy = "there are preempt, refuse, warn=50% and warn=none"
+        raise InvalidRequest(field, f"{word!r:.40} is not known", remedy)
+
+
+@dataclass(frozen=True, slots=True)
+class Delegation:
+    """A part of a budget that was handed on: who has the token may spend it, with `Terms(budget_token=...)`."""
+
+    id: int
+    token: str = field(repr=False)
+
+
+def new_token() -> str:
+    """A secret for a delegation: made by the client, so that a retry names the same one."""
+    return os.urandom(32).hex()
+
+
+def told(budget: quotas_pb2.Budget) -> str:
+    """As `budget_of` reads it; what goes without saying is left out."""
+    words = [
+        f"{text_of_time(budget.kind, budget.amount_unit_s)}/{name_of(budget.period, budget.length_ms)}"
+    ]
+    if budget.at_zero == Budget.AT_ZERO_PREEMPT:
+        words.append("preempt")
+    warnings = [each for each in budget.warnings if each != ALL]
+    if budget.warnings and not warnings:
+        words.append(f"{_WARN}none")
+    if tuple(warnings) != WARNINGS:
+        words += [f"{_WARN}{each / 10:g}%" for each in warnings]
+    return ",".join(words)
+
+
+def by_kind(budgets: Iterable[quotas_pb2.Budget]) -> Mapping[str, str]:
+    """What all of them say, those of a kind together."""
+    found: dict[str, list[str]] = {}
+    for budget in budgets:
+        found.setdefault(budget.kind, []).append(told(budget))
+    return {kind: " ".join(texts) for kind, texts in sorted(found.items())}

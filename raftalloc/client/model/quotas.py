@@ -1,0 +1,140 @@
+"""Parse quota settings from files, CLI options and Python arguments into API messages."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftalloc.api.quota_fields import FIELDS, FieldType
+from raftalloc.api.v1 import quotas_pb2, types_pb2
+from raftalloc.client.model.adjustments import adjustments_of
+from raftalloc.client.model.budgets import budgets_of
+from raftalloc.client.model.quantities import limits_of
+from raftalloc.client.model.queue import weight_of
+from raftalloc.client.model.times import length_ms
+from raftalloc.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+
+_BY_KEY: Final = {spec.key: spec for spec in FIELDS}
+KEYS: Final = ("parent", "limits", "weight", *_BY_KEY)
+ENFORCEMENTS: Final = ("strict", "soft")
+
+
+def node_of(name: str, section: Mapping[str, Any], *, at: str) -> quotas_pb2.QuotaNode:
+    """A whole node: what the section leaves out is unset, but for the weight, which stays.
+
+    Raises InvalidRequest that names `at`.key.
+    """
+    node = quotas_pb2.QuotaNode(name=name)
+    change(node, section, at=at)
+    return node
+
+
+def change(node: quotas_pb2.QuotaNode, given: Mapping[str, Any], *, at: str = "") -> None:
+    """Change what is given of a node, each rule as a whole; what is not given stays. Raises InvalidRequest."""
+    prefix = f"{at}." if at else ""
+    for key, value in given.items():
+        field = f"{prefix}{key}"
+        if key not in KEYS:
+            raise InvalidRequest(field, "is not known", f"there are {', '.join(KEYS)}")
+        if key == "parent":
+            node.parent = _name(field, value)
+        elif key == "weight":
+            node.weight = weight_of(value)
+        elif key == "limits":
+            _replace(node.limits, limits_of(value, field=field))
+        else:
+            spec = _BY_KEY[key]
+            update = quotas_pb2.Allowance(**{spec.name: _PARSERS[spec.type](value, field=field)})
+            node.allowance.ClearField(spec.name)  # type: ignore[arg-type]  # the stub wants a literal
+            node.allowance.MergeFrom(update)
+    if node.allowance.burst and not node.allowance.burst_ms:
+        raise InvalidRequest(f"{prefix}burst_period", "is absent", "say for how long: 1h")
+
+
+def api_name(key: str) -> str:
+    """How the API calls what a key of KEYS sets, of a QuotaNode or its Allowance."""
+    return _BY_KEY[key].name if key in _BY_KEY else key
+
+
+def node_as_it_is(usage: quotas_pb2.QuotaUsage | None, name: str) -> quotas_pb2.QuotaNode:
+    """The node as it is told, for its version; of one that is not there, an empty one under root."""
+    if usage is None:
+        return quotas_pb2.QuotaNode(name=name, version=0)
+    limits = {kind.kind: kind.limit for kind in usage.kinds if kind.limited}
+    return quotas_pb2.QuotaNode(
+        name=name,
+        parent="" if usage.implicit else usage.parent,
+        limits=limits,
+        allowance=usage.allowance,
+        version=usage.version,
+    )
+
+
+def _replace(table: Any, amounts: Mapping[str, int]) -> None:
+    table.clear()
+    table.update(amounts)
+
+
+def _name(field: str, value: Any) -> str:
+    if not isinstance(value, str):
+        raise InvalidRequest(field, f"{value!r:.40} is no name", 'write "..."')
+    return value
+
+
+def _parse_count(value: Any, *, field: str) -> int | None:
+    if value is None or (type(value) is int and value >= 0):
+        return value
+    raise InvalidRequest(field, f"{value!r:.40} is no number of allocations", "write 0 or more")
+
+
+def _parse_duration(value: Any, *, field: str) -> int | None:
+    return None if value is None else length_ms(value, field=field)
+
+
+def _parse_multiplier(value: Any, *, field: str) -> int | None:
+    if value is None:
+        return None
+    thousandths = weight_of(value, field=field)
+    if 0 < thousandths < 1000:
+        remedy = "write 1.5 for half as much again, or none"
+        raise InvalidRequest(field, f"{value!s:.40} is less than the limits themselves", remedy)
+    return thousandths
+
+
+def _parse_priority(value: Any, *, field: str) -> int | None:
+    if value is None:
+        return None
+    priority = dict(types_pb2.Priority.items()).get(f"PRIORITY_{str(value).upper()}")
+    if priority is None:
+        remedy = "write low, medium, high or critical"
+        raise InvalidRequest(field, f"{value!r:.40} is no priority", remedy)
+    return priority
+
+
+def _parse_enforcement(value: object, *, field: str) -> bool:
+    if value not in ENFORCEMENTS:
+        raise InvalidRequest(field, f"{value!r:.40} is not known", "write strict or soft")
+    return value == "soft"
+
+
+def _parse_boolean(value: object, *, field: str) -> bool:
+    if not isinstance(value, bool):
+        raise InvalidRequest(field, f"{value!r:.40} is not known", "write true or false")
+    return value
+
+
+# Each parser returns the value for the message, or None to unset the field.
+_PARSERS: Final[dict[FieldType, Callable[..., Any]]] = {
+    FieldType.AMOUNTS: limits_of,
+    FieldType.COUNT: _parse_count,
+    FieldType.DURATION: _parse_duration,
+    FieldType.MULTIPLIER: _parse_multiplier,
+    FieldType.PRIORITY: _parse_priority,
+    FieldType.ENFORCEMENT: _parse_enforcement,
+    FieldType.BOOLEAN: _parse_boolean,
+    FieldType.BUDGETS: budgets_of,
+    FieldType.ADJUSTMENTS: adjustments_of,
+}

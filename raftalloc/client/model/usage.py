@@ -1,0 +1,154 @@
+"""What a usage report is asked with and answers: who had which part of the fleet, for how long, at what cost."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from decimal import Decimal
+from fractions import Fraction
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import ledger_pb2
+from raftalloc.client.model.quantities import Amount, check_kind
+from raftalloc.client.model.times import moment_ms, moment_of
+from raftalloc.core.model.quantities import unit_of
+from raftalloc.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from datetime import datetime
+
+    from raftalloc.client.model.times import Moment
+
+MICRO: Final = 1_000_000
+HOUR_MS: Final = 3_600_000
+SECOND_MS: Final = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class UsageLine:
+    """What one group had of one kind. account: used, reserved, idle, out_of_service. group '': nobody's.
+
+    unit_ms: canonical units x milliseconds, exactly. hours: whole units x hours, such as core-hours; of an API quota,
+    whose unit is a request a minute, 60 requests.
+    """
+
+    group: str
+    account: str
+    kind: str
+    node_class: str
+    unit_ms: int
+    hours: Fraction
+    unit: str
+
+
+@dataclass(frozen=True, slots=True)
+class UsageReport:
+    """Lines by group, account and kind; costs by (group, account), where rates were given.
+
+    capacity, overdrawn: kind -> whole units x hours. The lines of a kind together are exactly capacity + overdrawn.
+    """
+
+    by: str
+    since: datetime | None
+    until: datetime | None
+    lines: tuple[UsageLine, ...]
+    costs: Mapping[tuple[str, str], Decimal]
+    capacity: Mapping[str, Fraction]
+    overdrawn: Mapping[str, Fraction]
+    index: int
+
+    @classmethod
+    def of(cls, by: str, answer: ledger_pb2.ReportResponse) -> UsageReport:
+        """From the message."""
+        return cls(
+            by,
+            moment_of(answer.from_ms),
+            moment_of(answer.until_ms),
+            tuple(map(_line, answer.lines)),
+            {(each.group, each.account): Decimal(each.micros) / MICRO for each in answer.costs},
+            {
+                each.kind: _hours(each.capacity_unit_seconds, each.capacity_unit_ms, each.scale)
+                for each in answer.totals
+            },
+            {
+                each.kind: _hours(each.overdrawn_unit_seconds, each.overdrawn_unit_ms, each.scale)
+                for each in answer.totals
+                if each.overdrawn_unit_seconds or each.overdrawn_unit_ms
+            },
+            answer.index,
+        )
+
+
+def report_message(
+    by: str,
+    since: Moment | int,
+    until: Moment | int | None = None,
+    *,
+    level: int = 1,
+    rates: Mapping[str, Amount | Mapping[str, Amount]] | None = None,
+    billing: str = "",
+) -> ledger_pb2.ReportRequest:
+    """The request. since, until: a moment, or milliseconds; until None: now. Raises InvalidRequest.
+
+    rates: what a whole unit costs in an hour, by kind, or by kind and class of node, where '' is every other class:
+    {"cpu": "0.04", "gpu": {"": 2, "a100": "3.5"}}.
+    """
+    return ledger_pb2.ReportRequest(
+        by=by,
+        from_ms=since if isinstance(since, int) else moment_ms(since, field="since"),
+        until_ms=_until_ms(until),
+        level=level,
+        rates=rate_messages(rates or {}),
+        billing=billing,
+    )
+
+
+def rate_messages(
+    rates: Mapping[str, Amount | Mapping[str, Amount]],
+) -> list[ledger_pb2.Rate]:
+    """Rates as they are written -> messages. Raises InvalidRequest."""
+    found = []
+    for kind, given in rates.items():
+        check_kind(kind, "rates")
+        by_class = given if isinstance(given, dict) else {"": given}
+        for node_class, amount in by_class.items():
+            field = f"rates.{kind}" + (f".{node_class}" if node_class else "")
+            micros = _micros(amount, field)
+            found.append(ledger_pb2.Rate(kind=kind, node_class=node_class, micros_per_hour=micros))
+    return found
+
+
+def _micros(amount: object, field: str) -> int:
+    """Millionths of a rate, exactly."""
+    remedy = "write a number from 0 on with six decimals at most, such as 0.04"
+    try:
+        micros = Decimal(str(amount)) * MICRO
+    except ArithmeticError:
+        raise InvalidRequest(field, f"{amount!r:.40} is no number", remedy) from None
+    if isinstance(amount, bool) or not micros.is_finite() or micros < 0 or micros > 10**12:
+        raise InvalidRequest(field, f"{amount!r:.40} is no rate", remedy)
+    if micros != int(micros):
+        raise InvalidRequest(field, f"{amount!s:.40} has more than six decimals", remedy)
+    return int(micros)
+
+
+def _until_ms(until: Moment | int | None) -> int:
+    if until is None or isinstance(until, int):
+        return until or 0
+    return moment_ms(until, field="until")
+
+
+def _line(line: ledger_pb2.ReportLine) -> UsageLine:
+    return UsageLine(
+        line.group,
+        line.account,
+        line.kind,
+        line.node_class,
+        line.unit_seconds * SECOND_MS + line.unit_ms,
+        _hours(line.unit_seconds, line.unit_ms, line.scale),
+        f"{unit_of(line.kind)} x h",
+    )
+
+
+def _hours(unit_seconds: int, unit_ms: int, scale: int) -> Fraction:
+    return Fraction(unit_seconds * SECOND_MS + unit_ms, scale * HOUR_MS)

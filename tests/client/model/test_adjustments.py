@@ -1,0 +1,92 @@
+"""Rules that adjust quotas, as people write them: what is read is told the same, and what is wrong names itself."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.api.v1 import quotas_pb2
+from raftalloc.client.model.adjustments import adjustment_of, adjustments_of, change_told, told
+from raftalloc.errors import InvalidRequest
+
+Rule = quotas_pb2.Adjustment
+GOOD = {
+    "waits>5m,fleet<70%:nominal+20%,for=10m": "waits>5m, fleet<70%: nominal+20%, for=10m",
+    " waits > 90s : limit . gpu + 2 ": "waits>90s: limit.gpu+2",
+    "waiting>100, limit.disk.nvme>99.5%: borrowing_limit.disk.nvme-1.5, bound.disk.nvme=0": (
+        "waiting>100, limit.disk.nvme>99.5%: borrowing_limit.disk.nvme-1.5, bound.disk.nvme=0"
+    ),
+    "nominal<30%: weight-0.5, cooldown=1h, bound.weight=0.5, until=2027-01-01T00:00:00Z": (
+        "nominal<30%: weight-0.5, cooldown=1h, bound.weight=0.5, until=2027-01-01T00:00:00Z"
+    ),
+    "waits<1500ms: weight+1000%": "waits<1.5s: weight+1000%",
+}
+
+
+@pytest.mark.parametrize("text", GOOD)
+def test_what_is_read_is_told_the_same(text):
+    rule = adjustment_of("busy", text, field="rule")
+    assert told(rule) == GOOD[text]
+    assert adjustment_of("busy", told(rule), field="rule") == rule
+
+
+def test_it_is_read_as_it_is_meant():
+    rule = adjustment_of(
+        "busy", "waits>5m, fleet.gpu<70%: limit.memory-1.5, for=10m, bound.memory=8", field="rule"
+    )
+    made = quotas_pb2.Adjustment
+    assert rule == made(
+        name="busy",
+        conditions=[
+            made.Condition(measure=made.MEASURE_WAITS, amount=300_000),
+            made.Condition(measure=made.MEASURE_FLEET, amount=700, below=True, kind="gpu"),
+        ],
+        target=made.TARGET_LIMIT,
+        by=-1536,
+        kind="memory",
+        lasts_ms=600_000,
+        bounds={"memory": 8192},
+    )
+
+
+BAD = {
+    "": "is no rule",
+    "waits>5m": "is no rule",
+    "waits: limit+1%": "'waits' is no condition",
+    "waits>5: limit+1%": "'5' is no length of time",
+    "waits.gpu>5m: limit+1%": "names a kind",
+    "waiting>x: limit+1%": "has no whole number",
+    "waits>5m fleet<70%: limit+1%": "is no condition",
+    "fleet<70: limit+1%": "has no percentage",
+    "fleet.gpus<70%: limit+1%": "gpus is no resource kind",
+    "load>5: limit+1%": "'load>5' is no condition",
+    "waits>5m: limit": "'limit' is no change",
+    "waits>5m: limits+1%": "'limits+1%' is no change",
+    "waits>5m: limit+4": "says not of which kind",
+    "waits>5m: limit.cpu+x": "x is no decimal number",
+    "waits>5m: weight.cpu+1": "names a kind",
+    "waits>5m: limit+1%, forever": "'forever' is not known",
+    "waits>5m: limit+1%, for=x": "'x' is no length of time",
+    "waits>5m: limit+1%, until=tomorrow": "is no ISO 8601 time",
+}
+
+
+@pytest.mark.parametrize("text", BAD)
+def test_what_is_wrong_names_itself_and_a_remedy(text):
+    with pytest.raises(InvalidRequest) as caught:
+        adjustments_of({"busy": text}, field="adjustments")
+    assert BAD[text] in caught.value.problem
+    assert caught.value.field.startswith("adjustments.busy")
+    assert caught.value.remedy
+
+
+def test_what_an_event_changed_is_told_in_whole_units():
+    weight = {"target": Rule.TARGET_WEIGHT, "before": {"weight": 1000}, "after": {"weight": 1500}}
+    limit = {"target": Rule.TARGET_LIMIT, "before": {"memory": 1024}, "after": {"memory": 1536}}
+    assert change_told(weight) == "weight 1 -> 1.5"
+    assert change_told(limit) == "limit memory 1 -> 1.5"
+    assert change_told({**limit, "before": {}, "after": {}}) == "limit stays so"
+
+
+def test_a_rule_without_a_name_is_refused():
+    with pytest.raises(InvalidRequest, match="is no mapping of names"):
+        adjustments_of(["waits>5m: limit+1%"], field="adjustments")
