@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 import pytest
 from hypothesis import HealthCheck, settings
 
-from raftalloc.cli import loopback
+from raftalloc.cli import local_cluster
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ def free_ports() -> Ports:
     """`free_ports(3)`: ports of 127.0.0.1 that nothing listened on a moment ago, all different."""
 
     def ports(count: int) -> list[int]:
-        free = loopback.free_ports(count + len(_GIVEN))
+        free = local_cluster.free_ports(count + len(_GIVEN))
         found = [port for port in free if port not in _GIVEN][:count]
         _GIVEN.update(found)
         return found

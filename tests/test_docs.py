@@ -26,7 +26,7 @@ from raftalloc.api.v1 import (
     simulation_pb2,
     usage_pb2,
 )
-from raftalloc.cli.commands import load_all
+from raftalloc.cli.registry import load_all
 from raftalloc.config.options import SECTIONS
 from raftalloc.core.model import events, quantities, rejections
 from raftalloc.server.status import OF_REJECTION

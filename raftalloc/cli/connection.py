@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated, Concatenate, Final, ParamSpec, Type
 import typer
 
 from raftalloc.cli import output
-from raftalloc.cli.group import DEFAULT_DIRECTORY, LocalGroup
+from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalGroup
+from raftalloc.cli.option_groups import as_typed, disguised, gathered, wanted_by
 from raftalloc.cli.output import Exit
-from raftalloc.cli.parameters import as_typed, disguised, gathered, wanted_by
 from raftalloc.client.client import Client
 from raftalloc.config import tls_of_client
 from raftalloc.errors import InvalidRequest, RaftallocError

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from raftalloc.cli.commands import Commands
 from raftalloc.cli.output import EXIT_MEANINGS
+from raftalloc.cli.registry import Commands
 
 _EXITS = "\n".join(f"{int(code):>5}  {meaning}" for code, meaning in EXIT_MEANINGS.items())
 

@@ -14,7 +14,7 @@ from raftalloc.agent.__main__ import main
 from raftalloc.agent.machine import Machine
 from raftalloc.agent.node import NodeAgent
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 from raftalloc.client.client import Client
 from raftalloc.errors import InvalidRequest, NoLeader, RaftallocError, Rejected
 from tests.waiting import PATIENCE_S

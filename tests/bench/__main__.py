@@ -11,8 +11,8 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.ending import until_ended
 from raftalloc.cli.output import Exit
+from raftalloc.cli.signals import until_ended
 from raftalloc.errors import RaftallocError
 from raftalloc.memory import keep_freed_memory
 from tests.bench import (

@@ -9,7 +9,7 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 from tests.bench import ours
 from tests.bench.machine import cpu_seconds
 from tests.bench.registry import Bench, Context

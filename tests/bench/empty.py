@@ -9,7 +9,7 @@ from typing import Any
 
 import grpc
 
-from raftalloc.cli.loopback import HOST
+from raftalloc.cli.local_cluster import HOST
 from raftalloc.security.contexts import Reloading
 from raftalloc.security.files import TlsFiles
 from raftalloc.server.transport.grpc_server import credentials_of

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.cli.loopback import free_ports
+from raftalloc.cli.local_cluster import free_ports
 from tests.bench.children import Child, ChildFailed
 from tests.bench.proposing import CASES, record
 from tests.certificates import Authority

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 from tests.bench.machine import cpu_seconds
 from tests.bench.registry import Bench, Context
 from tests.chaos import etcd

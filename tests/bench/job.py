@@ -12,7 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from raftalloc.cli.demo.dice import Dice
+from raftalloc.cli.commands.demo.dice import Dice
 from tests.bench import parts
 from tests.bench.figures import quantiles_ms
 

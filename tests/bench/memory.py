@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 from tests.bench import ours
 from tests.bench.children import Child
 from tests.bench.machine import resident_mb

@@ -14,7 +14,7 @@ from dataclasses import astuple
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, quotas_pb2, types_pb2
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import SecureChannels
 from raftalloc.security.files import TlsFiles

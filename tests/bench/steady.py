@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import admin_pb2
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 from tests.bench import ours
 from tests.bench.batch import LARGE_NODES, LEASE_MS
 from tests.bench.figures import quantiles_ms

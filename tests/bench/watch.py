@@ -18,7 +18,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import events_pb2
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import SecureChannels
 from raftalloc.security.files import TlsFiles

@@ -14,8 +14,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from raftalloc.cli.ending import until_ended
 from raftalloc.cli.output import Exit
+from raftalloc.cli.signals import until_ended
 from raftalloc.errors import RaftallocError
 from tests.chaos import etcd, power
 from tests.chaos.course import Plan, run

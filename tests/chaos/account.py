@@ -9,15 +9,15 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftalloc.cli.demo import collect, oracle
-from raftalloc.cli.demo.log import Fault
+from raftalloc.cli.commands.demo import collect, oracle
+from raftalloc.cli.commands.demo.log import Fault
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.cli.demo.log import Log
-    from raftalloc.cli.demo.oracle import Acknowledged
-    from raftalloc.cli.group import LocalGroup
+    from raftalloc.cli.commands.demo.log import Log
+    from raftalloc.cli.commands.demo.oracle import Acknowledged
+    from raftalloc.cli.local_cluster import LocalGroup
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.demo.dice import Dice
-from raftalloc.cli.group import GroupError, LocalGroup
+from raftalloc.cli.commands.demo.dice import Dice
+from raftalloc.cli.local_cluster import GroupError, LocalGroup
 from raftalloc.client.client import Client
 from raftalloc.errors import RaftallocError, Unavailable
 from tests.chaos import account, faults

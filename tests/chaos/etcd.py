@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
-from raftalloc.cli.demo.dice import Dice
-from raftalloc.cli.demo.workload import HOLD_MS as WORK_MS
-from raftalloc.cli.loopback import HOST, free_ports
+from raftalloc.cli.commands.demo.dice import Dice
+from raftalloc.cli.commands.demo.workload import HOLD_MS as WORK_MS
+from raftalloc.cli.local_cluster import HOST, free_ports
 from raftalloc.errors import Unavailable
 from tests.chaos.probe import until_written
 from tests.chaos.report import Round

@@ -13,7 +13,7 @@ from tests.chaos.power import PowerDisk
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from raftalloc.cli.group import LocalGroup
+    from raftalloc.cli.local_cluster import LocalGroup
 
 DISK_MEGABYTES: Final = 512
 

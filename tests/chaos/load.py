@@ -11,16 +11,16 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.cli.demo import fleet
-from raftalloc.cli.demo.oracle import Acknowledged
-from raftalloc.cli.demo.workload import LEASE_MS, Ending, agent_ids, jobs
+from raftalloc.cli.commands.demo import fleet
+from raftalloc.cli.commands.demo.oracle import Acknowledged
+from raftalloc.cli.commands.demo.workload import LEASE_MS, Ending, agent_ids, jobs
 from raftalloc.errors import OutcomeUnknown, Rejected, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
     from typing import Any
 
-    from raftalloc.cli.demo.workload import Job
+    from raftalloc.cli.commands.demo.workload import Job
     from raftalloc.client.client import Client
 
 CALL_SECONDS: Final = 30.0

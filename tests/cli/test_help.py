@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftalloc.cli.commands import Commands, load_all
 from raftalloc.cli.output import EXIT_MEANINGS
+from raftalloc.cli.registry import Commands, load_all
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

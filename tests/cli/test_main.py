@@ -18,7 +18,7 @@ from raftalloc.cli.output import EXIT_MEANINGS, Exit
 def test_a_command_does_not_pay_for_the_others():
     """What a question to the group needs; numpy and what makes certificates take longer to load than the answer."""
     code = (
-        "import sys; from raftalloc.cli.commands import load; load('status'); load('submit');"
+        "import sys; from raftalloc.cli.registry import load; load('status'); load('submit');"
         "print(sorted({'numpy', 'cryptography', 'rocksdict', 'pysyncobj'} & set(sys.modules)))"
     )
     told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

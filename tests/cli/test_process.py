@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftalloc.cli.process import Process
+from raftalloc.cli.local_cluster import Process
 
 
 def test_a_python_without_setsid_starts_them_out_of_reach_of_ctrl_c(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 from raftalloc.client.client import Client
 from raftalloc.client.model.adjustments import adjustment_of
 from tests.cluster.test_quotas import prepare, read

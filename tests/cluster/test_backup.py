@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.cli.demo import collect
-from raftalloc.cli.demo.oracle import Acknowledged
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.commands.demo import collect
+from raftalloc.cli.commands.demo.oracle import Acknowledged
+from raftalloc.cli.local_cluster import LocalGroup
 from raftalloc.client.client import Client
 from tests.cluster.test_group import more_than, register, worker
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.cli.demo import collect, oracle
-from raftalloc.cli.demo.oracle import Acknowledged
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.commands.demo import collect, oracle
+from raftalloc.cli.commands.demo.oracle import Acknowledged
+from raftalloc.cli.local_cluster import LocalGroup
 from raftalloc.client.client import Client
 from raftalloc.raft.offline import log_directory, overview
 from tests.cluster.test_group import more_than, register, worker

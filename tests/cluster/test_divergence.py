@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
-from raftalloc.cli.demo import collect
-from raftalloc.cli.group import GroupError, LocalGroup
+from raftalloc.cli.commands.demo import collect
+from raftalloc.cli.local_cluster import GroupError, LocalGroup
 from raftalloc.client.client import Client
 from raftalloc.core.codec import entries
 from raftalloc.core.model.events import Granted

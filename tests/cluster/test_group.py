@@ -9,9 +9,9 @@ import signal
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
-from raftalloc.cli.demo import collect, oracle
-from raftalloc.cli.demo.oracle import Acknowledged
-from raftalloc.cli.group import GroupError, LocalGroup
+from raftalloc.cli.commands.demo import collect, oracle
+from raftalloc.cli.commands.demo.oracle import Acknowledged
+from raftalloc.cli.local_cluster import GroupError, LocalGroup
 from raftalloc.client.client import Client
 from raftalloc.errors import DataDirectoryError, OutcomeUnknown, Unavailable
 from tests import waiting

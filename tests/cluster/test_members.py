@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.api.v1 import admin_pb2
-from raftalloc.cli.demo import collect, oracle
-from raftalloc.cli.demo.oracle import Acknowledged
-from raftalloc.cli.group import LocalGroup
-from raftalloc.cli.loopback import HOST, free_ports
+from raftalloc.cli.commands.demo import collect, oracle
+from raftalloc.cli.commands.demo.oracle import Acknowledged
+from raftalloc.cli.local_cluster import HOST, LocalGroup, free_ports
 from raftalloc.client.client import Client
 from raftalloc.errors import Rejected, Unavailable
 from tests.cluster.test_group import more_than, register, worker

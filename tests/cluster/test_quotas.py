@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2, queue_pb2, quotas_pb2, types_pb2
-from raftalloc.cli.demo import collect
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.commands.demo import collect
+from raftalloc.cli.local_cluster import LocalGroup
 from raftalloc.cli.output import Exit
 from raftalloc.client.client import Client
 from raftalloc.client.model.budgets import new_token

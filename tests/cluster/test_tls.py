@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.errors import Forbidden, Unauthenticated, Unavailable

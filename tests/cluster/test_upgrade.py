@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.api.v1 import admin_pb2
-from raftalloc.cli.demo import collect, oracle
-from raftalloc.cli.demo.oracle import Acknowledged
-from raftalloc.cli.group import GroupError, LocalGroup
+from raftalloc.cli.commands.demo import collect, oracle
+from raftalloc.cli.commands.demo.oracle import Acknowledged
+from raftalloc.cli.local_cluster import GroupError, LocalGroup
 from raftalloc.client.client import Client
 from raftalloc.errors import Rejected
 from tests.cluster import wheels

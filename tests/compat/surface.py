@@ -19,8 +19,8 @@ import msgpack
 
 import raftalloc
 from raftalloc import errors
-from raftalloc.cli.demo.report import Report
-from raftalloc.cli.group import GroupError
+from raftalloc.cli.commands.demo.report import Report
+from raftalloc.cli.local_cluster import GroupError
 from raftalloc.client.handles.rebalance import Applied, Plan
 from raftalloc.client.rpc.transport import Untrusted, WrongName
 from raftalloc.core.codec.entries import (

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftalloc.cli.loopback import free_ports
+from raftalloc.cli.local_cluster import free_ports
 from tests.compat.test_surface import differences
 from tests.compat.write_fixtures import Deployment
 

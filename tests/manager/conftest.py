@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc import ResourceManager
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -20,7 +20,7 @@ from tests.manager.fleet import START, asks, furnish
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from raftalloc.cli.group import LocalGroup
+    from raftalloc.cli.local_cluster import LocalGroup
     from tests.conftest import Run
     from tests.manager.conftest import Make
 

@@ -25,7 +25,7 @@ from tests.manager.fleet import START, asks, furnish
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.cli.group import LocalGroup
+    from raftalloc.cli.local_cluster import LocalGroup
     from tests.conftest import Run
     from tests.manager.conftest import Make
 

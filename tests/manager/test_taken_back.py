@@ -26,7 +26,7 @@ from tests.waiting import PATIENCE_S, until
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from raftalloc.cli.group import LocalGroup
+    from raftalloc.cli.local_cluster import LocalGroup
     from tests.conftest import Run
     from tests.manager.conftest import Make
 

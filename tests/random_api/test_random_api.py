@@ -14,7 +14,7 @@ import pytest
 
 from raftalloc import Rejected, ResourceManager, ResourceRequest
 from raftalloc.api.v1 import admin_pb2, events_pb2
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 from tests.random_api.operations import EXPECTED_EVENTS, OPERATIONS, World, set_up
 from tests.telemetry.test_metrics import values
 from tests.waiting import STALLED_S, until

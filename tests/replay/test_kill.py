@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 
 ROWS = 240
 SECONDS = 8

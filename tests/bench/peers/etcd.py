@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
-from raftalloc.cli.demo.dice import Dice
-from raftalloc.cli.loopback import HOST
+from raftalloc.cli.commands.demo.dice import Dice
+from raftalloc.cli.local_cluster import HOST
 from tests.bench.job import AGENTS, QUOTA, nodes
 from tests.bench.peers.peer import Peer, PeerFailed, Running
 from tests.chaos import etcd

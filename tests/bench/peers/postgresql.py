@@ -14,7 +14,7 @@ import struct
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.loopback import HOST, free_ports
+from raftalloc.cli.local_cluster import HOST, free_ports
 from tests.bench.job import AGENTS, QUOTA, nodes
 from tests.bench.peers.peer import START_SECONDS, Peer, PeerFailed, Running, process, program
 

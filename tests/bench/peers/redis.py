@@ -12,7 +12,7 @@ from collections import deque
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.cli.loopback import HOST, free_ports
+from raftalloc.cli.local_cluster import HOST, free_ports
 from tests.bench.job import QUOTA, nodes
 from tests.bench.peers.peer import Peer, PeerFailed, Running, process, program
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.loopback import HOST
+from raftalloc.cli.local_cluster import HOST
 from tests.bench.job import AGENTS, QUOTA, together
 from tests.bench.peers.books import Books
 from tests.bench.peers.peer import PeerFailed

@@ -18,7 +18,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.loopback import HOST, free_ports
+from raftalloc.cli.local_cluster import HOST, free_ports
 from tests.bench.job import nodes
 from tests.bench.peers.peer import Peer, PeerFailed, Running, process, program
 

@@ -17,7 +17,7 @@ from raftalloc import (
     Toleration,
 )
 from raftalloc.api.v1 import types_pb2
-from raftalloc.cli import terms as typed
+from raftalloc.cli import request_options as typed
 from raftalloc.core.model import commands
 from raftalloc.core.model import placement_spec as core
 from raftalloc.errors import InvalidRequest

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.cli.group import LocalGroup
+from raftalloc.cli.local_cluster import LocalGroup
 from raftalloc.server.transport.grpc_server import CONNECTIONS_MAX, OWN, connections_of
 from tests.server.support.calls import allocate_request, ask, register
 from tests.waiting import until

@@ -1,0 +1,213 @@
+"""`raftalloc explain`: why a request waits, was granted or refused, or what would become of one that is not made."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.cli import output
+from raftalloc.cli.at_option import Moment
+from raftalloc.cli.connection import Connection, connected
+from raftalloc.cli.request_options import RequestOptions, request_of
+from raftalloc.core.model.quantities import text_of
+from raftalloc.core.model.rejections import BUDGET_EXCEEDED
+from raftalloc.errors import InvalidRequest
+
+_VERDICTS = {
+    allocator_pb2.ExplainResponse.VERDICT_FITS_NOW: "it fits now",
+    allocator_pb2.ExplainResponse.VERDICT_MUST_WAIT: "it must wait: it fits, but not now",
+    allocator_pb2.ExplainResponse.VERDICT_NEVER_FITS: "it never fits",
+}
+
+
+@connected
+def explain(
+    connection: Connection,
+    options: RequestOptions,
+    moment: Moment,
+    what: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="ID | KIND=AMOUNT",
+            help="The id of a request or allocation, or resources.",
+        ),
+    ] = None,
+    event: Annotated[
+        str,
+        typer.Option(
+            metavar="INDEX[/N]", help="An event of the log in place of an id: 4711/2, 4711."
+        ),
+    ] = "",
+) -> None:
+    """Say why a request waits, was granted or was refused, or what would become of one. Changes nothing.
+
+    With --index or --time: of then. Exits with 0 if it fits (or was granted), else with 1.
+    """
+    words = what or []
+    if event:
+        if words:
+            raise InvalidRequest("event", "is given beside an id or resources", "give one of them")
+        question = _of_event(event)
+    elif len(words) == 1 and words[0].isdecimal():
+        question = allocator_pb2.ExplainRequest(request_id=int(words[0]))
+    else:
+        question = allocator_pb2.ExplainRequest(request=request_of(words, options))
+    question.at_index, question.at_time_ms = moment.resolved(connection)
+    answer = connection.ask(lambda client: client.allocator.explain(question))
+    connection.show(answer, lambda: _draw(answer))
+    if answer.verdict != allocator_pb2.ExplainResponse.VERDICT_FITS_NOW:
+        raise typer.Exit(int(output.Exit.NO))
+
+
+def _of_event(text: str) -> allocator_pb2.ExplainRequest:
+    """`4711/2`, or `4711.2` -> the event 2 of index 4711."""
+    index, _, sequence = text.replace(".", "/").partition("/")
+    if not index.isdecimal() or not (sequence or "0").isdecimal() or not int(index):
+        remedy = "write INDEX/N, as `raftalloc events read` shows them: 4711/2"
+        raise InvalidRequest("event", f"{text!r} is no event", remedy)
+    return allocator_pb2.ExplainRequest(event_index=int(index), event_sequence=int(sequence or "0"))
+
+
+def _draw(answer: allocator_pb2.ExplainResponse) -> None:
+    if answer.HasField("decision"):
+        _draw_decision(answer)
+    else:
+        verdict = _VERDICTS.get(answer.verdict, "no verdict")
+        if answer.HasField("never"):
+            verdict = f"{verdict}: {answer.never.message}"
+        output.say(verdict, note=f"as of index {answer.index}")
+        if answer.chosen_node_id:
+            output.say(f"it would go to {answer.chosen_node_id}{_alternative(answer.alternative)}")
+    for burst in answer.bursts:
+        until = output.moment(burst.until_ms)
+        output.say(f"it passes the limits of quota {burst.quota} by a burst, until {until} at most")
+    for rule in answer.rules:
+        output.say(f"rule {rule.name} of quota {rule.quota} {_rule(rule)}")
+    if answer.position:
+        output.say(f"it is number {answer.position} in the queue")
+    if len(answer.levels) > 1:
+        shares = ", ".join(
+            f"{each.quota} {each.share_millionths / 10_000:.1f}%" for each in answer.levels
+        )
+        output.say(f"its shares, by which it stands among its class: {shares}")
+    if answer.HasField("estimate"):
+        _draw_estimate(answer.estimate)
+    fell = ", ".join(f"{count} by {name}" for name, count in answer.filtered.items() if count)
+    nodes = f"{answer.feasible_count} of {answer.nodes_count} nodes could serve it"
+    output.say(f"{nodes}; out: {fell}" if fell else nodes)
+    draw_blockers(answer)
+    for number, blocking in enumerate(answer.sets, 1):
+        words = " and ".join(blocker.message for blocker in blocking.blockers)
+        which = _alternative(blocking.blockers[0].alternative)
+        output.say(f"proof {number}{which}: {words}", note="enough by itself")
+    if answer.changes:
+        changes = ", and ".join(change.message for change in answer.changes)
+        which = _alternative(answer.changes[0].alternative)
+        output.say(f"the least that would let it start{which}: {changes}")
+
+
+def _rule(rule: allocator_pb2.QuotaRule) -> str:
+    """What it does now, and when it does more."""
+    until = f" until {output.moment(rule.until_ms)}" if rule.until_ms else ""
+    now = [f"adjusts it{until}"] if rule.steps else []
+    due = [f"fires at {output.moment(rule.due_ms)}, as things are"] if rule.due_ms else []
+    return ", and ".join(now + due)
+
+
+def _draw_decision(answer: allocator_pb2.ExplainResponse) -> None:
+    """What was decided, when, and what it saw."""
+    decided = answer.decision
+    where = f" on {decided.node_id}" if decided.node_id else ""
+    waited = f" after {output.span(decided.waited_ms)}" if decided.waited_ms else ""
+    name = f"{decided.event} {decided.subject or ''}".strip()
+    if decided.preemptor_id:
+        name = f"{name}{where}, to make room for request {decided.preemptor_id}"
+        if decided.quota:
+            name += f", since quota {decided.quota} had more than its own"
+        where = ""
+    elif decided.quota:
+        is_spent = any(each.code == BUDGET_EXCEEDED for each in answer.blockers)
+        does = "has spent a budget" if is_spent else "held more than its rules allow"
+        name, where = f"{name}{where}, since quota {decided.quota} {does}", ""
+    output.say(
+        f"{name}: {output.amounts(decided.resources)} for {decided.agent_id}{where}{waited}",
+        note=f"index {decided.index}, {output.moment(decided.at_ms)}; what the decision saw:",
+    )
+    if decided.runner_up_node_id:
+        output.say(f"without {decided.node_id} it would have been {decided.runner_up_node_id}")
+    if decided.HasField("chosen"):
+        _draw_candidates(decided)
+    if decided.HasField("estimate"):
+        _draw_error(decided)
+
+
+def _draw_candidates(decided: allocator_pb2.Decision) -> None:
+    """The two nodes as the policy saw them: the least cost wins, of equal ones the node registered first."""
+    rows = [
+        (
+            each.node_id,
+            str(each.cost),
+            str(each.rules_broken),
+            output.shares(each.load),
+            output.shares(each.measured) or "-",
+        )
+        for each in (decided.chosen, decided.runner_up)
+        if each.node_id
+    ]
+    columns = ("NODE", f"COST BY {decided.policy}#", "RULES BROKEN#", "LOAD WITH IT", "MEASURED")
+    output.console().print(output.table("", columns, rows))
+
+
+def _alternative(number: int) -> str:
+    """Which of a request's alternatives is spoken of; nothing where it is what it asks for first."""
+    return f", as alternative {number}" if number else ""
+
+
+def _draw_estimate(estimate: types_pb2.StartEstimate) -> None:
+    """When it would start, and what that takes for granted."""
+    if not estimate.start_ms:
+        output.say(f"when it starts is unknown, because {estimate.message}")
+        return
+    output.say(f"it would start at {output.moment(estimate.start_ms)}", note=_supposed(estimate))
+
+
+def _supposed(estimate: types_pb2.StartEstimate) -> str:
+    return f"as of index {estimate.index}, if " + "; ".join(estimate.assumptions)
+
+
+def _draw_error(decided: allocator_pb2.Decision) -> None:
+    """What was to be expected of a start that had to be waited for."""
+    estimate, error_ms = decided.estimate, decided.estimate_error_ms
+    if not estimate.start_ms:
+        output.say(f"when it was queued its start was unknown, because {estimate.message}")
+        return
+    way = "later" if error_ms > 0 else "earlier"
+    off = f"{output.span(abs(error_ms))} {way} than" if error_ms else "as"
+    output.say(
+        f"it started {off} estimated when it was queued",
+        note=f"{output.moment(estimate.start_ms)}, {_supposed(estimate)}",
+    )
+
+
+def draw_blockers(answer: allocator_pb2.ExplainResponse) -> None:
+    """Everything that stands in the way, where something does."""
+    if answer.blockers:
+        rows = [
+            (
+                blocker.code,
+                blocker.subject or "-",
+                blocker.kind or "-",
+                _amount(blocker.kind, blocker.asked),
+                _amount(blocker.kind, blocker.available),
+                blocker.message,
+            )
+            for blocker in answer.blockers
+        ]
+        columns = ("IN THE WAY", "WHAT", "KIND", "ASKED#", "AVAILABLE#", "")
+        output.console().print(output.table("", columns, rows))
+
+
+def _amount(kind: str, amount: int) -> str:
+    return text_of(kind, amount) if kind else str(amount)

@@ -1,0 +1,389 @@
+"""`raftalloc node`: the machines and the cluster-wide providers that resources come from.
+
+What `node register` says of a node, and what it leaves as it is.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from raftalloc.api.v1 import fleet_pb2
+from raftalloc.cli import arguments, output
+from raftalloc.cli.commands.migrate import draw_moves, follow_drain, moves_from
+from raftalloc.cli.connection import Connection, connected, group_now_ms
+from raftalloc.core.model.quantities import GPU, scale_of, text_of, unit_of
+from raftalloc.errors import InvalidRequest, Rejected
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Sequence
+
+    from rich.table import Table
+
+    from raftalloc.api.v1 import types_pb2
+    from raftalloc.client.client import Client
+
+app = typer.Typer(no_args_is_help=True, help="Machines and cluster-wide providers.")
+
+NodeId = Annotated[str, typer.Argument(metavar="NODE", help="Its name.")]
+LIST_ROWS = 200
+
+
+@app.command("list")
+@connected
+def list_nodes(
+    connection: Connection,
+    providers: Annotated[bool, typer.Option("--providers", help="Providers only.")] = False,
+    limit: Annotated[int, typer.Option(min=0, help="At most so many; 0 is all.")] = LIST_ROWS,
+) -> None:
+    """List nodes and providers in order of registration, with what is used of what they have."""
+    show_list(connection, fleet_pb2.ListNodesRequest(providers_only=providers), limit)
+
+
+def show_list(connection: Connection, request: fleet_pb2.ListNodesRequest, limit: int) -> None:
+    """Print what a request lists, at most `limit` rows (0: all)."""
+
+    async def ask(client: Client) -> fleet_pb2.ListNodesResponse:
+        answer = fleet_pb2.ListNodesResponse()
+        async for node in client.fleet.list_all_nodes(request):
+            if limit and len(answer.nodes) == limit:
+                answer.next_page_after = answer.nodes[-1].node_id
+                break
+            answer.nodes.append(node)
+        return answer
+
+    answer = connection.ask(ask)
+
+    def draw() -> None:
+        output.console().print(_table(answer.nodes))
+        if answer.next_page_after:
+            output.say("", note=f"the first {limit}; --limit 0 lists all")
+
+    connection.show(answer, draw)
+
+
+@app.command("show")
+@connected
+def show_node(connection: Connection, node_id: NodeId) -> None:
+    """Show one node or provider: kinds, devices, attributes."""
+
+    async def ask(client: Client) -> fleet_pb2.Node:
+        answer = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=node_id))
+        if not answer.nodes:
+            raise Rejected(
+                "UNKNOWN_NODE",
+                f"there is no node or provider {node_id}",
+                field="node_id",
+                remedy="see `raftalloc node list`",
+            )
+        return answer.nodes[0]
+
+    node = connection.ask(ask)
+    connection.show(node, lambda: _draw_node(node))
+
+
+@app.command("register")
+@connected
+def register(
+    connection: Connection,
+    node_id: NodeId,
+    capacity: Annotated[
+        list[str] | None, typer.Argument(metavar="KIND=AMOUNT", help="E.g. cpu=16 memory=64.")
+    ] = None,
+    device: Annotated[
+        list[str] | None,
+        typer.Option("--gpu", metavar="MODEL[:COUNT]", help="GPUs of a model; may be repeated."),
+    ] = None,
+    attribute: Annotated[
+        list[str] | None,
+        typer.Option("--attribute", "-a", metavar="KEY=VALUE", help="May be repeated."),
+    ] = None,
+    taint: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KEY=VALUE", help="Keeps away who does not tolerate it."),
+    ] = None,
+    soft_taint: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KEY=VALUE", help="They stay away from it while they can."),
+    ] = None,
+    provider: Annotated[
+        bool, typer.Option("--provider", help="Cluster-wide: db_connections, api_quota ...")
+    ] = False,
+    static: Annotated[
+        bool | None,
+        typer.Option(
+            "--static/--heartbeat",
+            help="Whether it is never lost, as a new one is, or must be heard of.",
+        ),
+    ] = None,
+) -> None:
+    """Add a node or provider, or bring one up to date. The same again changes nothing.
+
+    Of one that is there, what is not named stays: memory=0 takes memory away, `--gpu none` the GPUs, and so on.
+    """
+    said = {"devices": device, "attributes": attribute, "taints": taint, "soft_taints": soft_taint}
+    named = [name for name, words in said.items() if words]
+    words = {name: said[name] or [] for name in named if said[name] != NONE}
+    devices = arguments.devices(words.get("devices", []))
+    request = fleet_pb2.RegisterNodeRequest(
+        node_id=node_id,
+        provider=provider,
+        capacity=capacity_of(capacity or [], devices),
+        devices=devices,
+        static=static is not False,
+        attributes=arguments.attributes(words.get("attributes", [])),
+        taints=arguments.attributes(words.get("taints", [])),
+        soft_taints=arguments.attributes(words.get("soft_taints", [])),
+    )
+    if static is not None:
+        named.append("static")
+    answer = connection.ask(lambda client: merge_and_register(client, request, named))
+    connection.show(answer, lambda: _draw_node(answer.node))
+
+
+@app.command("heartbeat")
+@connected
+def heartbeat(
+    connection: Connection,
+    node_ids: Annotated[list[str], typer.Argument(metavar="NODE", help="Their names.")],
+    measure: Annotated[
+        list[str] | None,
+        typer.Option(metavar="KIND=PERCENT", help="How much of it is in use; may be repeated."),
+    ] = None,
+) -> None:
+    """Say that nodes live. Exits with 1 if the group does not know one of them."""
+    measure = measure or []
+    measured = [
+        fleet_pb2.NodeUse(node_id=node_ids[0], shares=arguments.percents(measure))
+        for _ in measure[:1]
+    ]
+    if measured and len(node_ids) != 1:
+        raise InvalidRequest("measure", "is of one node", "name one node, or leave --measure out")
+    request = fleet_pb2.HeartbeatRequest(node_ids=node_ids, measured=measured)
+    answer = connection.ask(lambda client: client.fleet.heartbeat(request))
+
+    def draw() -> None:
+        known = len(node_ids) - len(answer.unknown_node_ids)
+        output.say(f"{known} heard of")
+        for unknown in answer.unknown_node_ids:
+            output.say(f"{unknown} is unknown", note="register it again")
+
+    connection.show(answer, draw)
+    if answer.unknown_node_ids:
+        raise typer.Exit(int(output.Exit.NO))
+
+
+@app.command("cordon")
+@connected
+def cordon(connection: Connection, node_id: NodeId) -> None:
+    """Grant nothing more there; what runs there stays."""
+    request = fleet_pb2.CordonRequest(node_id=node_id)
+    answer = connection.ask(lambda client: client.fleet.cordon(request))
+    connection.show(answer, lambda: _changed(f"{node_id} is cordoned", answer))
+
+
+@app.command("uncordon")
+@connected
+def uncordon(connection: Connection, node_id: NodeId) -> None:
+    """Grant there again; ends a drain too, but not the moves that it began."""
+    moves: list[types_pb2.Allocation] = []
+
+    async def ask(client: Client) -> fleet_pb2.NodeChangeResponse:
+        answer = await client.fleet.uncordon(fleet_pb2.UncordonRequest(node_id=node_id))
+        if answer.moving_count:
+            moves.extend(await moves_from(client, node_id))
+        return answer
+
+    def draw() -> None:
+        _changed(f"{node_id} is ready", answer)
+        if moves:
+            draw_moves(moves, answer.moving_count)
+
+    answer = connection.ask(ask)
+    connection.show(answer, draw)
+
+
+@app.command("drain")
+@connected
+def drain(
+    connection: Connection,
+    node_id: NodeId,
+    deadline: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME", help="End what is left there then: 10m, 2026-12-01T09:00:00Z."
+        ),
+    ] = None,
+    in_place: Annotated[
+        bool, typer.Option("--in-place", help="Move nothing: only wait for the holders.")
+    ] = False,
+    follow: Annotated[
+        bool, typer.Option("--follow", help="Stay until it is empty; try again what found no room.")
+    ] = False,
+) -> None:
+    """Cordon it, migrate what finds room elsewhere, and end what is still there at the deadline.
+
+    Without a deadline, wait for the holders. The same again moves what finds room by then.
+    """
+
+    async def ask(client: Client) -> fleet_pb2.NodeChangeResponse:
+        request = fleet_pb2.DrainRequest(node_id=node_id, in_place=in_place)
+        if deadline is not None:
+            now_ms = await group_now_ms(client)
+            request.deadline_ms = arguments.deadline(deadline, field="deadline", now_ms=now_ms)
+        answer = await client.fleet.drain(request)
+        return await follow_drain(client, request, answer) if follow else answer
+
+    answer = connection.ask(ask)
+    counts = f"{answer.moving_count} move, {answer.staying_count} stay"
+    words = f"{node_id} is {'drained' if follow else 'draining'}: {counts}"
+    connection.show(answer, lambda: _changed(words, answer))
+
+
+@app.command("remove")
+@connected
+def remove(
+    connection: Connection,
+    node_id: NodeId,
+    force: Annotated[bool, typer.Option("--force", help="End what is there.")] = False,
+) -> None:
+    """Forget a node that nothing is on, or end what is there with --force."""
+    request = fleet_pb2.RemoveNodeRequest(node_id=node_id, force=force)
+    answer = connection.ask(lambda client: client.fleet.remove_node(request))
+    connection.show(answer, lambda: _changed(f"{node_id} is removed", answer))
+
+
+def _changed(words: str, answer: fleet_pb2.NodeChangeResponse) -> None:
+    output.say(words, note=f"index {answer.index}")
+
+
+def _table(nodes: Iterable[fleet_pb2.Node]) -> Table:
+    nodes = list(nodes)
+    measured = any(node.measured for node in nodes)
+    rows = (
+        (
+            node.node_id,
+            "provider" if node.provider else "node",
+            output.enum_name(fleet_pb2.Node.State.Name(node.state)),
+            str(node.allocations_count),
+            _shares(node),
+            *((output.shares(node.measured),) if measured else ()),
+            " ".join(sorted({device.model for device in node.devices})),
+        )
+        for node in nodes
+    )
+    columns = ("NODE", "SORT", "STATE", "LIVE#", "USED OF CAPACITY")
+    more = ("MEASURED", "GPUS") if measured else ("GPUS",)
+    return output.table("", (*columns, *more), rows)
+
+
+def _shares(node: fleet_pb2.Node) -> str:
+    return " ".join(
+        f"{kind}={text_of(kind, node.used.get(kind, 0))}/{text_of(kind, capacity)}"
+        for kind, capacity in sorted(node.capacity.items())
+    )
+
+
+def measured_share(node: fleet_pb2.Node, kind: str) -> str:
+    """How much of a kind the node says is in use, whoever uses it."""
+    return f"{node.measured[kind] / 10:g} %" if kind in node.measured else "-"
+
+
+def _draw_node(node: fleet_pb2.Node) -> None:
+    out = output.console()
+    state = output.enum_name(fleet_pb2.Node.State.Name(node.state))
+    sort = "provider" if node.provider else "node"
+    output.say(f"{node.node_id}: {sort}, {state}" + (", static" if node.static else ""))
+    if node.drain_deadline_ms:
+        output.say(f"drained at {output.moment(node.drain_deadline_ms)}")
+    output.say(f"{node.allocations_count} allocations live")
+    rows = [
+        (
+            kind,
+            text_of(kind, node.used.get(kind, 0)),
+            text_of(kind, node.reserved.get(kind, 0)),
+            text_of(kind, capacity),
+            unit_of(kind),
+            *((measured_share(node, kind),) if node.measured else ()),
+        )
+        for kind, capacity in sorted(node.capacity.items())
+    ]
+    columns = ("KIND", "USED#", "RESERVED#", "CAPACITY#", "UNIT")
+    out.print(output.table("", (*columns, "MEASURED#") if node.measured else columns, rows))
+    if node.measured:
+        output.say(f"what is measured counts until {output.moment(node.measured_until_ms)}")
+    if node.devices:
+        devices = [
+            (str(number), device.model, f"{device.used / 10:g} %")
+            for number, device in enumerate(node.devices)
+        ]
+        out.print(output.table("", ("DEVICE#", "MODEL", "USED#"), devices))
+    for key, value in sorted(node.attributes.items()):
+        output.say(f"{key}={value}")
+    for which, taints in (("taint", node.taints), ("soft taint", node.soft_taints)):
+        for key, value in sorted(taints.items()):
+            output.say(f"{which} {key}={value}")
+
+
+NONE: Final = ["none"]
+"""What takes GPUs, attributes or taints away."""
+_TABLES: Final = ("attributes", "taints", "soft_taints")
+
+
+def capacity_of(words: Sequence[str], devices: Sequence[str]) -> dict[str, int]:
+    """`cpu=16 memory=64` -> canonical units. GPUs are told by their models. Raises InvalidRequest."""
+    found = arguments.resources(words, field="capacity", zero=True) if words else {}
+    gpus = found.get(GPU)
+    if gpus is not None and not (devices and gpus == len(devices) * scale_of(GPU)):
+        count = max(1, gpus // scale_of(GPU))
+        remedy = f"leave gpu= out and name their model: --gpu A100:{count}"
+        raise InvalidRequest("gpu", "a node has GPUs of some model", remedy)
+    return found
+
+
+async def merge_and_register(
+    client: Client, request: fleet_pb2.RegisterNodeRequest, named: Collection[str]
+) -> fleet_pb2.RegisterNodeResponse:
+    """Register a node; of one that is known, what is not among `named` (fields of the request) stays as it is."""
+    known = await _known(client, request.node_id)
+    if known is not None and request.provider and not known.provider:
+        raise InvalidRequest("node_id", f"{known.node_id} is a node", "name the provider otherwise")
+    if known is not None:
+        _keep(request, known, named)
+    elif not (request.capacity or request.devices):
+        problem, remedy = "a new node has nothing", "say what it has: cpu=16 memory=64"
+        raise InvalidRequest("KIND=AMOUNT", problem, remedy)
+    try:
+        return await client.fleet.register_node(request)
+    except Rejected as error:
+        if error.code != "WRONG_SCOPE" or known is not None:
+            raise
+        remedy = f"{'leave out' if request.provider else 'add'} --provider: {error.remedy}"
+        raise Rejected(error.code, error.message, field=error.field, remedy=remedy) from error
+
+
+async def _known(client: Client, node_id: str) -> fleet_pb2.Node | None:
+    try:
+        listed = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=node_id))
+    except Rejected as error:
+        if error.code != "UNKNOWN_NODE":
+            raise
+        return None
+    return listed.nodes[0]
+
+
+def _keep(
+    request: fleet_pb2.RegisterNodeRequest, known: fleet_pb2.Node, named: Collection[str]
+) -> None:
+    request.provider = request.provider or known.provider
+    for kind, amount in known.capacity.items():
+        if kind != GPU and kind not in request.capacity:
+            request.capacity[kind] = amount
+    if "devices" not in named:
+        request.devices.extend(device.model for device in known.devices)
+    for name in _TABLES:
+        if name not in named:
+            getattr(request, name).update(getattr(known, name))
+    if "static" not in named:
+        request.static = known.static

@@ -1,0 +1,308 @@
+"""`raftalloc quota`: what an agent type, and the groups it belongs to, may hold at once."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from raftalloc.api.v1 import queue_pb2, quotas_pb2
+from raftalloc.cli import arguments, output
+from raftalloc.cli.commands.quota import options, rule, tables
+from raftalloc.cli.commands.quota.file import differences, for_versions, read, rules_told
+from raftalloc.cli.commands.quota.options import RuleOptions, whole
+from raftalloc.cli.connection import Connection, connected
+from raftalloc.client.model.adjustments import limit_now
+from raftalloc.client.model.budgets import new_token, unit_s
+from raftalloc.client.model.names import check_name
+from raftalloc.client.model.quantities import check_kind
+from raftalloc.client.stubs import quotas
+from raftalloc.core.model.quantities import text_of, unit_of
+from raftalloc.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from rich.table import Table
+
+app = typer.Typer(no_args_is_help=True, help="What agent types may hold at once.")
+app.add_typer(rule.app, name="rule")
+
+_NEED_RECLAIM = ("grace_period", "burst_allowance", "burst_period")
+"""Settings whose deadlines are enforced only if the queue reclaims."""
+
+Rows = list[tuple[str, str, str, str]]
+"""Differences: quota, what, now, then."""
+
+AgentType = Annotated[str, typer.Argument(metavar="TYPE", help="The agent type, or a group.")]
+
+
+File = Annotated[
+    Path, typer.Argument(metavar="FILE", help="A quota tree as TOML (docs/quotas.md).")
+]
+
+
+@app.command("list")
+@connected
+def list_quotas(
+    connection: Connection,
+    everything: Annotated[
+        bool, typer.Option("--all", help="Also agent types that nobody set a quota for.")
+    ] = False,
+) -> None:
+    """List quotas, with what is used of them."""
+    show_list(connection, quotas_pb2.ListQuotasRequest(with_implicit=everything))
+
+
+def show_list(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> None:
+    """Print what a request lists."""
+    answer = connection.ask(lambda client: client.quotas.list_quotas(request))
+    connection.show(answer, lambda: output.console().print(quota_table(answer.quotas)))
+
+
+@app.command("show")
+@connected
+def show_quota(connection: Connection, agent_type: AgentType) -> None:
+    """Show what one agent type or group uses and may use."""
+    request = quotas_pb2.GetQuotaUsageRequest(agent_type=agent_type)
+    answer = connection.ask(lambda client: client.quotas.get_quota_usage(request))
+    connection.show(answer, lambda: _draw(answer.quota))
+
+
+@app.command("set")
+@connected
+def set_quota(
+    connection: Connection,
+    rules: RuleOptions,
+    agent_type: AgentType,
+    limits: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="KIND=AMOUNT",
+            help="Every limit; a kind left out is not limited, 0 forbids it; none: no limits. Left out: they stay.",
+        ),
+    ] = None,
+    parent: Annotated[
+        str, typer.Option(help="The group it belongs to; stays if left out, root for a new one.")
+    ] = "",
+    weight: Annotated[
+        str, typer.Option(help="Of its share in the queue, such as 2 or 0.5; stays if left out.")
+    ] = "",
+    diff: Annotated[
+        bool, typer.Option("--diff", help="Show what would change, and change nothing.")
+    ] = False,
+) -> None:
+    """Set rules of an agent type or group; each that is named is replaced as a whole, the others stay.
+
+    A name alone makes a group without rules.
+    """
+    given = options.given(rules, limits, parent, weight)
+    name = check_name(agent_type, field="TYPE")
+    if not given and connection.ask(lambda client: quotas.is_there(client.quotas, name)):
+        raise InvalidRequest("limits", "nothing is to be set", "give KIND=AMOUNT, or an option")
+
+    if diff:
+        return _show_change(connection, name, given)
+    answer = connection.ask(lambda client: quotas.set_rules(client.quotas, name, given))
+    connection.show(answer, lambda: _draw(answer.quota))
+    if not connection.as_json and any(map(given.get, _NEED_RECLAIM)):
+        _say_whether_anybody_ends(connection)
+    return None
+
+
+def _say_whether_anybody_ends(connection: Connection) -> None:
+    """A time for holders to give back is of no account where the queue takes nothing back."""
+    served = connection.ask(lambda client: client.queue.get_queue()).settings
+    if served.reclaim == queue_pb2.QueueSettings.RECLAIM_NONE:
+        words = "the queue does not reclaim: nobody is ended when the time is up"
+        output.say(words, note="`raftalloc queue set --reclaim own` changes that")
+
+
+def _show_change(connection: Connection, name: str, given: Mapping[str, Any]) -> None:
+    """What would be otherwise of one quota."""
+    node, known = connection.ask(lambda client: quotas.changed_node(client.quotas, name, given))
+    request = quotas_pb2.ApplyQuotasRequest(nodes=[node])
+    rows = list(differences(request, {name: known} if known is not None else {}))
+    connection.show(request, lambda: output.console().print(_differences(rows)))
+
+
+@app.command("tree")
+@connected
+def show_tree(connection: Connection) -> None:
+    """Show the tree of quotas: what each node has as its own, uses, borrows and lends, and what is left for it."""
+    answer = connection.ask(
+        lambda client: client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
+    )
+
+    def draw() -> None:
+        output.console().print(tables.table(answer.quotas))
+        tables.show(answer.quotas)
+
+    connection.show(answer, draw)
+
+
+@app.command("diff")
+@connected
+def show_diff(connection: Connection, file: File) -> None:
+    """Show what `quota apply FILE` would change, and change nothing."""
+    request, rows = _change(connection, file)
+    connection.show(request, lambda: _draw_change(file, request, rows))
+
+
+@app.command("apply")
+@connected
+def apply_file(
+    connection: Connection,
+    file: File,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask whether to.")] = False,
+) -> None:
+    """Change quotas as a file has them, all of them or none; shows the differences and asks first."""
+    request, rows = _change(connection, file)
+    if not (request.nodes or request.deleted):
+        nothing = quotas_pb2.ApplyQuotasResponse()
+        return connection.show(nothing, lambda: _draw_change(file, request, rows))
+    if not yes:
+        output.console(error=True).print(_differences(rows))
+        typer.confirm("Apply this?", err=True, abort=True)
+    answer = connection.ask(lambda client: client.quotas.apply_quotas(request))
+    return connection.show(
+        answer,
+        lambda: output.say(f"{answer.changed} quotas changed", note=f"index {answer.index}"),
+    )
+
+
+def _change(connection: Connection, file: Path) -> tuple[quotas_pb2.ApplyQuotasRequest, Rows]:
+    """What a file asks for, for the versions that are there now, and the differences."""
+    request = read(file)
+    known = connection.ask(
+        lambda client: client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
+    )
+    by_name = {quota.agent_type: quota for quota in known.quotas}
+    for_versions(request, by_name)
+    return request, list(differences(request, by_name))
+
+
+def _draw_change(file: Path, request: quotas_pb2.ApplyQuotasRequest, rows: Rows) -> None:
+    """The differences, or that there are none."""
+    if rows:
+        output.console().print(_differences(rows))
+    elif request.nodes:
+        output.say(f"nothing would change: the quotas of {file} are as it has them")
+    else:
+        note = "write [limits.global] in a cluster.toml, or [quotas.NAME]: docs/quotas.md"
+        output.say(f"nothing would change: {file} names no quotas", note=note)
+
+
+def _differences(rows: Rows) -> Table:
+    return output.table("", ("QUOTA", "WHAT", "NOW", "THEN"), rows)
+
+
+@app.command("delegate")
+@connected
+def delegate_budget(
+    connection: Connection,
+    amounts: Annotated[
+        list[str],
+        typer.Argument(metavar="KIND=AMOUNT", help="gpu=2h, or requests: api_quota=50000."),
+    ],
+    agent: Annotated[str, typer.Option(help="Who hands it on.")],
+    quota: Annotated[str, typer.Option(help="Whose budget; left out: the nearest.")] = "",
+    parent: Annotated[
+        str, typer.Option(metavar="TOKEN", help="A part of what was handed on by this token.")
+    ] = "",
+    ttl: Annotated[str, typer.Option(help="What is left then goes back.")] = "1d",
+) -> None:
+    """Hand on a part of a budget; prints the token, to be given to `submit --term budget:TOKEN`."""
+    token = new_token()
+    request = quotas_pb2.DelegateBudgetRequest(
+        agent_id=agent,
+        amounts_unit_s={
+            kind: unit_s(check_kind(kind, "amounts"), text, f"amounts.{kind}")
+            for kind, text in whole(amounts, field="amounts").items()
+        },
+        token=token,
+        parent_token=parent,
+        quota=quota,
+        ttl_ms=arguments.duration(ttl, field="ttl"),
+    )
+    answer = connection.ask(lambda client: client.quotas.delegate_budget(request))
+    if connection.as_json:
+        return output.show_json({**output.plain(answer), "token": token})
+    output.say("", note=f"delegation {answer.delegation_id}", error=True)
+    return output.say(token)  # alone on stdout: for token=$(raftalloc quota delegate ...)
+
+
+@app.command("return")
+@connected
+def return_budget(
+    connection: Connection,
+    delegation: Annotated[int, typer.Argument(metavar="ID", help="The delegation.")],
+) -> None:
+    """End a delegation, and all that were made of it: what is left goes back."""
+    request = quotas_pb2.ReturnBudgetRequest(delegation_id=delegation)
+    answer = connection.ask(lambda client: client.quotas.return_budget(request))
+    connection.show(answer, lambda: output.say("returned", note=f"index {answer.index}"))
+
+
+@app.command("delete")
+@connected
+def delete_quota(connection: Connection, agent_type: AgentType) -> None:
+    """Forget a quota that nothing is charged to."""
+    request = quotas_pb2.DeleteQuotaRequest(agent_type=agent_type)
+    answer = connection.ask(lambda client: client.quotas.delete_quota(request))
+    connection.show(
+        answer,
+        lambda: output.say(f"{agent_type} is deleted", note=f"index {answer.index}"),
+    )
+
+
+def quota_table(quotas: Iterable[quotas_pb2.QuotaUsage]) -> Table:
+    """One quota a row."""
+    rows = (
+        (
+            quota.agent_type + (" (implicit)" if quota.implicit else ""),
+            quota.parent or "-",
+            str(quota.allocations_count),
+            f"{quota.weight / 1000:g}",
+            tables.share(quota),
+            " ".join(
+                f"{kind.kind}={_used(kind)}/{_limit(kind)}"
+                for kind in quota.kinds
+                if kind.used or kind.limited
+            )
+            or "-",
+        )
+        for quota in quotas
+    )
+    return output.table("", ("TYPE", "PARENT", "LIVE#", "WEIGHT#", "SHARE#", "USED OF LIMIT"), rows)
+
+
+def _draw(quota: quotas_pb2.QuotaUsage) -> None:
+    above = f" under {quota.parent}" if quota.parent else ""
+    output.say(f"{quota.agent_type}{above}, {quota.allocations_count} allocations live")
+    if quota.burst_until_ms:
+        output.say(f"it passes its limits until {output.moment(quota.burst_until_ms)}")
+    elif quota.allowance.burst:
+        output.say(f"it may pass its limits for {output.span(quota.burst_left_ms)}")
+    if quota.overrun_ms:
+        when = output.moment(quota.overrun_ms)
+        output.say(f"it holds more than its rules allow: some of it is ended from {when} on")
+    rows = [(kind.kind, _used(kind), _limit(kind), unit_of(kind.kind)) for kind in quota.kinds]
+    output.console().print(output.table("", ("KIND", "USED#", "LIMIT#", "UNIT"), rows))
+    for what, told in rules_told(quota.allowance):
+        output.say(f"{what}: {told}")
+    tables.show([quota])
+    rule.show_rules([quota])
+
+
+def _used(kind: quotas_pb2.QuotaUsage.Kind) -> str:
+    return text_of(kind.kind, kind.used)
+
+
+def _limit(kind: quotas_pb2.QuotaUsage.Kind) -> str:
+    """The one that holds; beside it what was set, where a rule has made something else of it."""
+    if not kind.limited:
+        return "none"
+    now, as_set = text_of(kind.kind, limit_now(kind)), text_of(kind.kind, kind.limit)
+    return now if now == as_set else f"{now} (set: {as_set})"

@@ -1,0 +1,178 @@
+"""`raftalloc quota rule`: what changes a quota by itself, and what would have come of it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+
+from raftalloc.api.v1 import quotas_pb2
+from raftalloc.cli import output
+from raftalloc.cli.commands import policy
+from raftalloc.cli.connection import Connection, connected
+from raftalloc.cli.progress import Patience
+from raftalloc.client.model.adjustments import adjustment_of, change_told, reasons_told, told
+from raftalloc.client.stubs import quotas
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+app = typer.Typer(no_args_is_help=True, help="What changes a quota by itself, for a while.")
+
+Quota = Annotated[str, typer.Argument(metavar="QUOTA", help="The agent type, or a group.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="What the rule is called there.")]
+Rule = Annotated[
+    str,
+    typer.Argument(
+        metavar="RULE",
+        help="'CONDITIONS: CHANGE, TERMS', such as 'waits>5m, fleet<70%: nominal+20%, for=10m'."
+        " Conditions: waits>5m, waiting>100, and in percent fleet, limit, nominal (fleet.gpu>90%: of one kind)."
+        " Change: nominal, limit, borrowing_limit or weight, +20%, -20%, or limit.gpu+2."
+        " Terms: for=10m, cooldown=1h, bound.gpu=16, until=2027-01-01T00:00:00Z.",
+    ),
+]
+_COLUMNS: Final = ("QUOTA", "NAME", "RULE", "IN FORCE", "FIRED", "DUE")
+_TRIED: Final = "tried"
+
+
+@app.command("add")
+@connected
+def add_rule(connection: Connection, quota: Quota, name: Name, rule: Rule) -> None:
+    """Give a quota a rule, or another of that name; `quota rule try` shows beforehand what comes of it."""
+    message = adjustment_of(name, rule, field="RULE")
+    answer = connection.ask(lambda client: quotas.put_adjustment(client.quotas, quota, message))
+    connection.show(answer, lambda: show_rules([answer.quota]))
+
+
+@app.command("remove")
+@connected
+def remove_rule(connection: Connection, quota: Quota, name: Name) -> None:
+    """Take a rule away; what it did is taken back at once."""
+    answer = connection.ask(lambda client: quotas.remove_adjustment(client.quotas, quota, name))
+    connection.show(answer, lambda: output.say(f"{name} is removed", note=f"index {answer.index}"))
+
+
+@app.command("list")
+@connected
+def list_rules(
+    connection: Connection,
+    under: Annotated[
+        str, typer.Argument(metavar="[QUOTA]", help="Only of this one and those below it.")
+    ] = "",
+) -> None:
+    """List rules: what is in force until when, when each fired last, and when it fires if nothing else happens."""
+    request = quotas_pb2.ListQuotasRequest(under=under)
+    answer = connection.ask(lambda client: client.quotas.list_quotas(request))
+
+    def draw() -> None:
+        show_rules(answer.quotas)
+        if not any(quota.adjusted for quota in answer.quotas):
+            output.say("there are no rules", note="raftalloc quota rule add")
+
+    connection.show(answer, draw)
+
+
+def show_rules(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
+    """Print the rules of these nodes, if there are any."""
+    rows = [row for quota in quotas for row in _rows(quota)]
+    if rows:
+        output.console().print(output.table("", _COLUMNS, rows))
+
+
+def _rows(quota: quotas_pb2.QuotaUsage) -> Iterator[tuple[str, ...]]:
+    rules = {rule.name: told(rule) for rule in quota.allowance.adjustments}
+    for use in quota.adjusted:
+        until = f"until {output.moment(use.until_ms)}" if use.until_ms else "as long as it stands"
+        yield (
+            quota.agent_type,
+            use.name,
+            rules[use.name],
+            f"{output.counted(use.steps, 'step')} {until}" if use.steps else "-",
+            output.moment(use.fired_ms),
+            output.moment(use.due_ms),
+        )
+
+
+@app.command("try")
+@connected
+def try_rule(
+    connection: Connection,
+    quota: Quota,
+    rule: Rule,
+    name: Annotated[
+        str, typer.Option(help="In the place of the quota's rule of this name.")
+    ] = _TRIED,
+    since: Annotated[
+        str,
+        typer.Option(
+            metavar="INDEX|TIME",
+            help="4711, 24h ago, or 2026-12-01T09:00:00Z. Default: all there is.",
+        ),
+    ] = "",
+    directory: Annotated[
+        str,
+        typer.Option(metavar="DIR", help="A replica's data directory, in place of the group."),
+    ] = "",
+) -> None:
+    """Decide the log's own arrivals again with a rule: when it would have fired, why, and what of it."""
+    # Imported where it is wanted: with numpy and the core it takes longer than all other commands together.
+    from raftalloc.replay.evaluation import Change
+    from raftalloc.replay.trial import Trial
+
+    change = Change(trial=Trial.of(quota, adjustment_of(name, rule, field="RULE")))
+    if not directory:  # a log may be long: of a quota that is not there the group tells at once
+        asked = quotas_pb2.GetQuotaUsageRequest(agent_type=quota)
+        connection.ask(lambda client: client.quotas.get_quota_usage(asked))
+    with Patience() as patience:
+        patience.on_stop = policy.stop
+        report = asyncio.run(policy.evaluated(connection, change, directory, since, patience))
+    if connection.as_json:
+        return output.show_json(report)
+    return _draw(report)
+
+
+def _draw(report: Mapping[str, Any]) -> None:
+    without, with_it = report["quota"]["lived"], report["quota"]["other"]
+    span = output.span(report["to_ms"] - report["from_ms"])
+    times = output.counted(with_it["fired"], "time")
+    output.say(
+        f"in {span} it would have fired {times}"
+        if with_it["fired"]
+        else f"in {span} it would never have fired"
+    )
+    rows = [
+        (
+            output.moment(each["at_ms"]),
+            change_told(each),
+            reasons_told(each) or each["reason"].lower(),
+        )
+        for each in with_it["adjusted"]
+    ]
+    if rows:
+        output.console().print(output.table("", ("WHEN", "WHAT", "WHY"), rows))
+    lived, other = report["lived"], report["other"]
+    kinds = dict.fromkeys((*without["used"], *with_it["used"]))
+    figures = [
+        ("granted", str(without["granted"]), str(with_it["granted"])),
+        ("waiting at the end", str(without["waiting"]), str(with_it["waiting"])),
+        ("waits mean / p50 / p99", *(policy.seconds(run["waits_s"]) for run in (without, with_it))),
+        *(
+            (
+                f"{kind} on average",
+                *(f"{run['used'].get(kind, 0):.2f}" for run in (without, with_it)),
+            )
+            for kind in kinds
+        ),
+        *(
+            (
+                f"fleet's {kind}",
+                *(policy.percent(run["utilisation"], kind) for run in (lived, other)),
+            )
+            for kind in dict.fromkeys((*lived["utilisation"], *other["utilisation"]))
+        ),
+        ("preempted in the fleet", str(lived["preempted"]), str(other["preempted"])),
+    ]
+    output.console().print(output.table("", ("", "WITHOUT IT#", "WITH IT#"), figures))
+    for assumption in report["assumptions"]:
+        output.say("", note=f"assumed: {assumption}")

@@ -1,0 +1,566 @@
+"""`raftalloc replay`: a recorded workload, through the machine itself or against a running group.
+
+The report of a replay for people: a few tables, and the course of each kind as a line of blocks.
+
+`raftalloc replay --table`: one trace under every policy, order and backfill, and with preemption, as a table.
+
+`raftalloc replay --protocol fgd`: our policies beside the published ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from enum import StrEnum
+from itertools import pairwise
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final, cast
+
+import typer
+
+from raftalloc.cli import output
+from raftalloc.cli.arguments import Policy
+from raftalloc.cli.commands.queue import Backfill, Order, Preemption
+from raftalloc.cli.connection import Connection, connected
+from raftalloc.cli.output import Exit, span
+from raftalloc.cli.progress import Patience
+from raftalloc.config import tls_of_client
+from raftalloc.core.model.commands import (
+    BALANCED,
+    BEST_FIT,
+    COUNT_MAX,
+    FGD,
+    FIRST_FIT,
+    LEAST_WASTE,
+    LEAVE,
+    POLICY_NAMES,
+    SetQueue,
+)
+from raftalloc.errors import InvalidRequest, RaftallocError
+from raftalloc.replay import pacing, sampling
+from raftalloc.replay.comparison import wasted_minutes
+from raftalloc.replay.connection import Connection as GroupConnection
+from raftalloc.replay.fleet import read_fleet
+from raftalloc.replay.group import GroupReplay, fitting_speed
+from raftalloc.replay.picture import draw
+from raftalloc.replay.report import report_of
+from raftalloc.replay.trace import read_trace
+from raftalloc.replay.workload import make_workload
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from raftalloc.replay.comparison import Variant
+    from raftalloc.replay.fleet import NodeSpec
+    from raftalloc.replay.losses import OnPreempt
+    from raftalloc.replay.trace import Task
+    from raftalloc.replay.workload import Workload
+
+CALL_SECONDS_MIN: Final = 60.0
+"""A replay goes on through elections and restarts: a call is given up after a minute, no sooner."""
+
+LEFT_SHOWN: Final = 10
+"""Nodes that stayed, and are named on stderr."""
+
+
+class Protocol(StrEnum):
+    """A published way to measure packing."""
+
+    FGD = "fgd"
+
+
+class VictimsFate(StrEnum):
+    """What becomes of a task that is preempted."""
+
+    ASK = "ask"
+    REQUEUE = "requeue"
+    END = "end"
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayOptions:
+    """How a trace is replayed."""
+
+    nodes: Annotated[
+        str,
+        typer.Option(metavar="FILE|uniform:N,cpu=C,memory=G", help="The fleet, or N equal nodes."),
+    ]
+    embedded: Annotated[
+        bool, typer.Option("--embedded", help="Drive the machine itself, in the trace's own time.")
+    ] = False
+    speed: Annotated[
+        float | None,
+        typer.Option(
+            metavar="X",
+            help="Against a group: trace seconds in one second. Default: it fits ten minutes.",
+        ),
+    ] = None
+    policy: Annotated[Policy, typer.Option(help="Which node is taken.")] = Policy.BEST_FIT
+    order: Annotated[
+        Order | None, typer.Option(help="Embedded: whose turn it is; left out: as in a new group.")
+    ] = None
+    backfill: Annotated[
+        Backfill | None, typer.Option(help="Embedded: whether later requests may start earlier.")
+    ] = None
+    preemption: Annotated[
+        Preemption | None, typer.Option(help="Embedded: whom a waiting request may end.")
+    ] = None
+    on_preempt: Annotated[
+        VictimsFate | None,
+        typer.Option(help="Embedded: what becomes of victims; left out, their agents ask again."),
+    ] = None
+    table: Annotated[
+        bool,
+        typer.Option("--table", help="Embedded: each policy, order and backfill, a row for each."),
+    ] = False
+    every: Annotated[
+        int, typer.Option(metavar="N", min=1, help="Every N-th row of the trace, in order of time.")
+    ] = 1
+    nodes_every: Annotated[
+        int, typer.Option(metavar="N", min=1, help="Every N-th node of the fleet.")
+    ] = 1
+    load: Annotated[
+        float | None,
+        typer.Option(
+            metavar="PERCENT",
+            min=0.001,
+            help="Submissions closer together or further apart, so that so much of the fleet is asked for.",
+        ),
+    ] = None
+    gangs: Annotated[
+        bool, typer.Option("--gangs", help="The tasks of a row start all together or not at all.")
+    ] = False
+    limit: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="Only the first N rows of the file.")
+    ] = None
+    verify: Annotated[
+        bool,
+        typer.Option("--verify", help="Embedded: fold the events again and check every law."),
+    ] = False
+    keep: Annotated[
+        bool, typer.Option("--keep", help="Against a group: leave nodes and grants there.")
+    ] = False
+    protocol: Annotated[
+        Protocol | None,
+        typer.Option(help="A published protocol instead: fgd fills the fleet and counts GPUs."),
+    ] = None
+    seeds: Annotated[
+        int, typer.Option(metavar="N", min=1, max=100, help="Of the protocol: runs per policy.")
+    ] = 3
+    picture: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE.svg", dir_okay=False, help="Draw the utilisation over time."),
+    ] = None
+
+
+@connected
+def replay(
+    connection: Connection,
+    trace: Annotated[str, typer.Argument(metavar="TRACE.csv", help="Its form: docs/traces.md.")],
+    options: ReplayOptions,
+) -> None:
+    """Replay a recorded workload, and report waits, refusals and utilisation (docs/traces.md).
+
+    Ctrl-C ends it early and reports what was done until then; a second one ends it at once.
+    """
+    _check(options)
+    fleet = sampling.every(read_fleet(options.nodes), options.nodes_every)
+    tasks = _tasks(trace, options, fleet)
+    if options.protocol is not None:
+        run_protocol(connection, fleet, tasks, seeds=options.seeds)
+        return
+    if options.table:
+        base = base_of(int(options.policy.message), _queue(options))
+        sample = _sample(trace, options, tasks, fleet)
+        run_table(connection, fleet, tasks, base, gangs=options.gangs, sample=sample)
+        return
+    workload = make_workload(
+        tasks,
+        policy=int(options.policy.message),
+        gangs=options.gangs,
+        members_max=COUNT_MAX if options.embedded else pacing.MEMBERS_MAX,
+        requeue=options.on_preempt is VictimsFate.REQUEUE,
+    )
+    if not workload.submissions:
+        raise InvalidRequest(trace, "asks for nothing", "give at least one row with a demand")
+    failure: RaftallocError | None = None
+    with Patience() as patience:
+        if options.embedded:
+            report = _embedded(fleet, workload, options, patience)
+        else:
+            report, failure = _against_group(connection, fleet, workload, options, patience)
+    report["gangs"] = options.gangs
+    report["sample"] = _sample(trace, options, tasks, fleet)
+    if options.picture is not None:
+        course = report["utilisation_over_time"]
+        picture = draw(
+            f"{Path(trace).name}: share of the capacity that is used",
+            course["step_s"],
+            course["kinds"],
+        )
+        options.picture.write_text(picture, encoding="utf-8")
+    _show(connection, report, failure)
+
+
+def _check(options: ReplayOptions) -> None:
+    """Options that go together. Raises InvalidRequest."""
+    if options.embedded and (options.speed is not None or options.keep):
+        name = "keep" if options.keep else "speed"
+        raise InvalidRequest(name, "has no meaning with --embedded", "leave one of them out")
+    queue = (options.order, options.backfill, options.preemption)
+    if not (options.embedded or options.table) and any(setting is not None for setting in queue):
+        remedy = "add --embedded, or set it in the group: `raftalloc queue set`"
+        raise InvalidRequest("order, backfill, preemption", "are for embedded replays", remedy)
+    if options.on_preempt is not None and (
+        options.table or not options.embedded or options.preemption is not Preemption.LOWER_PRIORITY
+    ):
+        problem = "is for an embedded replay in which somebody may be preempted"
+        remedy = "add --embedded --preemption lower_priority, and leave --table out"
+        raise InvalidRequest("on_preempt", problem, remedy)
+    if options.table and (options.verify or options.keep or options.picture or options.protocol):
+        problem = "has no meaning with --verify, --keep, --picture or --protocol"
+        raise InvalidRequest("table", problem, "leave one of them out")
+    if options.verify and not options.embedded:
+        raise InvalidRequest(
+            "verify", "needs --embedded", "a group is checked by `raftalloc status --digest`"
+        )
+    if options.speed is not None and not 0 < options.speed < 1e9:
+        raise InvalidRequest("speed", f"{options.speed} is no speed", "give a number above 0")
+
+
+def _tasks(trace: str, options: ReplayOptions, fleet: list[NodeSpec]) -> list[Task]:
+    """Those of the trace that are to be replayed, when they are to be."""
+    tasks = list(read_trace(trace, limit=options.limit))
+    if options.every > 1:
+        tasks = sampling.every(sampling.in_time(tasks), options.every)
+    return tasks if options.load is None else sampling.at_load(tasks, fleet, options.load)
+
+
+def _queue(options: ReplayOptions) -> SetQueue:
+    """How the queue is to be served; what is left out stays."""
+    return SetQueue(
+        order=int(options.order.message) if options.order else LEAVE,
+        backfill=int(options.backfill.message) if options.backfill else LEAVE,
+        preemption=int(options.preemption.message) if options.preemption else LEAVE,
+    )
+
+
+def _sample(
+    trace: str, options: ReplayOptions, tasks: list[Task], fleet: list[NodeSpec]
+) -> dict[str, Any]:
+    """What of the trace is replayed, on what."""
+    return {
+        "trace": Path(trace).name,
+        "trace_rows": len(tasks),
+        "tasks": sum(task.count for task in tasks),
+        "every": options.every,
+        "nodes": len(fleet),
+        "nodes_every": options.nodes_every,
+        "load_percent": round(100 * sampling.load_of(tasks, fleet), 1),
+    }
+
+
+def _embedded(
+    fleet: list[NodeSpec], workload: Workload, options: ReplayOptions, patience: Patience
+) -> dict[str, Any]:
+    # Imported where it is wanted: with numpy and the core it takes longer than all other commands together.
+    from raftalloc.replay.embedded import EmbeddedReplay
+
+    fate = (options.on_preempt or VictimsFate.ASK).value
+    run = EmbeddedReplay(
+        fleet,
+        workload,
+        queue=_queue(options),
+        keep_blocks=options.verify,
+        on_preempt=cast("OnPreempt", fate),
+    )
+
+    def progress(submitted: int, at_ms: int) -> None:
+        note = f"at {output.span(at_ms)} of the trace"
+        patience.show("replaying", submitted, workload.members, note)
+
+    finished = run.run(progress, lambda: patience.stopped)
+    return report_of(run.tally, run.facts(policy=str(options.policy), finished=finished))
+
+
+def _against_group(
+    connection: Connection,
+    fleet: list[NodeSpec],
+    workload: Workload,
+    options: ReplayOptions,
+    patience: Patience,
+) -> tuple[dict[str, Any], RaftallocError | None]:
+    """The report of what was done, and what ended it, if something did."""
+
+    async def replaying() -> tuple[dict[str, Any], RaftallocError | None]:
+        stop = asyncio.Event()
+        loop = asyncio.get_running_loop()
+        patience.on_stop = lambda: loop.call_soon_threadsafe(stop.set)
+        timeout = max(connection.timeout, CALL_SECONDS_MIN)
+        tls = tls_of_client(connection.endpoints)
+        async with GroupConnection(connection.endpoints, tls=tls, timeout=timeout) as group:
+            speed = options.speed or fitting_speed(workload)
+            run = GroupReplay(group, fleet, workload, speed=speed, keep=options.keep)
+            finished, failure = False, None
+            try:
+                finished = await run.run(patience.show, stop)
+            except RaftallocError as error:
+                if isinstance(error, InvalidRequest) and not run.began:
+                    raise  # there is nothing to report
+                failure = error
+            facts = run.facts(policy=str(options.policy), finished=finished)
+            return report_of(run.audit.tally, facts), failure
+
+    return asyncio.run(replaying())
+
+
+def _show(connection: Connection, report: dict[str, Any], failure: RaftallocError | None) -> None:
+    """Print the report, and exit with what it comes to."""
+    if failure is not None:
+        report["error"] = output.error_record(failure)
+    if connection.as_json:
+        output.show_json(report)
+    else:
+        draw_report(report)
+        if failure is not None:
+            output.show_error(failure, as_json=False)
+    _show_left(report.get("nodes_left", {}), failure)
+    if failure is not None:
+        raise typer.Exit(int(output.exit_of(failure)))
+    if report["interrupted"]:
+        raise typer.Exit(int(Exit.INTERRUPTED))
+    if report["lost"] or report.get("duplicated") or report.get("violations"):
+        raise typer.Exit(int(Exit.NO))
+
+
+def _show_left(commands: dict[str, str], failure: RaftallocError | None) -> None:
+    """Say on stderr which nodes of the replay are still in the group, and how to remove them."""
+    if not commands:
+        return
+    nodes = output.counted(len(commands), "node")
+    why = "cordoned, with what others have there" if failure is None else "nothing was taken back"
+    output.say(f"{nodes} of the replay stayed: {why}. Later:", error=True)
+    for command in list(commands.values())[:LEFT_SHOWN]:
+        output.say(f"  {command}", error=True)
+    if len(commands) > LEFT_SHOWN:
+        output.say("", note=f"the first {LEFT_SHOWN}; --json reports all", error=True)
+
+
+_BLOCKS: Final = " ▁▂▃▄▅▆▇█"
+_COLUMNS: Final = 48
+
+
+def draw_report(report: Mapping[str, Any]) -> None:
+    """Print it on stdout."""
+    console = output.console()
+    console.print(output.table("replay", ("", ""), _figures(report)), "")
+    waits = [
+        (priority, *(_seconds(wait[name]) for name in ("p50", "p90", "p99")))
+        for priority, wait in report["waits_s"].items()
+    ]
+    console.print(output.table("waits", ("priority", "p50#", "p90#", "p99#"), waits), "")
+    course = report["utilisation_over_time"]["kinds"]
+    kinds = [
+        (kind, f"{mean:.1%}", f"{report['utilisation_peak'][kind]:.1%}", drawn_line(course[kind]))
+        for kind, mean in report["utilisation"].items()
+    ]
+    console.print(
+        output.table("utilisation", ("kind", "mean#", "peak#", "over time, of its peak"), kinds)
+    )
+
+
+def _figures(report: Mapping[str, Any]) -> list[tuple[str, str]]:
+    rows = [
+        ("mode", f"{report['mode']}, {report['policy']}" + (", gangs" * report["gangs"])),
+        ("submitted", f"{report['submitted']:,} tasks in {report['rows']:,} rows"),
+        ("placed", f"{report['placed']:,}"),
+        ("rejected", _by_reason(report["rejected"])),
+        ("skipped", _by_reason(report["skipped"])),
+        ("still waiting", f"{report['waiting']:,}"),
+        ("preempted", f"{report['preempted']:,}"),
+        ("lost", f"{report['lost']:,}"),
+        ("replayed", _seconds(report["trace_s"]) + f" in {_seconds(report['wall_s'])}"),
+        ("allocations/s", f"{report['allocations_per_s']:,.0f}"),
+    ]
+    if report.get("wasted_ms"):
+        rows.append(("wasted minutes", by_kind(wasted_minutes(report))))
+    if report["gpu_allocated_percent"] is not None:
+        rows.append(("GPUs allocated", f"{report['gpu_allocated_percent']:.2f} % at most at once"))
+    if report["mode"] == "group":
+        rows.append(("speed", f"{report['speed']:,.1f}, behind by {report['behind_s']} s at most"))
+        rows.append(("failovers", f"{report['failovers']:,}, {report['retries']:,} retries"))
+    if "violations" in report:
+        rows.append(("violations", "; ".join(report["violations"]) or "none"))
+    if report["interrupted"]:
+        rows.append(("interrupted", "this is what was done until then"))
+    return rows
+
+
+def by_kind(minutes: Mapping[str, float]) -> str:
+    """Units x minutes of each kind."""
+    return ", ".join(f"{kind} {spent:,.0f}" for kind, spent in minutes.items())
+
+
+def _by_reason(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{count:,} {reason}" for reason, count in counts.items()) or "none"
+
+
+def _seconds(seconds: float) -> str:
+    return span(round(seconds * 1000)) if seconds else "0s"
+
+
+def drawn_line(shares: Sequence[float]) -> str:
+    """At most _COLUMNS blocks, each the mean of the steps it stands for; a full one is the highest of them."""
+    if not shares:
+        return ""
+    width = min(_COLUMNS, len(shares))
+    cuts = [len(shares) * column // width for column in range(width + 1)]
+    means = [sum(shares[first:end]) / (end - first) for first, end in pairwise(cuts)]
+    top = max(means)
+    return "".join(_BLOCKS[round(8 * mean / top)] for mean in means) if top > 0 else ""
+
+
+def run_table(
+    connection: Connection,
+    fleet: list[NodeSpec],
+    tasks: list[Task],
+    base: Variant,
+    *,
+    gangs: bool,
+    sample: Mapping[str, Any],
+) -> None:
+    """Run the base and what differs from it in one thing, and print a row for each. Ctrl-C: of those that are done."""
+    from raftalloc.replay.comparison import row_of, variants
+    from raftalloc.replay.embedded import EmbeddedReplay
+    from raftalloc.replay.report import report_of
+    from raftalloc.replay.workload import make_workload
+
+    rows: list[dict[str, Any]] = []
+    many = list(variants(len({task.priority for task in tasks}), base=base))
+    with Patience() as patience:
+        for number, variant in enumerate(many, 1):
+            workload = make_workload(tasks, policy=variant.policy, gangs=gangs)
+            run = EmbeddedReplay(fleet, workload, queue=variant.queue())
+            note = f"{number} of {len(many)}: {', '.join(variant.settings().values())}"
+            total = workload.members
+
+            def progress(submitted: int, _at_ms: int, total: int = total, note: str = note) -> None:
+                patience.show("replaying", submitted, total, note)
+
+            if not run.run(progress, lambda: patience.stopped):
+                break
+            facts = run.facts(policy=variant.settings()["policy"], finished=True)
+            rows.append(row_of(variant, report_of(run.tally, facts)))
+    report = {**sample, "rows": rows, "interrupted": len(rows) < len(many)}
+    if connection.as_json:
+        output.show_json(report)
+    else:
+        _draw(report)
+    if report["interrupted"]:
+        raise typer.Exit(int(Exit.INTERRUPTED))
+
+
+def base_of(policy: int, queue: SetQueue) -> Variant:
+    """What the first row of the table is; what is not given is as in a new group."""
+    from raftalloc.core.model.commands import LEAVE
+    from raftalloc.replay.comparison import Variant
+
+    usual = Variant(policy)
+    return Variant(
+        policy,
+        queue.order if queue.order != LEAVE else usual.order,
+        queue.backfill if queue.backfill != LEAVE else usual.backfill,
+        queue.preemption if queue.preemption != LEAVE else usual.preemption,
+    )
+
+
+def _draw(report: Mapping[str, Any]) -> None:
+    from raftalloc.replay.comparison import changed
+
+    rows = report["rows"]
+    if not rows:
+        return
+    priorities = list(dict.fromkeys(name for row in rows for name in row["waits_s"]))
+    kinds = list(rows[0]["utilisation"])
+    columns = (
+        "SETTINGS",
+        *(f"{name} p50/p90/p99#" for name in priorities),
+        *(f"{kind}#" for kind in kinds),
+        "PREEMPTED/GRANT#",
+        "WASTED MINUTES#",
+        "WAITING#",
+    )
+    shown = [
+        (
+            changed(row, rows[0]) if number else changed(row, row),
+            *(_waits(row["waits_s"].get(name)) for name in priorities),
+            *(f"{row['utilisation'][kind]:.1%}" for kind in kinds),
+            f"{row['preempted_per_grant']:.4f}" if row["preempted"] else "-",
+            by_kind(row["wasted_minutes"]) or "-",
+            f"{row['waiting']:,}",
+        )
+        for number, row in enumerate(rows)
+    ]
+    said = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in report.items()
+                     if name not in ("rows", "interrupted"))  # fmt: skip
+    output.console().print(output.table(said, columns, shown))
+
+
+def _waits(waits: Mapping[str, float] | None) -> str:
+    if waits is None:
+        return "-"
+    return " / ".join(
+        output.span(round(waits[name] * 1000)) if waits[name] else "0s"
+        for name in ("p50", "p90", "p99")
+    )
+
+
+POLICIES = (FIRST_FIT, BEST_FIT, BALANCED, FGD, LEAST_WASTE)
+
+
+def run_protocol(
+    connection: Connection, fleet: list[NodeSpec], tasks: Sequence[Task], *, seeds: int
+) -> None:
+    """Run each policy with seeds 1..n, and print the table."""
+    from raftalloc.replay.protocol import PUBLISHED, packing, row_of
+
+    rows: list[dict[str, Any]] = []
+    with Patience() as patience:
+        for policy in POLICIES:
+            runs = []
+            for seed in range(1, seeds + 1):
+                if patience.stopped:
+                    raise typer.Exit(int(Exit.INTERRUPTED))
+                note = f"{POLICY_NAMES[policy]}, seed {seed}"
+
+                def progress(done: int, total: int, note: str = note) -> None:
+                    patience.show("packing", done, total, note)
+
+                runs.append(packing(fleet, tasks, policy, seed, progress=progress))
+            rows.append(row_of(runs))
+    published: list[dict[str, Any]] = [
+        {"policy": name, "percent": percent} for name, percent in PUBLISHED
+    ]
+    report: dict[str, Any] = {
+        "protocol": "fgd",
+        "ties": "registration order, permuted once per seed",
+        "published": published,
+        "policies": rows,
+    }
+    if connection.as_json:
+        output.show_json(report)
+        return
+    shown = [("published", name, f"{percent:.2f}", "", "") for name, percent in PUBLISHED]
+    shown += [
+        (
+            "here",
+            str(row["policy"]),
+            f"{row['percent']:.2f}",
+            f"{row['least']:.2f}",
+            f"{row['most']:.2f}",
+        )
+        for row in rows
+    ]
+    title = f"GPUs allocated, percent; {seeds} seeds"
+    columns = ("", "policy", "mean#", "least#", "most#")
+    output.console().print(output.table(title, columns, shown))

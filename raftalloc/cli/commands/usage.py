@@ -1,0 +1,292 @@
+"""`raftalloc usage`: what is used of the fleet, or of a quota with all that stands below it.
+
+`raftalloc usage report`: who had which part of the fleet, for how long, and what it costs.
+"""
+
+from __future__ import annotations
+
+import csv
+import sys
+import tomllib
+from decimal import Decimal
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import typer
+from typer.core import TyperGroup
+
+from raftalloc.api.v1 import quotas_pb2, usage_pb2
+from raftalloc.cli import arguments, output
+from raftalloc.cli.at_option import Moment
+from raftalloc.cli.commands.quota import tables
+from raftalloc.cli.connection import Connection, connected, group_now_ms
+from raftalloc.client.model.usage import UsageReport, rate_messages, report_message
+from raftalloc.core.model.quantities import text_of, unit_of
+from raftalloc.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from fractions import Fraction
+
+    from rich.table import Table
+
+    from raftalloc.api.v1 import ledger_pb2
+
+TIMEOUT_SECONDS: Final = 90.0
+"""A reader goes over the log for up to a minute."""
+NOBODY: Final = "-"
+CSV_COLUMNS: Final = ("group", "account", "kind", "node_class", "unit_ms", "hours", "unit")
+
+
+class By(StrEnum):
+    """What a report tells apart."""
+
+    TEAM = "team"
+    AGENT_TYPE = "agent_type"
+    AGENT = "agent"
+    WORKFLOW = "workflow"
+    NODE = "node"
+    KIND = "kind"
+    CAUSE = "cause"
+
+
+class Billing(StrEnum):
+    """How one allocation is billed."""
+
+    SUM = "sum"
+    MAX = "max"
+    MAX_GPU = "max_gpu"
+
+
+@connected
+def report(
+    connection: Connection,
+    by: Annotated[By, typer.Option(help="What is told apart.")] = By.TEAM,
+    since: Annotated[
+        str, typer.Option(metavar="TIME", help="So long ago, or 2026-12-01T09:00:00Z.")
+    ] = "24h",
+    until: Annotated[str, typer.Option(metavar="TIME", help="Likewise; now if left out.")] = "",
+    level: Annotated[
+        int, typer.Option(min=0, max=32, help="Of the quotas called teams; 1: directly below root.")
+    ] = 1,
+    rates: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="What an hour costs, as TOML (docs/quotas.md)."),
+    ] = None,
+    billing: Annotated[
+        Billing, typer.Option(help="All kinds of an allocation, or its dearest.")
+    ] = Billing.SUM,
+    as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV on stdout.")] = False,
+) -> None:
+    """Show who had which part of the fleet, to the last unit: used, reserved, idle, out of service."""
+    if as_csv and connection.as_json:
+        raise InvalidRequest("csv", "is given beside --json", "give one of them")
+    now_ms = connection.ask(group_now_ms)
+    request = report_message(
+        by.value,
+        arguments.past(since, field="since", now_ms=now_ms),
+        arguments.past(until, field="until", now_ms=now_ms) if until not in ("", "now") else None,
+        level=level,
+        billing=billing.value,
+    )
+    if rates is not None:
+        request.rates.extend(read_rates(rates))
+    answer = connection.ask(lambda client: client.usage.report(request, timeout=TIMEOUT_SECONDS))
+    if as_csv:
+        _write_csv(UsageReport.of(by.value, answer))
+    else:
+        connection.show(answer, lambda: _draw(UsageReport.of(by.value, answer)))
+
+
+def read_rates(path: Path) -> list[ledger_pb2.Rate]:
+    """The rates in a file. Raises InvalidRequest that names the key."""
+    try:
+        given: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"), parse_float=Decimal)
+    except OSError as error:
+        problem = f"{path} cannot be read: {error.strerror}"
+        raise InvalidRequest("rates", problem, "name a file") from error
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise InvalidRequest(
+            "rates", f"{path} is no TOML: {error}", "see docs/quotas.md"
+        ) from error
+    if not isinstance(given.get("rates"), dict) or len(given) > 1:
+        raise InvalidRequest("rates", f"{path} has no [rates], or more", "write [rates] alone")
+    return rate_messages(given["rates"])
+
+
+def _draw(report: UsageReport) -> None:
+    """One line for each group, account and kind, each with its share of the capacity; then the costs."""
+    rows = [
+        (
+            line.group or NOBODY,
+            line.account,
+            line.kind,
+            line.node_class or NOBODY,
+            _hours(line.hours),
+            line.unit,
+            _percent(line.hours, report.capacity[line.kind]),
+        )
+        for line in report.lines
+    ]
+    columns = (report.by.upper(), "ACCOUNT", "KIND", "CLASS", "HOURS#", "UNIT", "OF CAPACITY#")
+    output.console().print(output.table("", columns, rows))
+    if report.costs:
+        costs = [
+            (group or NOBODY, account, f"{cost:f}")
+            for (group, account), cost in report.costs.items()
+        ]
+        output.console().print(output.table("", (report.by.upper(), "ACCOUNT", "COST#"), costs))
+    for kind, hours in report.overdrawn.items():
+        output.say(f"{kind}: {_hours(hours)} of this was used beyond a capacity that was lowered")
+    output.say("debits equal credits equal capacity x time", note=f"up to index {report.index}")
+
+
+def _write_csv(report: UsageReport) -> None:
+    """A header, the lines, then a line for each cost: kind `cost`, its amount under `hours`."""
+    writer = csv.writer(sys.stdout, lineterminator="\n")
+    writer.writerow(CSV_COLUMNS)
+    for line in report.lines:
+        writer.writerow(
+            (
+                _cell(line.group),
+                line.account,
+                line.kind,
+                _cell(line.node_class),
+                line.unit_ms,
+                _hours(line.hours),
+                line.unit,
+            )
+        )
+    for (group, account), cost in report.costs.items():
+        writer.writerow((_cell(group), account, "cost", "", "", f"{cost:f}", ""))
+
+
+def _cell(text: str) -> str:
+    """A name as a spreadsheet may have it: one that begins like a formula is not to become one."""
+    return f"'{text}" if text.startswith(("=", "+", "-", "@", "\t")) else text
+
+
+def _hours(hours: Fraction) -> str:
+    """Six decimals, rounded half up."""
+    millionths = (2 * hours.numerator * 1_000_000 + hours.denominator) // (2 * hours.denominator)
+    return f"{millionths // 1_000_000}.{millionths % 1_000_000:06d}".rstrip("0").rstrip(".")
+
+
+def _percent(part: Fraction, whole: Fraction) -> str:
+    return f"{float(100 * part / whole):.2f} %" if whole else "-"
+
+
+class UsageGroup(TyperGroup):
+    """`usage report` is a verb of its own; whatever else stands there is the name of a quota: `usage of` it."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Put the verb in front where it is left out."""
+        verb = args[0] if args else ""
+        if verb not in self.commands and verb not in ctx.help_option_names:
+            args = ["of", *args]
+        return super().parse_args(ctx, args)
+
+
+app = typer.Typer(
+    cls=UsageGroup, help="What is used, of the fleet or of a quota: `usage`, `usage QUOTA`."
+)
+app.command("report")(report)
+
+
+@app.command("of")
+@connected
+def usage(
+    connection: Connection,
+    moment: Moment,
+    quota: Annotated[
+        str, typer.Argument(metavar="QUOTA", help="A quota; the whole fleet if left out.")
+    ] = "",
+    agents: Annotated[
+        bool, typer.Option("--agents", help="Also what each agent holds of a quota.")
+    ] = False,
+) -> None:
+    """Show what of the fleet is used; or of a quota, with all that stands below it. `of` may be left out."""
+    at_index, at_time_ms = moment.resolved(connection)
+    if not quota:
+        if agents:
+            raise InvalidRequest("agents", "are those of a quota", "name one, such as root")
+        fleet = usage_pb2.UtilizationRequest(at_index=at_index, at_time_ms=at_time_ms)
+        return show_usage(connection, fleet)
+    request = quotas_pb2.ListQuotasRequest(
+        with_implicit=True,
+        at_index=at_index,
+        at_time_ms=at_time_ms,
+        under=quota,
+        with_agents=agents,
+        with_entitlements=True,
+    )
+    return show_quota_usage(connection, request)
+
+
+def show_quota_usage(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> None:
+    """Print the tree from a quota down."""
+    answer = connection.ask(lambda client: client.quotas.list_quotas(request))
+
+    def draw() -> None:
+        output.console().print(tables.table(answer.quotas, answer.agents))
+        tables.show(answer.quotas)
+        if answer.agents_left_out:
+            output.say(f"{answer.agents_left_out} more agents hold something")
+
+    connection.show(answer, draw)
+
+
+def show_usage(connection: Connection, request: usage_pb2.UtilizationRequest) -> None:
+    """Print the fleet's figures."""
+    answer = connection.ask(lambda client: client.usage.utilization(request))
+
+    def draw() -> None:
+        output.console().print(usage_table(answer))
+        output.say(summary(answer))
+
+    connection.show(answer, draw)
+
+
+def usage_table(answer: usage_pb2.UtilizationResponse) -> Table:
+    """One kind a row, with a bar."""
+    measured = any(kind.measured_capacity for kind in answer.kinds)
+    rows = [
+        (
+            kind.kind,
+            bar(kind.used, kind.reserved, kind.capacity),
+            f"{100 * kind.used / kind.capacity:.1f} %" if kind.capacity else "-",
+            text_of(kind.kind, kind.used),
+            text_of(kind.kind, kind.reserved),
+            text_of(kind.kind, kind.available),
+            text_of(kind.kind, kind.capacity),
+            unit_of(kind.kind),
+            *((_measured(kind),) if measured else ()),
+        )
+        for kind in answer.kinds
+    ]
+    columns = ("KIND", "", "SHARE#", "USED#", "RESERVED#", "AVAILABLE#", "CAPACITY#", "UNIT")
+    return output.table("", (*columns, "MEASURED#") if measured else columns, rows)
+
+
+def _measured(kind: usage_pb2.KindUtilization) -> str:
+    """How much is in use, whoever uses it, of the nodes that say so."""
+    if not kind.measured_capacity:
+        return "-"
+    return f"{100 * kind.measured / kind.measured_capacity:.1f} %"
+
+
+def bar(used: int, reserved: int, capacity: int, width: int = 24) -> str:
+    """`████▒▒····`: used, reserved, the rest. Anything above nothing shows."""
+    if capacity <= 0:
+        return ""
+    filled = min(width, -(-used * width // capacity))
+    held = min(width - filled, -(-reserved * width // capacity))
+    return "█" * filled + "▒" * held + "·" * (width - filled - held)
+
+
+def summary(answer: usage_pb2.UtilizationResponse) -> str:
+    """The counts beside the kinds."""
+    return (
+        f"{answer.active_allocations} live, {answer.waiting_requests} waiting,"
+        f" {answer.nodes_ready} of {answer.nodes_total} nodes ready, {answer.providers_total} providers"
+    )

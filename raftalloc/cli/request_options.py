@@ -1,0 +1,272 @@
+"""The options that describe a request: `submit` makes it, `explain` asks what would become of it.
+
+`--term`: what a request asks of its place, one word each: `spread:zone:app=web` -> the message.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.cli import arguments
+from raftalloc.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+_PANEL = "The request"
+DEFAULT_AGENT = "cli"
+ON_PREEMPT_UNSPECIFIED = allocator_pb2.AllocateRequest.ON_PREEMPT_UNSPECIFIED
+
+
+class OnPreempt(StrEnum):
+    """What becomes of an allocation that is preempted."""
+
+    END = "end"
+    REQUEUE = "requeue"
+
+    @property
+    def message(self) -> allocator_pb2.AllocateRequest.OnPreempt.ValueType:
+        """As the API has it; left out where it is what it is anyway."""
+        requeue = allocator_pb2.AllocateRequest.ON_PREEMPT_REQUEUE
+        return requeue if self is OnPreempt.REQUEUE else ON_PREEMPT_UNSPECIFIED
+
+
+@dataclass(frozen=True, slots=True)
+class RequestOptions:
+    """As typed."""
+
+    agent: Annotated[
+        str, typer.Option("--agent", "-a", help="Who asks.", rich_help_panel=_PANEL)
+    ] = DEFAULT_AGENT
+    agent_type: Annotated[
+        str,
+        typer.Option(
+            "--type",
+            help="The quota it is charged to; left out: the agent's name without its number.",
+            rich_help_panel=_PANEL,
+        ),
+    ] = ""
+    workflow: Annotated[
+        str, typer.Option("--workflow", "-w", help="What it belongs to.", rich_help_panel=_PANEL)
+    ] = ""
+    priority: Annotated[
+        arguments.Priority,
+        typer.Option(
+            "--priority", "-p", case_sensitive=False, help="How urgent.", rich_help_panel=_PANEL
+        ),
+    ] = arguments.Priority.MEDIUM
+    gpu_model: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="MODEL", help="An accepted GPU model; repeatable.", rich_help_panel=_PANEL
+        ),
+    ] = None
+    constraint: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--constraint",
+            "-c",
+            metavar="KEY=A,B",
+            help="On node attributes: zone=a,b zone!=c generation>3 nvme; all must hold.",
+            rich_help_panel=_PANEL,
+        ),
+    ] = None
+    count: Annotated[
+        int, typer.Option(min=1, help="So many equal allocations.", rich_help_panel=_PANEL)
+    ] = 1
+    gang: Annotated[
+        bool, typer.Option("--gang", help="All of them or none.", rich_help_panel=_PANEL)
+    ] = False
+    duration: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION", help="Longest run time; it ends then.", rich_help_panel=_PANEL
+        ),
+    ] = None
+    lease: Annotated[
+        str | None,
+        typer.Option(metavar="DURATION", help="Must be renewed within it.", rich_help_panel=_PANEL),
+    ] = None
+    wait: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DURATION",
+            help="May wait so long; left out: granted or refused now.",
+            rich_help_panel=_PANEL,
+        ),
+    ] = None
+    policy: Annotated[
+        arguments.Policy | None,
+        typer.Option(
+            case_sensitive=False,
+            help="How a node is chosen; left out: as the group is configured.",
+            rich_help_panel=_PANEL,
+        ),
+    ] = None
+    reservation: Annotated[
+        int,
+        typer.Option(
+            metavar="ID",
+            show_default=False,
+            help="Draw from this reservation.",
+            rich_help_panel=_PANEL,
+        ),
+    ] = 0
+    non_preemptible: Annotated[
+        bool,
+        typer.Option(
+            "--non-preemptible",
+            help="Never ended to make room for a higher priority.",
+            rich_help_panel=_PANEL,
+        ),
+    ] = False
+    on_preempt: Annotated[
+        OnPreempt,
+        typer.Option(help="If it is preempted: end, or wait again.", rich_help_panel=_PANEL),
+    ] = OnPreempt.END
+    pool: Annotated[str, typer.Option(help="Only nodes of this pool.", rich_help_panel=_PANEL)] = ""
+    term: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="TERM",
+            help="label:app=web, tolerate:gpu=yes, spread:zone:app=web, near:rack:app=db, away:rack:app=db, "
+            "else:gpu=2;T4, scorer:fgd=2, min:3, layout:pack:zone; repeatable (docs/policies.md).",
+            rich_help_panel=_PANEL,
+        ),
+    ] = None
+
+
+def request_of(resources: list[str], options: RequestOptions) -> allocator_pb2.AllocateRequest:
+    """What was typed -> what is asked. Raises InvalidRequest."""
+    if options.gang and options.count == 1:
+        raise InvalidRequest("gang", "is for several members", "give --count too")
+    return allocator_pb2.AllocateRequest(
+        agent_id=options.agent,
+        agent_type=options.agent_type,
+        workflow_id=options.workflow,
+        priority=options.priority.message,
+        resources=arguments.resources(resources),
+        gpu_models=options.gpu_model or [],
+        constraints=arguments.constraints(options.constraint or []),
+        count=options.count,
+        gang=options.gang,
+        duration_ms=arguments.duration(options.duration, field="duration"),
+        lease_ttl_ms=arguments.duration(options.lease, field="lease"),
+        wait_ms=arguments.duration(options.wait, field="wait"),
+        policy=options.policy.message if options.policy else types_pb2.POLICY_UNSPECIFIED,
+        reservation_id=options.reservation,
+        non_preemptible=options.non_preemptible,
+        on_preempt=options.on_preempt.message,
+        terms=terms_of(options.pool, options.term or []),
+    )
+
+
+_WRITE: Final = (
+    "write label:app=web  tolerate:key=a,b  spread:zone:app=web  near:rack:app=db  away:rack:app=db  "
+    "else:gpu=2,cpu=4;T4|P100  scorer:fgd=2  min:3  layout:pack:zone  budget:TOKEN; "
+    "soft-spread, soft-near, soft-away too"
+)
+
+
+def terms_of(pool: str, words: Sequence[str]) -> types_pb2.Terms | None:
+    """Nothing typed: None. Raises InvalidRequest."""
+    if not pool and not words:
+        return None
+    terms = types_pb2.Terms(pool=pool)
+    for row, word in enumerate(words):
+        sort, _, text = word.partition(":")
+        soft = sort.startswith("soft-")
+        add = _SORTS.get(sort.removeprefix("soft-"))
+        if add is None or not text or (soft and add not in (_spread, _near, _away)):
+            raise InvalidRequest(f"term[{row}]", f"{word!r} is no term", _WRITE)
+        add(terms, text, f"term[{row}]", soft)
+    return terms
+
+
+def _pair(text: str, field: str) -> tuple[str, str]:
+    key, sign, value = text.partition("=")
+    if not (key and sign):
+        raise InvalidRequest(field, f"{text!r} is no key=value", _WRITE)
+    return key, value
+
+
+def _number(text: str, field: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 10):
+        raise InvalidRequest(field, f"{text!r} is no whole number", _WRITE)
+    return int(text)
+
+
+def _budget(terms: types_pb2.Terms, text: str, _field: str, _soft: bool) -> None:
+    terms.budget_token = text
+
+
+def _label(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
+    key, value = _pair(text, field)
+    terms.labels[key] = value
+
+
+def _tolerate(terms: types_pb2.Terms, text: str, _field: str, _soft: bool) -> None:
+    key, sign, values = text.partition("=")
+    terms.tolerations.add(key="" if key == "*" else key, values=values.split(",") if sign else [])
+
+
+def _spread(terms: types_pb2.Terms, text: str, field: str, soft: bool) -> None:
+    key, _, label = text.partition(":")
+    label, _, skew = label.partition(":")
+    name, value = _pair(label, field)
+    most = _number(skew, field) if skew else 1
+    terms.spread.add(key=key, label_key=name, label_value=value, max_skew=most, soft=soft)
+
+
+def _near(terms: types_pb2.Terms, text: str, field: str, soft: bool) -> None:
+    key, _, label = text.partition(":")
+    name, value = _pair(label, field)
+    terms.affinity.add(key=key, label_key=name, label_value=value, soft=soft)
+
+
+def _away(terms: types_pb2.Terms, text: str, field: str, soft: bool) -> None:
+    _near(terms, text, field, soft)
+    terms.affinity[-1].anti = True
+
+
+def _else(terms: types_pb2.Terms, text: str, _field: str, _soft: bool) -> None:
+    amounts, _, models = text.partition(";")
+    resources = arguments.resources(amounts.split(","))
+    terms.alternatives.add(resources=resources, gpu_models=models.split("|") if models else [])
+
+
+def _scorer(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
+    name, weight = _pair(text, field)
+    terms.scorers[name] = _number(weight, field)
+
+
+def _min(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
+    terms.gang_min = _number(text, field)
+
+
+def _layout(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
+    layout, _, key = text.partition(":")
+    name = f"GANG_LAYOUT_{layout.upper()}"
+    known = [value.name for value in types_pb2.Terms.GangLayout.DESCRIPTOR.values]
+    if name not in known:
+        raise InvalidRequest(field, f"{layout!r} is no layout", _WRITE)
+    terms.gang_layout, terms.gang_key = types_pb2.Terms.GangLayout.Value(name), key
+
+
+_SORTS: Final[dict[str, Callable[[types_pb2.Terms, str, str, bool], None]]] = {
+    "label": _label,
+    "tolerate": _tolerate,
+    "spread": _spread,
+    "near": _near,
+    "away": _away,
+    "else": _else,
+    "scorer": _scorer,
+    "min": _min,
+    "layout": _layout,
+    "budget": _budget,
+}
