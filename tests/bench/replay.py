@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.model.commands import BEST_FIT, COUNT_MAX
-from raftalloc.replay.embedded import EmbeddedReplay
-from raftalloc.replay.fleet import read_fleet
+from raftalloc.replay.offline.runner import EmbeddedReplay
 from raftalloc.replay.report import report_of
-from raftalloc.replay.trace import read_trace
-from raftalloc.replay.workload import make_workload
+from raftalloc.replay.traces.fleet import read_fleet
+from raftalloc.replay.traces.tasks import read_trace
+from raftalloc.replay.traces.workload import make_workload
 from tests.bench.kernel import made
 from tests.bench.registry import Bench, Context
 from tests.bench.scale import Load

@@ -7,7 +7,7 @@ from typing import Any
 from raftalloc.analytics.tally import Tally
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import Granted, Happened, NodeRegistered, Refused
-from raftalloc.replay.picture import draw
+from raftalloc.replay.chart import draw
 from raftalloc.replay.report import Facts, report_of
 
 NAMES = [

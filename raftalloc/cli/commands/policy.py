@@ -17,7 +17,7 @@ from raftalloc.core.model.commands import LEAVE, SetQueue
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftalloc.replay.evaluation import Change
+    from raftalloc.replay.counterfactual.runner import Change
 
 app = typer.Typer(no_args_is_help=True, help="How else the log could have gone.")
 
@@ -55,7 +55,7 @@ def evaluate(
     Without another policy the log is decided again as it was, and must come out the same to the last byte.
     """
     # Imported where it is wanted: with numpy and the core it takes longer than all other commands together.
-    from raftalloc.replay.evaluation import Change
+    from raftalloc.replay.counterfactual.runner import Change
 
     change = Change(
         policy=int(policy.message) if policy else 0,
@@ -87,8 +87,8 @@ async def evaluated(
     connection: Connection, change: Change, directory: str, since: str, patience: Patience
 ) -> dict[str, Any]:
     """The figures of both runs, of a replica's directory or of the group. Raises Compacted, InvalidRequest."""
-    from raftalloc.replay.evaluate import evaluate as compared
-    from raftalloc.replay.history import DirectoryHistory, GroupHistory
+    from raftalloc.replay.counterfactual.runner import evaluate as compared
+    from raftalloc.replay.counterfactual.source import DirectoryHistory, GroupHistory
 
     def progress(index: int, at_ms: int) -> None:
         patience.show("evaluating", index, index, output.moment(at_ms))

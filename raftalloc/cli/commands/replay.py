@@ -37,24 +37,25 @@ from raftalloc.core.model.commands import (
     SetQueue,
 )
 from raftalloc.errors import InvalidRequest, RaftallocError
-from raftalloc.replay import pacing, sampling
-from raftalloc.replay.comparison import wasted_minutes
-from raftalloc.replay.connection import Connection as GroupConnection
-from raftalloc.replay.fleet import read_fleet
-from raftalloc.replay.group import GroupReplay, fitting_speed
-from raftalloc.replay.picture import draw
+from raftalloc.replay.chart import draw
+from raftalloc.replay.live import pacing
+from raftalloc.replay.live.connection import Connection as GroupConnection
+from raftalloc.replay.live.runner import GroupReplay, fitting_speed
+from raftalloc.replay.offline.comparison import wasted_minutes
 from raftalloc.replay.report import report_of
-from raftalloc.replay.trace import read_trace
-from raftalloc.replay.workload import make_workload
+from raftalloc.replay.traces import sampling
+from raftalloc.replay.traces.fleet import read_fleet
+from raftalloc.replay.traces.tasks import read_trace
+from raftalloc.replay.traces.workload import make_workload
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from raftalloc.replay.comparison import Variant
-    from raftalloc.replay.fleet import NodeSpec
-    from raftalloc.replay.losses import OnPreempt
-    from raftalloc.replay.trace import Task
-    from raftalloc.replay.workload import Workload
+    from raftalloc.replay.offline.comparison import Variant
+    from raftalloc.replay.offline.runner import OnPreempt
+    from raftalloc.replay.traces.fleet import NodeSpec
+    from raftalloc.replay.traces.tasks import Task
+    from raftalloc.replay.traces.workload import Workload
 
 CALL_SECONDS_MIN: Final = 60.0
 """A replay goes on through elections and restarts: a call is given up after a minute, no sooner."""
@@ -264,7 +265,7 @@ def _embedded(
     fleet: list[NodeSpec], workload: Workload, options: ReplayOptions, patience: Patience
 ) -> dict[str, Any]:
     # Imported where it is wanted: with numpy and the core it takes longer than all other commands together.
-    from raftalloc.replay.embedded import EmbeddedReplay
+    from raftalloc.replay.offline.runner import EmbeddedReplay
 
     fate = (options.on_preempt or VictimsFate.ASK).value
     run = EmbeddedReplay(
@@ -430,10 +431,10 @@ def run_table(
     sample: Mapping[str, Any],
 ) -> None:
     """Run the base and what differs from it in one thing, and print a row for each. Ctrl-C: of those that are done."""
-    from raftalloc.replay.comparison import row_of, variants
-    from raftalloc.replay.embedded import EmbeddedReplay
+    from raftalloc.replay.offline.comparison import row_of, variants
+    from raftalloc.replay.offline.runner import EmbeddedReplay
     from raftalloc.replay.report import report_of
-    from raftalloc.replay.workload import make_workload
+    from raftalloc.replay.traces.workload import make_workload
 
     rows: list[dict[str, Any]] = []
     many = list(variants(len({task.priority for task in tasks}), base=base))
@@ -463,7 +464,7 @@ def run_table(
 def base_of(policy: int, queue: SetQueue) -> Variant:
     """What the first row of the table is; what is not given is as in a new group."""
     from raftalloc.core.model.commands import LEAVE
-    from raftalloc.replay.comparison import Variant
+    from raftalloc.replay.offline.comparison import Variant
 
     usual = Variant(policy)
     return Variant(
@@ -475,7 +476,7 @@ def base_of(policy: int, queue: SetQueue) -> Variant:
 
 
 def _draw(report: Mapping[str, Any]) -> None:
-    from raftalloc.replay.comparison import changed
+    from raftalloc.replay.offline.comparison import changed
 
     rows = report["rows"]
     if not rows:
@@ -522,7 +523,7 @@ def run_protocol(
     connection: Connection, fleet: list[NodeSpec], tasks: Sequence[Task], *, seeds: int
 ) -> None:
     """Run each policy with seeds 1..n, and print the table."""
-    from raftalloc.replay.protocol import PUBLISHED, packing, row_of
+    from raftalloc.replay.offline.fgd_benchmark import PUBLISHED, packing, row_of
 
     rows: list[dict[str, Any]] = []
     with Patience() as patience:

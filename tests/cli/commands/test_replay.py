@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 from raftalloc.cli.commands import replay as command
 from raftalloc.cli.commands.replay import drawn_line
 from raftalloc.core.model.commands import ORDERS
-from raftalloc.replay.embedded import EmbeddedReplay
+from raftalloc.replay.offline.runner import EmbeddedReplay
 
 app = typer.Typer(pretty_exceptions_enable=False)
 app.command()(command.replay)

@@ -117,8 +117,8 @@ def try_rule(
 ) -> None:
     """Decide the log's own arrivals again with a rule: when it would have fired, why, and what of it."""
     # Imported where it is wanted: with numpy and the core it takes longer than all other commands together.
-    from raftalloc.replay.evaluation import Change
-    from raftalloc.replay.trial import Trial
+    from raftalloc.replay.counterfactual.quota_trial import Trial
+    from raftalloc.replay.counterfactual.runner import Change
 
     change = Change(trial=Trial.of(quota, adjustment_of(name, rule, field="RULE")))
     if not directory:  # a log may be long: of a quota that is not there the group tells at once

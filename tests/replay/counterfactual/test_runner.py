@@ -39,10 +39,9 @@ from raftalloc.core.model.placement_spec import Terms
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.evaluate import evaluate
-from raftalloc.replay.evaluation import Change, OtherRun
-from raftalloc.replay.following import Following
-from raftalloc.replay.history import DirectoryHistory, GroupHistory, Start
+from raftalloc.replay.counterfactual.matching import Following
+from raftalloc.replay.counterfactual.runner import Change, OtherRun, evaluate
+from raftalloc.replay.counterfactual.source import DirectoryHistory, GroupHistory, Start
 from raftalloc.server.wiring import components
 from raftalloc.service.fsm.retention import Retention
 from raftalloc.storage.snapshots import Snapshots

@@ -31,8 +31,8 @@ from raftalloc.core.model.placement_spec import Typical
 from raftalloc.core.model.quantities import GPU
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.fleet import NodeSpec
-from raftalloc.replay.trace import Task
+from raftalloc.replay.traces.fleet import NodeSpec
+from raftalloc.replay.traces.tasks import Task
 
 PUBLISHED: Final = (
     ("Random", 87.47),

@@ -14,9 +14,8 @@ from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.client.batching.columns import pack, unpack
 from raftalloc.core.model import rejections
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
-from raftalloc.replay.connection import Connection
-from raftalloc.replay.fleet import NodeSpec
-from raftalloc.replay.together import Progress, each
+from raftalloc.replay.live.connection import Connection, Progress, each
+from raftalloc.replay.traces.fleet import NodeSpec
 
 WAITING: Final = allocator_pb2.ListRequest(state=types_pb2.Allocation.STATE_WAITING)
 LIVE: Final = allocator_pb2.ListRequest(state=types_pb2.Allocation.STATE_LIVE)

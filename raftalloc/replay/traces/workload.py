@@ -11,7 +11,7 @@ from typing import Final
 
 from raftalloc.core.model.commands import COUNT_MAX, Allocate
 from raftalloc.core.model.quantities import DURATION_MS_MAX
-from raftalloc.replay.trace import Task
+from raftalloc.replay.traces.tasks import Task
 
 NO_DEMAND: Final = "NO_DEMAND"
 """Skipped: the trace measured nothing that the task took."""

@@ -15,8 +15,8 @@ from operator import attrgetter
 from typing import Final, TypeVar
 
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.fleet import NodeSpec
-from raftalloc.replay.trace import Task
+from raftalloc.replay.traces.fleet import NodeSpec
+from raftalloc.replay.traces.tasks import Task
 
 FACTOR_ONE: Final = 1 << 30
 """Factors of time are integers in this unit, so that the same load gives the same times everywhere."""

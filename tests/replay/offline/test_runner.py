@@ -5,13 +5,13 @@ from pathlib import Path
 import pytest
 
 from raftalloc.core.model.commands import BEST_FIT, FIRST_FIT, LOW, WORST_FIT
-from raftalloc.replay.embedded import EmbeddedReplay
-from raftalloc.replay.fleet import NodeSpec, read_fleet
+from raftalloc.replay.offline.runner import EmbeddedReplay
 from raftalloc.replay.report import report_of
-from raftalloc.replay.trace import Task, read_trace
-from raftalloc.replay.workload import make_workload
+from raftalloc.replay.traces.fleet import NodeSpec, read_fleet
+from raftalloc.replay.traces.tasks import Task, read_trace
+from raftalloc.replay.traces.workload import make_workload
 
-TRACES = Path(__file__).resolve().parents[3] / "shared" / "traces"
+TRACES = Path(__file__).resolve().parents[4] / "shared" / "traces"
 ONE_CORE = [NodeSpec("n1", (("cpu", 1000), ("memory", 1024)))]
 
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.fleet import NodeSpec, read_fleet
+from raftalloc.replay.traces.fleet import NodeSpec, read_fleet
 
 HEADER = "node_id,cpu_milli,memory_mib,num_gpu,gpu_model"
 

@@ -10,15 +10,15 @@ import pytest
 from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2
 from raftalloc.core.model.commands import BEST_FIT, HIGH, LOW, MEDIUM
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
-from raftalloc.replay import group as group_module
-from raftalloc.replay.audit import Audit
-from raftalloc.replay.connection import Connection
-from raftalloc.replay.fleet import read_fleet
-from raftalloc.replay.group import GroupReplay, fitting_speed
-from raftalloc.replay.pacing import message_of
+from raftalloc.replay.live import runner as group_module
+from raftalloc.replay.live.connection import Connection
+from raftalloc.replay.live.pacing import message_of
+from raftalloc.replay.live.runner import GroupReplay, fitting_speed
+from raftalloc.replay.live.verify import Audit
 from raftalloc.replay.report import report_of
-from raftalloc.replay.trace import Task
-from raftalloc.replay.workload import Submission, make_workload
+from raftalloc.replay.traces.fleet import read_fleet
+from raftalloc.replay.traces.tasks import Task
+from raftalloc.replay.traces.workload import Submission, make_workload
 from raftalloc.server.embedded import open_embedded
 
 ALLOCATE = ("/raftalloc.api.v1.Allocator/Allocate", "/raftalloc.api.v1.Allocator/AllocateBatch")

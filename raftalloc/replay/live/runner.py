@@ -15,14 +15,13 @@ from typing import Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import Unavailable
-from raftalloc.replay.audit import Audit, vector_of
-from raftalloc.replay.belongings import Belongings
-from raftalloc.replay.connection import Connection
-from raftalloc.replay.fleet import NodeSpec
-from raftalloc.replay.pacing import Pacer, pause
+from raftalloc.replay.live.cleanup import Belongings
+from raftalloc.replay.live.connection import Connection, Progress, task_group
+from raftalloc.replay.live.pacing import Pacer, pause
+from raftalloc.replay.live.verify import Audit, vector_of
 from raftalloc.replay.report import Facts
-from raftalloc.replay.together import Progress, task_group
-from raftalloc.replay.workload import Workload
+from raftalloc.replay.traces.fleet import NodeSpec
+from raftalloc.replay.traces.workload import Workload
 
 FIT_S: Final = 600.0
 """Without a speed, the last submission comes after so long at the latest."""

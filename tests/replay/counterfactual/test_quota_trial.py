@@ -10,10 +10,9 @@ from raftalloc.client.model.adjustments import adjustment_of
 from raftalloc.core.model.commands import ApplyQuotas, SetQuota, Tick
 from raftalloc.core.model.quota_spec import ANY_VERSION, Allowance, QuotaNode
 from raftalloc.errors import Rejected
-from raftalloc.replay.evaluate import evaluate
-from raftalloc.replay.evaluation import Change
-from raftalloc.replay.trial import Trial
-from tests.replay.test_evaluate import START_MS, Lived, fleet, request
+from raftalloc.replay.counterfactual.quota_trial import Trial
+from raftalloc.replay.counterfactual.runner import Change, evaluate
+from tests.replay.counterfactual.test_runner import START_MS, Lived, fleet, request
 
 if TYPE_CHECKING:
     from tests.conftest import Run

@@ -19,7 +19,7 @@ from raftalloc.core.model.quantities import (
     scope_of,
 )
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.table import Row, reading
+from raftalloc.replay.traces.csv_reader import Row, reading
 
 REQUIRED: Final = ("node_id", "cpu_milli", "memory_mib")
 OPTIONAL: Final = ("num_gpu", "gpu_model")

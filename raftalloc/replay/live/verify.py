@@ -29,7 +29,7 @@ from raftalloc.core.model.events import (
     Withdrawn,
 )
 from raftalloc.core.model.quantities import Vector
-from raftalloc.replay.workload import Submission
+from raftalloc.replay.traces.workload import Submission
 
 TYPES: Final = {
     kind.__name__: kind

@@ -3,9 +3,9 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.fleet import NodeSpec
-from raftalloc.replay.sampling import at_load, every, in_time, load_of
-from tests.replay.test_embedded import task
+from raftalloc.replay.traces.fleet import NodeSpec
+from raftalloc.replay.traces.sampling import at_load, every, in_time, load_of
+from tests.replay.offline.test_runner import task
 
 TWO_CORES = [NodeSpec("n1", (("cpu", 1000),)), NodeSpec("n2", (("cpu", 1000),))]
 # 100 s from the first submission to the last, in which 50 core seconds are asked for; of the last one nothing counts.

@@ -4,13 +4,20 @@ A discrete-event loop: the next thing to happen is either the next submission or
 says is due (`next_due_ms`: ends of durations). Every step is an entry stamped with its time and
 takes the way it takes on a replica: encoded, decoded, applied, its events encoded, the chain
 extended. What the loop adds of its own is one pass of the tally over the events of each entry.
+
+What preemption costs: the work of victims, which begin again from nothing.
+
+A victim's agent asks anew in the moment in which it ends, for the whole duration, as the agents of the traces did; or
+the group puts it back into the queue, behind its preemptor; or nobody does. What it had held from its grant until then
+is WASTED, kind by kind.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from time import perf_counter
-from typing import Final
+from typing import Final, Literal
 
 from raftalloc.analytics.tally import Tally
 from raftalloc.core import invariants, machine
@@ -25,12 +32,66 @@ from raftalloc.core.model.commands import (
     SetQueue,
     Tick,
 )
+from raftalloc.core.model.events import PREEMPTED, Ended, Granted, Happened
+from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.state.root import State
-from raftalloc.replay.fleet import NodeSpec
-from raftalloc.replay.losses import ASK, Losses, OnPreempt
 from raftalloc.replay.report import Facts
-from raftalloc.replay.workload import WAIT_MS, Submission, Workload
+from raftalloc.replay.traces.fleet import NodeSpec
+from raftalloc.replay.traces.workload import WAIT_MS, Submission, Workload
+
+OnPreempt = Literal["ask", "requeue", "end"]
+ASK: Final = "ask"
+REQUEUE: Final = "requeue"
+END: Final = "end"
+
+
+class Losses:
+    """Fed with `add`, entry by entry. wasted_ms: kind -> amount x ms that victims had held."""
+
+    def __init__(self, submissions: Iterable[Submission], on_preempt: OnPreempt = ASK) -> None:
+        self.wasted_ms: Counter[str] = Counter()
+        self.restarts = 0
+        self._on_preempt = on_preempt
+        self._asked: dict[tuple[str, int, Vector], Allocate] = {}
+        self._live: dict[int, tuple[Allocate, int]] = {}
+        for one in submissions:
+            command = one.command
+            key = (command.workflow_id, command.priority, command.demand)
+            self._asked.setdefault(key, command)
+
+    def add(self, at_ms: int, happened: Sequence[Happened]) -> list[Allocate]:
+        """The events of one entry; answers what the victims among them ask for again."""
+        again: list[Allocate] = []
+        for one in happened:
+            event = one.event
+            if type(event) is Granted:
+                key = (event.workflow_id, event.priority, event.demand)
+                self._live[event.allocation_id] = (self._asked[key], at_ms)
+            elif type(event) is Ended:
+                command, since_ms = self._live.pop(event.allocation_id)
+                if event.reason == PREEMPTED:
+                    for kind, amount in command.demand:
+                        self.wasted_ms[kind] += amount * (at_ms - since_ms)
+                    again.append(_alone(command))
+        self.restarts += len(again) if self._on_preempt != END else 0
+        return again if self._on_preempt == ASK else []
+
+
+def _alone(command: Allocate) -> Allocate:
+    """One member of what was asked for, whatever became of the others."""
+    return Allocate(
+        agent_id=command.agent_id,
+        agent_type=command.agent_type,
+        workflow_id=command.workflow_id,
+        priority=command.priority,
+        demand=command.demand,
+        gpu_models=command.gpu_models,
+        duration_ms=command.duration_ms,
+        wait_ms=WAIT_MS,
+        policy=command.policy,
+    )
+
 
 ORIGIN_MS: Final = 1_000
 """The group's time at which the trace begins; 0 would mean "none"."""

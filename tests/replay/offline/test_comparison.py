@@ -11,11 +11,11 @@ from raftalloc.core.model.commands import (
     POLICIES,
     SetQueue,
 )
-from raftalloc.replay.comparison import Variant, changed, row_of, variants
-from raftalloc.replay.embedded import EmbeddedReplay
+from raftalloc.replay.offline.comparison import Variant, changed, row_of, variants
+from raftalloc.replay.offline.runner import EmbeddedReplay
 from raftalloc.replay.report import report_of
-from raftalloc.replay.workload import make_workload
-from tests.replay.test_embedded import ONE_CORE, task
+from raftalloc.replay.traces.workload import make_workload
+from tests.replay.offline.test_runner import ONE_CORE, task
 
 
 def test_each_variant_differs_from_the_first_in_one_thing():

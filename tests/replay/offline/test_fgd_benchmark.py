@@ -8,11 +8,11 @@ import pytest
 
 from raftalloc.core.model.commands import BEST_FIT, FGD, LEAST_WASTE, MEDIUM
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.fleet import NodeSpec, read_fleet
-from raftalloc.replay.protocol import _Draws, inflated, packing, row_of, typical
-from raftalloc.replay.trace import Task, read_trace
+from raftalloc.replay.offline.fgd_benchmark import _Draws, inflated, packing, row_of, typical
+from raftalloc.replay.traces.fleet import NodeSpec, read_fleet
+from raftalloc.replay.traces.tasks import Task, read_trace
 
-TRACES = Path(__file__).resolve().parents[3] / "shared" / "traces"
+TRACES = Path(__file__).resolve().parents[4] / "shared" / "traces"
 NODES = [
     NodeSpec(f"n{at}", (("cpu", 96_000), ("gpu", 8000), ("memory", 393_216)), ("G2",) * 8)
     for at in range(4)

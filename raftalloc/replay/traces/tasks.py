@@ -1,4 +1,15 @@
-"""The trace form: one CSV row per array of equal tasks (docs/traces.md)."""
+"""The trace form: one CSV row per array of equal tasks (docs/traces.md).
+
+Priorities of published traces in ours (design 9.24).
+
+Each trace counts in its own way; its `qos` column tells which it is, so that nobody has to say:
+
+    Google clusterdata    class0..class3                     9-11 CRITICAL, 2-8 MEDIUM, 0-1 LOW
+    openb (Alibaba GPU)   LS, Guaranteed, Burstable, BE      100 HIGH, 50 MEDIUM, 0 LOW
+    Alibaba batch         batch                              MEDIUM
+
+A trace of one's own names them: LOW, MEDIUM, HIGH, CRITICAL; an empty cell is MEDIUM.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +18,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
+from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, MEDIUM, PRIORITY_NAMES
 from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     DEVICE_UNITS,
@@ -15,8 +27,7 @@ from raftalloc.core.model.quantities import (
     GPU,
     Vector,
 )
-from raftalloc.replay.priorities import priority_of
-from raftalloc.replay.table import Row, reading
+from raftalloc.replay.traces.csv_reader import Row, reading
 
 REQUIRED: Final = ("job_id", "submit_time_s", "duration_s", "cpu_milli", "memory_mib")
 OPTIONAL: Final = (
@@ -112,3 +123,40 @@ def _gpu(row: Row) -> tuple[int, tuple[str, ...]]:
     if devices == 1 and share < DEVICE_UNITS:
         return share, models
     return devices * DEVICE_UNITS, models
+
+
+_BY_NAME: Final = {name: value for value, name in PRIORITY_NAMES.items()}
+_GOOGLE: Final = {
+    **dict.fromkeys((0, 1), LOW),
+    **dict.fromkeys(range(2, 9), MEDIUM),
+    **dict.fromkeys((9, 10, 11), CRITICAL),
+}
+_OPENB: Final = {100: HIGH, 50: MEDIUM, 0: LOW}
+_OPENB_QOS: Final = ("LS", "Guaranteed", "Burstable", "BE")
+
+
+def priority_of(row: Row) -> int:
+    """The priority of a row. Raises InvalidRequest for a number that its trace does not have."""
+    cell = row.text("priority")
+    qos = row.text("qos")
+    if not cell or qos == "batch":
+        return MEDIUM
+    if cell.upper() in _BY_NAME:
+        return _BY_NAME[cell.upper()]
+    scheme = _scheme_of(qos)
+    number = row.integer("priority", low=0, high=1000)
+    if number not in scheme:
+        known = ", ".join(str(value) for value in sorted(scheme))
+        raise row.bad(
+            "priority",
+            f"{cell} is not known for qos {qos or '(none)'}, which has {known}",
+            "name it: LOW, MEDIUM, HIGH or CRITICAL",
+        )
+    return scheme[number]
+
+
+def _scheme_of(qos: str) -> dict[int, int]:
+    if qos in _OPENB_QOS:
+        return _OPENB
+    # Without a qos column 0 is the lowest in both, and no other number is in both.
+    return _GOOGLE if qos.startswith("class") else _OPENB | _GOOGLE

@@ -12,8 +12,8 @@ from typing import Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.core.model.commands import Allocate
-from raftalloc.replay.connection import Connection
-from raftalloc.replay.workload import Submission, Workload
+from raftalloc.replay.live.connection import Connection
+from raftalloc.replay.traces.workload import Submission, Workload
 
 COMMANDS_MAX: Final = 256
 """Requests of one call: a fraction of the window of an idempotency session."""

@@ -1,8 +1,8 @@
 from __future__ import annotations
 
 from raftalloc.core.model.commands import BEST_FIT, COUNT_MAX, LOW
-from raftalloc.replay.trace import Task
-from raftalloc.replay.workload import GANG_TOO_LARGE, NO_DEMAND, WAIT_MS, make_workload
+from raftalloc.replay.traces.tasks import Task
+from raftalloc.replay.traces.workload import GANG_TOO_LARGE, NO_DEMAND, WAIT_MS, make_workload
 
 
 def task(job_id="j", *, submit_ms=0, count=1, demand=(("cpu", 1000),)):

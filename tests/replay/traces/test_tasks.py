@@ -4,7 +4,7 @@ import pytest
 
 from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, MEDIUM
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.trace import NOBODY, Task, read_trace
+from raftalloc.replay.traces.tasks import NOBODY, Task, read_trace
 
 GOOD = "j1,10.5,3.0004,ann,9,class3,4,1500,2048,1,460,T4|P100,FINISH"
 
