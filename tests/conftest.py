@@ -19,8 +19,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _CALLS_END_S = 10.0
-_GIVEN: set[int] = set()
-"""No port twice in one process: what an earlier test closed there may not be forgotten yet."""
 
 # Observer errors are fatal in tests. Daemons that tests start inherit the variable.
 os.environ["RAFTALLOC_STRICT_OBSERVERS"] = "1"
@@ -104,12 +102,5 @@ def program() -> Callable[[str], str]:
 
 @pytest.fixture
 def free_ports() -> Ports:
-    """`free_ports(3)`: ports of 127.0.0.1 that nothing listened on a moment ago, all different."""
-
-    def ports(count: int) -> list[int]:
-        free = local_cluster.free_ports(count + len(_GIVEN))
-        found = [port for port in free if port not in _GIVEN][:count]
-        _GIVEN.update(found)
-        return found
-
-    return ports
+    """`free_ports(3)` reserves three distinct loopback ports."""
+    return local_cluster.free_ports
