@@ -1,7 +1,5 @@
-"""The node agent: what this machine has becomes a node of the fleet. `python -m raftalloc.agent --help`.
+"""The node agent, which registers this machine as a node and sends its heartbeats.
 
-machine.py   what there is: cpu, memory, disk, network, and what the control group allows (cgroups.py)
-devices.py   GPUs, where the NVIDIA driver is loaded
-use.py       how much of it is in use, whoever uses it
-node.py      NodeAgent: registers it, sends heartbeats, registers again where it is no longer known
+Run it with `python -m raftalloc.agent`. Start reading at `node`. `machine` discovers capacity,
+using `cgroups` for container limits and `devices` for GPUs; `use` measures utilization.
 """

@@ -1,6 +1,6 @@
-"""`python -m raftalloc.agent`: keeps this machine in the fleet as a node until SIGTERM or SIGINT.
+"""Run the node agent until SIGTERM or SIGINT: `python -m raftalloc.agent`.
 
-Exit status: 0 stopped, 1 refused or unreachable, 2 wrong arguments.
+Exit codes: 0 clean shutdown, 1 node rejected or cluster unreachable, 2 invalid arguments.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _log = logging.getLogger("raftalloc.agent")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run; answers the exit status."""
+    """Run the agent and return the exit code."""
     options = _parser().parse_args(arguments)
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
@@ -48,7 +48,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    """The arguments."""
     parser = argparse.ArgumentParser(
         prog="python -m raftalloc.agent", description="Makes this machine a node of the fleet."
     )
@@ -75,7 +74,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 async def _run(options: argparse.Namespace) -> None:
-    """Register and heartbeat until a signal."""
+    """Register the node and send heartbeats until a signal arrives."""
     if options.show:
         agent = _agent(Client(["127.0.0.1:1"]), options)
         found = agent.request_of(discover(disk_path=options.disk_path))
@@ -92,11 +91,10 @@ async def _run(options: argparse.Namespace) -> None:
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         await agent.stop()
         ends[1].cancel()
-        await ends[0]  # raises what ended the agent, if anything but us did
+        await ends[0]  # Propagate the agent's error, if any.
 
 
 def _client(options: argparse.Namespace) -> Client:
-    """Of the group that the arguments name, with the certificates there are for it."""
     if options.endpoints:
         endpoints = options.endpoints.split(",")
         return Client(endpoints, tls=tls_of_client(endpoints))
@@ -105,7 +103,6 @@ def _client(options: argparse.Namespace) -> Client:
 
 
 def _agent(client: Client, options: argparse.Namespace) -> NodeAgent:
-    """The agent that the arguments ask for. Raises InvalidRequest."""
     capacity = {
         kind: units_of(kind, amount, field=f"--capacity {kind}", zero=True)
         for kind, amount in _pairs(options.capacity, "--capacity")
@@ -121,7 +118,7 @@ def _agent(client: Client, options: argparse.Namespace) -> NodeAgent:
 
 
 def _pairs(texts: Sequence[str], name: str) -> list[tuple[str, str]]:
-    """`KEY=VALUE` texts, taken apart."""
+    """Split `KEY=VALUE` arguments. `flag` names the option in errors."""
     pairs = []
     for text in texts:
         key, equals, value = text.partition("=")

@@ -1,7 +1,8 @@
-"""What the control group of this process allows: CPU time and memory, in version 1 and 2.
+"""Read this process's CPU and memory limits and usage from cgroup v1 or v2.
 
-A limit of any ancestor holds too, so the least one on the way to the root counts. Within a container the paths of
-/proc/self/cgroup may not exist below the mount point; then its root is the group itself.
+Ancestor limits also apply, so the tightest limit on the path to the root wins. Inside a container,
+the paths in /proc/self/cgroup may not exist under the mount point; the mount point is then the
+process's own cgroup. The `root` parameters are `/` except in tests.
 """
 
 from __future__ import annotations
@@ -14,26 +15,26 @@ if TYPE_CHECKING:
 
 MOUNT: Final = "sys/fs/cgroup"
 UNLIMITED_V1: Final = 1 << 60
-"""Version 1 writes "no limit" as the largest number of pages that fits."""
+"""Threshold for unlimited memory, which cgroup v1 reports as a very large number."""
 
 
 def cpu_milli(root: Path) -> int | None:
-    """Thousandths of a CPU that may be used, rounded down; None: no limit. `root`: normally `/`."""
+    """Return the CPU limit in millicores, rounded down, or None if unlimited."""
     least = min(_cpu_limits(root), default=None)
     return least[0] if least else None
 
 
 def memory_bytes(root: Path) -> int | None:
-    """Bytes of memory that may be used; None: no limit. `root`: normally `/`."""
+    """Return the memory limit in bytes, or None if unlimited."""
     least = min(_memory_limits(root), default=None)
     return least[0] if least else None
 
 
 def cpu_used_us(root: Path) -> int | None:
-    """Microseconds of CPU time that the group with the least limit has used; None: no limit, or it does not say."""
+    """Return the CPU time used by the limiting cgroup, or None if unlimited or unreported."""
     for _, directory in sorted(_cpu_limits(root))[:1]:
         usage = _values(directory / "cpu.stat").get("usage_usec")
-        nanoseconds = read_text(directory / "cpuacct.usage").strip()  # version 1, beside `cpu`
+        nanoseconds = read_text(directory / "cpuacct.usage").strip()  # v1, co-mounted with `cpu`
         if usage is not None:
             return usage
         return int(nanoseconds) // 1000 if nanoseconds.isdigit() else None
@@ -41,7 +42,10 @@ def cpu_used_us(root: Path) -> int | None:
 
 
 def memory_used_bytes(root: Path) -> int | None:
-    """Bytes that the group with the least limit uses, without file pages that can go; None as above."""
+    """Return the limiting cgroup's working set, or None if unlimited or unreported.
+
+    Inactive file pages are excluded because the kernel can reclaim them.
+    """
     for _, directory in sorted(_memory_limits(root))[:1]:
         texts = [
             read_text(directory / name) for name in ("memory.current", "memory.usage_in_bytes")
@@ -54,7 +58,7 @@ def memory_used_bytes(root: Path) -> int | None:
 
 
 def _cpu_limits(root: Path) -> Iterator[tuple[int, Path]]:
-    """(thousandths of a CPU, the group that has so many)."""
+    """Yield (millicores, cgroup directory) for each applicable limit."""
     for directory in _directories(root, ""):
         words = read_text(directory / "cpu.max").split()
         if len(words) == 2 and words[0].isdigit() and words[1].isdigit():
@@ -64,14 +68,14 @@ def _cpu_limits(root: Path) -> Iterator[tuple[int, Path]]:
     for directory in _directories(root, "cpu"):
         quota = read_text(directory / "cpu.cfs_quota_us").strip()
         period = read_text(directory / "cpu.cfs_period_us").strip()
-        if quota.isdigit() and period.isdigit():  # a quota of -1 is none
+        if quota.isdigit() and period.isdigit():  # -1 means unlimited.
             share = _share(int(quota), int(period))
             if share > 0:
                 yield share, directory
 
 
 def _memory_limits(root: Path) -> Iterator[tuple[int, Path]]:
-    """(bytes, the group that has so many)."""
+    """Yield (bytes, cgroup directory) for each applicable limit."""
     found = [(each, "memory.max") for each in _directories(root, "")]
     found += [(each, "memory.limit_in_bytes") for each in _directories(root, "memory")]
     for directory, name in found:
@@ -81,13 +85,13 @@ def _memory_limits(root: Path) -> Iterator[tuple[int, Path]]:
 
 
 def _values(path: Path) -> dict[str, int]:
-    """`name value` lines."""
+    """Parse a file of `name value` lines."""
     pairs = (line.split() for line in read_text(path).splitlines())
     return {pair[0]: int(pair[1]) for pair in pairs if len(pair) == 2 and pair[1].isdigit()}
 
 
 def read_text(path: Path) -> str:
-    """The file, or nothing where it cannot be read: most of these are there on some machines only."""
+    """Read a file, or return "" on error: many /proc and /sys files are optional."""
     try:
         return path.read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -95,12 +99,14 @@ def read_text(path: Path) -> str:
 
 
 def _share(quota: int, period: int) -> int:
-    """Quota of a period, in thousandths, rounded down."""
     return quota * 1000 // period if period else 0
 
 
 def _directories(root: Path, controller: str) -> Iterator[Path]:
-    """The group's directory of a controller (empty: version 2) and those of its ancestors, as far as they exist."""
+    """Yield the process's cgroup directory and its ancestors, which may not exist.
+
+    An empty `controller` selects cgroup v2.
+    """
     mount = root / MOUNT / controller if controller else root / MOUNT
     for line in read_text(root / "proc/self/cgroup").splitlines():
         _, controllers, path = (*line.split(":", 2), "", "")[:3]

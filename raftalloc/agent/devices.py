@@ -1,4 +1,4 @@
-"""GPUs of this machine, as the NVIDIA driver lists them in /proc: no library, no command."""
+"""Discover GPUs from the NVIDIA driver's /proc files, without NVML or nvidia-smi."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ UNKNOWN_MODEL: Final = "nvidia"
 
 
 def gpu_models(root: Path) -> tuple[str, ...]:
-    """A model name per GPU, in order of bus address, which is how the driver numbers them. Empty without driver."""
+    """Return each GPU's model in bus address order, matching the driver's numbering.
+
+    The result is empty if the driver is not loaded.
+    """
     try:
         addresses = sorted(path for path in (root / GPUS).iterdir() if path.is_dir())
     except OSError:
@@ -24,7 +27,7 @@ def gpu_models(root: Path) -> tuple[str, ...]:
 
 
 def _model(address: Path) -> str:
-    r"""`Model: \t NVIDIA A100-SXM4-40GB` -> `NVIDIA A100-SXM4-40GB`."""
+    """Read the `Model:` line of a GPU's information file."""
     for line in read_text(address / "information").splitlines():
         key, _, value = line.partition(":")
         if key.strip() == "Model" and value.strip():

@@ -1,12 +1,13 @@
-"""What this machine has, in canonical units, rounded down: nobody may be promised what is not there.
+"""Discover this machine's capacity in canonical units, rounded down to avoid overcommit.
 
-    cpu       the CPUs this process may run on, or what its control group allows, if that is less
-    memory    physical memory, likewise
-    disk      the size of a filesystem, less what is kept for root
-    network   the speeds of the physical interfaces that are up, together; of others where none says its speed
-    gpu       the devices that the NVIDIA driver lists
+    cpu       CPUs in the process's affinity mask, capped by its cgroup limit
+    memory    physical memory, capped by the cgroup limit
+    disk      filesystem size, minus the blocks reserved for root
+    network   total speed of the interfaces selected by `network_interfaces`
+    gpu       devices listed by the NVIDIA driver
 
-A kind that cannot be told is left out. Everything is read from files, below a root that tests replace.
+Resources that cannot be detected are omitted. /proc and /sys are read relative to `root`, which
+tests override.
 """
 
 from __future__ import annotations
@@ -27,12 +28,18 @@ if TYPE_CHECKING:
 ROOT: Final = Path("/")
 MIB: Final = 1 << 20
 MBPS_MAX: Final = 10_000_000
-"""No interface is faster; some drivers report 2^32 - 1 for "unknown"."""
+"""Highest plausible link speed. Some drivers report 2^32 - 1 for an unknown speed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """capacity: canonical units by kind, each above 0. devices: a model per GPU. attributes: for constraints."""
+    """Discovered properties of a host.
+
+    Attributes:
+        capacity: Positive amounts by resource kind, in canonical units.
+        devices: The model name of each GPU.
+        attributes: Node attributes for placement constraints to match.
+    """
 
     name: str
     capacity: Mapping[str, int]
@@ -41,7 +48,10 @@ class Machine:
 
 
 def discover(*, root: Path = ROOT, disk_path: str = "/") -> Machine:
-    """This machine. `disk_path`: whose filesystem is offered as disk. Costs a few dozen reads of small files."""
+    """Inspect this machine, offering the filesystem that contains `disk_path` as disk.
+
+    Blocks while reading a few dozen small files.
+    """
     found = {
         "cpu": cpu_milli(root),
         "memory": memory_mib(root),
@@ -64,14 +74,13 @@ def discover(*, root: Path = ROOT, disk_path: str = "/") -> Machine:
 
 
 def cpu_milli(root: Path = ROOT) -> int:
-    """Thousandths of a core."""
     own = len(os.sched_getaffinity(0)) * 1000
     limit = cgroups.cpu_milli(root)
     return own if limit is None else min(own, limit)
 
 
 def memory_mib(root: Path = ROOT) -> int:
-    """MiB; 0 where /proc/meminfo does not say."""
+    """Return the memory capacity, or 0 if /proc/meminfo does not report it."""
     size = 0
     for line in read_text(root / "proc/meminfo").splitlines():
         words = line.split()
@@ -82,7 +91,7 @@ def memory_mib(root: Path = ROOT) -> int:
 
 
 def disk_mib(path: str) -> int:
-    """MiB of the filesystem that holds `path`; 0 where there is none."""
+    """Return the usable size of the filesystem containing `path`, or 0 on error."""
     try:
         found = os.statvfs(path)
     except OSError:
@@ -92,7 +101,7 @@ def disk_mib(path: str) -> int:
 
 
 def disk_use_mib(path: str) -> int | None:
-    """MiB that are written of it; None where there is none."""
+    """Return the used space of the filesystem containing `path`, or None on error."""
     try:
         found = os.statvfs(path)
     except OSError:
@@ -101,12 +110,12 @@ def disk_use_mib(path: str) -> int | None:
 
 
 def network_mbps(root: Path = ROOT) -> int:
-    """Mbps; 0 where no interface says."""
+    """Return the total link speed, or 0 if no interface reports one."""
     return sum(map(_speed, interfaces(root)))
 
 
 def interfaces(root: Path = ROOT) -> list[Path]:
-    """What the network is made of: the physical interfaces that say their speed; without one the fastest other."""
+    """Return the physical interfaces that report a speed, or else the fastest virtual one."""
     try:
         found = sorted((root / "sys/class/net").iterdir())
     except OSError:
@@ -117,7 +126,7 @@ def interfaces(root: Path = ROOT) -> list[Path]:
 
 
 def _speed(interface: Path) -> int:
-    """Mbps of an interface that is up; 0 where it does not say, as loopback and most virtual ones."""
+    """Return the link speed, or 0 if the interface is down, loopback or reports no speed."""
     state = read_text(interface / "operstate").strip()
     speed = read_text(interface / "speed").strip()
     if state not in ("up", "unknown") or not speed.isdigit() or interface.name == "lo":

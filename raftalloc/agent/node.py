@@ -1,8 +1,8 @@
-"""NodeAgent: keeps this machine in the fleet as a node, for as long as it runs.
+"""Keep this machine registered as a node.
 
-It registers what `machine.discover` finds, heartbeats three times within the group's timeout, registers again when the
-group no longer knows the node or the machine has changed, and never gives up: while no leader answers it goes on
-trying, and the group counts nobody as lost for the time that it had no leader.
+The agent sends three heartbeats per heartbeat timeout, and registers again if the cluster has
+forgotten the node or the machine has changed. It retries indefinitely while there is no leader; the
+cluster does not count that time against the timeout.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 
 class NodeAgent:
-    """One machine, through one client. `start` and `stop` once each."""
+    """Registration and heartbeat loop for one machine. Call `start` and `stop` once each."""
 
     def __init__(
         self,
@@ -42,10 +42,11 @@ class NodeAgent:
         find: Callable[[], Machine] = discover,
         look: Look | None = None,
     ) -> None:
-        """`node_id`: default the machine's name. `attributes`, `capacity` (canonical units) go over what is found.
+        """Configure the agent without contacting the cluster.
 
-        look: (capacity, monotonic seconds) -> thousandths in use by kind (`use.Meter.look`), told with each heartbeat;
-        None: nothing is told.
+        `node_id` defaults to the hostname. `attributes` and `capacity` (canonical units) override
+        discovered values. `sample_utilization`, normally `UtilizationMeter.sample`, supplies the
+        measurements sent with each heartbeat; None disables them.
         """
         self._client = client
         self._given_id = check_name(node_id, field="node_id", optional=True)
@@ -64,25 +65,28 @@ class NodeAgent:
 
     @property
     def node_id(self) -> str:
-        """The node; empty before `start`."""
+        """The registered node ID, or an empty string before `start`."""
         return self._registered.node_id if self._registered is not None else ""
 
     async def start(self) -> None:
-        """Register, then heartbeat in the background. Raises Rejected, InvalidRequest, Unavailable."""
+        """Register the node, then send heartbeats in the background.
+
+        Raises `Rejected`, `InvalidRequest` or `Unavailable` if registration fails.
+        """
         if self._task is not None:
             raise InvalidRequest("NodeAgent", "was started before", "make another one")
         await self.register()
         self._task = asyncio.create_task(self._run(), name=f"node-agent-{self.node_id}")
 
     async def stop(self) -> None:
-        """Send no more heartbeats."""
+        """Stop sending heartbeats. The node stays registered."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
 
     async def wait(self) -> None:
-        """Until it is stopped, or ends since the group refuses the node."""
+        """Wait until the agent stops, raising the error if the cluster rejected the node."""
         task = self._task
         if task is not None:
             await asyncio.wait([task])
@@ -90,7 +94,7 @@ class NodeAgent:
                 task.result()
 
     async def register(self) -> None:
-        """Tell the group what this machine has now."""
+        """Discover the machine's current capacity and register it."""
         request = self.request_of(await asyncio.to_thread(self._find))
         answer = await self._client.fleet.register_node(request)
         self._registered = request
@@ -99,7 +103,7 @@ class NodeAgent:
         _log.info("registered as node %s with %s", request.node_id, dict(request.capacity))
 
     def request_of(self, machine: Machine) -> fleet_pb2.RegisterNodeRequest:
-        """What is registered for a machine."""
+        """Build the registration request for `machine`, applying the configured overrides."""
         capacity = {**machine.capacity, **self._capacity}
         return fleet_pb2.RegisterNodeRequest(
             node_id=self._given_id or machine.name,
@@ -109,7 +113,6 @@ class NodeAgent:
         )
 
     async def _run(self) -> None:
-        """Heartbeat until stopped."""
         loop = asyncio.get_running_loop()
         look_at = loop.time() + DISCOVER_EVERY_S
         silent = False
@@ -121,7 +124,7 @@ class NodeAgent:
                     await self._register_if_changed()
                 await self._heartbeat()
             except (Unavailable, OutcomeUnknown) as error:
-                if not silent:  # once per outage
+                if not silent:  # Log once per outage.
                     _log.warning("no heartbeat of node %s: %s", self.node_id, error)
                 silent = True
             except RaftallocError:
@@ -133,7 +136,7 @@ class NodeAgent:
                 silent = False
 
     async def _heartbeat(self) -> None:
-        """Say that the node lives; register it where nobody knows it."""
+        """Send one heartbeat, and register again if the node is unknown to the cluster."""
         request = fleet_pb2.HeartbeatRequest(node_ids=[self.node_id])
         if self._look is not None and self._registered is not None:
             now = asyncio.get_running_loop().time()
@@ -146,7 +149,7 @@ class NodeAgent:
             await self.register()
 
     async def _register_if_changed(self) -> None:
-        """A machine may get more memory, or its control group less."""
+        """Pick up changes such as added memory or a lowered cgroup limit."""
         request = self.request_of(await asyncio.to_thread(self._find))
         if request != self._registered:
             await self.register()

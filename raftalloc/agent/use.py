@@ -1,12 +1,13 @@
-"""How much of this machine is in use, whoever uses it: thousandths of what was registered, by kind.
+"""Measure machine utilization, including load from processes without an allocation.
 
-    cpu       time that its CPUs, or its control group where that is bounded, were busy
-    memory    what is not available to new programs; of a bounded group its own, without file pages that can go
-    disk      what is written of the filesystem
-    network   the busier direction of the interfaces that are registered
+    cpu       busy time of the host, or of the cgroup if it has a CPU limit
+    memory    total minus available memory, or the cgroup's working set if it has a limit
+    disk      used space on the filesystem
+    network   the busier direction across the registered interfaces
 
-cpu and network are means since the last look, smoothed over about SMOOTH_S. A kind that cannot be told is left out, as
-gpu is: the driver's files do not say. Costs a few dozen reads of small files.
+CPU and network rates are exponential moving averages over about `SMOOTHING_S`. Resources that
+cannot be measured are omitted, including GPUs: the driver's files do not report utilization. Each
+sample reads a few dozen small files.
 """
 
 from __future__ import annotations
@@ -27,17 +28,20 @@ _FULL: Final = 1000
 
 
 class Meter:
-    """Looks at one machine, time after time."""
+    """Sampler that keeps the previous counter values in order to compute rates."""
 
     def __init__(self, root: Path = ROOT, disk_path: str = "/") -> None:
-        """`root`: normally `/`. `disk_path`: whose filesystem is offered as disk."""
         self._root = root
         self._disk_path = disk_path
         self._counters: dict[str, tuple[float, int]] = {}
         self._means: dict[str, float] = {}
 
     def look(self, capacity: Mapping[str, int], now: float) -> dict[str, int]:
-        """Thousandths of `capacity` (canonical units) in use; now: monotonic seconds. The first look tells no rates."""
+        """Return utilization by resource kind, in thousandths of `capacity`.
+
+        `capacity` is in canonical units and `now` in monotonic seconds. The first sample omits CPU
+        and network, because a rate needs two readings.
+        """
         used = {
             "cpu": self._rate("cpu", self._cpu_us(), now),
             "memory": self._memory_mib(),
@@ -51,7 +55,10 @@ class Meter:
         }
 
     def _rate(self, kind: str, counter: int | None, now: float) -> float | None:
-        """Thousandths of a million of the counter per second: of a CPU from microseconds, of Mbps from bits."""
+        """Record a counter reading and return its smoothed increase per millisecond.
+
+        This converts CPU microseconds to millicores and bits to kbit/s.
+        """
         if counter is None:
             return None
         before = self._counters.get(kind)
@@ -66,7 +73,7 @@ class Meter:
         return mean
 
     def _cpu_us(self) -> int | None:
-        """Microseconds of CPU time used so far."""
+        """Return the cumulative CPU time in microseconds."""
         if cgroups.cpu_milli(self._root) is not None:
             return cgroups.cpu_used_us(self._root)
         for line in read_text(self._root / "proc/stat").splitlines():
@@ -91,7 +98,7 @@ class Meter:
         return (sizes["MemTotal:"] - sizes["MemAvailable:"]) // 1024
 
     def _network(self, now: float) -> float | None:
-        """Thousandths of Mbps, of the direction that has more."""
+        """Return the higher of the receive and transmit rates."""
         found = interfaces(self._root)
         rates = []
         for name in ("rx_bytes", "tx_bytes"):
