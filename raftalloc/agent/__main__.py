@@ -49,27 +49,30 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="python -m raftalloc.agent", description="Makes this machine a node of the fleet."
+        prog="python -m raftalloc.agent",
+        description="Register this machine as a node and send heartbeats.",
     )
     where = parser.add_mutually_exclusive_group(required=True)
-    where.add_argument("--endpoints", help="replicas: 127.0.0.1:7001,127.0.0.1:7002")
-    where.add_argument("--config", help="a cluster.toml, whose replicas are asked")
+    where.add_argument("--endpoints", help="comma-separated replica addresses (host:port)")
+    where.add_argument("--config", help="cluster.toml file to read replica addresses from")
     where.add_argument(
-        "--show", action="store_true", help="print what would be registered, as JSON"
+        "--show", action="store_true", help="print the node registration as JSON and exit"
     )
-    parser.add_argument("--node-id", default="", help="default: the name of this host")
+    parser.add_argument("--node-id", default="", help="node ID (default: the hostname)")
     parser.add_argument("--attribute", action="append", default=[], metavar="KEY=VALUE")
     parser.add_argument(
         "--capacity",
         action="append",
         default=[],
         metavar="KIND=AMOUNT",
-        help="in whole units, instead of what is found: disk=100; 0 leaves the kind out",
+        help="override a discovered capacity, such as disk=100 (GiB); 0 omits the resource",
     )
     parser.add_argument(
-        "--no-measure", action="store_true", help="do not tell how much of the machine is in use"
+        "--no-measure", action="store_true", help="do not report measured utilization"
     )
-    parser.add_argument("--disk-path", default="/", help="whose filesystem is offered as disk")
+    parser.add_argument(
+        "--disk-path", default="/", help="path on the filesystem to offer as disk (default: /)"
+    )
     return parser
 
 
@@ -123,7 +126,9 @@ def _pairs(texts: Sequence[str], name: str) -> list[tuple[str, str]]:
     for text in texts:
         key, equals, value = text.partition("=")
         if not (key and equals):
-            raise InvalidRequest(name, f"{text[:60]!r} is no pair", f"write {name} key=value")
+            raise InvalidRequest(
+                name, f"{text[:60]!r} is not a key=value pair", f"use {name} key=value"
+            )
         pairs.append((key, value))
     return pairs
 

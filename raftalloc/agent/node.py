@@ -74,7 +74,7 @@ class NodeAgent:
         Raises `Rejected`, `InvalidRequest` or `Unavailable` if registration fails.
         """
         if self._task is not None:
-            raise InvalidRequest("NodeAgent", "was started before", "make another one")
+            raise InvalidRequest("NodeAgent", "is already started", "create a new NodeAgent")
         await self.register()
         self._task = asyncio.create_task(self._run(), name=f"node-agent-{self.node_id}")
 
@@ -100,7 +100,7 @@ class NodeAgent:
         self._registered = request
         timeout_s = answer.heartbeat_timeout_ms / 1000
         self._interval_s = max(timeout_s / HEARTBEATS_PER_TIMEOUT, INTERVAL_S_MIN)
-        _log.info("registered as node %s with %s", request.node_id, dict(request.capacity))
+        _log.info("registered node %s with capacity %s", request.node_id, dict(request.capacity))
 
     def request_of(self, machine: Machine) -> fleet_pb2.RegisterNodeRequest:
         """Build the registration request for `machine`, applying the configured overrides."""
@@ -125,14 +125,14 @@ class NodeAgent:
                 await self._heartbeat()
             except (Unavailable, OutcomeUnknown) as error:
                 if not silent:  # Log once per outage.
-                    _log.warning("no heartbeat of node %s: %s", self.node_id, error)
+                    _log.warning("heartbeat for node %s failed: %s", self.node_id, error)
                 silent = True
             except RaftallocError:
-                _log.exception("the group refuses node %s", self.node_id)
+                _log.exception("the cluster rejected node %s", self.node_id)
                 raise
             else:
                 if silent:
-                    _log.info("node %s is heard again", self.node_id)
+                    _log.info("heartbeats for node %s resumed", self.node_id)
                 silent = False
 
     async def _heartbeat(self) -> None:
@@ -145,7 +145,7 @@ class NodeAgent:
                 request.measured.add(node_id=self.node_id, shares=shares)
         answer = await self._client.fleet.heartbeat(request)
         if answer.unknown_node_ids:
-            _log.warning("node %s is not known any more: registering it again", self.node_id)
+            _log.warning("node %s is no longer registered; registering again", self.node_id)
             await self.register()
 
     async def _register_if_changed(self) -> None:
