@@ -1,5 +1,6 @@
-"""The `raftalloc` command: one module per noun, each a client of the public API.
+"""The `raftalloc` command-line tool, a client of the public API.
 
-`main` puts them together, `connection` opens the group and turns errors into exit codes, `arguments` reads what people
-type, `output` prints. `group` and `process` run replicas on this machine; `demo` is the demonstration.
+Start with `registry`, which maps command names to modules in `commands`. `connection` adds the
+common options and maps errors to exit codes, `arguments` parses values, and `output` prints
+results. `local_cluster` runs replicas as local processes.
 """

@@ -1,6 +1,6 @@
-"""From what people type to what the API takes: resources, durations, times, constraints, priorities.
+"""Parsers for command-line values: resources, durations, timestamps and constraints.
 
-Everything here raises InvalidRequest with the name of what was wrong and how to write it.
+Every parser raises `InvalidRequest` with the field name and the expected syntax.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _WRITE_RESOURCES: Final = "write kind=amount, e.g. cpu=4 memory=8 api_quota=1000
 
 
 class Priority(StrEnum):
-    """How urgent."""
+    """Request priority."""
 
     LOW = "low"
     MEDIUM = "medium"
@@ -48,12 +48,12 @@ class Priority(StrEnum):
 
     @property
     def message(self) -> types_pb2.Priority.ValueType:
-        """As the API has it."""
+        """The protobuf enum value."""
         return types_pb2.Priority.Value(f"PRIORITY_{self.name}")
 
 
 class Policy(StrEnum):
-    """Which of the nodes that could serve it."""
+    """Placement policy."""
 
     BEST_FIT = "best_fit"
     FIRST_FIT = "first_fit"
@@ -65,14 +65,17 @@ class Policy(StrEnum):
 
     @property
     def message(self) -> types_pb2.Policy.ValueType:
-        """As the API has it."""
+        """The protobuf enum value."""
         return types_pb2.Policy.Value(f"POLICY_{self.name}")
 
 
 def resources(
     words: Sequence[str], *, field: str = "resources", zero: bool = False
 ) -> dict[str, int]:
-    """`["cpu=4", "memory=1.5"]` -> canonical units, exactly. zero: 0 is allowed, as in limits and capacities."""
+    """Parse `["cpu=4", "memory=1.5"]` into exact canonical units.
+
+    Set `allow_zero` for limits and capacities.
+    """
     if not words:
         raise InvalidRequest(field, "nothing is asked for", _WRITE_RESOURCES)
     found: dict[str, int] = {}
@@ -87,7 +90,7 @@ def resources(
 
 
 def thousandths(text: str, *, field: str) -> int:
-    """`2` or `0.5`, above 0, in thousandths."""
+    """Parse a positive decimal, such as `2` or `0.5`, into thousandths."""
     remedy = "write a number above 0 with at most three decimals, such as 2 or 0.5"
     if not re.fullmatch(r"\d{1,6}(\.\d{1,3})?", text) or not Decimal(text):
         raise InvalidRequest(field, f"{text!r:.40} is no weight", remedy)
@@ -95,7 +98,7 @@ def thousandths(text: str, *, field: str) -> int:
 
 
 def percents(words: Sequence[str], *, field: str = "measure") -> dict[str, int]:
-    """`cpu=62.5` -> {"cpu": 625}: thousandths in use."""
+    """Parse percentages into thousandths: `["cpu=62.5"]` becomes `{"cpu": 625}`."""
     found: dict[str, int] = {}
     for word in words:
         kind, equals, amount = word.partition("=")
@@ -107,7 +110,7 @@ def percents(words: Sequence[str], *, field: str = "measure") -> dict[str, int]:
 
 
 def duration(text: str | None, *, field: str) -> int:
-    """`1h30m` -> ms. None is 0."""
+    """Parse a duration such as `1h30m` into milliseconds. Return 0 for None."""
     if text is None:
         return 0
     length_ms = _milliseconds(text.strip(), field)
@@ -128,12 +131,12 @@ def _milliseconds(text: str, field: str) -> Decimal:
 
 
 def deadline(text: str, *, field: str, now_ms: int) -> int:
-    """A moment; `10m` is so long from now."""
+    """Parse a timestamp, reading an unsigned duration such as `10m` as time from now."""
     return moment(f"+{text}" if _LENGTH.fullmatch(text) else text, field=field, now_ms=now_ms)
 
 
 def past(text: str, *, field: str, now_ms: int) -> int:
-    """A moment that has been; `1h` is so long ago, as `-1h` is."""
+    """Parse a past timestamp, reading an unsigned duration such as `1h` as time ago."""
     at_ms = moment(f"-{text}" if _BACK.fullmatch(text) else text, field=field, now_ms=now_ms)
     if at_ms > now_ms:
         remedy = "write 1h for an hour ago, or a time that has been: 2026-12-01T09:00:00Z"
@@ -142,12 +145,12 @@ def past(text: str, *, field: str, now_ms: int) -> int:
 
 
 def is_from_now(text: str) -> bool:
-    """Whether one must know what time it is to tell which moment that is."""
+    """Return whether parsing the timestamp requires the current time."""
     return text == "now" or text.startswith(("+", "-")) or _BACK.fullmatch(text) is not None
 
 
 def moment(text: str, *, field: str, now_ms: int) -> int:
-    """`2026-12-01T09:00:00Z`, `now`, `+10m` from now or `-10m` before -> ms since the epoch. No zone is UTC."""
+    """Parse ISO 8601, `now`, `+10m` or `-10m` into Unix milliseconds. The default zone is UTC."""
     if text == "now":
         return now_ms
     if text.startswith("+"):
@@ -167,7 +170,7 @@ def moment(text: str, *, field: str, now_ms: int) -> int:
 
 
 def constraints(words: Sequence[str]) -> list[types_pb2.Constraint]:
-    """`zone=a,b`, `zone!=c`, `generation>3`, `generation<7`, `nvme` -> constraints, all of which must hold."""
+    """Parse node constraints such as `zone=a,b`, `zone!=c`, `generation>3` and `nvme`."""
     return [_constraint(word, f"constraints[{row}]") for row, word in enumerate(words)]
 
 
@@ -187,7 +190,7 @@ def _constraint(word: str, field: str) -> types_pb2.Constraint:
 
 
 def attributes(words: Sequence[str]) -> dict[str, str]:
-    """`["zone=a"]` -> {"zone": "a"}."""
+    """Parse `["zone=a"]` into `{"zone": "a"}`."""
     found: dict[str, str] = {}
     for word in words:
         key, sign, value = word.partition("=")
@@ -200,7 +203,7 @@ def attributes(words: Sequence[str]) -> dict[str, str]:
 
 
 def devices(words: Sequence[str]) -> list[str]:
-    """`["A100:4", "T4"]` -> one model name per device."""
+    """Expand `["A100:4", "T4"]` into one model name per device."""
     models: list[str] = []
     for word in words:
         model, sign, number = word.partition(":")

@@ -1,4 +1,4 @@
-"""A moment of the log on the command line: `--index N`, or `--time 2026-12-01T09:00:00Z` or `--time -2h`."""
+"""The `--index` and `--time` options, which select a past state."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ TimeOption = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """Which moment; neither is given: none."""
+    """A point in the log, selected by index or time. Both are optional."""
 
     index: IndexOption = 0
     time: TimeOption = ""
 
     @property
     def is_given(self) -> bool:
-        """Whether one is named."""
+        """Whether either option was passed."""
         return bool(self.index or self.time)
 
     def resolved(self, connection: Connection) -> tuple[int, int]:
-        """`at_index` and `at_time_ms` of a request; asks the group for its time where that counts from now."""
+        """Return `(at_index, at_time_ms)`, reading the cluster clock for a relative time."""
         if self.index and self.time:
             raise InvalidRequest("time", "is given beside an index", "give one of them")
         if not self.time:

@@ -1,4 +1,4 @@
-"""`raftalloc admin`: the replicas themselves."""
+"""`raftalloc admin`: leadership transfer, snapshots and rules upgrades."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def transfer(
         str, typer.Argument(metavar="[REPLICA]", help="Who shall lead; any other if left out.")
     ] = "",
 ) -> None:
-    """Ask the leader to stand back in favour of another replica."""
+    """Transfer leadership to another replica."""
     request = admin_pb2.TransferLeadershipRequest(to_replica_id=to)
     answer = connection.ask(lambda client: client.admin.transfer_leadership(request))
     connection.show(answer, lambda: output.say(f"{answer.leader_id} leads"))
@@ -33,7 +33,10 @@ def transfer(
 @app.command("snapshot")
 @connected
 def snapshot(connection: Connection) -> None:
-    """Write a state snapshot now, on the replica named with --endpoint, or the leader."""
+    """Write a state snapshot now.
+
+    Runs on the leader, unless --endpoint names a single replica.
+    """
 
     async def ask(client: Client) -> admin_pb2.SnapshotResponse:
         if len(client.endpoints) == 1:
@@ -52,7 +55,10 @@ def raise_rules(
     connection: Connection,
     version: Annotated[int, typer.Argument(metavar="VERSION", min=1, help="Of the rules.")],
 ) -> None:
-    """Have the group decide by newer rules, after an upgrade of every replica. They never go back."""
+    """Switch the cluster to a newer version of the scheduling rules.
+
+    Upgrade every replica first. This cannot be undone.
+    """
     request = admin_pb2.RaiseRulesRequest(version=version)
     answer = connection.ask(lambda client: client.admin.raise_rules(request))
     words = f"the group decides by rules {answer.rules_version}"

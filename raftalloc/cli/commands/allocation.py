@@ -1,7 +1,4 @@
-"""`raftalloc allocation`: what is granted and what waits.
-
-`raftalloc allocation release`: gives allocations back, by id or all that a filter finds, in batches.
-"""
+"""`raftalloc allocation`: inspect and change allocations and pending requests."""
 
 from __future__ import annotations
 
@@ -28,15 +25,18 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 UNASKED_MAX: Final = 10
-"""More are released only when asked about."""
+"""Releasing more allocations than this requires confirmation."""
 _TOGETHER: Final = 10_000
-"""As many ids as one look takes."""
+"""Maximum number of IDs in one `get_many` call."""
 _OVER: Final = ("ALREADY_ENDED", "LEASE_EXPIRED")
 
 
 @dataclass(slots=True)
 class Released:
-    """What became of each id. replacements: what took the place of those that were being moved, and lives on."""
+    """Outcomes of a bulk release, by allocation ID.
+
+    `replacements` holds the still-live replacements of allocations released during a migration.
+    """
 
     index: int = 0
     released: list[int] = field(default_factory=list)
@@ -47,7 +47,7 @@ class Released:
     def add(
         self, allocation_id: int, answer: allocator_pb2.ReleaseResponse | RaftallocError
     ) -> None:
-        """One answer."""
+        """Record the outcome of one release."""
         if isinstance(answer, Rejected) and answer.code in _OVER:
             self.over.append(allocation_id)
         elif isinstance(answer, RaftallocError):
@@ -59,7 +59,7 @@ class Released:
                 self.replacements.append(answer.replacement_id)
 
     def plain(self) -> output.Plain:
-        """As JSON has it."""
+        """Return the `--json` output."""
         return {
             "index": self.index,
             "released": self.released,
@@ -93,7 +93,11 @@ def release(
         bool, typer.Option("--yes", help=f"Do not ask, where it is more than {UNASKED_MAX}.")
     ] = False,
 ) -> None:
-    """Give allocations back: those named, or all that match --request, --agent and --workflow. What waits stays."""
+    """Release allocations by ID or by filter.
+
+    An allocation must match every filter passed (--request, --agent, --workflow). Pending requests
+    stay in the queue; use `allocation cancel` for those.
+    """
     named = list(dict.fromkeys(ids or ()))
     if named and (request_id or workflow):
         raise InvalidRequest("ID", "is given beside a filter", "give ids, or --request, --workflow")
@@ -128,7 +132,10 @@ def release(
 async def _named(
     client: Client, ids: Sequence[int], agent: str, token: int | None
 ) -> list[allocator_pb2.ReleaseRequest]:
-    """Holder and token as given, else as the group has them. What is gone is asked for too: the group knows how."""
+    """Build release requests, looking up the holder and token unless both were passed.
+
+    Unknown IDs are included, so that the cluster reports why they cannot be released.
+    """
     requests = [
         allocator_pb2.ReleaseRequest(
             allocation_id=each, fencing_token=token or 1, agent_id=agent or DEFAULT_AGENT
@@ -153,12 +160,12 @@ async def _named(
 async def _found(
     client: Client, wanted: allocator_pb2.ListRequest
 ) -> list[allocator_pb2.ReleaseRequest]:
-    """All that a filter finds."""
+    """Build a release request for every matching allocation."""
     return [release_message(each) async for each in client.allocator.list_all(wanted)]
 
 
 async def _release(client: Client, requests: Sequence[allocator_pb2.ReleaseRequest]) -> Released:
-    """Some at a time, so that nobody else waits long."""
+    """Release in bounded batches to avoid delaying other clients."""
     done = Released()
     for begin in range(0, len(requests), ROWS_MAX):
         some = requests[begin : begin + ROWS_MAX]
@@ -168,7 +175,7 @@ async def _release(client: Client, requests: Sequence[allocator_pb2.ReleaseReque
 
 
 def _say(done: Released) -> None:
-    """A sum, and the first of what failed."""
+    """Print the totals and the first failure."""
     words = [f"{len(done.released):,} released"]
     if done.over:
         words.append(f"{len(done.over):,} {'was' if len(done.over) == 1 else 'were'} over already")
@@ -196,7 +203,7 @@ LIST_ROWS = 100
 
 
 class State(StrEnum):
-    """Which allocations."""
+    """Values of the `--state` filter."""
 
     ANY = "any"
     LIVE = "live"
@@ -204,7 +211,7 @@ class State(StrEnum):
 
     @property
     def message(self) -> types_pb2.Allocation.State.ValueType:
-        """As the API has it."""
+        """The protobuf enum value."""
         if self is State.ANY:
             return types_pb2.Allocation.STATE_UNSPECIFIED
         return types_pb2.Allocation.State.Value(f"STATE_{self.name}")
@@ -222,7 +229,7 @@ def list_allocations(
     state: Annotated[State, typer.Option(case_sensitive=False, help="Which.")] = State.ANY,
     limit: Annotated[int, typer.Option(min=0, help="At most so many; 0 is all.")] = LIST_ROWS,
 ) -> None:
-    """List live allocations and waiting requests, in order of id."""
+    """List live allocations and pending requests, ordered by ID."""
     request = allocator_pb2.ListRequest(
         agent_id=agent,
         agent_type=agent_type,
@@ -235,7 +242,7 @@ def list_allocations(
 
 
 def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit: int) -> None:
-    """Print what a request lists, at most `limit` rows (0: all)."""
+    """Fetch and print up to `limit` allocations (0 for all)."""
 
     async def ask(client: Client) -> allocator_pb2.ListResponse:
         answer = allocator_pb2.ListResponse()
@@ -259,7 +266,7 @@ def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit:
 @app.command("show")
 @connected
 def show_allocation(connection: Connection, allocation_id: AllocationId) -> None:
-    """Show one allocation or waiting request, live or ended."""
+    """Show a live or ended allocation, or a pending request."""
     answer = connection.ask(
         lambda client: client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
     )
@@ -277,7 +284,7 @@ def renew(
         str | None, typer.Option(metavar="DURATION", help="Ask for a longer run time: 30m.")
     ] = None,
 ) -> None:
-    """Extend a lease, and the run time with --extend."""
+    """Renew an allocation's lease and optionally extend its run time."""
     extension_ms = arguments.duration(extend, field="extend")
 
     async def ask(client: Client) -> allocator_pb2.RenewResponse:
@@ -309,7 +316,7 @@ def resize(
     token: Token = None,
     agent: Agent = "",
 ) -> None:
-    """Make a live allocation larger or smaller, where it is."""
+    """Resize a live allocation in place."""
     wanted = arguments.resources(resources)
 
     async def ask(client: Client) -> allocator_pb2.ResizeResponse:
@@ -333,7 +340,7 @@ def cancel(
     request_id: Annotated[int, typer.Argument(metavar="REQUEST", min=1, help="The request's id.")],
     agent: Agent = "",
 ) -> None:
-    """Withdraw what still waits of a request; what was granted of it stays."""
+    """Cancel a pending request, keeping any allocations already granted."""
 
     async def ask(client: Client) -> allocator_pb2.CancelResponse:
         holder = agent
@@ -351,7 +358,7 @@ def cancel(
 async def _holder(
     client: Client, allocation_id: int, token: int | None, agent: str
 ) -> tuple[str, int]:
-    """Holder and token of an allocation: as given, else as the group has them."""
+    """Return the agent ID and fencing token, looking up whichever was not passed."""
     if agent and token is not None:
         return agent, token
     found = await client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
@@ -360,7 +367,7 @@ async def _holder(
 
 
 def table_of(allocations: Iterable[types_pb2.Allocation]) -> Table:
-    """Allocations and waiting requests, one a row."""
+    """Build a table with one row per allocation or pending request."""
     rows = (
         (
             str(allocation.id),
@@ -390,7 +397,7 @@ def table_of(allocations: Iterable[types_pb2.Allocation]) -> Table:
 
 
 def draw_allocation(allocation: types_pb2.Allocation) -> None:
-    """One allocation, all there is to say."""
+    """Print the details of one allocation, omitting empty fields."""
     kind = "request" if allocation.state == types_pb2.Allocation.STATE_WAITING else "allocation"
     rows = [
         (kind, str(allocation.id)),
@@ -420,7 +427,7 @@ def draw_allocation(allocation: types_pb2.Allocation) -> None:
 
 
 def state_of(allocation: types_pb2.Allocation) -> str:
-    """`LIVE`, `WAITING 3` (its position), `ENDED RELEASED`."""
+    """Format the state with its queue position or end reason: `WAITING 3`, `ENDED RELEASED`."""
     name = output.enum_name(types_pb2.Allocation.State.Name(allocation.state))
     if allocation.state == types_pb2.Allocation.STATE_WAITING:
         return f"{name} {allocation.position}"
@@ -430,11 +437,11 @@ def state_of(allocation: types_pb2.Allocation) -> str:
 
 
 def priority_of(allocation: types_pb2.Allocation) -> str:
-    """`HIGH`."""
+    """Return the priority name, such as `HIGH`."""
     return output.enum_name(types_pb2.Priority.Name(allocation.priority))
 
 
 def where(allocation: types_pb2.Allocation) -> str:
-    """The node, and the providers beside it."""
+    """Format the node and providers that supply an allocation."""
     providers = sorted(set(allocation.suppliers.values()) - {allocation.node_id})
     return " + ".join([name for name in (allocation.node_id, *providers) if name]) or "-"

@@ -1,4 +1,4 @@
-"""`raftalloc at`: what there was at an index or at a time, as the lists of now show it."""
+"""`raftalloc at`: run the list commands against a past state."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ Dated = TypeVar(
     reservations_pb2.ListReservationsRequest,
     usage_pb2.UtilizationRequest,
 )
-"""Requests that may name a moment."""
+"""Request types that have `at_index` and `at_time_ms`."""
 Limit = Annotated[int, typer.Option(min=0, help="At most so many; 0 is all.")]
 Agent = Annotated[str, typer.Option(help="Of this agent.")]
 AgentType = Annotated[str, typer.Option("--type", help="Of this agent type.")]
@@ -43,7 +43,7 @@ Workflow = Annotated[str, typer.Option(help="Of this workflow.")]
 
 @app.callback()
 def which(context: typer.Context, index: IndexOption = 0, time: TimeOption = "") -> None:
-    """What there was at an index, or at a time: `raftalloc at --index N nodes`, or `raftalloc at nodes --index N`."""
+    """Accept --index and --time before the subcommand as well as after it."""
     context.obj = Moment(index, time)
 
 
@@ -60,7 +60,7 @@ def allocations(
     state: Annotated[State, typer.Option(case_sensitive=False, help="Which.")] = State.ANY,
     limit: Limit = LIST_ROWS,
 ) -> None:
-    """List what was live and what waited, in order of id."""
+    """List the allocations and pending requests at that point, ordered by ID."""
     request = allocator_pb2.ListRequest(
         agent_id=agent,
         agent_type=agent_type,
@@ -80,7 +80,7 @@ def queue(
     limit: Annotated[int, typer.Option(min=1, max=1000, help="At most so many.")] = PAGE,
     after: Annotated[int, typer.Option(min=0, help="Behind this position.")] = 0,
 ) -> None:
-    """List who waited, next first, with what decided the place."""
+    """List the pending requests at that point, in scheduling order."""
     request = queue_pb2.ListQueueRequest(page_size=limit, page_after=after)
     show_queue(connection, _dated(connection, context, moment, request))
 
@@ -94,7 +94,7 @@ def nodes(
     providers: Annotated[bool, typer.Option("--providers", help="Providers only.")] = False,
     limit: Limit = node.LIST_ROWS,
 ) -> None:
-    """List nodes and providers, with what was used of what they had."""
+    """List the nodes and providers at that point, with usage and capacity."""
     request = fleet_pb2.ListNodesRequest(providers_only=providers)
     node.show_list(connection, _dated(connection, context, moment, request), limit)
 
@@ -109,7 +109,7 @@ def quotas(
         bool, typer.Option("--all", help="Also agent types that nobody had set a quota for.")
     ] = False,
 ) -> None:
-    """List quotas, with what was used of them."""
+    """List the quotas at that point, with their usage."""
     request = quotas_pb2.ListQuotasRequest(with_implicit=everything)
     main.show_list(connection, _dated(connection, context, moment, request))
 
@@ -119,7 +119,7 @@ def quotas(
 def reservations(
     connection: Connection, context: typer.Context, moment: Moment, workflow: Workflow = ""
 ) -> None:
-    """List the reservations that were booked or open."""
+    """List the reservations that were booked or open at that point."""
     request = reservations_pb2.ListReservationsRequest(workflow_id=workflow)
     reservation.show_list(connection, _dated(connection, context, moment, request))
 
@@ -127,13 +127,17 @@ def reservations(
 @app.command("utilization")
 @connected
 def utilization(connection: Connection, context: typer.Context, moment: Moment) -> None:
-    """Show what the fleet had of each kind, and what of it was used."""
+    """Show fleet usage and capacity at that point."""
     request = _dated(connection, context, moment, usage_pb2.UtilizationRequest())
     usage.show_usage(connection, request)
 
 
 def _dated(connection: Connection, context: typer.Context, moment: Moment, request: Dated) -> Dated:
-    """The request, of the moment named before or behind the noun. Raises InvalidRequest: not named, or twice."""
+    """Set the request's index or time from the options before or after the subcommand.
+
+    Raises:
+        InvalidRequest: The options appear in both places, or in neither.
+    """
     before = context.find_object(Moment) or Moment()
     if before.is_given and moment.is_given:
         field = "time" if moment.time else "index"

@@ -1,4 +1,4 @@
-"""`raftalloc backup` of a live group into a file, and `raftalloc restore` of it to a new one."""
+"""`raftalloc backup` and `raftalloc restore`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def backup(
     connection: Connection,
     file: Annotated[Path, typer.Argument(metavar="FILE", help="Where to; it must not exist.")],
 ) -> None:
-    """Write state and events of the group, as of now, into one file, while it goes on."""
+    """Back up the state and events of a running cluster to a file."""
 
     async def ask(client: Client) -> admin_pb2.StatusResponse:
         return await client.admin.status()
@@ -78,7 +78,7 @@ async def _write(client: Client, file: Path) -> dict[str, output.Plain]:
 async def _write_state(
     client: Client, writer: BackupWriter, status: admin_pb2.StatusResponse, at_index: int
 ) -> int:
-    """Answers the index that the state is of."""
+    """Write the backup header and state snapshot, and return the snapshot's log index."""
     part = await client.admin.read_state(admin_pb2.ReadStateRequest(at_index=at_index))
     index, total = part.index, part.total_bytes
     head = Head(
@@ -109,9 +109,10 @@ def restore(
         Path, typer.Option("--config", "-c", metavar="FILE", help="Of the new group.")
     ],
 ) -> None:
-    """Make the data directories of a new group from a backup. Nothing of it may run, nor its directories exist.
+    """Create a new cluster's data directories from a backup.
 
-    All of them are made here, at once; where a replica is to run elsewhere, move its directory there.
+    The target cluster must be stopped and have no data directories. All directories are created on
+    this machine; move each one to the host that runs its replica.
     """
     loaded = load_config(config)
     with Patience() as patience:

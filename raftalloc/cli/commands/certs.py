@@ -1,4 +1,4 @@
-"""`raftalloc certs`: the CA and the certificates of a group. Works on files; asks nobody."""
+"""`raftalloc certs`: manage the CA and certificate files without contacting the cluster."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def init(
         bool, typer.Option("--forget-old", help="Trust the newest CA only, from now on.")
     ] = False,
 ) -> None:
-    """Make a CA for the group, unless there is one."""
+    """Create a certificate authority (CA) for the cluster if none exists."""
     found = _config(config)
     authority = _issuing(found, directory)
     issued = [authority.init(days=days, force=force)]
@@ -96,9 +96,10 @@ def issue(
         bool, typer.Option("--force", help="Make them anew where they exist.")
     ] = False,
 ) -> None:
-    """Make certificates: for all replicas and this machine's client, or only for those named.
+    """Issue replica and client certificates.
 
-    What is there is never replaced without --force. Exits with 1 where something that is there will not do.
+    By default, covers every replica and the local client. Existing certificates are replaced only
+    with --force. Exits with 1 if an existing certificate is stale.
     """
     found = _config(config)
     authority = _issuing(found, directory)
@@ -128,7 +129,7 @@ def issue(
 @app.command("show")
 @guarded
 def show(as_json: bool, config: ConfigFile = None, directory: Directory = None) -> None:
-    """Show the certificates there are: for whom, and until when."""
+    """List certificates with their subjects and expiry dates."""
     now_s = _now_s()
     authority = _authority(_config(config), directory)
     found = authority.show()
@@ -154,7 +155,10 @@ def show(as_json: bool, config: ConfigFile = None, directory: Directory = None) 
 
 
 def _config(given: Path | None) -> Config:
-    """As named; else that of the group that runs from ./local; else ./cluster.toml; else what ./local last ran with."""
+    """Load the configuration from an explicit path or the first default that exists.
+
+    The defaults are the cluster running in ./local, ./cluster.toml and ./local/group.toml.
+    """
     if given is None and (group := LocalGroup.find(Path(DEFAULT_DIRECTORY))) is not None:
         return group.config
     usual = (Path("cluster.toml"), Path(DEFAULT_DIRECTORY) / "group.toml")
@@ -163,7 +167,11 @@ def _config(given: Path | None) -> Config:
 
 
 def _issuing(config: Config, directory: Path | None) -> Authority:
-    """Raises ConfigError where a running group of another name would find these certificates in place of its own."""
+    """Open the CA for issuing certificates.
+
+    Raises:
+        ConfigError: A running local cluster with a different ID uses the same directory.
+    """
     authority = _authority(config, directory)
     group = LocalGroup.find(Path(DEFAULT_DIRECTORY))
     if group is None or not group.running() or group.config.cluster_id == config.cluster_id:

@@ -38,10 +38,12 @@ Index = Annotated[
     int, typer.Option("--from", metavar="INDEX", min=0, help="Log index to start at.")
 ]
 BOOKKEEPING = frozenset(("SessionOpened", "SessionsExpired", "Answered"))
-"""Events of every attempt, which say nothing of the fleet."""
+"""Idempotency events. They accompany every request, so they are hidden by default."""
 TAIL_EVENTS = 10
 TAIL_BACK_ENTRIES = 20_000
-"""How far `tail` looks back for them: most entries of an idle group are ticks, which have no events."""
+"""Maximum number of entries `tail` scans backwards. An idle cluster mostly logs ticks, which have
+no events.
+"""
 READ_EVENTS = 100
 PAGE_ENTRIES = 500
 
@@ -60,7 +62,10 @@ def tail(
     subject: Subject = 0,
     everything: Everything = False,
 ) -> None:
-    """Show the latest events, and then new ones as they happen, until Ctrl-C. --json: one event a line."""
+    """Show recent events, then follow new ones until Ctrl-C.
+
+    With --json, prints one event per line.
+    """
     filtered = _filter(types, agent, workflow, subject)
     hidden = _hidden(types, everything=everything)
 
@@ -83,10 +88,11 @@ def tail(
 async def _latest(
     client: Client, count: int, filtered: events_pb2.EventFilter, hidden: Collection[str]
 ) -> tuple[list[events_pb2.Event], int]:
-    """The latest `count` events at most, oldest first, and the index to go on at."""
+    """Return up to `count` recent events, oldest first, and the index to resume from."""
     status = await client.admin.status()
     near = events_pb2.ReadRequest(from_index=max(status.stored_index, 1), page_size=1)
-    bounds = await client.events.read(near)  # of the replica that answers the other pages too
+    # Get the bounds from the replica that will also serve the pages.
+    bounds = await client.events.read(near)
     head = bounds.head_index
     lowest = max(bounds.lowest_index, head + 1 - TAIL_BACK_ENTRIES, 1)
     found: list[events_pb2.Event] = []
@@ -101,7 +107,7 @@ async def _latest(
 async def _between(
     client: Client, begin: int, end: int, filtered: events_pb2.EventFilter
 ) -> list[events_pb2.Event]:
-    """The events of the entries from `begin` up to, but not with, `end`."""
+    """Return the events of the log entries in `[begin, end)`."""
     found: list[events_pb2.Event] = []
     while begin < end:
         request = events_pb2.ReadRequest(from_index=begin, page_size=end - begin, filter=filtered)
@@ -127,7 +133,10 @@ def read(
     subject: Subject = 0,
     everything: Everything = False,
 ) -> None:
-    """Show events that have happened, from an index on, and end. --json: one event a line."""
+    """Print past events, oldest first.
+
+    With --json, prints one event per line.
+    """
     filtered = _filter(types, agent, workflow, subject)
     hidden = _hidden(types, everything=everything)
 
@@ -169,7 +178,7 @@ def history(
     ] = "",
     limit: Annotated[int, typer.Option(min=0, help="At most so many; 0 is all.")] = READ_EVENTS,
 ) -> None:
-    """List the allocations of an agent or workflow, ended ones too, newest first."""
+    """List the live and ended allocations of an agent or workflow, newest first."""
     if not agent and not workflow:
         raise InvalidRequest(
             "agent", "is missing, and so is workflow", "give --agent or --workflow"
@@ -224,7 +233,7 @@ def _draw_history(answer: events_pb2.HistoryResponse, limit: int) -> None:
 
 
 def show_event(event: events_pb2.Event, *, as_json: bool) -> None:
-    """One event on one line. JSON: its details as an object."""
+    """Print an event on one line. JSON output expands `detail_json` into a `detail` object."""
     if as_json:
         line = output.plain(event)
         line["detail"] = json.loads(event.detail_json)
@@ -247,7 +256,7 @@ def show_event(event: events_pb2.Event, *, as_json: bool) -> None:
 
 
 def details(event: events_pb2.Event) -> str:
-    """What tells this event from others of its type."""
+    """Summarize the type-specific fields of an event."""
     detail = json.loads(event.detail_json)
     amounts = detail.get("demand") or detail.get("capacity") or detail.get("limits") or {}
     words = [str(detail[name]) for name in ("quota", "name") if detail.get(name)]
@@ -264,7 +273,7 @@ def details(event: events_pb2.Event) -> str:
 
 
 def _of_quota(name: str, detail: Mapping[str, Any]) -> list[str]:
-    """Until when a quota may hold more than its rules, or its limits, allow."""
+    """Describe a quota overrun, burst or adjustment. Return an empty list for other events."""
     if name == "QuotaOverrun":
         deadline_ms = detail["deadline_ms"]
         when = output.moment(deadline_ms)
@@ -282,7 +291,7 @@ def _of_quota(name: str, detail: Mapping[str, Any]) -> list[str]:
 
 
 def _hidden(types: list[str] | None, *, everything: bool) -> Collection[str]:
-    """Types that are left out. Who names types gets them."""
+    """Return the event types to hide. An explicit `--type` or `--all` hides none."""
     return () if everything or types else BOOKKEEPING
 
 

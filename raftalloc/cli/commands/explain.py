@@ -1,4 +1,4 @@
-"""`raftalloc explain`: why a request waits, was granted or refused, or what would become of one that is not made."""
+"""`raftalloc explain`: explain past, pending and hypothetical scheduling decisions."""
 
 from __future__ import annotations
 
@@ -41,9 +41,10 @@ def explain(
         ),
     ] = "",
 ) -> None:
-    """Say why a request waits, was granted or was refused, or what would become of one. Changes nothing.
+    """Explain why a request is pending, was granted or was rejected.
 
-    With --index or --time: of then. Exits with 0 if it fits (or was granted), else with 1.
+    Pass resources instead of an ID to test a request without submitting it. Use --index or --time
+    to query a past state. Exits with 0 if the request fits or was granted, otherwise 1.
     """
     words = what or []
     if event:
@@ -62,7 +63,7 @@ def explain(
 
 
 def _of_event(text: str) -> allocator_pb2.ExplainRequest:
-    """`4711/2`, or `4711.2` -> the event 2 of index 4711."""
+    """Parse `4711/2` or `4711.2` as event 2 of log index 4711."""
     index, _, sequence = text.replace(".", "/").partition("/")
     if not index.isdecimal() or not (sequence or "0").isdecimal() or not int(index):
         remedy = "write INDEX/N, as `raftalloc events read` shows them: 4711/2"
@@ -109,7 +110,7 @@ def _draw(answer: allocator_pb2.ExplainResponse) -> None:
 
 
 def _rule(rule: allocator_pb2.QuotaRule) -> str:
-    """What it does now, and when it does more."""
+    """Describe whether an adjustment rule is active and when it next fires."""
     until = f" until {output.moment(rule.until_ms)}" if rule.until_ms else ""
     now = [f"adjusts it{until}"] if rule.steps else []
     due = [f"fires at {output.moment(rule.due_ms)}, as things are"] if rule.due_ms else []
@@ -117,7 +118,7 @@ def _rule(rule: allocator_pb2.QuotaRule) -> str:
 
 
 def _draw_decision(answer: allocator_pb2.ExplainResponse) -> None:
-    """What was decided, when, and what it saw."""
+    """Print a past decision and its inputs."""
     decided = answer.decision
     where = f" on {decided.node_id}" if decided.node_id else ""
     waited = f" after {output.span(decided.waited_ms)}" if decided.waited_ms else ""
@@ -144,7 +145,7 @@ def _draw_decision(answer: allocator_pb2.ExplainResponse) -> None:
 
 
 def _draw_candidates(decided: allocator_pb2.Decision) -> None:
-    """The two nodes as the policy saw them: the least cost wins, of equal ones the node registered first."""
+    """Compare the chosen node and the runner-up. Lowest cost wins, then earliest registration."""
     rows = [
         (
             each.node_id,
@@ -161,12 +162,12 @@ def _draw_candidates(decided: allocator_pb2.Decision) -> None:
 
 
 def _alternative(number: int) -> str:
-    """Which of a request's alternatives is spoken of; nothing where it is what it asks for first."""
+    """Return a suffix naming the alternative, or an empty string for the primary demand."""
     return f", as alternative {number}" if number else ""
 
 
 def _draw_estimate(estimate: types_pb2.StartEstimate) -> None:
-    """When it would start, and what that takes for granted."""
+    """Print the estimated start time and its assumptions."""
     if not estimate.start_ms:
         output.say(f"when it starts is unknown, because {estimate.message}")
         return
@@ -178,7 +179,7 @@ def _supposed(estimate: types_pb2.StartEstimate) -> str:
 
 
 def _draw_error(decided: allocator_pb2.Decision) -> None:
-    """What was to be expected of a start that had to be waited for."""
+    """Compare the actual start time with the estimate made when the request was queued."""
     estimate, error_ms = decided.estimate, decided.estimate_error_ms
     if not estimate.start_ms:
         output.say(f"when it was queued its start was unknown, because {estimate.message}")
@@ -192,7 +193,7 @@ def _draw_error(decided: allocator_pb2.Decision) -> None:
 
 
 def draw_blockers(answer: allocator_pb2.ExplainResponse) -> None:
-    """Everything that stands in the way, where something does."""
+    """Print a table of blockers, if there are any."""
     if answer.blockers:
         rows = [
             (

@@ -1,4 +1,4 @@
-"""`raftalloc log`: the Raft log of a replica that is stopped. Reads files and asks nobody; only `skip` changes any."""
+"""`raftalloc log`: offline access to a stopped replica's Raft log. Only `skip` writes."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ Directory = Annotated[
 
 @dataclasses.dataclass(slots=True)
 class _Wanted:
-    """What a dump shows: everything; or `count` entries (0: all) from `start` on, by index."""
+    """Filter for `count` entries (0 for all) from index `start`. With neither, every record matches."""
 
     start: int
     count: int
     is_found: bool = False
 
     def takes(self, record: Shown) -> bool:
-        """Whether to show it. An entry that was cut off is written again: both are."""
+        """Return whether to show a record. Both a truncated entry and its replacement match."""
         if not self.start and not self.count:
             return True
         if record.kind == "truncate":
@@ -57,7 +57,10 @@ class _Wanted:
 @app.command("verify")
 @guarded
 def verify(as_json: bool, directory: Directory) -> None:
-    """Read the whole log and check every checksum. Exits with 1 where it is damaged."""
+    """Verify every checksum in the log.
+
+    Exits with 1 if the log is corrupt.
+    """
     path = log_directory(str(directory))
     check_unused(path)
     try:
@@ -86,9 +89,10 @@ def dump(
         int, typer.Option("--limit", "-n", min=0, help="Only so many entries; 0: all.")
     ] = 0,
 ) -> None:
-    """Show the records of the log in the order they were written. --json: one a line, with the payload in hex.
+    """Print the log records in write order.
 
-    With --from or --limit: only entries, and what became of them (cut off, skipped).
+    With --from or --limit, shows only entries and their truncate and skip records. With --json,
+    prints one record per line, with the payload in hex.
     """
     wanted = _Wanted(start, limit)
 
@@ -123,10 +127,11 @@ def skip(
         typer.Option("--force", help="Also if this replica did not note that it stopped there."),
     ] = False,
 ) -> None:
-    """Have an entry passed over that stops every replica; no replica may have applied it.
+    """Skip a log entry that crashes every replica.
 
-    Do the same, with the same INDEX, on a majority of the replicas while all are stopped; the others learn it.
-    What the entry asked for is not done.
+    Use this only if no replica has applied the entry. Stop all replicas, then run it with the same
+    INDEX on a majority; the rest learn of the skip from their peers. The entry's commands are
+    discarded.
     """
     path = log_directory(str(directory))
     check_unused(path)
@@ -199,8 +204,8 @@ def _summary_of(record: Shown) -> str:
 
 
 def _asked_of(entry: bytes) -> dict[str, int] | None:
-    """Names of the commands in an entry, and how many; None where this build cannot decode it."""
-    # Here, for it is slow to import, and every other command would pay.
+    """Count an entry's commands by name. Return None if this version cannot decode it."""
+    # Deferred: the core is slow to import, and `verify` does not need it.
     from raftalloc.core.codec.entries import decode_entry
 
     try:

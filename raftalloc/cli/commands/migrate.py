@@ -1,4 +1,4 @@
-"""`raftalloc migrate`: another place for a live allocation, and what `node drain --follow` shows on the way."""
+"""`raftalloc migrate`, and the migration reporting used by `node drain` and `node uncordon`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 DEADLINE: Final = "5m"
 LOOK_S: Final = 2.0
-"""How often a drain that is followed is looked at, and tried again."""
+"""Interval at which `node drain --follow` polls and retries."""
 MOVES_SHOWN: Final = 10
 
 
@@ -37,9 +37,10 @@ def migrate(
         ),
     ] = DEADLINE,
 ) -> None:
-    """Give a live allocation another place: the replacement first, then the old one ends.
+    """Move a live allocation to another node.
 
-    It ends when its holder releases it, or at the deadline. Without room for both nothing changes.
+    The replacement is granted first. The original ends when its holder releases it, or at the
+    deadline. Nothing changes unless there is capacity for both.
     """
     request = allocator_pb2.MigrateRequest(
         allocation_id=allocation_id,
@@ -58,7 +59,7 @@ def migrate(
 
 
 async def moves_from(client: Client, node_id: str) -> list[types_pb2.Allocation]:
-    """Allocations that leave a node, the first of them."""
+    """Return up to `MOVES_SHOWN` allocations that are migrating off a node."""
     found: list[types_pb2.Allocation] = []
     async for each in client.allocator.list_all(allocator_pb2.ListRequest(node_id=node_id)):
         if each.replacement_id:
@@ -69,7 +70,7 @@ async def moves_from(client: Client, node_id: str) -> list[types_pb2.Allocation]
 
 
 def draw_moves(moves: Sequence[types_pb2.Allocation], count: int) -> None:
-    """What a drain has begun and its end does not undo, and how to."""
+    """Print the migrations that outlast a cancelled drain, and how to abort each."""
     output.say(f"{count} {'moves go' if count > 1 else 'move goes'} on:")
     for each in moves:
         end = f", and ends {output.moment(each.migrate_ms)}" if each.migrate_ms else ""
@@ -81,9 +82,9 @@ def draw_moves(moves: Sequence[types_pb2.Allocation], count: int) -> None:
 async def follow_drain(
     client: Client, request: fleet_pb2.DrainRequest, answer: fleet_pb2.NodeChangeResponse
 ) -> fleet_pb2.NodeChangeResponse:
-    """The answer when nothing is left on the node, or its drain is over; what found no room is tried again meanwhile.
+    """Retry a drain until the node is empty or no longer draining, and return the last response.
 
-    Says on stderr how far it is whenever that has changed. Ends the same whoever else drains the node too.
+    Progress goes to stderr whenever it changes. Other clients may drain the node concurrently.
     """
     told = (-1, -1)
     asked = fleet_pb2.ListNodesRequest(node_id=request.node_id)

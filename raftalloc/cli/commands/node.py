@@ -1,7 +1,4 @@
-"""`raftalloc node`: the machines and the cluster-wide providers that resources come from.
-
-What `node register` says of a node, and what it leaves as it is.
-"""
+"""`raftalloc node`: manage the nodes and cluster-wide providers that supply resources."""
 
 from __future__ import annotations
 
@@ -37,12 +34,12 @@ def list_nodes(
     providers: Annotated[bool, typer.Option("--providers", help="Providers only.")] = False,
     limit: Annotated[int, typer.Option(min=0, help="At most so many; 0 is all.")] = LIST_ROWS,
 ) -> None:
-    """List nodes and providers in order of registration, with what is used of what they have."""
+    """List nodes and providers with usage and capacity, in registration order."""
     show_list(connection, fleet_pb2.ListNodesRequest(providers_only=providers), limit)
 
 
 def show_list(connection: Connection, request: fleet_pb2.ListNodesRequest, limit: int) -> None:
-    """Print what a request lists, at most `limit` rows (0: all)."""
+    """Fetch and print up to `limit` nodes (0 for all)."""
 
     async def ask(client: Client) -> fleet_pb2.ListNodesResponse:
         answer = fleet_pb2.ListNodesResponse()
@@ -66,7 +63,7 @@ def show_list(connection: Connection, request: fleet_pb2.ListNodesRequest, limit
 @app.command("show")
 @connected
 def show_node(connection: Connection, node_id: NodeId) -> None:
-    """Show one node or provider: kinds, devices, attributes."""
+    """Show the resources, devices and attributes of a node or provider."""
 
     async def ask(client: Client) -> fleet_pb2.Node:
         answer = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=node_id))
@@ -118,9 +115,10 @@ def register(
         ),
     ] = None,
 ) -> None:
-    """Add a node or provider, or bring one up to date. The same again changes nothing.
+    """Register or update a node or provider.
 
-    Of one that is there, what is not named stays: memory=0 takes memory away, `--gpu none` the GPUs, and so on.
+    An update keeps the settings you omit, and is safe to repeat. Set a resource to 0 to remove it.
+    Pass `none` to --gpu, --attribute, --taint or --soft-taint to clear that setting.
     """
     said = {"devices": device, "attributes": attribute, "taints": taint, "soft_taints": soft_taint}
     named = [name for name, words in said.items() if words]
@@ -152,7 +150,10 @@ def heartbeat(
         typer.Option(metavar="KIND=PERCENT", help="How much of it is in use; may be repeated."),
     ] = None,
 ) -> None:
-    """Say that nodes live. Exits with 1 if the group does not know one of them."""
+    """Send a heartbeat for one or more nodes.
+
+    Exits with 1 if a node is not registered.
+    """
     measure = measure or []
     measured = [
         fleet_pb2.NodeUse(node_id=node_ids[0], shares=arguments.percents(measure))
@@ -177,7 +178,7 @@ def heartbeat(
 @app.command("cordon")
 @connected
 def cordon(connection: Connection, node_id: NodeId) -> None:
-    """Grant nothing more there; what runs there stays."""
+    """Mark a node unschedulable, keeping its current allocations."""
     request = fleet_pb2.CordonRequest(node_id=node_id)
     answer = connection.ask(lambda client: client.fleet.cordon(request))
     connection.show(answer, lambda: _changed(f"{node_id} is cordoned", answer))
@@ -186,7 +187,10 @@ def cordon(connection: Connection, node_id: NodeId) -> None:
 @app.command("uncordon")
 @connected
 def uncordon(connection: Connection, node_id: NodeId) -> None:
-    """Grant there again; ends a drain too, but not the moves that it began."""
+    """Mark a node schedulable again.
+
+    Also cancels a drain. Migrations already in progress continue.
+    """
     moves: list[types_pb2.Allocation] = []
 
     async def ask(client: Client) -> fleet_pb2.NodeChangeResponse:
@@ -222,9 +226,10 @@ def drain(
         bool, typer.Option("--follow", help="Stay until it is empty; try again what found no room.")
     ] = False,
 ) -> None:
-    """Cordon it, migrate what finds room elsewhere, and end what is still there at the deadline.
+    """Cordon a node and migrate its allocations elsewhere.
 
-    Without a deadline, wait for the holders. The same again moves what finds room by then.
+    Allocations still on the node at the deadline are ended. Without --deadline, they run to
+    completion. Repeat the command to retry migrations that lacked capacity.
     """
 
     async def ask(client: Client) -> fleet_pb2.NodeChangeResponse:
@@ -248,7 +253,7 @@ def remove(
     node_id: NodeId,
     force: Annotated[bool, typer.Option("--force", help="End what is there.")] = False,
 ) -> None:
-    """Forget a node that nothing is on, or end what is there with --force."""
+    """Remove a node or provider, which must be empty unless --force is passed."""
     request = fleet_pb2.RemoveNodeRequest(node_id=node_id, force=force)
     answer = connection.ask(lambda client: client.fleet.remove_node(request))
     connection.show(answer, lambda: _changed(f"{node_id} is removed", answer))
@@ -286,7 +291,7 @@ def _shares(node: fleet_pb2.Node) -> str:
 
 
 def measured_share(node: fleet_pb2.Node, kind: str) -> str:
-    """How much of a kind the node says is in use, whoever uses it."""
+    """Format the node's reported utilization, which includes load outside any allocation."""
     return f"{node.measured[kind] / 10:g} %" if kind in node.measured else "-"
 
 
@@ -327,12 +332,16 @@ def _draw_node(node: fleet_pb2.Node) -> None:
 
 
 NONE: Final = ["none"]
-"""What takes GPUs, attributes or taints away."""
+"""Option value that clears GPUs, attributes or taints."""
 _TABLES: Final = ("attributes", "taints", "soft_taints")
 
 
 def capacity_of(words: Sequence[str], devices: Sequence[str]) -> dict[str, int]:
-    """`cpu=16 memory=64` -> canonical units. GPUs are told by their models. Raises InvalidRequest."""
+    """Parse `cpu=16 memory=64` into canonical units.
+
+    Raises:
+        InvalidRequest: An amount is invalid, or `gpu=` does not match `devices`.
+    """
     found = arguments.resources(words, field="capacity", zero=True) if words else {}
     gpus = found.get(GPU)
     if gpus is not None and not (devices and gpus == len(devices) * scale_of(GPU)):
@@ -345,7 +354,7 @@ def capacity_of(words: Sequence[str], devices: Sequence[str]) -> dict[str, int]:
 async def merge_and_register(
     client: Client, request: fleet_pb2.RegisterNodeRequest, named: Collection[str]
 ) -> fleet_pb2.RegisterNodeResponse:
-    """Register a node; of one that is known, what is not among `named` (fields of the request) stays as it is."""
+    """Register a node. An existing node keeps the request fields not in `explicit_fields`."""
     known = await _known(client, request.node_id)
     if known is not None and request.provider and not known.provider:
         raise InvalidRequest("node_id", f"{known.node_id} is a node", "name the provider otherwise")

@@ -1,4 +1,4 @@
-"""`raftalloc policy`: how else the log could have gone."""
+"""`raftalloc policy`: counterfactual replay of the log under different settings."""
 
 from __future__ import annotations
 
@@ -50,11 +50,12 @@ def evaluate(
         typer.Option(metavar="DIR", help="A replica's data directory, in place of the group."),
     ] = "",
 ) -> None:
-    """Decide the log's own arrivals again under other settings, and show both runs side by side. Changes nothing.
+    """Replay past requests with different settings and compare the results.
 
-    Without another policy the log is decided again as it was, and must come out the same to the last byte.
+    Does not change the cluster. With no settings, verifies that the replay reproduces the log byte
+    for byte, and exits with 1 if it does not.
     """
-    # Imported where it is wanted: with numpy and the core it takes longer than all other commands together.
+    # Deferred: numpy and the core are slow to import.
     from raftalloc.replay.counterfactual.runner import Change
 
     change = Change(
@@ -79,14 +80,19 @@ def evaluate(
 
 
 def stop() -> None:
-    """What Ctrl-C does to an evaluation."""
+    """Abort the evaluation on the first Ctrl-C."""
     raise KeyboardInterrupt
 
 
 async def evaluated(
     connection: Connection, change: Change, directory: str, since: str, patience: Patience
 ) -> dict[str, Any]:
-    """The figures of both runs, of a replica's directory or of the group. Raises Compacted, InvalidRequest."""
+    """Return the baseline and counterfactual statistics from a data directory or the cluster.
+
+    Raises:
+        Compacted: The requested history is no longer retained.
+        InvalidRequest: An argument is invalid.
+    """
     from raftalloc.replay.counterfactual.runner import evaluate as compared
     from raftalloc.replay.counterfactual.source import DirectoryHistory, GroupHistory
 
@@ -107,7 +113,7 @@ async def evaluated(
 
 
 def _moment(since: str, now_ms: int) -> tuple[int, int]:
-    """`--since` as index or time; what counts back does so from `now_ms`."""
+    """Parse `--since` into `(index, time_ms)`. Durations count back from `now_ms`."""
     if not since or since.isdecimal():
         return int(since or "0"), 0
     return 0, arguments.past(since, field="since", now_ms=now_ms)
@@ -151,7 +157,7 @@ _REASONS = ("refused", "withdrawn", "ended")
 
 
 def _both(lived: Mapping[str, Any], other: Mapping[str, Any], name: str) -> list[str]:
-    """The keys of either, in order."""
+    """Return the ordered union of the keys under `name` in both runs."""
     return list(dict.fromkeys([*lived[name], *other[name]]))
 
 
@@ -163,7 +169,7 @@ def _waits(
 
 
 def seconds(waits: Mapping[str, float] | None) -> str:
-    """Waits: mean / p50 / p99."""
+    """Format wait times as `mean / p50 / p99`."""
     if waits is None:
         return "-"
     return " / ".join(
@@ -179,7 +185,7 @@ def _shares(lived: Mapping[str, float], other: Mapping[str, float]) -> list[tupl
 
 
 def percent(shares: Mapping[str, float], name: str) -> str:
-    """One of some shares; a dash for none."""
+    """Format a share as a percentage, or a dash if it is missing."""
     return f"{shares[name]:.2%}" if name in shares else "-"
 
 

@@ -1,4 +1,4 @@
-"""`raftalloc queue`: how requests that wait are served, and who waits."""
+"""`raftalloc queue`: scheduling settings and pending requests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PAGE: int = 50
 
 
 class Order(StrEnum):
-    """In which order the queue is served."""
+    """Order in which pending requests are scheduled."""
 
     FIFO = "fifo"
     PRIORITY = "priority"
@@ -30,12 +30,12 @@ class Order(StrEnum):
 
     @property
     def message(self) -> queue_pb2.QueueSettings.Order.ValueType:
-        """As the API has it."""
+        """The protobuf enum value."""
         return queue_pb2.QueueSettings.Order.Value(f"ORDER_{self.name}")
 
 
 class Backfill(StrEnum):
-    """Whether a later request may start before one that waits for room."""
+    """Rule for starting later requests ahead of a blocked one."""
 
     GREEDY = "greedy"
     EASY = "easy"
@@ -43,24 +43,24 @@ class Backfill(StrEnum):
 
     @property
     def message(self) -> queue_pb2.QueueSettings.Backfill.ValueType:
-        """As the API has it."""
+        """The protobuf enum value."""
         return queue_pb2.QueueSettings.Backfill.Value(f"BACKFILL_{self.name}")
 
 
 class Preemption(StrEnum):
-    """Whom a waiting request may end."""
+    """Priority preemption mode."""
 
     NONE = "none"
     LOWER_PRIORITY = "lower_priority"
 
     @property
     def message(self) -> queue_pb2.QueueSettings.Preemption.ValueType:
-        """As the API has it."""
+        """The protobuf enum value."""
         return queue_pb2.QueueSettings.Preemption.Value(f"PREEMPTION_{self.name}")
 
 
 class Reset(StrEnum):
-    """When past use is counted anew."""
+    """Schedule for resetting historical usage."""
 
     NONE = "none"
     DAILY = "daily"
@@ -69,12 +69,12 @@ class Reset(StrEnum):
 
     @property
     def message(self) -> queue_pb2.QueueSettings.Reset.ValueType:
-        """As the API has it."""
+        """The protobuf enum value."""
         return queue_pb2.QueueSettings.Reset.Value(f"RESET_{self.name}")
 
 
 class Reclaim(StrEnum):
-    """What a waiting request may take from quotas that have more than their own."""
+    """Rule for reclaiming capacity from quotas above their nominal quota."""
 
     NONE = "none"
     OWN = "own"
@@ -82,21 +82,21 @@ class Reclaim(StrEnum):
 
     @property
     def message(self) -> queue_pb2.QueueSettings.Reclaim.ValueType:
-        """As the API has it."""
+        """The protobuf enum value."""
         return queue_pb2.QueueSettings.Reclaim.Value(f"RECLAIM_{self.name}")
 
 
 @app.command("show")
 @connected
 def show_queue(connection: Connection) -> None:
-    """Show how the queue is served, and how many wait."""
+    """Show the queue settings and the number of pending requests."""
     answer = connection.ask(lambda client: client.queue.get_queue())
     connection.show(answer, lambda: _draw(answer.settings, answer.waiting_count))
 
 
 @dataclass(frozen=True, slots=True)
 class QueueOptions:
-    """How the queue is to be served; what is left out stays."""
+    """Option group for queue settings. Omitted options keep their current values."""
 
     order: Annotated[Order | None, typer.Option(help="Whose turn it is.")] = None
     ageing: Annotated[
@@ -133,7 +133,7 @@ class QueueOptions:
     ] = ""
 
     def request(self) -> queue_pb2.SetQueueRequest:
-        """As the API has it."""
+        """Build a request with only the options that were passed."""
         request = queue_pb2.SetQueueRequest(
             backfill_depth=self.backfill_depth, preemptions_per_hour=self.preemptions_per_hour
         )
@@ -163,7 +163,7 @@ class QueueOptions:
 @app.command("set")
 @connected
 def set_queue(connection: Connection, options: QueueOptions) -> None:
-    """Change how the queue is served; what is left out stays."""
+    """Change the queue settings, keeping those you omit."""
     answer = connection.ask(lambda client: client.queue.set_queue(options.request()))
     connection.show(answer, lambda: _draw(answer.settings))
 
@@ -175,12 +175,12 @@ def list_queue(
     limit: Annotated[int, typer.Option(min=1, max=1000, help="At most so many.")] = PAGE,
     after: Annotated[int, typer.Option(min=0, help="Behind this position.")] = 0,
 ) -> None:
-    """List who waits, next first, with what decides the place."""
+    """List pending requests in scheduling order, with priority and share."""
     show_list(connection, queue_pb2.ListQueueRequest(page_size=limit, page_after=after))
 
 
 def show_list(connection: Connection, request: queue_pb2.ListQueueRequest) -> None:
-    """Print what a request lists."""
+    """Fetch and print one page of the queue."""
     answer = connection.ask(lambda client: client.queue.list_queue(request))
     connection.show(answer, lambda: _draw_rows(answer, request.page_after))
 
@@ -210,7 +210,7 @@ def _draw(settings: queue_pb2.QueueSettings, waiting: int | None = None) -> None
 
 
 def _whom(settings: queue_pb2.QueueSettings) -> tuple[tuple[bool, str], ...]:
-    """Who may be ended for a waiting request, and whether that is on."""
+    """Return `(enabled, description)` for each form of preemption."""
     kind = queue_pb2.QueueSettings
     reclaims = settings.reclaim in (kind.RECLAIM_OWN, kind.RECLAIM_FAIR)
     return (
@@ -221,7 +221,7 @@ def _whom(settings: queue_pb2.QueueSettings) -> tuple[tuple[bool, str], ...]:
 
 
 def _draw_past(settings: queue_pb2.QueueSettings) -> None:
-    """What is remembered of the past, where anything is."""
+    """Print the historical usage settings, if enabled."""
     if settings.half_life_ms:
         fades = f"counts half after {output.span(settings.half_life_ms)}"
     elif settings.reset > queue_pb2.QueueSettings.RESET_NONE:
@@ -279,14 +279,14 @@ def _draw_rows(answer: queue_pb2.ListQueueResponse, after: int) -> None:
 
 
 def _estimate(estimate: types_pb2.StartEstimate) -> str:
-    """When it would start, or in a word why that is not known."""
+    """Format the estimated start time, or the reason it is unknown."""
     if estimate.start_ms:
         return output.moment(estimate.start_ms)
     return estimate.unknown.lower().replace("_", " ") or "-"
 
 
 def _start(row: queue_pb2.ListQueueResponse.Row) -> str:
-    """The promised start, if there is one."""
+    """Format the planned start time, or a dash if there is none."""
     if not row.promised_start_ms:
         return "-"
     return output.moment(row.promised_start_ms) + (" (preempting)" if row.claim else "")

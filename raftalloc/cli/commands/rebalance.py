@@ -1,4 +1,4 @@
-"""`raftalloc rebalance`: a proposed plan of moves, and with --apply the moves themselves."""
+"""`raftalloc rebalance`: plan, and optionally start, migrations that even out node load."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ def rebalance(
         str, typer.Option(metavar="DURATION", help="With --apply: how long holders have to move.")
     ] = DEADLINE,
 ) -> None:
-    """Propose moves that would even out how full the nodes are: each with what it gains. Moves nothing unasked."""
+    """Propose migrations that even out node utilization.
+
+    Shows how much each migration reduces the imbalance. Changes nothing without --apply.
+    """
     grace_ms = arguments.duration(deadline, field="deadline")
 
     async def ask(client: Client) -> tuple[Plan, list[Applied]]:

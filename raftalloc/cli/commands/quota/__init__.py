@@ -1,1 +1,1 @@
-"""The quota package."""
+"""`raftalloc quota` and its options, file format and tables. Start with `main`."""

@@ -1,4 +1,4 @@
-"""A quota tree as a file, and how it differs from the one that is there.
+"""Read a quota tree from TOML and diff it against the cluster's quotas.
 
     deleted = ["old_team"]
 
@@ -6,15 +6,15 @@
     parent = "compliance"
     limits = {cpu = 32}
     nominal = {cpu = 16, "api_quota.openai" = 1000}
-    borrowing_limits = {cpu = 8}        # lending_limits, agent_limits likewise
-    allocations_max = 100               # agent_allocations_max likewise
+    borrowing_limits = {cpu = 8}        # also lending_limits, agent_limits
+    allocations_max = 100               # also agent_allocations_max
     enforcement = "strict"              # or "soft"
     budgets = {gpu = "100h/month"}      # or a list: ["10h/day", "100h/month,preempt"]
     adjustments = {busy = "waits>5m, fleet<70%: nominal+20%, for=10m"}
     weight = 2
 
-A quota in the file is all that stands there; quotas that are not in it stay as they are. A cluster.toml does as well:
-then it is its `[limits.global]`, `[limits.agent_types.X]` and so on.
+Each section replaces that quota's settings; other quotas are unchanged. A cluster.toml is also
+accepted, in which case its `[limits.*]` sections are read.
 """
 
 from __future__ import annotations
@@ -40,9 +40,10 @@ Known = dict[str, quotas_pb2.QuotaUsage]
 
 
 def read(path: Path) -> quotas_pb2.ApplyQuotasRequest:
-    """What a file asks for, without versions; nothing where it names no quota.
+    """Parse a quota file into a request without versions. The request may be empty.
 
-    Raises ConfigError that names file, line and key.
+    Raises:
+        ConfigError: The file is invalid. The message names the file, line and key.
     """
     source = Source.read(path, {})
     is_configuration = "cluster" in source.values
@@ -67,7 +68,7 @@ def _node(section: QuotaSection) -> quotas_pb2.QuotaNode:
 
 
 def for_versions(request: quotas_pb2.ApplyQuotasRequest, known: Known) -> None:
-    """Let the change hold only if everything it names is as it was seen."""
+    """Make the request conditional on the current version of every quota it names."""
     for node in request.nodes:
         node.version = known[node.name].version if node.name in known else 0
     for gone in request.deleted:
@@ -77,7 +78,7 @@ def for_versions(request: quotas_pb2.ApplyQuotasRequest, known: Known) -> None:
 def differences(
     request: quotas_pb2.ApplyQuotasRequest, known: Known
 ) -> Iterator[tuple[str, str, str, str]]:
-    """(quota, what, before, after) of everything that would be otherwise."""
+    """Yield `(quota, setting, before, after)` for each setting the request would change."""
     for node in request.nodes:
         before = known.get(node.name)
         if before is None or before.implicit:
@@ -107,7 +108,7 @@ def _told_node(node: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None)
 
 
 def rules_told(allowance: quotas_pb2.Allowance) -> list[tuple[str, str]]:
-    """(rule, what it says) of everything that an allowance rules, for people."""
+    """Return `(label, value)` display rows for the non-default settings."""
     told = _rules({}, allowance)
     return [pair for pair in told.items() if pair != ("enforcement", "strict")]
 

@@ -1,4 +1,4 @@
-"""`raftalloc quota`: what an agent type, and the groups it belongs to, may hold at once."""
+"""`raftalloc quota`: manage the quotas of agent types and their parent groups."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _NEED_RECLAIM = ("grace_period", "burst_allowance", "burst_period")
 """Settings whose deadlines are enforced only if the queue reclaims."""
 
 Rows = list[tuple[str, str, str, str]]
-"""Differences: quota, what, now, then."""
+"""Diff rows of `(quota, setting, before, after)`."""
 
 AgentType = Annotated[str, typer.Argument(metavar="TYPE", help="The agent type, or a group.")]
 
@@ -51,12 +51,12 @@ def list_quotas(
         bool, typer.Option("--all", help="Also agent types that nobody set a quota for.")
     ] = False,
 ) -> None:
-    """List quotas, with what is used of them."""
+    """List quotas and their usage."""
     show_list(connection, quotas_pb2.ListQuotasRequest(with_implicit=everything))
 
 
 def show_list(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> None:
-    """Print what a request lists."""
+    """Fetch and print the quotas."""
     answer = connection.ask(lambda client: client.quotas.list_quotas(request))
     connection.show(answer, lambda: output.console().print(quota_table(answer.quotas)))
 
@@ -64,7 +64,7 @@ def show_list(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> 
 @app.command("show")
 @connected
 def show_quota(connection: Connection, agent_type: AgentType) -> None:
-    """Show what one agent type or group uses and may use."""
+    """Show the usage and settings of a quota."""
     request = quotas_pb2.GetQuotaUsageRequest(agent_type=agent_type)
     answer = connection.ask(lambda client: client.quotas.get_quota_usage(request))
     connection.show(answer, lambda: _draw(answer.quota))
@@ -93,9 +93,10 @@ def set_quota(
         bool, typer.Option("--diff", help="Show what would change, and change nothing.")
     ] = False,
 ) -> None:
-    """Set rules of an agent type or group; each that is named is replaced as a whole, the others stay.
+    """Create or change a quota.
 
-    A name alone makes a group without rules.
+    Each setting you pass is replaced in full; the others are unchanged. A name alone creates a
+    quota group with no limits.
     """
     given = options.given(rules, limits, parent, weight)
     name = check_name(agent_type, field="TYPE")
@@ -112,7 +113,7 @@ def set_quota(
 
 
 def _say_whether_anybody_ends(connection: Connection) -> None:
-    """A time for holders to give back is of no account where the queue takes nothing back."""
+    """Warn that grace and burst deadlines have no effect while reclaim is off."""
     served = connection.ask(lambda client: client.queue.get_queue()).settings
     if served.reclaim == queue_pb2.QueueSettings.RECLAIM_NONE:
         words = "the queue does not reclaim: nobody is ended when the time is up"
@@ -120,7 +121,7 @@ def _say_whether_anybody_ends(connection: Connection) -> None:
 
 
 def _show_change(connection: Connection, name: str, given: Mapping[str, Any]) -> None:
-    """What would be otherwise of one quota."""
+    """Print the diff for `quota set --diff`."""
     node, known = connection.ask(lambda client: quotas.changed_node(client.quotas, name, given))
     request = quotas_pb2.ApplyQuotasRequest(nodes=[node])
     rows = list(differences(request, {name: known} if known is not None else {}))
@@ -130,7 +131,7 @@ def _show_change(connection: Connection, name: str, given: Mapping[str, Any]) ->
 @app.command("tree")
 @connected
 def show_tree(connection: Connection) -> None:
-    """Show the tree of quotas: what each node has as its own, uses, borrows and lends, and what is left for it."""
+    """Show the quota tree with nominal, used, borrowed, lent and available amounts."""
     answer = connection.ask(
         lambda client: client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
     )
@@ -145,7 +146,7 @@ def show_tree(connection: Connection) -> None:
 @app.command("diff")
 @connected
 def show_diff(connection: Connection, file: File) -> None:
-    """Show what `quota apply FILE` would change, and change nothing."""
+    """Show the changes that `quota apply FILE` would make."""
     request, rows = _change(connection, file)
     connection.show(request, lambda: _draw_change(file, request, rows))
 
@@ -157,7 +158,10 @@ def apply_file(
     file: File,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask whether to.")] = False,
 ) -> None:
-    """Change quotas as a file has them, all of them or none; shows the differences and asks first."""
+    """Apply the quotas in a file atomically.
+
+    Shows the changes and asks for confirmation first.
+    """
     request, rows = _change(connection, file)
     if not (request.nodes or request.deleted):
         nothing = quotas_pb2.ApplyQuotasResponse()
@@ -173,7 +177,7 @@ def apply_file(
 
 
 def _change(connection: Connection, file: Path) -> tuple[quotas_pb2.ApplyQuotasRequest, Rows]:
-    """What a file asks for, for the versions that are there now, and the differences."""
+    """Return the file's request, pinned to the current quota versions, and its diff."""
     request = read(file)
     known = connection.ask(
         lambda client: client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
@@ -184,7 +188,7 @@ def _change(connection: Connection, file: Path) -> tuple[quotas_pb2.ApplyQuotasR
 
 
 def _draw_change(file: Path, request: quotas_pb2.ApplyQuotasRequest, rows: Rows) -> None:
-    """The differences, or that there are none."""
+    """Print the diff, or the reason it is empty."""
     if rows:
         output.console().print(_differences(rows))
     elif request.nodes:
@@ -213,7 +217,10 @@ def delegate_budget(
     ] = "",
     ttl: Annotated[str, typer.Option(help="What is left then goes back.")] = "1d",
 ) -> None:
-    """Hand on a part of a budget; prints the token, to be given to `submit --term budget:TOKEN`."""
+    """Delegate part of a budget and print its token.
+
+    Spend it with `raftalloc submit --term budget:TOKEN`.
+    """
     token = new_token()
     request = quotas_pb2.DelegateBudgetRequest(
         agent_id=agent,
@@ -230,7 +237,8 @@ def delegate_budget(
     if connection.as_json:
         return output.show_json({**output.plain(answer), "token": token})
     output.say("", note=f"delegation {answer.delegation_id}", error=True)
-    return output.say(token)  # alone on stdout: for token=$(raftalloc quota delegate ...)
+    # Only the token goes to stdout, for `token=$(raftalloc quota delegate ...)`.
+    return output.say(token)
 
 
 @app.command("return")
@@ -239,7 +247,7 @@ def return_budget(
     connection: Connection,
     delegation: Annotated[int, typer.Argument(metavar="ID", help="The delegation.")],
 ) -> None:
-    """End a delegation, and all that were made of it: what is left goes back."""
+    """End a delegation and its sub-delegations, returning the unspent budget."""
     request = quotas_pb2.ReturnBudgetRequest(delegation_id=delegation)
     answer = connection.ask(lambda client: client.quotas.return_budget(request))
     connection.show(answer, lambda: output.say("returned", note=f"index {answer.index}"))
@@ -248,7 +256,7 @@ def return_budget(
 @app.command("delete")
 @connected
 def delete_quota(connection: Connection, agent_type: AgentType) -> None:
-    """Forget a quota that nothing is charged to."""
+    """Delete a quota that is not in use."""
     request = quotas_pb2.DeleteQuotaRequest(agent_type=agent_type)
     answer = connection.ask(lambda client: client.quotas.delete_quota(request))
     connection.show(
@@ -258,7 +266,7 @@ def delete_quota(connection: Connection, agent_type: AgentType) -> None:
 
 
 def quota_table(quotas: Iterable[quotas_pb2.QuotaUsage]) -> Table:
-    """One quota a row."""
+    """Build a table with one row per quota."""
     rows = (
         (
             quota.agent_type + (" (implicit)" if quota.implicit else ""),
@@ -301,7 +309,7 @@ def _used(kind: quotas_pb2.QuotaUsage.Kind) -> str:
 
 
 def _limit(kind: quotas_pb2.QuotaUsage.Kind) -> str:
-    """The one that holds; beside it what was set, where a rule has made something else of it."""
+    """Format the effective limit, and the configured one if an adjustment changed it."""
     if not kind.limited:
         return "none"
     now, as_set = text_of(kind.kind, limit_now(kind)), text_of(kind.kind, kind.limit)

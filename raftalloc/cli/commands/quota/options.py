@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 NONE: Final = "none"
-"""What takes a rule away."""
+"""Option value that clears a setting."""
 _PANEL: Final = "Rules (each replaced as a whole; none: no such rule; left out: it stays)"
 
 
 class Enforcement(StrEnum):
-    """What becomes of a request that the rules forbid."""
+    """Handling of requests that exceed the quota."""
 
     STRICT = "strict"
     SOFT = "soft"
@@ -79,7 +79,7 @@ def _parse_option(spec: QuotaField, value: Any) -> object:
 def given(
     rules: RuleOptions, limits: Sequence[str] | None, parent: str, weight: str
 ) -> dict[str, Any]:
-    """All that was said of a node, as `quota_rules.change` takes it. Raises InvalidRequest."""
+    """Merge the options and arguments into the form of a quota file section."""
     found = rules.given()
     if limits:
         found["limits"] = whole(limits, field="limits")
@@ -91,7 +91,7 @@ def given(
 
 
 def _of_kinds(words: Sequence[str], *, field: str) -> dict[str, list[str]]:
-    """`["gpu=10h/day", "gpu=100h/month"]` -> what is said of each kind; `["none"]`: nothing. Raises InvalidRequest."""
+    """Group values such as `gpu=10h/day` by kind. `["none"]` gives an empty dict."""
     found: dict[str, list[str]] = {}
     for word in words if list(words) != [NONE] else ():
         kind, sign, text = word.partition("=")
@@ -103,7 +103,7 @@ def _of_kinds(words: Sequence[str], *, field: str) -> dict[str, list[str]]:
 
 
 def whole(words: Sequence[str], *, field: str) -> dict[str, str]:
-    """`["cpu=4", "memory=1.5"]` -> amounts as they were written; `["none"]` -> none. Raises InvalidRequest."""
+    """Split `key=value` arguments, leaving values unparsed. `["none"]` gives an empty dict."""
     if list(words) == [NONE]:
         return {}
     found: dict[str, str] = {}

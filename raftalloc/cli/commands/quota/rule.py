@@ -1,4 +1,4 @@
-"""`raftalloc quota rule`: what changes a quota by itself, and what would have come of it."""
+"""`raftalloc quota rule`: manage and simulate automatic quota adjustments."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ _TRIED: Final = "tried"
 @app.command("add")
 @connected
 def add_rule(connection: Connection, quota: Quota, name: Name, rule: Rule) -> None:
-    """Give a quota a rule, or another of that name; `quota rule try` shows beforehand what comes of it."""
+    """Add an adjustment rule to a quota, replacing any rule of the same name.
+
+    Preview its effect with `raftalloc quota rule try`.
+    """
     message = adjustment_of(name, rule, field="RULE")
     answer = connection.ask(lambda client: quotas.put_adjustment(client.quotas, quota, message))
     connection.show(answer, lambda: show_rules([answer.quota]))
@@ -48,7 +51,7 @@ def add_rule(connection: Connection, quota: Quota, name: Name, rule: Rule) -> No
 @app.command("remove")
 @connected
 def remove_rule(connection: Connection, quota: Quota, name: Name) -> None:
-    """Take a rule away; what it did is taken back at once."""
+    """Remove a rule and revert its adjustments immediately."""
     answer = connection.ask(lambda client: quotas.remove_adjustment(client.quotas, quota, name))
     connection.show(answer, lambda: output.say(f"{name} is removed", note=f"index {answer.index}"))
 
@@ -61,7 +64,7 @@ def list_rules(
         str, typer.Argument(metavar="[QUOTA]", help="Only of this one and those below it.")
     ] = "",
 ) -> None:
-    """List rules: what is in force until when, when each fired last, and when it fires if nothing else happens."""
+    """List rules with their active adjustments and last and next firing times."""
     request = quotas_pb2.ListQuotasRequest(under=under)
     answer = connection.ask(lambda client: client.quotas.list_quotas(request))
 
@@ -74,7 +77,7 @@ def list_rules(
 
 
 def show_rules(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
-    """Print the rules of these nodes, if there are any."""
+    """Print the adjustment rules of the quotas, if any."""
     rows = [row for quota in quotas for row in _rows(quota)]
     if rows:
         output.console().print(output.table("", _COLUMNS, rows))
@@ -115,13 +118,13 @@ def try_rule(
         typer.Option(metavar="DIR", help="A replica's data directory, in place of the group."),
     ] = "",
 ) -> None:
-    """Decide the log's own arrivals again with a rule: when it would have fired, why, and what of it."""
-    # Imported where it is wanted: with numpy and the core it takes longer than all other commands together.
+    """Simulate a rule on past requests and show its firings and effects."""
+    # Deferred: numpy and the core are slow to import.
     from raftalloc.replay.counterfactual.quota_trial import Trial
     from raftalloc.replay.counterfactual.runner import Change
 
     change = Change(trial=Trial.of(quota, adjustment_of(name, rule, field="RULE")))
-    if not directory:  # a log may be long: of a quota that is not there the group tells at once
+    if not directory:  # Fail fast on an unknown quota, before replaying a long log.
         asked = quotas_pb2.GetQuotaUsageRequest(agent_type=quota)
         connection.ask(lambda client: client.quotas.get_quota_usage(asked))
     with Patience() as patience:

@@ -1,9 +1,7 @@
-"""A tree of quotas as a table: one node and kind a row, children below their parents, agents as leaves.
+"""Tables of the quota tree, budgets and delegations.
 
-A column is an entry of COLUMNS; one in which nothing stands is left out, so that a rule which nobody uses
-takes no room.
-
-Budgets as tables: what is spent of each, what is left, and until when; and what of them is handed on.
+The tree has one row per quota and resource kind, with children indented below their parents and
+agents as leaves. Optional columns are hidden when empty.
 """
 
 from __future__ import annotations
@@ -42,7 +40,7 @@ COLUMNS: Final[tuple[tuple[str, Callable[[Kind], str]], ...]] = (
     ("PAST#", lambda kind: _amount(kind, kind.past_use)),
     ("LEFT#", lambda kind: text_of(kind.kind, kind.available) if kind.bounded else NOTHING),
 )
-"""Title, and what stands there for a kind of a node."""
+"""Header and cell formatter of each per-kind column."""
 _ALWAYS: Final = ("QUOTA", "LIVE#", "SHARE#", "KIND", "USED#", "LIMIT#")
 _TITLES: Final = ("QUOTA", "LIVE#", "SHARE#", "FACTOR#", *(title for title, _ in COLUMNS))
 
@@ -50,7 +48,7 @@ _TITLES: Final = ("QUOTA", "LIVE#", "SHARE#", "FACTOR#", *(title for title, _ in
 def table(
     quotas: Iterable[quotas_pb2.QuotaUsage], agents: Iterable[quotas_pb2.AgentUsage] = ()
 ) -> Table:
-    """All the nodes given, and under each of them the agents that hold something of it."""
+    """Build the tree table, listing agents below the quota they are charged to."""
     leaves: dict[str, list[quotas_pb2.AgentUsage]] = {}
     for agent in agents:
         leaves.setdefault(agent.quota, []).append(agent)
@@ -71,7 +69,7 @@ def table(
 def walk(
     quotas: Iterable[quotas_pb2.QuotaUsage],
 ) -> Iterator[tuple[int, quotas_pb2.QuotaUsage]]:
-    """(depth, node), children behind their parents; a node whose parent is not among them stands at the top."""
+    """Yield `(depth, quota)` in pre-order. A quota whose parent is absent is a root."""
     nodes = list(quotas)
     known = {quota.agent_type for quota in nodes}
     below: dict[str, list[quotas_pb2.QuotaUsage]] = {}
@@ -85,7 +83,7 @@ def walk(
 
 
 def _node(depth: int, quota: quotas_pb2.QuotaUsage) -> Iterator[tuple[str, ...]]:
-    """One row for each kind, the first with the name."""
+    """Yield one row per resource kind, with the quota's name in the first."""
     marks = [*(word for word, there in _marks(quota) if there), *_times(quota)]
     name = "  " * depth + quota.agent_type + (f" ({', '.join(marks)})" if marks else "")
     first = (name, _count(quota), share(quota), factor(quota))
@@ -96,14 +94,14 @@ def _node(depth: int, quota: quotas_pb2.QuotaUsage) -> Iterator[tuple[str, ...]]
 
 
 def factor(quota: quotas_pb2.QuotaUsage) -> str:
-    """Slurm's fair-share factor, where past use is remembered."""
+    """Format the Slurm fair-share factor, which is set only if historical usage is tracked."""
     if not quota.HasField("fair_share_factor_millionths"):
         return NOTHING
     return f"{quota.fair_share_factor_millionths / 1_000_000:.3f}"
 
 
 def share(quota: quotas_pb2.QuotaUsage) -> str:
-    """Its dominant share of the fleet by its weight; one without weight is beyond all as soon as it holds anything."""
+    """Format the weighted dominant share. A zero-weight quota with any usage ranks last."""
     if not quota.weight and quota.share_millionths:
         return "last"
     return f"{quota.share_millionths / 10_000:.1f}%"
@@ -114,7 +112,7 @@ def _marks(quota: quotas_pb2.QuotaUsage) -> tuple[tuple[str, bool], ...]:
 
 
 def _times(quota: quotas_pb2.QuotaUsage) -> Iterator[str]:
-    """Until when it may hold more than its rules allow."""
+    """Yield notes on the burst and over-quota deadlines."""
     if quota.burst_until_ms:
         yield f"bursts until {output.moment(quota.burst_until_ms)}"
     if quota.overrun_ms:
@@ -122,7 +120,7 @@ def _times(quota: quotas_pb2.QuotaUsage) -> Iterator[str]:
 
 
 def is_over(quota: quotas_pb2.QuotaUsage) -> bool:
-    """Whether more is taken than its rules allow: they were lowered, or are soft."""
+    """Return whether usage exceeds a limit, which happens with soft or lowered limits."""
     beyond = any(kind.borrowed > _may_borrow(quota, kind) for kind in quota.kinds)
     limited = any(kind.limited and kind.used > limit_now(kind) for kind in quota.kinds)
     counted = quota.allowance.HasField("allocations_max")
@@ -132,21 +130,24 @@ def is_over(quota: quotas_pb2.QuotaUsage) -> bool:
 
 
 def _may_borrow(quota: quotas_pb2.QuotaUsage, kind: Kind) -> int:
-    """By its own rules: root, once it has a quota of its own, nothing at all."""
+    """Return the borrowing limit, or the borrowed amount if unlimited.
+
+    The root cannot borrow a kind for which it has a nominal quota.
+    """
     if not quota.parent and kind.kind in quota.allowance.nominal:
         return 0
     return quota.allowance.borrowing_limits.get(kind.kind, kind.borrowed)
 
 
 def _count(quota: quotas_pb2.QuotaUsage) -> str:
-    """Allocations that live, `of` how many may where that is ruled."""
+    """Format the live allocation count, with its limit if set."""
     count = str(quota.allocations_count)
     ruled = quota.allowance.HasField("allocations_max")
     return f"{count}/{quota.allowance.allocations_max}" if ruled else count
 
 
 def _leaf(depth: int, agent: quotas_pb2.AgentUsage) -> Iterator[tuple[str, ...]]:
-    """What an agent holds; its limit is that of all it holds below the node that says so."""
+    """Yield an agent's rows. A per-agent limit covers the whole subtree of the quota that sets it."""
     count = str(agent.allocations_count)
     if agent.HasField("allocations_max"):
         count += f"/{agent.allocations_max}"
@@ -169,7 +170,7 @@ _HANDED_ON: Final = ("DELEGATION#", "OF", "BY", "KIND", "HANDED ON#", "LEFT#", "
 
 
 def show(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
-    """Print the budgets of these nodes, and what of those is handed on, if there is any."""
+    """Print the budgets and delegations of the quotas, if any."""
     rows = [_row(quota.agent_type, use) for quota in quotas for use in quota.budgets]
     handed_on = [
         row
@@ -183,7 +184,7 @@ def show(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
 
 
 def _parts(name: str, one: quotas_pb2.DelegationUsage) -> Iterator[tuple[str, ...]]:
-    """A row for each kind. OF: the quota, or the delegation that it is a part of."""
+    """Yield one row per kind. The source is the parent delegation, or else the quota."""
     until = "over" if one.ended else output.moment(one.expires_ms)
     for each in one.kinds:
         yield (
@@ -199,7 +200,7 @@ def _parts(name: str, one: quotas_pb2.DelegationUsage) -> Iterator[tuple[str, ..
 
 
 def _row(name: str, use: quotas_pb2.BudgetUsage) -> tuple[str, ...]:
-    """SPENT BY: when nothing is left if use stays as it is."""
+    """Build a budget row, projecting when it runs out at the current usage."""
     kind = use.budget.kind
     share = 100 * use.spent_unit_s // use.budget.amount_unit_s
     return (
