@@ -33,9 +33,9 @@ _OPERATORS: Final = {
     ">": types_pb2.Constraint.OPERATOR_GT,
     "<": types_pb2.Constraint.OPERATOR_LT,
 }
-_WRITE_DURATION: Final = "write it as 250ms, 90s, 5m, 1h30m or 2d; a bare number is seconds"
-_WRITE_CONSTRAINT: Final = "write key=a,b  key!=a,b  key>3  key<3  or just key (it exists)"
-_WRITE_RESOURCES: Final = "write kind=amount, e.g. cpu=4 memory=8 api_quota=1000"
+_WRITE_DURATION: Final = "use 250ms, 90s, 5m, 1h30m or 2d; a bare number is seconds"
+_WRITE_CONSTRAINT: Final = "use key=a,b  key!=a,b  key>3  key<3  or key (attribute exists)"
+_WRITE_RESOURCES: Final = "use kind=amount, e.g. cpu=4 memory=8 api_quota=1000"
 
 
 class Priority(StrEnum):
@@ -77,23 +77,23 @@ def resources(
     Set `allow_zero` for limits and capacities.
     """
     if not words:
-        raise InvalidRequest(field, "nothing is asked for", _WRITE_RESOURCES)
+        raise InvalidRequest(field, "no resources specified", _WRITE_RESOURCES)
     found: dict[str, int] = {}
     for word in words:
         kind, sign, text = word.partition("=")
         if not sign:
             raise InvalidRequest(field, f"{word!r} has no amount", _WRITE_RESOURCES)
         if check_kind(kind, field) in found:
-            raise InvalidRequest(f"{field}.{kind}", "is given twice", "give each kind once")
+            raise InvalidRequest(f"{field}.{kind}", "is specified twice", "specify each kind once")
         found[kind] = units_of(kind, text, field=f"{field}.{kind}", zero=zero)
     return found
 
 
 def thousandths(text: str, *, field: str) -> int:
     """Parse a positive decimal, such as `2` or `0.5`, into thousandths."""
-    remedy = "write a number above 0 with at most three decimals, such as 2 or 0.5"
+    remedy = "use a positive number with at most three decimals, such as 2 or 0.5"
     if not re.fullmatch(r"\d{1,6}(\.\d{1,3})?", text) or not Decimal(text):
-        raise InvalidRequest(field, f"{text!r:.40} is no weight", remedy)
+        raise InvalidRequest(field, f"{text!r:.40} is not a valid weight", remedy)
     return int(Decimal(text) * 1000)
 
 
@@ -103,7 +103,10 @@ def percents(words: Sequence[str], *, field: str = "measure") -> dict[str, int]:
     for word in words:
         kind, equals, amount = word.partition("=")
         if not (equals and _PERCENT.fullmatch(amount) and Decimal(amount) <= 100):
-            problem, remedy = f"{word[:60]!r} is no share in use", "write kind=percent: cpu=62.5"
+            problem, remedy = (
+                f"{word[:60]!r} is not a valid percentage",
+                "use kind=percent, e.g. cpu=62.5",
+            )
             raise InvalidRequest(field, problem, remedy)
         found[check_kind(kind, field=field)] = int(Decimal(amount) * 10)
     return found
@@ -115,9 +118,11 @@ def duration(text: str | None, *, field: str) -> int:
         return 0
     length_ms = _milliseconds(text.strip(), field)
     if length_ms != int(length_ms):
-        raise InvalidRequest(field, f"{text} is finer than a millisecond", "round it")
+        raise InvalidRequest(
+            field, f"{text} is finer than a millisecond", "round it to whole milliseconds"
+        )
     if length_ms > DURATION_MS_MAX:
-        raise InvalidRequest(field, f"{text} is too long", "give at most 10 years")
+        raise InvalidRequest(field, f"{text} is too long", "use at most 10 years")
     return int(length_ms)
 
 
@@ -126,7 +131,7 @@ def _milliseconds(text: str, field: str) -> Decimal:
         return Decimal(text) * 1000
     parts = _DURATION.findall(text)
     if not parts or "".join(number + unit for number, unit in parts) != text:
-        raise InvalidRequest(field, f"{text!r} is no length of time", _WRITE_DURATION)
+        raise InvalidRequest(field, f"{text!r} is not a valid duration", _WRITE_DURATION)
     return sum((Decimal(number) * _MS_PER_UNIT[unit] for number, unit in parts), Decimal(0))
 
 
@@ -139,8 +144,8 @@ def past(text: str, *, field: str, now_ms: int) -> int:
     """Parse a past timestamp, reading an unsigned duration such as `1h` as time ago."""
     at_ms = moment(f"-{text}" if _BACK.fullmatch(text) else text, field=field, now_ms=now_ms)
     if at_ms > now_ms:
-        remedy = "write 1h for an hour ago, or a time that has been: 2026-12-01T09:00:00Z"
-        raise InvalidRequest(field, f"{text} is still to come", remedy)
+        remedy = "use 1h for an hour ago, or a past timestamp such as 2026-12-01T09:00:00Z"
+        raise InvalidRequest(field, f"{text} is in the future", remedy)
     return at_ms
 
 
@@ -162,8 +167,8 @@ def moment(text: str, *, field: str, now_ms: int) -> int:
     except ValueError:
         raise InvalidRequest(
             field,
-            f"{text!r} is no time",
-            "write 2026-12-01T09:00:00Z, now, +10m from now or -10m before",
+            f"{text!r} is not a valid time",
+            "use 2026-12-01T09:00:00Z, now, +10m (from now) or -10m (ago)",
         ) from None
     zoned = parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)
     return round(zoned.timestamp() * 1000)
@@ -177,7 +182,7 @@ def constraints(words: Sequence[str]) -> list[types_pb2.Constraint]:
 def _constraint(word: str, field: str) -> types_pb2.Constraint:
     parts = _CONSTRAINT.fullmatch(word)
     if parts is None:
-        raise InvalidRequest(field, f"{word!r} is no constraint", _WRITE_CONSTRAINT)
+        raise InvalidRequest(field, f"{word!r} is not a valid constraint", _WRITE_CONSTRAINT)
     key, sign, values = parts["key"].strip(), parts["sign"], parts["values"]
     if sign is None:
         return types_pb2.Constraint(key=key, operator=types_pb2.Constraint.OPERATOR_EXISTS)
@@ -185,7 +190,7 @@ def _constraint(word: str, field: str) -> types_pb2.Constraint:
     if not all(listed):
         raise InvalidRequest(field, f"{word!r} has no value", _WRITE_CONSTRAINT)
     if sign in "<>" and not (len(listed) == 1 and re.fullmatch(r"-?\d+", listed[0])):
-        raise InvalidRequest(field, f"{values!r} is no single integer", _WRITE_CONSTRAINT)
+        raise InvalidRequest(field, f"{values!r} is not a single integer", _WRITE_CONSTRAINT)
     return types_pb2.Constraint(key=key, operator=_OPERATORS[sign], values=listed)
 
 
@@ -195,9 +200,13 @@ def attributes(words: Sequence[str]) -> dict[str, str]:
     for word in words:
         key, sign, value = word.partition("=")
         if not (key and sign):
-            raise InvalidRequest("attributes", f"{word!r} is no attribute", "write key=value")
+            raise InvalidRequest(
+                "attributes", f"{word!r} is not a valid attribute", "use key=value"
+            )
         if key in found:
-            raise InvalidRequest(f"attributes.{key}", "is given twice", "give each attribute once")
+            raise InvalidRequest(
+                f"attributes.{key}", "is specified twice", "specify each attribute once"
+            )
         found[key] = value
     return found
 
@@ -209,7 +218,9 @@ def devices(words: Sequence[str]) -> list[str]:
         model, sign, number = word.partition(":")
         if not model or (sign and not (number.isdecimal() and 1 <= int(number) <= 64)):
             raise InvalidRequest(
-                "devices", f"{word!r} is no device", "write MODEL or MODEL:COUNT, e.g. A100:4"
+                "devices",
+                f"{word!r} is not a valid device",
+                "use MODEL or MODEL:COUNT, e.g. A100:4",
             )
         models += [model] * (int(number) if sign else 1)
     return models

@@ -14,10 +14,16 @@ from raftalloc.errors import InvalidRequest
 if TYPE_CHECKING:
     from raftalloc.cli.connection import Connection
 
-IndexOption = Annotated[int, typer.Option("--index", metavar="N", min=0, help="At this log index.")]
+IndexOption = Annotated[
+    int, typer.Option("--index", metavar="N", min=0, help="Use the state at this log index.")
+]
 TimeOption = Annotated[
     str,
-    typer.Option("--time", metavar="TIME", help="At this time: 2026-12-01T09:00:00Z, or -2h."),
+    typer.Option(
+        "--time",
+        metavar="TIME",
+        help="Use the state at this time, such as 2026-12-01T09:00:00Z or -2h.",
+    ),
 ]
 
 
@@ -36,7 +42,7 @@ class Moment:
     def resolved(self, connection: Connection) -> tuple[int, int]:
         """Return `(at_index, at_time_ms)`, reading the cluster clock for a relative time."""
         if self.index and self.time:
-            raise InvalidRequest("time", "is given beside an index", "give one of them")
+            raise InvalidRequest("time", "cannot be combined with --index", "pass only one of them")
         if not self.time:
             return self.index, 0
         if not arguments.is_from_now(self.time):

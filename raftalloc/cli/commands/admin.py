@@ -13,7 +13,9 @@ from raftalloc.cli.connection import Connection, connected
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
-app = typer.Typer(no_args_is_help=True, help="The replicas themselves.")
+app = typer.Typer(
+    no_args_is_help=True, help="Transfer leadership, take snapshots and upgrade the rules version."
+)
 
 
 @app.command("transfer")
@@ -21,13 +23,16 @@ app = typer.Typer(no_args_is_help=True, help="The replicas themselves.")
 def transfer(
     connection: Connection,
     to: Annotated[
-        str, typer.Argument(metavar="[REPLICA]", help="Who shall lead; any other if left out.")
+        str,
+        typer.Argument(
+            metavar="[REPLICA]", help="ID of the new leader. Default: any other replica."
+        ),
     ] = "",
 ) -> None:
     """Transfer leadership to another replica."""
     request = admin_pb2.TransferLeadershipRequest(to_replica_id=to)
     answer = connection.ask(lambda client: client.admin.transfer_leadership(request))
-    connection.show(answer, lambda: output.say(f"{answer.leader_id} leads"))
+    connection.show(answer, lambda: output.say(f"{answer.leader_id} is the leader"))
 
 
 @app.command("snapshot")
@@ -53,7 +58,9 @@ def snapshot(connection: Connection) -> None:
 @connected
 def raise_rules(
     connection: Connection,
-    version: Annotated[int, typer.Argument(metavar="VERSION", min=1, help="Of the rules.")],
+    version: Annotated[
+        int, typer.Argument(metavar="VERSION", min=1, help="Rules version to switch to.")
+    ],
 ) -> None:
     """Switch the cluster to a newer version of the scheduling rules.
 
@@ -61,5 +68,5 @@ def raise_rules(
     """
     request = admin_pb2.RaiseRulesRequest(version=version)
     answer = connection.ask(lambda client: client.admin.raise_rules(request))
-    words = f"the group decides by rules {answer.rules_version}"
+    words = f"the cluster uses rules version {answer.rules_version}"
     connection.show(answer, lambda: output.say(words, note=f"index {answer.index}"))

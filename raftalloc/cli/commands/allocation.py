@@ -76,21 +76,36 @@ class Released:
 def release(
     connection: Connection,
     ids: Annotated[
-        list[int] | None, typer.Argument(metavar="ID...", min=1, help="Ids of allocations.")
+        list[int] | None, typer.Argument(metavar="ID...", min=1, help="Allocation IDs.")
     ] = None,
     request_id: Annotated[
-        int, typer.Option("--request", min=0, show_default=False, help="All of this request.")
+        int,
+        typer.Option(
+            "--request", min=0, show_default=False, help="Release all allocations of this request."
+        ),
     ] = 0,
     agent: Annotated[
-        str, typer.Option("--agent", "-a", help="All of this agent; beside ids: their holder.")
+        str,
+        typer.Option(
+            "--agent",
+            "-a",
+            help="Release all allocations of this agent. With IDs, names their holder.",
+        ),
     ] = "",
-    workflow: Annotated[str, typer.Option("--workflow", "-w", help="All of this workflow.")] = "",
+    workflow: Annotated[
+        str, typer.Option("--workflow", "-w", help="Release all allocations of this workflow.")
+    ] = "",
     token: Annotated[
         int | None,
-        typer.Option(metavar="TOKEN", help="Of the one id; looked up if left out."),
+        typer.Option(
+            metavar="TOKEN", help="Fencing token, for a single ID. Default: the current token."
+        ),
     ] = None,
     yes: Annotated[
-        bool, typer.Option("--yes", help=f"Do not ask, where it is more than {UNASKED_MAX}.")
+        bool,
+        typer.Option(
+            "--yes", help=f"Skip the confirmation for more than {UNASKED_MAX} allocations."
+        ),
     ] = False,
 ) -> None:
     """Release allocations by ID or by filter.
@@ -100,12 +115,16 @@ def release(
     """
     named = list(dict.fromkeys(ids or ()))
     if named and (request_id or workflow):
-        raise InvalidRequest("ID", "is given beside a filter", "give ids, or --request, --workflow")
+        raise InvalidRequest(
+            "ID", "cannot be combined with --request or --workflow", "pass either IDs or filters"
+        )
     if not (named or request_id or agent or workflow):
-        remedy = "give ids, or --request, --agent or --workflow"
+        remedy = "pass IDs, --request, --agent or --workflow"
         raise InvalidRequest("ID", "is missing", remedy)
     if token is not None and len(named) != 1:
-        raise InvalidRequest("token", "is of one allocation", "give its id alone, or no --token")
+        raise InvalidRequest(
+            "token", "applies to a single allocation", "pass exactly one ID, or omit --token"
+        )
     wanted = allocator_pb2.ListRequest(
         request_id=request_id,
         agent_id=agent,
@@ -150,8 +169,10 @@ async def _named(
             if known is None:
                 continue
             if known.state == types_pb2.Allocation.STATE_WAITING:
-                remedy = f"withdraw it: raftalloc allocation cancel {known.id}"
-                raise InvalidRequest("ID", f"{known.id} waits, and holds nothing yet", remedy)
+                remedy = f"cancel it: raftalloc allocation cancel {known.id}"
+                raise InvalidRequest(
+                    "ID", f"{known.id} is a pending request and holds no resources", remedy
+                )
             request.agent_id = agent or known.agent_id
             request.fencing_token = known.fencing_token if token is None else token
     return requests
@@ -178,27 +199,27 @@ def _say(done: Released) -> None:
     """Print the totals and the first failure."""
     words = [f"{len(done.released):,} released"]
     if done.over:
-        words.append(f"{len(done.over):,} {'was' if len(done.over) == 1 else 'were'} over already")
+        words.append(f"{len(done.over):,} already ended")
     if done.failed:
         words.append(f"{len(done.failed):,} failed")
     output.say(", ".join(words), note=f"index {done.index}" if done.index else "")
     if done.replacements:
         listed = " ".join(str(each) for each in done.replacements)
-        output.say(f"was being moved, and lives on as {listed}")
+        output.say(f"migration replacements still live: {listed}")
     if done.failed:
         number, error = next(iter(done.failed.items()))
-        output.say(f"the first that failed is {number}:", error=True)
+        output.say(f"first failure, allocation {number}:", error=True)
         output.show_error(error, as_json=False)
 
 
-app = typer.Typer(no_args_is_help=True, help="What is granted and what waits.")
+app = typer.Typer(no_args_is_help=True, help="Manage allocations and pending requests.")
 
-AllocationId = Annotated[int, typer.Argument(metavar="ID", min=1, help="The allocation's id.")]
+AllocationId = Annotated[int, typer.Argument(metavar="ID", min=1, help="Allocation ID.")]
 Token = Annotated[
     int | None,
-    typer.Option(metavar="TOKEN", help="Fencing token of the grant; looked up if left out."),
+    typer.Option(metavar="TOKEN", help="Fencing token. Default: the current token."),
 ]
-Agent = Annotated[str, typer.Option(help="The holder; looked up if left out.")]
+Agent = Annotated[str, typer.Option(help="ID of the owning agent. Default: the current owner.")]
 LIST_ROWS = 100
 
 
@@ -221,13 +242,17 @@ class State(StrEnum):
 @connected
 def list_allocations(
     connection: Connection,
-    agent: Annotated[str, typer.Option("--agent", "-a", help="Of this agent.")] = "",
-    agent_type: Annotated[str, typer.Option("--type", help="Of this agent type.")] = "",
-    workflow: Annotated[str, typer.Option("--workflow", "-w", help="Of this workflow.")] = "",
-    node: Annotated[str, typer.Option(help="On this node.")] = "",
-    request_id: Annotated[int, typer.Option("--request", help="Of this request.")] = 0,
-    state: Annotated[State, typer.Option(case_sensitive=False, help="Which.")] = State.ANY,
-    limit: Annotated[int, typer.Option(min=0, help="At most so many; 0 is all.")] = LIST_ROWS,
+    agent: Annotated[str, typer.Option("--agent", "-a", help="Filter by agent ID.")] = "",
+    agent_type: Annotated[str, typer.Option("--type", help="Filter by agent type.")] = "",
+    workflow: Annotated[str, typer.Option("--workflow", "-w", help="Filter by workflow ID.")] = "",
+    node: Annotated[str, typer.Option(help="Filter by node ID.")] = "",
+    request_id: Annotated[int, typer.Option("--request", help="Filter by request ID.")] = 0,
+    state: Annotated[
+        State, typer.Option(case_sensitive=False, help="Filter by state.")
+    ] = State.ANY,
+    limit: Annotated[
+        int, typer.Option(min=0, help="Maximum number of rows; 0 for all.")
+    ] = LIST_ROWS,
 ) -> None:
     """List live allocations and pending requests, ordered by ID."""
     request = allocator_pb2.ListRequest(
@@ -258,7 +283,7 @@ def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit:
     def draw() -> None:
         output.console().print(table_of(answer.allocations))
         if answer.next_page_after:
-            output.say("", note=f"the first {limit}; --limit 0 lists all")
+            output.say("", note=f"showing the first {limit}; --limit 0 lists all")
 
     connection.show(answer, draw)
 
@@ -281,7 +306,8 @@ def renew(
     token: Token = None,
     agent: Agent = "",
     extend: Annotated[
-        str | None, typer.Option(metavar="DURATION", help="Ask for a longer run time: 30m.")
+        str | None,
+        typer.Option(metavar="DURATION", help="Extend the run time by this duration, such as 30m."),
     ] = None,
 ) -> None:
     """Renew an allocation's lease and optionally extend its run time."""
@@ -311,7 +337,10 @@ def resize(
     allocation_id: AllocationId,
     resources: Annotated[
         list[str],
-        typer.Argument(metavar="KIND=AMOUNT...", help="All that it is to hold from now on."),
+        typer.Argument(
+            metavar="KIND=AMOUNT...",
+            help="The complete new set of resources, such as cpu=4 memory=8.",
+        ),
     ],
     token: Token = None,
     agent: Agent = "",
@@ -337,7 +366,7 @@ app.command("release")(release)
 @connected
 def cancel(
     connection: Connection,
-    request_id: Annotated[int, typer.Argument(metavar="REQUEST", min=1, help="The request's id.")],
+    request_id: Annotated[int, typer.Argument(metavar="REQUEST", min=1, help="Request ID.")],
     agent: Agent = "",
 ) -> None:
     """Cancel a pending request, keeping any allocations already granted."""
@@ -351,7 +380,7 @@ def cancel(
         return await client.allocator.cancel(request)
 
     answer = connection.ask(ask)
-    words = f"{answer.cancelled_count} withdrawn of request {request_id}"
+    words = f"request {request_id}: {answer.cancelled_count} cancelled"
     connection.show(answer, lambda: output.say(words))
 
 
@@ -411,7 +440,7 @@ def draw_allocation(allocation: types_pb2.Allocation) -> None:
         ("fencing token", str(allocation.fencing_token or "")),
         ("waiting since", output.moment(allocation.queued_ms)),
         ("members waiting", str(allocation.waiting_count or "")),
-        ("withdrawn at", output.moment(allocation.deadline_ms)),
+        ("wait deadline", output.moment(allocation.deadline_ms)),
         ("granted", output.moment(allocation.granted_ms)),
         ("lease until", output.moment(allocation.expires_ms)),
         ("ends", output.moment(allocation.ends_ms)),

@@ -23,7 +23,7 @@ from raftalloc.cli.commands.quota import main
 from raftalloc.cli.connection import Connection, connected
 from raftalloc.errors import InvalidRequest
 
-app = typer.Typer(no_args_is_help=True, help="What there was at an index, or at a time.")
+app = typer.Typer(no_args_is_help=True, help="Show the cluster state at a past log index or time.")
 
 Dated = TypeVar(
     "Dated",
@@ -35,10 +35,10 @@ Dated = TypeVar(
     usage_pb2.UtilizationRequest,
 )
 """Request types that have `at_index` and `at_time_ms`."""
-Limit = Annotated[int, typer.Option(min=0, help="At most so many; 0 is all.")]
-Agent = Annotated[str, typer.Option(help="Of this agent.")]
-AgentType = Annotated[str, typer.Option("--type", help="Of this agent type.")]
-Workflow = Annotated[str, typer.Option(help="Of this workflow.")]
+Limit = Annotated[int, typer.Option(min=0, help="Maximum number of rows; 0 for all.")]
+Agent = Annotated[str, typer.Option(help="Filter by agent ID.")]
+AgentType = Annotated[str, typer.Option("--type", help="Filter by agent type.")]
+Workflow = Annotated[str, typer.Option(help="Filter by workflow ID.")]
 
 
 @app.callback()
@@ -56,8 +56,10 @@ def allocations(
     agent: Agent = "",
     agent_type: AgentType = "",
     workflow: Workflow = "",
-    node_id: Annotated[str, typer.Option("--node", help="On this node.")] = "",
-    state: Annotated[State, typer.Option(case_sensitive=False, help="Which.")] = State.ANY,
+    node_id: Annotated[str, typer.Option("--node", help="Filter by node ID.")] = "",
+    state: Annotated[
+        State, typer.Option(case_sensitive=False, help="Filter by state.")
+    ] = State.ANY,
     limit: Limit = LIST_ROWS,
 ) -> None:
     """List the allocations and pending requests at that point, ordered by ID."""
@@ -77,8 +79,8 @@ def queue(
     connection: Connection,
     context: typer.Context,
     moment: Moment,
-    limit: Annotated[int, typer.Option(min=1, max=1000, help="At most so many.")] = PAGE,
-    after: Annotated[int, typer.Option(min=0, help="Behind this position.")] = 0,
+    limit: Annotated[int, typer.Option(min=1, max=1000, help="Maximum number of rows.")] = PAGE,
+    after: Annotated[int, typer.Option(min=0, help="Start after this queue position.")] = 0,
 ) -> None:
     """List the pending requests at that point, in scheduling order."""
     request = queue_pb2.ListQueueRequest(page_size=limit, page_after=after)
@@ -91,7 +93,7 @@ def nodes(
     connection: Connection,
     context: typer.Context,
     moment: Moment,
-    providers: Annotated[bool, typer.Option("--providers", help="Providers only.")] = False,
+    providers: Annotated[bool, typer.Option("--providers", help="List only providers.")] = False,
     limit: Limit = node.LIST_ROWS,
 ) -> None:
     """List the nodes and providers at that point, with usage and capacity."""
@@ -106,7 +108,7 @@ def quotas(
     context: typer.Context,
     moment: Moment,
     everything: Annotated[
-        bool, typer.Option("--all", help="Also agent types that nobody had set a quota for.")
+        bool, typer.Option("--all", help="Include agent types that had no explicit quota.")
     ] = False,
 ) -> None:
     """List the quotas at that point, with their usage."""
@@ -141,11 +143,11 @@ def _dated(connection: Connection, context: typer.Context, moment: Moment, reque
     before = context.find_object(Moment) or Moment()
     if before.is_given and moment.is_given:
         field = "time" if moment.time else "index"
-        problem = "is given behind the noun, and a moment before it as well"
-        raise InvalidRequest(field, problem, "name one moment, before or behind the noun")
+        problem = "an index or time is specified both before and after the subcommand"
+        raise InvalidRequest(field, problem, "specify it once")
     named = moment if moment.is_given else before
     if not named.is_given:
-        remedy = "give --index N or --time 2026-12-01T09:00:00Z (or -2h)"
-        raise InvalidRequest("index or time", "no moment is named", remedy)
+        remedy = "pass --index N, --time 2026-12-01T09:00:00Z or --time -2h"
+        raise InvalidRequest("index or time", "is required", remedy)
     request.at_index, request.at_time_ms = named.resolved(connection)
     return request

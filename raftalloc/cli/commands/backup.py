@@ -28,7 +28,9 @@ PAGE_BLOCKS = 1000
 @connected
 def backup(
     connection: Connection,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="Where to; it must not exist.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="Backup file to create; must not exist.")
+    ],
 ) -> None:
     """Back up the state and events of a running cluster to a file."""
 
@@ -41,13 +43,13 @@ def backup(
 
     leader = connection.ask(ask).leader_address
     if not leader:
-        raise Unavailable("no replica leads at the moment; try again")
+        raise Unavailable("the cluster has no leader; try again")
     record = {**connection.ask(whole), "bytes": file.stat().st_size}
     if connection.as_json:
         output.show_json(record)
     else:
         output.say(
-            f"{file}: the group {record['cluster_id']} at index {record['index']}",
+            f"{file}: backup of cluster {record['cluster_id']} at index {record['index']}",
             note=f"{record['blocks']} entries with their events, {record['bytes']} bytes",
         )
 
@@ -104,9 +106,11 @@ async def _write_state(
 @guarded
 def restore(
     as_json: bool,
-    file: Annotated[Path, typer.Argument(metavar="FILE", help="What `raftalloc backup` wrote.")],
+    file: Annotated[
+        Path, typer.Argument(metavar="FILE", help="File written by `raftalloc backup`.")
+    ],
     config: Annotated[
-        Path, typer.Option("--config", "-c", metavar="FILE", help="Of the new group.")
+        Path, typer.Option("--config", "-c", metavar="FILE", help="The new cluster's cluster.toml.")
     ],
 ) -> None:
     """Create a new cluster's data directories from a backup.
@@ -127,6 +131,6 @@ def restore(
         output.show_json(dataclasses.asdict(found))
         return
     output.say(
-        f"group {found.cluster_id}: {', '.join(found.directories)}",
-        note=f"the group {found.from_cluster_id} at index {found.index}, content digest {found.content_digest}",
+        f"restored cluster {found.cluster_id}: {', '.join(found.directories)}",
+        note=f"from cluster {found.from_cluster_id} at index {found.index}, content digest {found.content_digest}",
     )

@@ -22,14 +22,14 @@ if TYPE_CHECKING:
     from raftalloc.security.certificates import Described
 
 DAYS_MAX: Final = 36_500
-app = typer.Typer(no_args_is_help=True, help="The CA and the certificates of a group.")
+app = typer.Typer(no_args_is_help=True, help="Manage the cluster's CA and TLS certificates.")
 
 ConfigFile = Annotated[
     Path | None,
     typer.Option(
         "--config",
         metavar="FILE",
-        help="The group's cluster.toml. Default: that of the group that runs from ./local, or else ./cluster.toml.",
+        help="Cluster configuration. Default: that of the cluster running in ./local, else ./cluster.toml.",
     ),
 ]
 Directory = Annotated[
@@ -38,12 +38,10 @@ Directory = Annotated[
         "--directory",
         "-d",
         metavar="DIR",
-        help="Where the certificates are. Default: as [tls] of the configuration says.",
+        help="Certificate directory. Default: tls.directory in the configuration.",
     ),
 ]
-Days = Annotated[
-    int, typer.Option("--days", min=1, max=DAYS_MAX, help="How long it is good from now.")
-]
+Days = Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="Validity period in days.")]
 
 
 @app.command("init")
@@ -54,10 +52,11 @@ def init(
     directory: Directory = None,
     days: Days = CA_DAYS,
     force: Annotated[
-        bool, typer.Option("--force", help="Make a new CA; those there are stay trusted.")
+        bool,
+        typer.Option("--force", help="Create a new CA even if one exists. Older CAs stay trusted."),
     ] = False,
     forget_old: Annotated[
-        bool, typer.Option("--forget-old", help="Trust the newest CA only, from now on.")
+        bool, typer.Option("--forget-old", help="Stop trusting all but the newest CA.")
     ] = False,
 ) -> None:
     """Create a certificate authority (CA) for the cluster if none exists."""
@@ -85,16 +84,21 @@ def issue(
     config: ConfigFile = None,
     directory: Directory = None,
     replica: Annotated[
-        list[str] | None, typer.Option("--replica", metavar="ID", help="Only for this replica.")
+        list[str] | None,
+        typer.Option(
+            "--replica", metavar="ID", help="Issue a certificate for this replica; repeatable."
+        ),
     ] = None,
     client: Annotated[
         list[str] | None,
-        typer.Option("--client", metavar="NAME", help="For a client, the principal NAME."),
+        typer.Option(
+            "--client",
+            metavar="NAME",
+            help="Issue a client certificate for this principal; repeatable.",
+        ),
     ] = None,
     days: Days = END_DAYS,
-    force: Annotated[
-        bool, typer.Option("--force", help="Make them anew where they exist.")
-    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Replace existing certificates.")] = False,
 ) -> None:
     """Issue replica and client certificates.
 
@@ -109,7 +113,7 @@ def issue(
     for name in client or ():
         if not is_name(name):
             raise ConfigError(
-                f"--client {name!r}: is no name; use up to 64 letters, digits, '.', '-' and '_'"
+                f"--client {name!r}: is not a valid name; use up to 64 letters, digits, '.', '-' and '_'"
             )
     if replica or client:
         issued = [
@@ -178,8 +182,8 @@ def _issuing(config: Config, directory: Path | None) -> Authority:
         return authority
     if authority.directory.resolve() == Path(group.config.tls.directory).resolve():
         raise ConfigError(
-            f"{authority.directory}: holds the certificates of group {group.config.cluster_id}, which runs,"
-            f" and {config.path} is of group {config.cluster_id}; leave --config out, or name another --directory"
+            f"{authority.directory}: holds the certificates of running cluster {group.config.cluster_id},"
+            f" but {config.path} is for cluster {config.cluster_id}; omit --config or use another --directory"
         )
     return authority
 
@@ -219,9 +223,9 @@ def _described(path: str, each: Described) -> output.Plain:
 
 def _say(issued: list[Issued], cluster_id: str) -> None:
     for each in issued:
-        note = f"group {cluster_id}, good until {_day(each.until_s)}"
+        note = f"cluster {cluster_id}, valid until {_day(each.until_s)}"
         if each.what == "stale":
-            note = f"{each.why}; --force makes it anew"
+            note = f"{each.why}; use --force to replace it"
         output.say(f"{each.what}  {each.path}", note=note)
 
 

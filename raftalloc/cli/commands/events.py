@@ -19,20 +19,27 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
 
-app = typer.Typer(no_args_is_help=True, help="The allocation event log.")
+app = typer.Typer(no_args_is_help=True, help="Read and follow the event log.")
 
 Types = Annotated[
     list[str] | None,
-    typer.Option("--type", metavar="TYPE", help="Granted, Queued, Ended ...; may be repeated."),
+    typer.Option(
+        "--type",
+        metavar="TYPE",
+        help="Filter by event type, such as Granted, Queued or Ended; repeatable.",
+    ),
 ]
-Agent = Annotated[str, typer.Option("--agent", "-a", help="Of this agent.")]
-Workflow = Annotated[str, typer.Option("--workflow", "-w", help="Of this workflow.")]
+Agent = Annotated[str, typer.Option("--agent", "-a", help="Filter by agent ID.")]
+Workflow = Annotated[str, typer.Option("--workflow", "-w", help="Filter by workflow ID.")]
 Subject = Annotated[
-    int, typer.Option(metavar="ID", help="Of this allocation, request or reservation.")
+    int, typer.Option(metavar="ID", help="Filter by allocation, request or reservation ID.")
 ]
 Everything = Annotated[
     bool,
-    typer.Option("--all", help="Also sessions and kept answers; else only where --type says so."),
+    typer.Option(
+        "--all",
+        help="Include session and idempotency events, which are hidden unless named by --type.",
+    ),
 ]
 Index = Annotated[
     int, typer.Option("--from", metavar="INDEX", min=0, help="Log index to start at.")
@@ -54,7 +61,7 @@ def tail(
     connection: Connection,
     start: Index = 0,
     lines: Annotated[
-        int, typer.Option("--lines", "-n", min=0, help="Begin with so many that have happened.")
+        int, typer.Option("--lines", "-n", min=0, help="Number of recent events to show first.")
     ] = TAIL_EVENTS,
     types: Types = None,
     agent: Agent = "",
@@ -125,7 +132,7 @@ def read(
     connection: Connection,
     start: Index = 0,
     limit: Annotated[
-        int, typer.Option(min=0, help="At most so many events; 0 is all.")
+        int, typer.Option(min=0, help="Maximum number of events; 0 for all.")
     ] = READ_EVENTS,
     types: Types = None,
     agent: Agent = "",
@@ -173,15 +180,18 @@ def history(
     since: Annotated[
         str,
         typer.Option(
-            metavar="TIME", help="Only what was granted since: 24h ago, or 2026-12-01T09:00:00Z."
+            metavar="TIME",
+            help="Show allocations granted since this time, such as 24h or 2026-12-01T09:00:00Z.",
         ),
     ] = "",
-    limit: Annotated[int, typer.Option(min=0, help="At most so many; 0 is all.")] = READ_EVENTS,
+    limit: Annotated[
+        int, typer.Option(min=0, help="Maximum number of rows; 0 for all.")
+    ] = READ_EVENTS,
 ) -> None:
     """List the live and ended allocations of an agent or workflow, newest first."""
     if not agent and not workflow:
         raise InvalidRequest(
-            "agent", "is missing, and so is workflow", "give --agent or --workflow"
+            "agent", "an agent or workflow is required", "pass --agent or --workflow"
         )
 
     async def ask(client: Client) -> events_pb2.HistoryResponse:
@@ -225,11 +235,11 @@ def _draw_history(answer: events_pb2.HistoryResponse, limit: int) -> None:
         "WAITED#",
         "GRANTED",
         "HELD#",
-        "ENDED BY",
+        "END REASON",
     )
     output.console().print(output.table("", columns, rows))
     if answer.next_page_before:
-        output.say("", note=f"the newest {limit}; --limit 0 lists all")
+        output.say("", note=f"showing the newest {limit}; --limit 0 lists all")
 
 
 def show_event(event: events_pb2.Event, *, as_json: bool) -> None:
@@ -264,7 +274,7 @@ def details(event: events_pb2.Event) -> str:
     if detail.get("shares"):
         words.append(output.shares(detail["shares"]))
     if detail.get("retry_ms"):
-        words.append(f"again at {output.moment(detail['retry_ms'])}")
+        words.append(f"retry at {output.moment(detail['retry_ms'])}")
     words += _of_quota(event.type, detail)
     words += [str(detail[name]) for name in ("reason", "code", "replica_id") if detail.get(name)]
     if event.type == "NodeStateChanged":
@@ -277,10 +287,10 @@ def _of_quota(name: str, detail: Mapping[str, Any]) -> list[str]:
     if name == "QuotaOverrun":
         deadline_ms = detail["deadline_ms"]
         when = output.moment(deadline_ms)
-        return [f"holds too much, some of it ends from {when} on" if deadline_ms else "is over"]
+        return [f"over quota, preemption starts at {when}" if deadline_ms else "ended"]
     if name == "QuotaBurst":
         until_ms = detail["until_ms"]
-        is_over = "time is up" if detail["spent"] else "is over"
+        is_over = "burst time exhausted" if detail["spent"] else "ended"
         return [f"until {output.moment(until_ms)}" if until_ms else is_over]
     if name in ("QuotaAdjusted", "AdjustmentEnded"):
         why = reasons_told(detail)

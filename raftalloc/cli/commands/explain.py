@@ -16,9 +16,9 @@ from raftalloc.core.model.rejections import BUDGET_EXCEEDED
 from raftalloc.errors import InvalidRequest
 
 _VERDICTS = {
-    allocator_pb2.ExplainResponse.VERDICT_FITS_NOW: "it fits now",
-    allocator_pb2.ExplainResponse.VERDICT_MUST_WAIT: "it must wait: it fits, but not now",
-    allocator_pb2.ExplainResponse.VERDICT_NEVER_FITS: "it never fits",
+    allocator_pb2.ExplainResponse.VERDICT_FITS_NOW: "the request fits now",
+    allocator_pb2.ExplainResponse.VERDICT_MUST_WAIT: "the request must wait",
+    allocator_pb2.ExplainResponse.VERDICT_NEVER_FITS: "the request can never fit",
 }
 
 
@@ -31,13 +31,14 @@ def explain(
         list[str] | None,
         typer.Argument(
             metavar="ID | KIND=AMOUNT",
-            help="The id of a request or allocation, or resources.",
+            help="A request or allocation ID, or the resources of a hypothetical request.",
         ),
     ] = None,
     event: Annotated[
         str,
         typer.Option(
-            metavar="INDEX[/N]", help="An event of the log in place of an id: 4711/2, 4711."
+            metavar="INDEX[/N]",
+            help="Explain this log event instead of an ID, such as 4711/2 or 4711.",
         ),
     ] = "",
 ) -> None:
@@ -49,7 +50,9 @@ def explain(
     words = what or []
     if event:
         if words:
-            raise InvalidRequest("event", "is given beside an id or resources", "give one of them")
+            raise InvalidRequest(
+                "event", "cannot be combined with an ID or resources", "pass only one of them"
+            )
         question = _of_event(event)
     elif len(words) == 1 and words[0].isdecimal():
         question = allocator_pb2.ExplainRequest(request_id=int(words[0]))
@@ -66,8 +69,8 @@ def _of_event(text: str) -> allocator_pb2.ExplainRequest:
     """Parse `4711/2` or `4711.2` as event 2 of log index 4711."""
     index, _, sequence = text.replace(".", "/").partition("/")
     if not index.isdecimal() or not (sequence or "0").isdecimal() or not int(index):
-        remedy = "write INDEX/N, as `raftalloc events read` shows them: 4711/2"
-        raise InvalidRequest("event", f"{text!r} is no event", remedy)
+        remedy = "use INDEX/N as shown by `raftalloc events read`, e.g. 4711/2"
+        raise InvalidRequest("event", f"{text!r} is not a valid event position", remedy)
     return allocator_pb2.ExplainRequest(event_index=int(index), event_sequence=int(sequence or "0"))
 
 
@@ -80,40 +83,44 @@ def _draw(answer: allocator_pb2.ExplainResponse) -> None:
             verdict = f"{verdict}: {answer.never.message}"
         output.say(verdict, note=f"as of index {answer.index}")
         if answer.chosen_node_id:
-            output.say(f"it would go to {answer.chosen_node_id}{_alternative(answer.alternative)}")
+            output.say(
+                f"it would be placed on {answer.chosen_node_id}{_alternative(answer.alternative)}"
+            )
     for burst in answer.bursts:
         until = output.moment(burst.until_ms)
-        output.say(f"it passes the limits of quota {burst.quota} by a burst, until {until} at most")
+        output.say(
+            f"it bursts above the limits of quota {burst.quota}, until {until} at the latest"
+        )
     for rule in answer.rules:
         output.say(f"rule {rule.name} of quota {rule.quota} {_rule(rule)}")
     if answer.position:
-        output.say(f"it is number {answer.position} in the queue")
+        output.say(f"queue position: {answer.position}")
     if len(answer.levels) > 1:
         shares = ", ".join(
             f"{each.quota} {each.share_millionths / 10_000:.1f}%" for each in answer.levels
         )
-        output.say(f"its shares, by which it stands among its class: {shares}")
+        output.say(f"shares that rank it within its priority class: {shares}")
     if answer.HasField("estimate"):
         _draw_estimate(answer.estimate)
     fell = ", ".join(f"{count} by {name}" for name, count in answer.filtered.items() if count)
-    nodes = f"{answer.feasible_count} of {answer.nodes_count} nodes could serve it"
-    output.say(f"{nodes}; out: {fell}" if fell else nodes)
+    nodes = f"{answer.feasible_count} of {answer.nodes_count} nodes are feasible"
+    output.say(f"{nodes}; filtered out: {fell}" if fell else nodes)
     draw_blockers(answer)
     for number, blocking in enumerate(answer.sets, 1):
         words = " and ".join(blocker.message for blocker in blocking.blockers)
         which = _alternative(blocking.blockers[0].alternative)
-        output.say(f"proof {number}{which}: {words}", note="enough by itself")
+        output.say(f"blocker set {number}{which}: {words}", note="blocks the request on its own")
     if answer.changes:
         changes = ", and ".join(change.message for change in answer.changes)
         which = _alternative(answer.changes[0].alternative)
-        output.say(f"the least that would let it start{which}: {changes}")
+        output.say(f"smallest change that would let it start{which}: {changes}")
 
 
 def _rule(rule: allocator_pb2.QuotaRule) -> str:
     """Describe whether an adjustment rule is active and when it next fires."""
     until = f" until {output.moment(rule.until_ms)}" if rule.until_ms else ""
-    now = [f"adjusts it{until}"] if rule.steps else []
-    due = [f"fires at {output.moment(rule.due_ms)}, as things are"] if rule.due_ms else []
+    now = [f"is active{until}"] if rule.steps else []
+    due = [f"fires at {output.moment(rule.due_ms)} if nothing changes"] if rule.due_ms else []
     return ", and ".join(now + due)
 
 
@@ -126,18 +133,18 @@ def _draw_decision(answer: allocator_pb2.ExplainResponse) -> None:
     if decided.preemptor_id:
         name = f"{name}{where}, to make room for request {decided.preemptor_id}"
         if decided.quota:
-            name += f", since quota {decided.quota} had more than its own"
+            name += f", because quota {decided.quota} exceeded its nominal quota"
         where = ""
     elif decided.quota:
         is_spent = any(each.code == BUDGET_EXCEEDED for each in answer.blockers)
-        does = "has spent a budget" if is_spent else "held more than its rules allow"
-        name, where = f"{name}{where}, since quota {decided.quota} {does}", ""
+        does = "exhausted a budget" if is_spent else "exceeded its limits"
+        name, where = f"{name}{where}, because quota {decided.quota} {does}", ""
     output.say(
         f"{name}: {output.amounts(decided.resources)} for {decided.agent_id}{where}{waited}",
-        note=f"index {decided.index}, {output.moment(decided.at_ms)}; what the decision saw:",
+        note=f"index {decided.index}, {output.moment(decided.at_ms)}; state at the time of the decision:",
     )
     if decided.runner_up_node_id:
-        output.say(f"without {decided.node_id} it would have been {decided.runner_up_node_id}")
+        output.say(f"runner-up to {decided.node_id}: {decided.runner_up_node_id}")
     if decided.HasField("chosen"):
         _draw_candidates(decided)
     if decided.HasField("estimate"):
@@ -157,7 +164,7 @@ def _draw_candidates(decided: allocator_pb2.Decision) -> None:
         for each in (decided.chosen, decided.runner_up)
         if each.node_id
     ]
-    columns = ("NODE", f"COST BY {decided.policy}#", "RULES BROKEN#", "LOAD WITH IT", "MEASURED")
+    columns = ("NODE", f"COST BY {decided.policy}#", "RULES BROKEN#", "LOAD AFTER", "MEASURED")
     output.console().print(output.table("", columns, rows))
 
 
@@ -169,20 +176,20 @@ def _alternative(number: int) -> str:
 def _draw_estimate(estimate: types_pb2.StartEstimate) -> None:
     """Print the estimated start time and its assumptions."""
     if not estimate.start_ms:
-        output.say(f"when it starts is unknown, because {estimate.message}")
+        output.say(f"start time unknown: {estimate.message}")
         return
-    output.say(f"it would start at {output.moment(estimate.start_ms)}", note=_supposed(estimate))
+    output.say(f"estimated start: {output.moment(estimate.start_ms)}", note=_supposed(estimate))
 
 
 def _supposed(estimate: types_pb2.StartEstimate) -> str:
-    return f"as of index {estimate.index}, if " + "; ".join(estimate.assumptions)
+    return f"as of index {estimate.index}, assuming " + "; ".join(estimate.assumptions)
 
 
 def _draw_error(decided: allocator_pb2.Decision) -> None:
     """Compare the actual start time with the estimate made when the request was queued."""
     estimate, error_ms = decided.estimate, decided.estimate_error_ms
     if not estimate.start_ms:
-        output.say(f"when it was queued its start was unknown, because {estimate.message}")
+        output.say(f"start time was unknown when queued: {estimate.message}")
         return
     way = "later" if error_ms > 0 else "earlier"
     off = f"{output.span(abs(error_ms))} {way} than" if error_ms else "as"
@@ -206,7 +213,7 @@ def draw_blockers(answer: allocator_pb2.ExplainResponse) -> None:
             )
             for blocker in answer.blockers
         ]
-        columns = ("IN THE WAY", "WHAT", "KIND", "ASKED#", "AVAILABLE#", "")
+        columns = ("BLOCKER", "WHAT", "KIND", "ASKED#", "AVAILABLE#", "")
         output.console().print(output.table("", columns, rows))
 
 

@@ -19,13 +19,11 @@ from raftalloc.system import SystemClock, SystemDisk, SystemRng
 if TYPE_CHECKING:
     from raftalloc.raft.offline import Overview, Shown
 
-app = typer.Typer(no_args_is_help=True, help="The Raft log of a replica that is stopped.")
+app = typer.Typer(no_args_is_help=True, help="Inspect or repair the Raft log of a stopped replica.")
 
 Directory = Annotated[
     Path,
-    typer.Argument(
-        metavar="DIR", help="The replica's data directory, or the raft directory in it."
-    ),
+    typer.Argument(metavar="DIR", help="The replica's data directory, or its raft subdirectory."),
 ]
 
 
@@ -83,10 +81,10 @@ def dump(
     as_json: bool,
     directory: Directory,
     start: Annotated[
-        int, typer.Option("--from", metavar="INDEX", min=0, help="Only entries from there on.")
+        int, typer.Option("--from", metavar="INDEX", min=0, help="Log index to start at.")
     ] = 0,
     limit: Annotated[
-        int, typer.Option("--limit", "-n", min=0, help="Only so many entries; 0: all.")
+        int, typer.Option("--limit", "-n", min=0, help="Maximum number of entries; 0 for all.")
     ] = 0,
 ) -> None:
     """Print the log records in write order.
@@ -107,7 +105,7 @@ def dump(
     found = overview(log_directory(str(directory)), show)
     if start and not wanted.is_found:
         output.say(
-            f"no entry from {start} on: the log holds {found.first_index}..{found.last_index}",
+            f"no entries at or after index {start}: the log holds {found.first_index}..{found.last_index}",
             error=True,
         )
         raise typer.Exit(int(output.Exit.NO))
@@ -118,13 +116,16 @@ def dump(
 def skip(
     as_json: bool,
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="The replica's data directory.")],
-    index: Annotated[int, typer.Argument(metavar="INDEX", min=1, help="The entry.")],
+    index: Annotated[
+        int, typer.Argument(metavar="INDEX", min=1, help="Log index of the entry to skip.")
+    ],
     reason: Annotated[
-        str, typer.Option("--reason", metavar="TEXT", help="Why; it is kept in the log.")
+        str,
+        typer.Option("--reason", metavar="TEXT", help="Reason for skipping, recorded in the log."),
     ],
     force: Annotated[
         bool,
-        typer.Option("--force", help="Also if this replica did not note that it stopped there."),
+        typer.Option("--force", help="Skip the entry even if this replica did not stop at it."),
     ] = False,
 ) -> None:
     """Skip a log entry that crashes every replica.
@@ -137,11 +138,11 @@ def skip(
     check_unused(path)
     stopped = stopped_at(SystemDisk(), str(Path(path).parent))
     if stopped != index and not force:
-        said = f"it stopped at {stopped}" if stopped else "it has not noted any at which it stopped"
+        said = f"it stopped at {stopped}" if stopped else "no failed entry is recorded"
         raise InvalidRequest(
             "INDEX",
             f"this replica did not stop at {index}: {said}",
-            "--force skips it all the same",
+            "use --force to skip it anyway",
         )
     entry = skip_entry(
         path, index, at_ms=SystemClock().wall_ms(), reason=reason, token=SystemRng().token
@@ -156,7 +157,7 @@ def skip(
     else:
         output.say(
             f"entry {index} will be skipped: {_summary_of(entry)}",
-            note="now do the same on a majority of the replicas, then start them",
+            note="repeat on a majority of the replicas, then start them",
         )
 
 
@@ -170,11 +171,11 @@ def _say(found: Overview) -> None:
     output.say(
         f"replica {found.replica_id} of {found.cluster_id}: {entries}, "
         f"term {found.term}, {vote}, committed at least up to {found.commit_index}",
-        note=f"{batches} in {segments}, all checksums right",
+        note=f"{batches} in {segments}, all checksums valid",
     )
     if found.unfinished_bytes:
         output.say(
-            f"a write of up to {found.unfinished_bytes} bytes at the end was not finished; the next start cuts it off"
+            f"incomplete write of up to {found.unfinished_bytes} bytes at the end; the next start truncates it"
         )
 
 
@@ -185,17 +186,17 @@ def _line_of(record: Shown) -> str:
         vote = record.payload[1:].decode() if record.payload else "nobody"
         return f"term {record.a}, vote for {vote}"
     if record.kind == "truncate":
-        return f"entries above {record.a} cut off: in conflict with the leader's"
+        return f"entries above {record.a} truncated: conflict with the leader's log"
     if record.kind == "skip":
-        return f"entry {record.a} is skipped since {output.moment(record.b)}: {record.payload.decode()}"
+        return f"entry {record.a} skipped at {output.moment(record.b)}: {record.payload.decode()}"
     if record.kind == "base":
-        return f"entries below {record.a} are in a snapshot (term before: {record.b})"
+        return f"entries below {record.a} are in a snapshot (previous term: {record.b})"
     return f"{record.kind} {record.a}"
 
 
 def _summary_of(record: Shown) -> str:
     if record.entry is None:
-        return "Raft's own"
+        return "Raft internal"
     asked = _asked_of(record.entry)
     names = (
         " ".join(f"{name}*{count}" for name, count in asked.items()) if asked else "not decodable"

@@ -28,13 +28,12 @@ def migrate(
     connection: Connection,
     allocation_id: AllocationId,
     to: Annotated[
-        str, typer.Option(metavar="NODE", help="Where to; left out, wherever the policy has it.")
+        str,
+        typer.Option(metavar="NODE", help="Target node. Default: chosen by the placement policy."),
     ] = "",
     deadline: Annotated[
         str,
-        typer.Option(
-            metavar="DURATION", help="How long the holder has to move; 0: as long as it likes."
-        ),
+        typer.Option(metavar="DURATION", help="Time the holder has to move; 0 for no limit."),
     ] = DEADLINE,
 ) -> None:
     """Move a live allocation to another node.
@@ -52,8 +51,8 @@ def migrate(
     def draw() -> None:
         output.console().print(table_of((answer.allocation, answer.replacement)))
         until = output.moment(answer.allocation.migrate_ms)
-        note = f"ends {until}" if answer.allocation.migrate_ms else "ends when it is given back"
-        output.say(f"{allocation_id} moves to {answer.replacement.id}", note=note)
+        note = f"ends {until}" if answer.allocation.migrate_ms else "ends when released"
+        output.say(f"{allocation_id} is migrating to {answer.replacement.id}", note=note)
 
     connection.show(answer, draw)
 
@@ -71,10 +70,10 @@ async def moves_from(client: Client, node_id: str) -> list[types_pb2.Allocation]
 
 def draw_moves(moves: Sequence[types_pb2.Allocation], count: int) -> None:
     """Print the migrations that outlast a cancelled drain, and how to abort each."""
-    output.say(f"{count} {'moves go' if count > 1 else 'move goes'} on:")
+    output.say(f"{output.counted(count, 'migration')} still in progress:")
     for each in moves:
         end = f", and ends {output.moment(each.migrate_ms)}" if each.migrate_ms else ""
-        words = f"{each.id} moves to {each.replacement_id}{end}"
+        words = f"{each.id} is migrating to {each.replacement_id}{end}"
         note = f"to keep {each.id}: `raftalloc allocation release {each.replacement_id}`"
         output.say(words, note=note)
 
@@ -91,7 +90,9 @@ async def follow_drain(
     while answer.moving_count or answer.staying_count:
         if told != (answer.moving_count, answer.staying_count):
             told = (answer.moving_count, answer.staying_count)
-            words = f"{request.node_id}: {told[0]} move, {told[1]} find no room elsewhere"
+            words = (
+                f"{request.node_id}: {told[0]} migrating, {told[1]} waiting for capacity elsewhere"
+            )
             output.say(words, error=True)
         await asyncio.sleep(LOOK_S)
         node = (await client.fleet.list_nodes(asked)).nodes[0]

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import types_pb2
     from raftalloc.client.client import Client
 
-app = typer.Typer(no_args_is_help=True, help="Machines and cluster-wide providers.")
+app = typer.Typer(no_args_is_help=True, help="Manage nodes and cluster-wide providers.")
 
-NodeId = Annotated[str, typer.Argument(metavar="NODE", help="Its name.")]
+NodeId = Annotated[str, typer.Argument(metavar="NODE", help="Node or provider ID.")]
 LIST_ROWS = 200
 
 
@@ -31,8 +31,10 @@ LIST_ROWS = 200
 @connected
 def list_nodes(
     connection: Connection,
-    providers: Annotated[bool, typer.Option("--providers", help="Providers only.")] = False,
-    limit: Annotated[int, typer.Option(min=0, help="At most so many; 0 is all.")] = LIST_ROWS,
+    providers: Annotated[bool, typer.Option("--providers", help="List only providers.")] = False,
+    limit: Annotated[
+        int, typer.Option(min=0, help="Maximum number of rows; 0 for all.")
+    ] = LIST_ROWS,
 ) -> None:
     """List nodes and providers with usage and capacity, in registration order."""
     show_list(connection, fleet_pb2.ListNodesRequest(providers_only=providers), limit)
@@ -55,7 +57,7 @@ def show_list(connection: Connection, request: fleet_pb2.ListNodesRequest, limit
     def draw() -> None:
         output.console().print(_table(answer.nodes))
         if answer.next_page_after:
-            output.say("", note=f"the first {limit}; --limit 0 lists all")
+            output.say("", note=f"showing the first {limit}; --limit 0 lists all")
 
     connection.show(answer, draw)
 
@@ -70,7 +72,7 @@ def show_node(connection: Connection, node_id: NodeId) -> None:
         if not answer.nodes:
             raise Rejected(
                 "UNKNOWN_NODE",
-                f"there is no node or provider {node_id}",
+                f"node or provider {node_id} not found",
                 field="node_id",
                 remedy="see `raftalloc node list`",
             )
@@ -86,32 +88,51 @@ def register(
     connection: Connection,
     node_id: NodeId,
     capacity: Annotated[
-        list[str] | None, typer.Argument(metavar="KIND=AMOUNT", help="E.g. cpu=16 memory=64.")
+        list[str] | None,
+        typer.Argument(metavar="KIND=AMOUNT", help="Capacity, such as cpu=16 memory=64."),
     ] = None,
     device: Annotated[
         list[str] | None,
-        typer.Option("--gpu", metavar="MODEL[:COUNT]", help="GPUs of a model; may be repeated."),
+        typer.Option(
+            "--gpu",
+            metavar="MODEL[:COUNT]",
+            help="GPU model and count, such as A100:4; repeatable.",
+        ),
     ] = None,
     attribute: Annotated[
         list[str] | None,
-        typer.Option("--attribute", "-a", metavar="KEY=VALUE", help="May be repeated."),
+        typer.Option(
+            "--attribute",
+            "-a",
+            metavar="KEY=VALUE",
+            help="Attribute for constraints to match; repeatable.",
+        ),
     ] = None,
     taint: Annotated[
         list[str] | None,
-        typer.Option(metavar="KEY=VALUE", help="Keeps away who does not tolerate it."),
+        typer.Option(
+            metavar="KEY=VALUE", help="Accept only requests that tolerate this taint; repeatable."
+        ),
     ] = None,
     soft_taint: Annotated[
         list[str] | None,
-        typer.Option(metavar="KEY=VALUE", help="They stay away from it while they can."),
+        typer.Option(
+            metavar="KEY=VALUE",
+            help="Prefer other nodes unless the request tolerates this taint; repeatable.",
+        ),
     ] = None,
     provider: Annotated[
-        bool, typer.Option("--provider", help="Cluster-wide: db_connections, api_quota ...")
+        bool,
+        typer.Option(
+            "--provider",
+            help="Register a provider of cluster-wide resources, such as db_connections or api_quota.",
+        ),
     ] = False,
     static: Annotated[
         bool | None,
         typer.Option(
             "--static/--heartbeat",
-            help="Whether it is never lost, as a new one is, or must be heard of.",
+            help="Do not require heartbeats (default for a new node), or mark the node lost when they stop.",
         ),
     ] = None,
 ) -> None:
@@ -144,10 +165,12 @@ def register(
 @connected
 def heartbeat(
     connection: Connection,
-    node_ids: Annotated[list[str], typer.Argument(metavar="NODE", help="Their names.")],
+    node_ids: Annotated[list[str], typer.Argument(metavar="NODE", help="Node IDs.")],
     measure: Annotated[
         list[str] | None,
-        typer.Option(metavar="KIND=PERCENT", help="How much of it is in use; may be repeated."),
+        typer.Option(
+            metavar="KIND=PERCENT", help="Measured utilization, such as cpu=62.5; repeatable."
+        ),
     ] = None,
 ) -> None:
     """Send a heartbeat for one or more nodes.
@@ -160,13 +183,15 @@ def heartbeat(
         for _ in measure[:1]
     ]
     if measured and len(node_ids) != 1:
-        raise InvalidRequest("measure", "is of one node", "name one node, or leave --measure out")
+        raise InvalidRequest(
+            "measure", "applies to a single node", "pass one node, or omit --measure"
+        )
     request = fleet_pb2.HeartbeatRequest(node_ids=node_ids, measured=measured)
     answer = connection.ask(lambda client: client.fleet.heartbeat(request))
 
     def draw() -> None:
         known = len(node_ids) - len(answer.unknown_node_ids)
-        output.say(f"{known} heard of")
+        output.say(f"{output.counted(known, 'heartbeat')} accepted")
         for unknown in answer.unknown_node_ids:
             output.say(f"{unknown} is unknown", note="register it again")
 
@@ -216,14 +241,20 @@ def drain(
     deadline: Annotated[
         str | None,
         typer.Option(
-            metavar="TIME", help="End what is left there then: 10m, 2026-12-01T09:00:00Z."
+            metavar="TIME",
+            help="End the remaining allocations at this time, such as 10m or 2026-12-01T09:00:00Z.",
         ),
     ] = None,
     in_place: Annotated[
-        bool, typer.Option("--in-place", help="Move nothing: only wait for the holders.")
+        bool,
+        typer.Option("--in-place", help="Wait for allocations to end instead of migrating them."),
     ] = False,
     follow: Annotated[
-        bool, typer.Option("--follow", help="Stay until it is empty; try again what found no room.")
+        bool,
+        typer.Option(
+            "--follow",
+            help="Wait until the node is empty, retrying migrations that lacked capacity.",
+        ),
     ] = False,
 ) -> None:
     """Cordon a node and migrate its allocations elsewhere.
@@ -241,7 +272,7 @@ def drain(
         return await follow_drain(client, request, answer) if follow else answer
 
     answer = connection.ask(ask)
-    counts = f"{answer.moving_count} move, {answer.staying_count} stay"
+    counts = f"{answer.moving_count} migrating, {answer.staying_count} remaining"
     words = f"{node_id} is {'drained' if follow else 'draining'}: {counts}"
     connection.show(answer, lambda: _changed(words, answer))
 
@@ -251,7 +282,9 @@ def drain(
 def remove(
     connection: Connection,
     node_id: NodeId,
-    force: Annotated[bool, typer.Option("--force", help="End what is there.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="End any allocations on the node.")
+    ] = False,
 ) -> None:
     """Remove a node or provider, which must be empty unless --force is passed."""
     request = fleet_pb2.RemoveNodeRequest(node_id=node_id, force=force)
@@ -278,7 +311,7 @@ def _table(nodes: Iterable[fleet_pb2.Node]) -> Table:
         )
         for node in nodes
     )
-    columns = ("NODE", "SORT", "STATE", "LIVE#", "USED OF CAPACITY")
+    columns = ("NODE", "SORT", "STATE", "LIVE#", "USED/CAPACITY")
     more = ("MEASURED", "GPUS") if measured else ("GPUS",)
     return output.table("", (*columns, *more), rows)
 
@@ -301,7 +334,7 @@ def _draw_node(node: fleet_pb2.Node) -> None:
     sort = "provider" if node.provider else "node"
     output.say(f"{node.node_id}: {sort}, {state}" + (", static" if node.static else ""))
     if node.drain_deadline_ms:
-        output.say(f"drained at {output.moment(node.drain_deadline_ms)}")
+        output.say(f"drain deadline: {output.moment(node.drain_deadline_ms)}")
     output.say(f"{node.allocations_count} allocations live")
     rows = [
         (
@@ -317,7 +350,7 @@ def _draw_node(node: fleet_pb2.Node) -> None:
     columns = ("KIND", "USED#", "RESERVED#", "CAPACITY#", "UNIT")
     out.print(output.table("", (*columns, "MEASURED#") if node.measured else columns, rows))
     if node.measured:
-        output.say(f"what is measured counts until {output.moment(node.measured_until_ms)}")
+        output.say(f"measurements valid until {output.moment(node.measured_until_ms)}")
     if node.devices:
         devices = [
             (str(number), device.model, f"{device.used / 10:g} %")
@@ -346,8 +379,8 @@ def capacity_of(words: Sequence[str], devices: Sequence[str]) -> dict[str, int]:
     gpus = found.get(GPU)
     if gpus is not None and not (devices and gpus == len(devices) * scale_of(GPU)):
         count = max(1, gpus // scale_of(GPU))
-        remedy = f"leave gpu= out and name their model: --gpu A100:{count}"
-        raise InvalidRequest("gpu", "a node has GPUs of some model", remedy)
+        remedy = f"replace gpu= with a model and count, e.g. --gpu A100:{count}"
+        raise InvalidRequest("gpu", "GPUs must be registered by model", remedy)
     return found
 
 
@@ -357,18 +390,25 @@ async def merge_and_register(
     """Register a node. An existing node keeps the request fields not in `explicit_fields`."""
     known = await _known(client, request.node_id)
     if known is not None and request.provider and not known.provider:
-        raise InvalidRequest("node_id", f"{known.node_id} is a node", "name the provider otherwise")
+        raise InvalidRequest(
+            "node_id",
+            f"{known.node_id} is already registered as a node",
+            "choose another ID for the provider",
+        )
     if known is not None:
         _keep(request, known, named)
     elif not (request.capacity or request.devices):
-        problem, remedy = "a new node has nothing", "say what it has: cpu=16 memory=64"
+        problem, remedy = (
+            "a new node needs at least one resource",
+            "specify its capacity, e.g. cpu=16 memory=64",
+        )
         raise InvalidRequest("KIND=AMOUNT", problem, remedy)
     try:
         return await client.fleet.register_node(request)
     except Rejected as error:
         if error.code != "WRONG_SCOPE" or known is not None:
             raise
-        remedy = f"{'leave out' if request.provider else 'add'} --provider: {error.remedy}"
+        remedy = f"{'omit' if request.provider else 'add'} --provider"
         raise Rejected(error.code, error.message, field=error.field, remedy=remedy) from error
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from raftalloc.replay.counterfactual.runner import Change
 
-app = typer.Typer(no_args_is_help=True, help="How else the log could have gone.")
+app = typer.Typer(no_args_is_help=True, help="Compare scheduling policies on past requests.")
 
 
 @app.command("evaluate")
@@ -27,27 +27,39 @@ app = typer.Typer(no_args_is_help=True, help="How else the log could have gone."
 def evaluate(
     connection: Connection,
     policy: Annotated[
-        Policy | None, typer.Option(help="Which node is taken; left out: as each request asked.")
+        Policy | None, typer.Option(help="Placement policy. Default: each request's own.")
     ] = None,
     queue_policy: Annotated[
-        Order | None, typer.Option(help="Whose turn it is; left out: as it was set.")
+        Order | None, typer.Option(help="Queue order. Default: as recorded.")
     ] = None,
     ageing: Annotated[
-        str, typer.Option(metavar="DURATION", help="A class for each; left out: as it was set.")
+        str,
+        typer.Option(
+            metavar="DURATION",
+            help="Wait time that raises a request by one priority class. Default: as recorded.",
+        ),
     ] = "",
-    backfill: Annotated[Backfill | None, typer.Option(help="Left out: as it was set.")] = None,
-    preemption: Annotated[Preemption | None, typer.Option(help="Left out: as it was set.")] = None,
-    reclaim: Annotated[Reclaim | None, typer.Option(help="Left out: as it was set.")] = None,
+    backfill: Annotated[
+        Backfill | None, typer.Option(help="Backfill mode. Default: as recorded.")
+    ] = None,
+    preemption: Annotated[
+        Preemption | None, typer.Option(help="Preemption mode. Default: as recorded.")
+    ] = None,
+    reclaim: Annotated[
+        Reclaim | None, typer.Option(help="Quota reclaim mode. Default: as recorded.")
+    ] = None,
     since: Annotated[
         str,
         typer.Option(
             metavar="INDEX|TIME",
-            help="4711, 24h ago, or 2026-12-01T09:00:00Z. Default: all there is.",
+            help="Start at this log index or time, such as 4711, 24h or 2026-12-01T09:00:00Z. Default: all history.",
         ),
     ] = "",
     directory: Annotated[
         str,
-        typer.Option(metavar="DIR", help="A replica's data directory, in place of the group."),
+        typer.Option(
+            metavar="DIR", help="Read this replica data directory instead of the running cluster."
+        ),
     ] = "",
 ) -> None:
     """Replay past requests with different settings and compare the results.
@@ -126,13 +138,13 @@ def _draw(report: Mapping[str, Any]) -> None:
         f" {output.counted(report['arrivals'], 'request')}"
     )
     if report["same"]:
-        output.say("decided again, it is the same log to the last byte", note=report["chain"][:16])
+        output.say("the replay matches the log byte for byte", note=report["chain"][:16])
     else:
-        output.say(f"it goes another way from index {report['diverged_at']} on")
+        output.say(f"the replay diverges at index {report['diverged_at']}")
     lived, other = report["lived"], report["other"]
     rows = [
-        ("placement", "as asked", report["policy"]),
-        ("queue", "as set", report["queue_policy"]),
+        ("placement", "as requested", report["policy"]),
+        ("queue", "as recorded", report["queue_policy"]),
         *((name, str(lived[name]), str(other[name])) for name in _COUNTS),
         *((name, _counts(lived[name]), _counts(other[name])) for name in _REASONS),
         *(_waits(priority, lived, other) for priority in _both(lived, other, "waits_s")),
@@ -147,7 +159,7 @@ def _draw(report: Mapping[str, Any]) -> None:
         ("Jain's index", f"{lived['fairness']['jain']:.3f}", f"{other['fairness']['jain']:.3f}"),
         *_shares(lived["fairness"]["dominant_share"], other["fairness"]["dominant_share"]),
     ]
-    output.console().print(output.table("", ("", "AS IT WAS#", "OTHERWISE#"), rows))
+    output.console().print(output.table("", ("", "BASELINE#", "OTHERWISE#"), rows))
     for assumption in report["assumptions"]:
         output.say("", note=f"assumed: {assumption}")
 

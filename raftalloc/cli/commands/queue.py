@@ -13,7 +13,7 @@ from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import Connection, connected
 from raftalloc.client.model.queue import weight_of
 
-app = typer.Typer(no_args_is_help=True, help="How waiting requests are served, and who waits.")
+app = typer.Typer(no_args_is_help=True, help="List pending requests and configure scheduling.")
 
 PAGE: int = 50
 
@@ -98,38 +98,64 @@ def show_queue(connection: Connection) -> None:
 class QueueOptions:
     """Option group for queue settings. Omitted options keep their current values."""
 
-    order: Annotated[Order | None, typer.Option(help="Whose turn it is.")] = None
+    order: Annotated[
+        Order | None, typer.Option(help="Order in which pending requests are scheduled.")
+    ] = None
     ageing: Annotated[
-        str, typer.Option(help="A request rises by a class for each, such as 30m; 0: never.")
+        str,
+        typer.Option(
+            help="Wait time that raises a request by one priority class, such as 30m; 0 disables ageing."
+        ),
     ] = ""
     backfill: Annotated[
-        Backfill | None, typer.Option(help="Whether later requests may start before earlier ones.")
+        Backfill | None,
+        typer.Option(
+            help="Let later requests start ahead of blocked ones: always (greedy), unless that delays the first (easy), "
+            "or unless it delays any within --backfill-depth (conservative)."
+        ),
     ] = None
     backfill_depth: Annotated[
-        int | None, typer.Option(min=1, max=256, help="Lines that are protected, if conservative.")
+        int | None,
+        typer.Option(
+            min=1,
+            max=256,
+            help="Number of queue buckets (sets of similar requests) that conservative backfill protects.",
+        ),
     ] = None
     preemption: Annotated[
-        Preemption | None, typer.Option(help="Whom a waiting request may end.")
+        Preemption | None,
+        typer.Option(help="Whether pending requests can preempt lower-priority allocations."),
     ] = None
     reclaim: Annotated[
         Reclaim | None,
         typer.Option(
-            help="What a request may take back from other quotas: what its own lent; fair: also from who borrows more."
+            help="Preempt borrowers to recover lent quota (own), or also to even out borrowing (fair)."
         ),
     ] = None
-    grace: Annotated[str, typer.Option(help="How long victims have, such as 30s.")] = ""
-    min_run: Annotated[str, typer.Option(help="Who has run for less is no victim.")] = ""
+    grace: Annotated[
+        str, typer.Option(help="Time before a preempted allocation is ended, such as 30s.")
+    ] = ""
+    min_run: Annotated[
+        str, typer.Option(help="Minimum run time before an allocation can be preempted.")
+    ] = ""
     preemptions_per_hour: Annotated[
-        int | None, typer.Option(min=0, help="Victims of one agent type; 0: any number.")
+        int | None,
+        typer.Option(
+            min=0, help="Maximum allocations preempted per agent type per hour; 0 for no limit."
+        ),
     ] = None
     half_life: Annotated[
-        str, typer.Option(metavar="DURATION", help="Past use counts half after this, such as 7d.")
+        str, typer.Option(metavar="DURATION", help="Half-life of historical usage, such as 7d.")
     ] = ""
     reset: Annotated[
-        Reset | None, typer.Option(help="Past use is counted anew each day, week or month instead.")
+        Reset | None,
+        typer.Option(help="Reset historical usage on this schedule instead of decaying it."),
     ] = None
     past_weight: Annotated[
-        str, typer.Option(metavar="X", help="Fair share: how much it counts beside what is held.")
+        str,
+        typer.Option(
+            metavar="X", help="Fair-share weight of historical usage relative to current usage."
+        ),
     ] = ""
 
     def request(self) -> queue_pb2.SetQueueRequest:
@@ -172,8 +198,8 @@ def set_queue(connection: Connection, options: QueueOptions) -> None:
 @connected
 def list_queue(
     connection: Connection,
-    limit: Annotated[int, typer.Option(min=1, max=1000, help="At most so many.")] = PAGE,
-    after: Annotated[int, typer.Option(min=0, help="Behind this position.")] = 0,
+    limit: Annotated[int, typer.Option(min=1, max=1000, help="Maximum number of rows.")] = PAGE,
+    after: Annotated[int, typer.Option(min=0, help="Start after this queue position.")] = 0,
 ) -> None:
     """List pending requests in scheduling order, with priority and share."""
     show_list(connection, queue_pb2.ListQueueRequest(page_size=limit, page_after=after))
@@ -189,24 +215,26 @@ def _draw(settings: queue_pb2.QueueSettings, waiting: int | None = None) -> None
     order = output.enum_name(queue_pb2.QueueSettings.Order.Name(settings.order)).lower()
     output.say(f"order {order}" + ("" if waiting is None else f", {waiting} waiting"))
     if settings.ageing_ms:
-        output.say(f"a waiting request rises by a class every {output.span(settings.ageing_ms)}")
+        output.say(
+            f"pending requests gain one priority class every {output.span(settings.ageing_ms)}"
+        )
     else:
-        output.say("a waiting request never rises: it may starve")
+        output.say("ageing is off: pending requests may starve")
     _draw_past(settings)
     backfill = output.enum_name(queue_pb2.QueueSettings.Backfill.Name(settings.backfill)).lower()
     deep = settings.backfill == queue_pb2.QueueSettings.BACKFILL_CONSERVATIVE
-    output.say(f"backfill {backfill}" + (f", {settings.backfill_depth} lines" if deep else ""))
+    output.say(f"backfill {backfill}" + (f", depth {settings.backfill_depth}" if deep else ""))
     whom = [text for is_on, text in _whom(settings) if is_on]
     if not whom:
-        output.say("nobody is preempted")
+        output.say("preemption is off")
         return
     for text in whom:
         output.say(text)
-    ran = f"have run for {output.span(settings.min_run_ms)} and " if settings.min_run_ms else ""
+    ran = f"minimum run time {output.span(settings.min_run_ms)}, " if settings.min_run_ms else ""
     grace = (
-        f"have {output.span(settings.grace_ms)} of grace" if settings.grace_ms else "end at once"
+        f"grace period {output.span(settings.grace_ms)}" if settings.grace_ms else "no grace period"
     )
-    output.say(f"victims {ran}{grace}, {_most(settings)} of one agent type in an hour")
+    output.say(f"victims: {ran}{grace}, {_most(settings)} per agent type per hour")
 
 
 def _whom(settings: queue_pb2.QueueSettings) -> tuple[tuple[bool, str], ...]:
@@ -215,36 +243,36 @@ def _whom(settings: queue_pb2.QueueSettings) -> tuple[tuple[bool, str], ...]:
     reclaims = settings.reclaim in (kind.RECLAIM_OWN, kind.RECLAIM_FAIR)
     return (
         (settings.preemption == kind.PREEMPTION_LOWER_PRIORITY, "lower priorities are preempted"),
-        (reclaims, "quotas take back what they lent"),
-        (settings.reclaim == kind.RECLAIM_FAIR, "who borrows less takes from who borrows more"),
+        (reclaims, "quotas reclaim lent capacity"),
+        (settings.reclaim == kind.RECLAIM_FAIR, "smaller borrowers preempt larger borrowers"),
     )
 
 
 def _draw_past(settings: queue_pb2.QueueSettings) -> None:
     """Print the historical usage settings, if enabled."""
     if settings.half_life_ms:
-        fades = f"counts half after {output.span(settings.half_life_ms)}"
+        fades = f"has a half-life of {output.span(settings.half_life_ms)}"
     elif settings.reset > queue_pb2.QueueSettings.RESET_NONE:
         reset = output.enum_name(queue_pb2.QueueSettings.Reset.Name(settings.reset)).lower()
-        fades = f"is counted anew {reset}"
+        fades = f"resets {reset}"
     else:
         return
     weight = settings.past_weight / 1000
-    beside = (
-        f", and {weight:g} times beside what is held where fair shares decide" if weight else ""
-    )
-    output.say(f"past use {fades}{beside}")
+    beside = f", with fair-share weight {weight:g} relative to current usage" if weight else ""
+    output.say(f"historical usage {fades}{beside}")
 
 
 def _most(settings: queue_pb2.QueueSettings) -> str:
     most = settings.preemptions_per_hour
-    return f"at most {most}" if most else "any number"
+    return f"at most {most}" if most else "unlimited"
 
 
 def _draw_rows(answer: queue_pb2.ListQueueResponse, after: int) -> None:
     if not answer.rows:
-        where = f"behind position {after}" if after else "in the queue"
-        output.say(f"nobody waits {where}", note=f"index {answer.index}" if answer.index else "")
+        where = f"after position {after}" if after else "in the queue"
+        output.say(
+            f"no pending requests {where}", note=f"index {answer.index}" if answer.index else ""
+        )
         return
     rows = (
         (
@@ -275,7 +303,7 @@ def _draw_rows(answer: queue_pb2.ListQueueResponse, after: int) -> None:
     )
     output.console().print(output.table("", columns, rows))
     if answer.assumptions:
-        output.say("estimates are right if " + "; ".join(answer.assumptions))
+        output.say("estimates assume: " + "; ".join(answer.assumptions))
 
 
 def _estimate(estimate: types_pb2.StartEstimate) -> str:

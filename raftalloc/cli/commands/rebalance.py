@@ -23,13 +23,13 @@ _TEN_THOUSAND: Final = 10_000
 def rebalance(
     connection: Connection,
     max_moves: Annotated[
-        int, typer.Option(min=1, max=MOVES_MAX, help="Propose at most so many moves.")
+        int, typer.Option(min=1, max=MOVES_MAX, help="Maximum number of migrations to propose.")
     ] = MOVES,
     carry_out: Annotated[
-        bool, typer.Option("--apply", help="Carry the plan out, by `migrate`.")
+        bool, typer.Option("--apply", help="Start the proposed migrations.")
     ] = False,
     deadline: Annotated[
-        str, typer.Option(metavar="DURATION", help="With --apply: how long holders have to move.")
+        str, typer.Option(metavar="DURATION", help="Time holders have to move, with --apply.")
     ] = DEADLINE,
 ) -> None:
     """Propose migrations that even out node utilization.
@@ -53,7 +53,8 @@ def rebalance(
 
 def _draw(proposed: Plan, done: list[Applied]) -> None:
     became = {
-        each.move.allocation_id: each.refused or f"moves to {each.replacement_id}" for each in done
+        each.move.allocation_id: each.refused or f"migrating to {each.replacement_id}"
+        for each in done
     }
     rows = [
         (
@@ -67,11 +68,13 @@ def _draw(proposed: Plan, done: list[Applied]) -> None:
         )
         for move in proposed.moves
     ]
-    columns = ("ID#", "AGENT", "FROM", "TO", "GAIN#", "HELD TWICE", "APPLIED")
+    columns = ("ID#", "AGENT", "FROM", "TO", "GAIN#", "RESOURCES", "APPLIED")
     if rows:
         output.console().print(output.table("", columns, rows))
     before, after = proposed.before / _TEN_THOUSAND, proposed.after / _TEN_THOUSAND
-    words = f"{len(rows)} move{'s' * (len(rows) != 1)}: imbalance {before:.2f} %, {after:.2f} % after them"
+    words = (
+        f"{output.counted(len(rows), 'move')}: imbalance {before:.2f} % before, {after:.2f} % after"
+    )
     if not rows:
-        words = f"no move would gain anything: imbalance {before:.2f} %"
+        words = f"no move would improve the balance: imbalance {before:.2f} %"
     output.say(words, note=f"at index {proposed.index}")

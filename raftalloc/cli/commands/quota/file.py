@@ -53,7 +53,7 @@ def read(path: Path) -> quotas_pb2.ApplyQuotasRequest:
     request = quotas_pb2.ApplyQuotasRequest(nodes=[_node(each) for each in sections])
     deleted = source.values.get("deleted", []) if not is_configuration else []
     if not isinstance(deleted, list):
-        raise source.error(("deleted",), "is no list", 'write deleted = ["NAME"]')
+        raise source.error(("deleted",), "must be a list", 'use deleted = ["NAME"]')
     request.deleted.extend(quotas_pb2.QuotaDeletion(name=str(name)) for name in deleted)
     return request
 

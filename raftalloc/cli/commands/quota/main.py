@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from rich.table import Table
 
-app = typer.Typer(no_args_is_help=True, help="What agent types may hold at once.")
+app = typer.Typer(no_args_is_help=True, help="Manage quotas and budgets.")
 app.add_typer(rule.app, name="rule")
 
 _NEED_RECLAIM = ("grace_period", "burst_allowance", "burst_period")
@@ -35,11 +35,11 @@ _NEED_RECLAIM = ("grace_period", "burst_allowance", "burst_period")
 Rows = list[tuple[str, str, str, str]]
 """Diff rows of `(quota, setting, before, after)`."""
 
-AgentType = Annotated[str, typer.Argument(metavar="TYPE", help="The agent type, or a group.")]
+AgentType = Annotated[str, typer.Argument(metavar="TYPE", help="Agent type or quota group.")]
 
 
 File = Annotated[
-    Path, typer.Argument(metavar="FILE", help="A quota tree as TOML (docs/quotas.md).")
+    Path, typer.Argument(metavar="FILE", help="TOML file of quotas (see docs/concepts/quotas.md).")
 ]
 
 
@@ -48,7 +48,7 @@ File = Annotated[
 def list_quotas(
     connection: Connection,
     everything: Annotated[
-        bool, typer.Option("--all", help="Also agent types that nobody set a quota for.")
+        bool, typer.Option("--all", help="Include agent types with no explicit quota.")
     ] = False,
 ) -> None:
     """List quotas and their usage."""
@@ -80,17 +80,18 @@ def set_quota(
         list[str] | None,
         typer.Argument(
             metavar="KIND=AMOUNT",
-            help="Every limit; a kind left out is not limited, 0 forbids it; none: no limits. Left out: they stay.",
+            help="Limits, replacing all current ones. Unlisted kinds are unlimited, 0 forbids a kind, "
+            "and `none` clears all limits. Default: unchanged.",
         ),
     ] = None,
     parent: Annotated[
-        str, typer.Option(help="The group it belongs to; stays if left out, root for a new one.")
+        str, typer.Option(help="Parent quota group. Default: unchanged, or root for a new quota.")
     ] = "",
     weight: Annotated[
-        str, typer.Option(help="Of its share in the queue, such as 2 or 0.5; stays if left out.")
+        str, typer.Option(help="Fair-share weight, such as 2 or 0.5. Default: unchanged.")
     ] = "",
     diff: Annotated[
-        bool, typer.Option("--diff", help="Show what would change, and change nothing.")
+        bool, typer.Option("--diff", help="Show the changes without applying them.")
     ] = False,
 ) -> None:
     """Create or change a quota.
@@ -101,7 +102,7 @@ def set_quota(
     given = options.given(rules, limits, parent, weight)
     name = check_name(agent_type, field="TYPE")
     if not given and connection.ask(lambda client: quotas.is_there(client.quotas, name)):
-        raise InvalidRequest("limits", "nothing is to be set", "give KIND=AMOUNT, or an option")
+        raise InvalidRequest("limits", "no settings specified", "pass KIND=AMOUNT or an option")
 
     if diff:
         return _show_change(connection, name, given)
@@ -116,8 +117,8 @@ def _say_whether_anybody_ends(connection: Connection) -> None:
     """Warn that grace and burst deadlines have no effect while reclaim is off."""
     served = connection.ask(lambda client: client.queue.get_queue()).settings
     if served.reclaim == queue_pb2.QueueSettings.RECLAIM_NONE:
-        words = "the queue does not reclaim: nobody is ended when the time is up"
-        output.say(words, note="`raftalloc queue set --reclaim own` changes that")
+        words = "reclaim is off: over-quota allocations will not be ended at the deadline"
+        output.say(words, note="enable it with `raftalloc queue set --reclaim own`")
 
 
 def _show_change(connection: Connection, name: str, given: Mapping[str, Any]) -> None:
@@ -156,7 +157,7 @@ def show_diff(connection: Connection, file: File) -> None:
 def apply_file(
     connection: Connection,
     file: File,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask whether to.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation.")] = False,
 ) -> None:
     """Apply the quotas in a file atomically.
 
@@ -168,7 +169,7 @@ def apply_file(
         return connection.show(nothing, lambda: _draw_change(file, request, rows))
     if not yes:
         output.console(error=True).print(_differences(rows))
-        typer.confirm("Apply this?", err=True, abort=True)
+        typer.confirm("Apply these changes?", err=True, abort=True)
     answer = connection.ask(lambda client: client.quotas.apply_quotas(request))
     return connection.show(
         answer,
@@ -192,10 +193,12 @@ def _draw_change(file: Path, request: quotas_pb2.ApplyQuotasRequest, rows: Rows)
     if rows:
         output.console().print(_differences(rows))
     elif request.nodes:
-        output.say(f"nothing would change: the quotas of {file} are as it has them")
+        output.say(f"no changes: the quotas already match {file}")
     else:
-        note = "write [limits.global] in a cluster.toml, or [quotas.NAME]: docs/quotas.md"
-        output.say(f"nothing would change: {file} names no quotas", note=note)
+        note = (
+            "add [quotas.NAME], or [limits.global] in a cluster.toml; see docs/concepts/quotas.md"
+        )
+        output.say(f"no changes: {file} defines no quotas", note=note)
 
 
 def _differences(rows: Rows) -> Table:
@@ -208,14 +211,25 @@ def delegate_budget(
     connection: Connection,
     amounts: Annotated[
         list[str],
-        typer.Argument(metavar="KIND=AMOUNT", help="gpu=2h, or requests: api_quota=50000."),
+        typer.Argument(
+            metavar="KIND=AMOUNT",
+            help="Amounts to delegate: resource time (gpu=2h) or a request count (api_quota=50000).",
+        ),
     ],
-    agent: Annotated[str, typer.Option(help="Who hands it on.")],
-    quota: Annotated[str, typer.Option(help="Whose budget; left out: the nearest.")] = "",
-    parent: Annotated[
-        str, typer.Option(metavar="TOKEN", help="A part of what was handed on by this token.")
+    agent: Annotated[str, typer.Option(help="ID of the delegating agent.")],
+    quota: Annotated[
+        str,
+        typer.Option(
+            help="Quota that owns the budget. Default: the agent's nearest quota with a budget."
+        ),
     ] = "",
-    ttl: Annotated[str, typer.Option(help="What is left then goes back.")] = "1d",
+    parent: Annotated[
+        str,
+        typer.Option(
+            metavar="TOKEN", help="Delegate from the existing delegation with this token."
+        ),
+    ] = "",
+    ttl: Annotated[str, typer.Option(help="Time until the unspent amount is returned.")] = "1d",
 ) -> None:
     """Delegate part of a budget and print its token.
 
@@ -245,7 +259,7 @@ def delegate_budget(
 @connected
 def return_budget(
     connection: Connection,
-    delegation: Annotated[int, typer.Argument(metavar="ID", help="The delegation.")],
+    delegation: Annotated[int, typer.Argument(metavar="ID", help="Delegation ID.")],
 ) -> None:
     """End a delegation and its sub-delegations, returning the unspent budget."""
     request = quotas_pb2.ReturnBudgetRequest(delegation_id=delegation)
@@ -283,19 +297,19 @@ def quota_table(quotas: Iterable[quotas_pb2.QuotaUsage]) -> Table:
         )
         for quota in quotas
     )
-    return output.table("", ("TYPE", "PARENT", "LIVE#", "WEIGHT#", "SHARE#", "USED OF LIMIT"), rows)
+    return output.table("", ("TYPE", "PARENT", "LIVE#", "WEIGHT#", "SHARE#", "USED/LIMIT"), rows)
 
 
 def _draw(quota: quotas_pb2.QuotaUsage) -> None:
     above = f" under {quota.parent}" if quota.parent else ""
     output.say(f"{quota.agent_type}{above}, {quota.allocations_count} allocations live")
     if quota.burst_until_ms:
-        output.say(f"it passes its limits until {output.moment(quota.burst_until_ms)}")
+        output.say(f"bursting until {output.moment(quota.burst_until_ms)}")
     elif quota.allowance.burst:
-        output.say(f"it may pass its limits for {output.span(quota.burst_left_ms)}")
+        output.say(f"burst time left: {output.span(quota.burst_left_ms)}")
     if quota.overrun_ms:
         when = output.moment(quota.overrun_ms)
-        output.say(f"it holds more than its rules allow: some of it is ended from {when} on")
+        output.say(f"over quota: preemption starts at {when}")
     rows = [(kind.kind, _used(kind), _limit(kind), unit_of(kind.kind)) for kind in quota.kinds]
     output.console().print(output.table("", ("KIND", "USED#", "LIMIT#", "UNIT"), rows))
     for what, told in rules_told(quota.allowance):

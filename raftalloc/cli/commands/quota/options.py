@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 NONE: Final = "none"
 """Option value that clears a setting."""
-_PANEL: Final = "Rules (each replaced as a whole; none: no such rule; left out: it stays)"
+_PANEL: Final = "Quota settings (replaced in full if passed; `none` clears)"
 
 
 class Enforcement(StrEnum):
@@ -96,8 +96,8 @@ def _of_kinds(words: Sequence[str], *, field: str) -> dict[str, list[str]]:
     for word in words if list(words) != [NONE] else ():
         kind, sign, text = word.partition("=")
         if not (kind and sign):
-            remedy = "write gpu=100h/month, or none"
-            raise InvalidRequest(field, f"{word!r:.40} is no budget", remedy)
+            remedy = "use KIND=AMOUNT/PERIOD, e.g. gpu=100h/month, or none"
+            raise InvalidRequest(field, f"{word!r:.40} is not a valid budget", remedy)
         found.setdefault(kind, []).append(text)
     return found
 
@@ -110,15 +110,17 @@ def whole(words: Sequence[str], *, field: str) -> dict[str, str]:
     for word in words:
         kind, sign, text = word.partition("=")
         if not (kind and sign):
-            remedy = "write kind=amount, e.g. cpu=4, or none"
+            remedy = "use kind=amount, e.g. cpu=4, or none"
             raise InvalidRequest(field, f"{word!r:.40} has no amount", remedy)
         if kind in found:
-            raise InvalidRequest(f"{field}.{kind}", "is given twice", "give each kind once")
+            raise InvalidRequest(f"{field}.{kind}", "is specified twice", "specify each kind once")
         found[kind] = text
     return found
 
 
 def _whole_number(word: str, *, field: str) -> int:
     if not (word.isascii() and word.isdigit() and len(word) <= 18):
-        raise InvalidRequest(field, f"{word!r:.40} is no number", "write 0 or more, or none")
+        raise InvalidRequest(
+            field, f"{word!r:.40} is not a valid count", "use a non-negative integer, or none"
+        )
     return int(word)

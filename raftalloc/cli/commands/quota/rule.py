@@ -18,21 +18,21 @@ from raftalloc.client.stubs import quotas
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-app = typer.Typer(no_args_is_help=True, help="What changes a quota by itself, for a while.")
+app = typer.Typer(no_args_is_help=True, help="Manage rules that adjust quotas automatically.")
 
-Quota = Annotated[str, typer.Argument(metavar="QUOTA", help="The agent type, or a group.")]
-Name = Annotated[str, typer.Argument(metavar="NAME", help="What the rule is called there.")]
+Quota = Annotated[str, typer.Argument(metavar="QUOTA", help="Agent type or quota group.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Rule name, unique within the quota.")]
 Rule = Annotated[
     str,
     typer.Argument(
         metavar="RULE",
-        help="'CONDITIONS: CHANGE, TERMS', such as 'waits>5m, fleet<70%: nominal+20%, for=10m'."
-        " Conditions: waits>5m, waiting>100, and in percent fleet, limit, nominal (fleet.gpu>90%: of one kind)."
-        " Change: nominal, limit, borrowing_limit or weight, +20%, -20%, or limit.gpu+2."
-        " Terms: for=10m, cooldown=1h, bound.gpu=16, until=2027-01-01T00:00:00Z.",
+        help="'CONDITIONS: CHANGE, OPTIONS', such as 'waits>5m, fleet<70%: nominal+20%, for=10m'."
+        " Conditions: waits>5m, waiting>100, or percent used of fleet, limit or nominal (fleet.gpu>90% for one kind)."
+        " Change: nominal, limit, borrowing_limit or weight, followed by +20% or -20%; or an amount, as in limit.gpu+2."
+        " Options: for=10m, cooldown=1h, bound.gpu=16, until=2027-01-01T00:00:00Z.",
     ),
 ]
-_COLUMNS: Final = ("QUOTA", "NAME", "RULE", "IN FORCE", "FIRED", "DUE")
+_COLUMNS: Final = ("QUOTA", "NAME", "RULE", "ACTIVE", "FIRED", "DUE")
 _TRIED: Final = "tried"
 
 
@@ -61,7 +61,7 @@ def remove_rule(connection: Connection, quota: Quota, name: Name) -> None:
 def list_rules(
     connection: Connection,
     under: Annotated[
-        str, typer.Argument(metavar="[QUOTA]", help="Only of this one and those below it.")
+        str, typer.Argument(metavar="[QUOTA]", help="List only this quota and its descendants.")
     ] = "",
 ) -> None:
     """List rules with their active adjustments and last and next firing times."""
@@ -71,7 +71,7 @@ def list_rules(
     def draw() -> None:
         show_rules(answer.quotas)
         if not any(quota.adjusted for quota in answer.quotas):
-            output.say("there are no rules", note="raftalloc quota rule add")
+            output.say("no rules found", note="raftalloc quota rule add")
 
     connection.show(answer, draw)
 
@@ -86,7 +86,9 @@ def show_rules(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
 def _rows(quota: quotas_pb2.QuotaUsage) -> Iterator[tuple[str, ...]]:
     rules = {rule.name: told(rule) for rule in quota.allowance.adjustments}
     for use in quota.adjusted:
-        until = f"until {output.moment(use.until_ms)}" if use.until_ms else "as long as it stands"
+        until = (
+            f"until {output.moment(use.until_ms)}" if use.until_ms else "until the rule is removed"
+        )
         yield (
             quota.agent_type,
             use.name,
@@ -104,18 +106,20 @@ def try_rule(
     quota: Quota,
     rule: Rule,
     name: Annotated[
-        str, typer.Option(help="In the place of the quota's rule of this name.")
+        str, typer.Option(help="Rule name. The simulation replaces any existing rule of this name.")
     ] = _TRIED,
     since: Annotated[
         str,
         typer.Option(
             metavar="INDEX|TIME",
-            help="4711, 24h ago, or 2026-12-01T09:00:00Z. Default: all there is.",
+            help="Start at this log index or time, such as 4711, 24h or 2026-12-01T09:00:00Z. Default: all history.",
         ),
     ] = "",
     directory: Annotated[
         str,
-        typer.Option(metavar="DIR", help="A replica's data directory, in place of the group."),
+        typer.Option(
+            metavar="DIR", help="Read this replica data directory instead of the running cluster."
+        ),
     ] = "",
 ) -> None:
     """Simulate a rule on past requests and show its firings and effects."""
@@ -169,13 +173,13 @@ def _draw(report: Mapping[str, Any]) -> None:
         ),
         *(
             (
-                f"fleet's {kind}",
+                f"fleet {kind} used",
                 *(policy.percent(run["utilisation"], kind) for run in (lived, other)),
             )
             for kind in dict.fromkeys((*lived["utilisation"], *other["utilisation"]))
         ),
         ("preempted in the fleet", str(lived["preempted"]), str(other["preempted"])),
     ]
-    output.console().print(output.table("", ("", "WITHOUT IT#", "WITH IT#"), figures))
+    output.console().print(output.table("", ("", "WITHOUT RULE#", "WITH RULE#"), figures))
     for assumption in report["assumptions"]:
         output.say("", note=f"assumed: {assumption}")

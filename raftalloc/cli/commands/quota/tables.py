@@ -116,7 +116,7 @@ def _times(quota: quotas_pb2.QuotaUsage) -> Iterator[str]:
     if quota.burst_until_ms:
         yield f"bursts until {output.moment(quota.burst_until_ms)}"
     if quota.overrun_ms:
-        yield f"some of it ends at {output.moment(quota.overrun_ms)}"
+        yield f"preemption starts at {output.moment(quota.overrun_ms)}"
 
 
 def is_over(quota: quotas_pb2.QuotaUsage) -> bool:
@@ -163,10 +163,10 @@ def _leaf(depth: int, agent: quotas_pb2.AgentUsage) -> Iterator[tuple[str, ...]]
         name = count = ""
 
 
-_COLUMNS: Final = ("BUDGET OF", "KIND", "BUDGET", "SPENT#", "LEFT#", "SPENT BY", "RENEWS")
+_COLUMNS: Final = ("BUDGET OF", "KIND", "BUDGET", "SPENT#", "LEFT#", "RUNS OUT", "RENEWS")
 
 
-_HANDED_ON: Final = ("DELEGATION#", "OF", "BY", "KIND", "HANDED ON#", "LEFT#", "LIVE#", "UNTIL")
+_HANDED_ON: Final = ("DELEGATION#", "OF", "BY", "KIND", "DELEGATED#", "LEFT#", "LIVE#", "UNTIL")
 
 
 def show(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
