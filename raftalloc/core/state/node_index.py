@@ -118,7 +118,6 @@ def filling(size: int) -> int:
     return size * 3 // 4
 
 
-NOT_RANKED: Final = ranked(_NONE, _NONE, _NONE, _NONE, np.zeros((2, 2), np.int64, order="F"))
 """For a run that is too short for leaves."""
 
 
@@ -446,3 +445,6 @@ def came(row: int, score: int, serial: int, free: Column, barren: int, tried: Tr
 def take_next(row: int, score: int, serial: int, demand: int, tried: Tried) -> None:
     """This node is the first that has room."""
     tried.best[demand], tried.scores[demand], tried.serials[demand] = row, score, serial
+
+
+NOT_RANKED: Final = ranked(_NONE, _NONE, _NONE, _NONE, np.zeros((2, 2), np.int64, order="F"))
