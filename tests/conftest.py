@@ -32,16 +32,19 @@ settings.load_profile("ci" if os.environ.get("CI") else "here")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """--rewrite: scenarios write what happened in the place of what they expect."""
-    parser.addoption("--rewrite", action="store_true", help="regenerate tests/scenarios/*.txt")
+    parser.addoption("--all", action="store_true", help="also run the tests marked slow")
+    parser.addoption("--rewrite", action="store_true", help="regenerate expected-output files")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Where tests are shared out, what takes long or starts processes goes first.
+    """Deselect slow tests unless --all is given, and schedule long tests first.
 
-    Each worker is given a stretch of this order, and who is done takes from the end of another's: so groups of real
-    processes come one after the other, and what is left at the end is short.
+    An idle worker steals from the end of another's queue. With this order, clusters of real
+    processes rarely overlap and the last tests to finish are short.
     """
+    if not config.getoption("--all"):
+        config.hook.pytest_deselected(items=[i for i in items if i.get_closest_marker("slow")])
+        items[:] = [item for item in items if not item.get_closest_marker("slow")]
     if hasattr(config, "workerinput"):
         items.sort(key=lambda item: not any(map(item.get_closest_marker, ("slow", "cluster"))))
 

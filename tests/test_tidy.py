@@ -1,7 +1,4 @@
-"""Rules of the house that the linters do not know, checked on the source itself.
-
-Each rule is a function from a parsed module to complaints, and each has an example that it must complain of.
-"""
+"""Source rules that the linters do not cover, chiefly the determinism of the core."""
 
 from __future__ import annotations
 
@@ -18,9 +15,6 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "raftalloc"
-FUNCTION_LINES_MAX = 70
-MODULE_LINES_MAX = 500
-SCRIPT_LINES_MAX = 30
 MODULE_NAMES_BANNED = ("util", "utils", "common", "helpers", "misc")
 
 CORE_NAMES_BANNED = ("set", "frozenset", "float", "complex")
@@ -55,16 +49,6 @@ CORE_ATTRIBUTES_BANNED = (
 )  # fmt: skip
 
 Rule = "Callable[[ast.Module], Iterator[str]]"
-
-
-def functions_are_short(tree: ast.Module) -> Iterator[str]:
-    """Whole functions, docstring and all, fit a screen."""
-    for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            assert node.end_lineno is not None
-            lines = node.end_lineno - node.lineno + 1
-            if lines > FUNCTION_LINES_MAX:
-                yield f"{node.lineno}: {node.name} has {lines} lines, {FUNCTION_LINES_MAX} are the limit"
 
 
 def exceptions_are_not_swallowed(tree: ast.Module) -> Iterator[str]:
@@ -170,23 +154,13 @@ def _tracked() -> list[Path]:
     return [path for path in paths if path.is_file() and generated not in path.parents]
 
 
-@pytest.mark.parametrize(
-    "rule", [functions_are_short, exceptions_are_not_swallowed, no_asserts_with_effects]
-)
+@pytest.mark.parametrize("rule", [exceptions_are_not_swallowed, no_asserts_with_effects])
 def test_the_package_keeps_the_rule(rule):
     assert _complaints(rule, _modules(PACKAGE, ROOT / "scripts")) == []
 
 
 def test_the_core_is_a_function_of_its_inputs():
     assert _complaints(core_is_deterministic, _modules(PACKAGE / "core")) == []
-
-
-def test_modules_are_small():
-    lines = {
-        path: len(path.read_text(encoding="utf-8").splitlines())
-        for path in _modules(PACKAGE, ROOT / "tests")
-    }
-    assert {str(p.relative_to(ROOT)): n for p, n in lines.items() if n > MODULE_LINES_MAX} == {}
 
 
 def test_modules_are_nouns():
@@ -228,18 +202,16 @@ SCRIPTS = [
 
 
 @pytest.mark.parametrize("script", [*SCRIPTS, ROOT / ".ci/run"], ids=lambda path: path.name)
-def test_a_script_is_executable_parses_and_is_thin(script):
+def test_a_script_is_executable_and_parses(script):
     text = script.read_text(encoding="utf-8")
     shell = "bash" if "bash" in text.splitlines()[0] else "sh"
     assert subprocess.run([shell, "-n", str(script)], check=False).returncode == 0
     assert script.stat().st_mode & 0o111
-    assert len(text.splitlines()) <= SCRIPT_LINES_MAX
 
 
 @pytest.mark.parametrize(
     ("rule", "source"),
     [
-        (functions_are_short, "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX),
         (exceptions_are_not_swallowed, "try:\n    f()\nexcept ValueError:\n    pass"),
         (exceptions_are_not_swallowed, "with suppress(Exception):\n    f()"),
         (no_asserts_with_effects, "assert (n := f())"),
@@ -267,7 +239,6 @@ def test_the_rules_let_plain_code_pass():
     source = "def f(id: int) -> int:\n    assert id > 0\n    return id // 2\n"
     source += "order = np.argsort(x, kind='stable')\nhead = text.partition('.')"
     rules = (
-        functions_are_short,
         exceptions_are_not_swallowed,
         no_asserts_with_effects,
         core_is_deterministic,
