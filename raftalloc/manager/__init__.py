@@ -1,7 +1,7 @@
-"""ResourceManager: allocation as a user of Python sees it, in whole units, embedded or against a group.
+"""The high-level Python API, backed by a cluster or by an embedded replica.
 
-asynchronous.py   ResourceManager
-synchronous.py    SyncResourceManager, the same for code without an event loop
+Start with `ResourceManager` in `asynchronous`. Its quota methods are in `quotas`, and `explain` and
+`what_if` are in `questions`. `synchronous` wraps it for code without an event loop.
 """
 
 from __future__ import annotations

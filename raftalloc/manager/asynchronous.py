@@ -1,13 +1,12 @@
-"""ResourceManager: one object for all that an agent, or its operator, asks of the service.
+"""`ResourceManager`, the asyncio API for agents and operators.
 
-    async with ResourceManager() as manager:                   # embedded, durable in ./raftalloc-data/local
-        await manager.start_resource_tracking()                # this machine becomes a node
-        async with await manager.allocate_resources(ResourceRequest(
-            agent_id="policy_analyzer_01", resources={"cpu": 1, "memory": 2})) as allocation:
-            ...
-
-A "no" is an answer (`success` False, `reason` with numbers); a malformed request raises InvalidRequest, a fault raises
-Unavailable or OutcomeUnknown. What has no method here is reached by `manager.client`, under the names of gRPC.
+Example:
+    async with ResourceManager() as manager:  # Embedded replica.
+        await manager.start_resource_tracking()  # Register this machine as a node.
+        request = ResourceRequest(agent_id="analyzer_01", resources={"cpu": 1, "memory": 2})
+        async with await manager.allocate_resources(request) as allocation:
+            if allocation.success:
+                ...
 """
 
 from __future__ import annotations
@@ -63,7 +62,27 @@ HISTORY_MAX: Final = 1000
 
 
 class ResourceManager(QuotaCalls, Questions):
-    """Belongs to the event loop that initialized it; any number of tasks may share it."""
+    """Allocate resources and manage nodes, quotas and reservations.
+
+    Use `async with`, or call `initialize` and `close`. A manager is bound to the event loop that
+    initialized it, and any number of tasks may share it. RPCs without a method here are available
+    through `client`.
+
+    All methods use the same units:
+
+    - Amounts are cores for `cpu`, GiB for `memory` and `disk`, devices for `gpu` and Mbps for
+      `network`. They are never rounded, and must be multiples of the canonical unit: 1/1024 for
+      memory and disk, otherwise 1/1000. Protobuf messages count in canonical units.
+    - A duration is a number of seconds, a `timedelta`, or a string such as "30m" or "24h".
+    - A timestamp is a `datetime` or an ISO 8601 string, with a time zone in either case.
+
+    In addition to the errors it lists, a method that contacts the cluster can raise:
+
+    - `InvalidRequest` if an argument is invalid or the manager is not initialized.
+    - `Unavailable` if the call did not take effect and is safe to retry.
+    - `OutcomeUnknown` if a write may or may not have taken effect.
+    - `Unauthenticated` or `Forbidden` if the client certificate does not permit the call.
+    """
 
     def __init__(
         self,
@@ -74,12 +93,20 @@ class ResourceManager(QuotaCalls, Questions):
         tls: TlsFiles | str | None = None,
         timeout: float = TIMEOUT_S,
     ) -> None:
-        """Nothing is opened before `initialize`.
+        """Configure the manager. Nothing is opened until `initialize`.
 
-        config_path: a cluster.toml, whose replicas are asked. endpoints: their addresses, host:port. Neither: one
-        replica in this process, durable in `data_dir` (default ./raftalloc-data/local). tls: the certificates to show
-        to a group, or the directory that has them; else those of the configuration, of RAFTALLOC_TLS_*, or of the group
-        that runs in ./local. timeout: seconds for one call, retries and all.
+        Without `config_path` or `endpoints`, the manager runs a durable replica in this process.
+
+        Args:
+            config_path: Path of a cluster.toml that lists the replicas to connect to.
+            endpoints: Replica addresses, as "host:port".
+            data_dir: Data directory of the embedded replica. Defaults to ./raftalloc-data/local.
+            tls: Client certificate files, or the directory containing them. Defaults to those of
+                the configuration file, the `RAFTALLOC_TLS_*` variables or the cluster in ./local.
+            timeout: Deadline for each RPC in seconds, including retries.
+
+        Raises:
+            InvalidRequest: More than one of `config_path`, `endpoints` and `data_dir` is set.
         """
         if sum(each is not None for each in (config_path, endpoints, data_dir)) > 1:
             raise InvalidRequest(
@@ -99,9 +126,12 @@ class ResourceManager(QuotaCalls, Questions):
         self._starting = asyncio.Lock()
 
     async def initialize(self) -> None:
-        """Open the replica of this process, or reach the group. Once; again does nothing.
+        """Connect to the cluster or open the embedded replica. Repeated calls do nothing.
 
-        Raises ConfigError, DataDirectoryError ("in use by pid N"), or Unavailable where nobody answers.
+        Raises:
+            ConfigError: The configuration or the TLS files are invalid.
+            DataDirectoryError: The data directory is in use, corrupt or incompatible.
+            Unavailable: The cluster did not respond within the timeout.
         """
         async with self._starting:
             if self._client is not None:
@@ -119,7 +149,10 @@ class ResourceManager(QuotaCalls, Questions):
             self._client = client
 
     async def close(self) -> None:
-        """Stop what runs in the background. What was granted stays granted until released, or its time is over."""
+        """Stop heartbeats and lease renewal, then disconnect or close the embedded replica.
+
+        Allocations stay active until they are released or expire.
+        """
         agent, self._agent = self._agent, None
         if agent is not None:
             await agent.stop()
@@ -132,7 +165,11 @@ class ResourceManager(QuotaCalls, Questions):
 
     @property
     def client(self) -> Client:
-        """The API itself: `manager.client.fleet.drain(...)`."""
+        """The low-level RPC client, as in `await manager.client.fleet.drain(...)`.
+
+        Raises:
+            InvalidRequest: The manager is not initialized.
+        """
         if self._client is None:
             raise InvalidRequest(
                 "manager", "is not initialized", "await manager.initialize(), or `async with`"
@@ -141,8 +178,12 @@ class ResourceManager(QuotaCalls, Questions):
 
     @property
     def sync(self) -> SyncResourceManager:
-        """The same for code without an event loop, on a loop of its own; where no other loop initialized it."""
-        from raftalloc.manager.synchronous import SyncResourceManager  # it is made of this class
+        """A blocking wrapper that runs this manager on a background event loop.
+
+        Raises:
+            InvalidRequest: Another event loop has already initialized the manager.
+        """
+        from raftalloc.manager.synchronous import SyncResourceManager  # Avoid an import cycle.
 
         if self._sync is None:
             if self._client is not None:
@@ -155,9 +196,21 @@ class ResourceManager(QuotaCalls, Questions):
     async def start_resource_tracking(
         self, *, node_id: str = "", attributes: Mapping[str, str] | None = None
     ) -> str:
-        """Make this machine a node with the resources it really has, and send heartbeats; answers the node's id.
+        """Register this machine as a node and send heartbeats in the background.
 
-        node_id: default the host's name. Again does nothing.
+        Capacity is discovered automatically, and heartbeats include measured utilization. If
+        tracking is already running, the arguments are ignored.
+
+        Args:
+            node_id: The ID to register. Defaults to the hostname.
+            attributes: Node attributes that extend or override the discovered ones (`hostname`,
+                `os`, `arch` and `kernel`).
+
+        Returns:
+            The node ID.
+
+        Raises:
+            Rejected: The cluster rejected the registration.
         """
         if self._agent is None:
             agent = NodeAgent(
@@ -168,16 +221,27 @@ class ResourceManager(QuotaCalls, Questions):
         return self._agent.node_id
 
     async def stop_resource_tracking(self) -> None:
-        """Send no more heartbeats; the node will be lost after its timeout."""
+        """Stop sending heartbeats. The node is marked lost after the heartbeat timeout."""
         agent, self._agent = self._agent, None
         if agent is not None:
             await agent.stop()
 
     async def allocate_resources(self, request: ResourceRequest) -> Allocation:
-        """Ask, and wait in the queue for up to `request.wait`. A lease is kept alive until release.
+        """Allocate resources, waiting in the queue for up to `request.wait`.
 
-        Cancelled while it waits, the request is withdrawn, and what was granted meanwhile given back. Raises
-        InvalidRequest, Unavailable (not done), OutcomeUnknown (perhaps: ask again under the same idempotency_key).
+        The allocation's lease is renewed in the background until release. Cancelling the call while
+        it waits withdraws the request and releases any grant that raced with the cancellation.
+
+        Args:
+            request: The resources to allocate, with their scheduling and placement options.
+
+        Returns:
+            The allocation. A rejection does not raise: `success` is False, and `reason` and
+            `refusal` give the cause.
+
+        Raises:
+            OutcomeUnknown: The request may have been granted. Retry it with the same
+                `idempotency_key`.
         """
         message = request.to_message()
         client, keep_alive, asking = self._parts()
@@ -193,27 +257,39 @@ class ResourceManager(QuotaCalls, Questions):
         return allocation
 
     async def allocate_many(self, requests: Sequence[ResourceRequest]) -> list[Allocation]:
-        """`allocate_resources` for each, at the same time: they go to the group as one message, and wait side by side.
+        """Run `allocate_resources` for several requests concurrently, batching their RPCs.
 
-        Where one raises, what the others were granted is given back, and it is raised.
+        Each request is granted, queued or rejected independently. If one raises, the others are
+        withdrawn or released before the exception propagates.
+
+        Args:
+            requests: The requests to submit.
+
+        Returns:
+            One allocation per request, in the same order. Check `success` on each.
         """
         for each in requests:
-            each.to_message()  # what is malformed is told before anything is asked
+            each.to_message()  # Validate every request before sending any.
         asked = [asyncio.ensure_future(self.allocate_resources(each)) for each in requests]
         try:
             return await asyncio.gather(*asked)
         except BaseException:
             for task in asked:
-                task.cancel()  # what still waits is withdrawn
+                task.cancel()  # Withdraws the request if it is still pending.
             ended = await asyncio.gather(*asked, return_exceptions=True)
             held = [found for found in ended if isinstance(found, Allocation) and found.success]
             await asyncio.gather(*(found.release() for found in held), return_exceptions=True)
             raise
 
     async def allocations_of(self, agent_id: str, *, keep_alive: bool = True) -> list[Allocation]:
-        """What an agent holds, in order of id: a restarted agent takes its grants up again.
+        """List an agent's live allocations, for example to resume them after a restart.
 
-        keep_alive: renew their leases from now on; False only looks.
+        Args:
+            agent_id: The agent that holds the allocations.
+            keep_alive: Whether to start renewing their leases. Pass False to inspect them only.
+
+        Returns:
+            The allocations, ordered by ID.
         """
         client, keeper, _ = self._parts()
         request = allocator_pb2.ListRequest(
@@ -228,18 +304,34 @@ class ResourceManager(QuotaCalls, Questions):
         return held
 
     async def set_queue(self, **settings: Any) -> QueueSettings:
-        """Change how the queue is served, for all; what is left out stays (docs/queue.md).
+        """Update the cluster-wide queue settings. Omitted settings are unchanged.
 
-        order: fifo, priority, fair_share, priority_with_fairshare, fair_tree, priority_with_fair_tree. ageing: a length
-        of time. backfill: greedy, easy, conservative; backfill_depth. preemption: none, lower_priority. reclaim: none,
-        own, fair. grace, min_run: lengths of time; preemptions_per_hour. half_life: a length of time, or reset: none,
-        daily, weekly, monthly; past_weight.
+        See docs/concepts/scheduling.md for the policies.
+
+        Keyword Args:
+            order: "fifo", "priority", "fair_share", "priority_with_fairshare", "fair_tree" or
+                "priority_with_fair_tree".
+            ageing: Duration a request waits per promotion by one priority class; 0 disables it.
+            backfill: "greedy", "easy" or "conservative".
+            backfill_depth: Number of queue buckets that conservative backfill protects, 1 to 256.
+            preemption: "none" or "lower_priority".
+            reclaim: Policy for reclaiming borrowed quota: "none", "own" or "fair".
+            grace: Duration a victim has to release its allocation after being notified.
+            min_run: Minimum duration an allocation runs before it can be preempted.
+            preemptions_per_hour: Maximum victims per agent type per hour; 0 means unlimited.
+            half_life: Duration over which historical usage decays by half; 0 disables decay.
+            reset: Period for clearing historical usage, as an alternative to decay: "none",
+                "daily", "weekly" or "monthly".
+            past_weight: Weight of historical usage relative to current usage, such as 0.5.
+
+        Returns:
+            All settings after the update, with durations in seconds.
         """
         request = queue_message(**settings)
         return QueueSettings.of((await self.client.queue.set_queue(request)).settings)
 
     async def get_queue(self) -> QueueSettings:
-        """How the queue is served."""
+        """Return the cluster-wide queue settings, with durations in seconds."""
         return QueueSettings.of((await self.client.queue.get_queue()).settings)
 
     async def reserve_resources(
@@ -255,7 +347,25 @@ class ResourceManager(QuotaCalls, Questions):
         gpu_models: Sequence[str] = (),
         constraints: Sequence[Constraint] = (),
     ) -> Reservation:
-        """Book capacity for a window in the future; `ResourceRequest.reservation_id` draws from it while it is open."""
+        """Reserve capacity for a future time window.
+
+        To use the capacity during the window, set `ResourceRequest.reservation_id`.
+
+        Args:
+            workflow_id: The workflow that the reservation is for.
+            start_time: Timestamp at which the window opens.
+            duration: Duration of the window. Must be positive.
+            resources: Amounts by resource kind, such as `{"cpu": 4, "memory": 16}`.
+            priority: Priority class of the reservation.
+            agent_id: The agent making the reservation, if any.
+            agent_type: The agent type, which selects the quota.
+            gpu_models: Acceptable GPU models. Empty accepts any model.
+            constraints: Conditions that the node's attributes must satisfy.
+
+        Returns:
+            The reservation. A rejection does not raise: `success` is False, and `reason` and
+            `refusal` give the cause.
+        """
         message = reserve_message(
             workflow_id=workflow_id,
             start_time=start_time,
@@ -276,7 +386,17 @@ class ResourceManager(QuotaCalls, Questions):
     async def get_utilization_metrics(
         self, *, at: int | Moment | None = None
     ) -> UtilizationMetrics:
-        """The whole fleet, per kind; at: as it was then, an index of the log or a time. Raises Compacted."""
+        """Get the capacity and usage of the whole fleet.
+
+        Args:
+            at: Log index or timestamp to read at. Defaults to the current state.
+
+        Returns:
+            Metrics by resource kind. `utilization` is a fraction, not a percentage.
+
+        Raises:
+            Compacted: `at` is older than the retained history.
+        """
         at_index, at_time_ms = index_or_ms(at, field="at")
         request = usage_pb2.UtilizationRequest(at_index=at_index, at_time_ms=at_time_ms)
         return UtilizationMetrics(await self.client.usage.utilization(request))
@@ -291,11 +411,26 @@ class ResourceManager(QuotaCalls, Questions):
         rates: Mapping[str, Amount | Mapping[str, Amount]] | None = None,
         billing: str = "sum",
     ) -> UsageReport:
-        """Who had which part of the fleet, to the last unit, and what it costs: debits equal capacity x time.
+        """Report resource usage and cost over a time range.
 
-        by: team (the quota at `level` of the tree), agent_type, agent, workflow, node, kind, cause. since: a length of
-        time until now, or a moment. rates: what a whole unit costs in an hour, by kind, or by kind and class of node:
-        {"cpu": "0.04", "gpu": {"": 2, "a100": "3.5"}}. billing: sum, max, max_gpu. Raises Compacted.
+        Args:
+            by: Field to group by: "team", "agent_type", "agent", "workflow", "node", "kind" or
+                "cause".
+            since: Start of the range: a timestamp, or a duration before now.
+            until: Timestamp that ends the range. Defaults to now.
+            level: Depth in the quota tree that defines a team; 1 means the children of the root.
+            rates: Price per unit-hour by resource kind, optionally split by node class with "" as
+                the fallback: `{"cpu": "0.04", "gpu": {"": 2, "a100": "3.5"}}`. Without rates, no
+                costs are computed.
+            billing: "sum" charges for every resource, "max" for an allocation's most expensive node
+                resource, and "max_gpu" for GPUs plus the most expensive other node resource.
+                Provider resources are always charged.
+
+        Returns:
+            A report whose lines add up exactly to capacity multiplied by time.
+
+        Raises:
+            Compacted: The range starts before the retained history.
         """
         begin: Moment | int
         if isinstance(since, datetime) or (isinstance(since, str) and "-" in since):
@@ -308,10 +443,21 @@ class ResourceManager(QuotaCalls, Questions):
     async def migrate(
         self, allocation_id: int, *, to: str = "", deadline: Length = 300
     ) -> allocator_pb2.MigrateResponse:
-        """Another place for a live allocation: the replacement is there first, then the old one ends.
+        """Move a live allocation to another node, granting the replacement first.
 
-        It ends when its holder releases it, or after `deadline` (0: when it is given back). to: the node to go to. The
-        holder takes the replacement up by `allocations_of`. Raises Rejected: why not, and nothing has changed.
+        The original ends when its holder releases it or the deadline passes. The holder can find
+        the replacement with `allocations_of`.
+
+        Args:
+            allocation_id: The allocation to move.
+            to: Destination node ID. By default, the placement policy chooses.
+            deadline: Duration the holder has to move; 0 means no deadline.
+
+        Returns:
+            A protobuf message with the original `allocation` and its `replacement`.
+
+        Raises:
+            Rejected: The allocation cannot be moved. It is left unchanged.
         """
         grace_ms = length_ms(deadline, field="deadline")
         request = allocator_pb2.MigrateRequest(
@@ -320,9 +466,16 @@ class ResourceManager(QuotaCalls, Questions):
         return await self.client.allocator.migrate(request)
 
     async def rebalance(self, *, max_moves: int = 10, apply: bool = False) -> Plan:
-        """Moves that would even out how full the nodes are, each with its gain (`raftalloc.client.handles.rebalance`).
+        """Plan migrations that even out node utilization, and optionally start them.
 
-        apply: they are asked for, too, each checked anew; what is refused by then stays. Else nothing changes.
+        Args:
+            max_moves: Maximum number of migrations to propose.
+            apply: Whether to start the migrations, each with a five-minute deadline. They are
+                checked again against the current state, and rejected ones are skipped.
+
+        Returns:
+            The proposed `moves` with their gains, and the imbalance `before` and `after` them, in
+            millionths. Skipped moves are still listed.
         """
         proposed = await rebalance.plan(self.client, max_moves=max_moves)
         if apply:
@@ -337,9 +490,19 @@ class ResourceManager(QuotaCalls, Questions):
         workflow_id: str = "",
         limit: int = HISTORY_MAX,
     ) -> list[HistoryRecord]:
-        """Allocations of an agent or workflow, newest first, at most `limit`.
+        """Get the allocation history of an agent or a workflow.
 
-        time_range: a length of time until now ("24h", 3600, a timedelta), or (from, to).
+        Args:
+            time_range: A duration before now, or a `(start, end)` tuple of timestamps.
+            agent_id: The agent to look up.
+            workflow_id: The workflow to look up.
+            limit: Maximum number of records. Must be positive.
+
+        Returns:
+            The records, newest first.
+
+        Raises:
+            InvalidRequest: Neither `agent_id` nor `workflow_id` is set.
         """
         if not (agent_id or workflow_id):
             raise InvalidRequest("agent_id", "is missing", "name an agent_id or a workflow_id")
@@ -370,9 +533,19 @@ class ResourceManager(QuotaCalls, Questions):
         attributes: Mapping[str, str] | None = None,
         static: bool = True,
     ) -> None:
-        """Add a node, or a cluster-wide provider of api_quota, db_connections or query_capacity, or change what it has.
+        """Register a node or a cluster-wide provider, or update an existing one.
 
-        devices: a model name per GPU. static: it never sends heartbeats. Raises Rejected (WRONG_SCOPE).
+        Args:
+            node_id: ID of the node or provider.
+            resources: Capacity by resource kind, such as `{"cpu": 16, "memory": 64}`.
+            provider: Whether this is a provider of `api_quota`, `db_connections` or
+                `query_capacity` rather than a node.
+            devices: The model name of each GPU.
+            attributes: Node attributes for placement constraints to match.
+            static: Whether the node stays ready without heartbeats.
+
+        Raises:
+            Rejected: `WRONG_SCOPE` if a node lists a provider resource, or the reverse.
         """
         request = fleet_pb2.RegisterNodeRequest(
             node_id=check_name(node_id, field="node_id"),
@@ -397,7 +570,7 @@ class ResourceManager(QuotaCalls, Questions):
         await self.close()
 
     async def _connect(self) -> Client:
-        """A client of the group, or of the replica that is opened here."""
+        """Create the client, opening an embedded replica if no cluster is configured."""
         if self._config_path is not None:
             config = load_config(self._config_path)
             tls = self._tls or config.tls_files("client")
@@ -405,7 +578,7 @@ class ResourceManager(QuotaCalls, Questions):
         if self._endpoints is not None:
             tls = self._tls or tls_of_client(self._endpoints)
             return Client(self._endpoints, tls=tls, timeout=self._timeout)
-        # Only now: who asks a group needs neither the store nor Raft in this process.
+        # Import lazily, so that remote clients do not load Raft and RocksDB.
         from raftalloc.server.embedded import open_embedded, usual_directory
 
         self._replica = await open_embedded(
@@ -414,7 +587,7 @@ class ResourceManager(QuotaCalls, Questions):
         return Client(transport=self._replica.transport, timeout=self._timeout)
 
     async def _disconnect(self, client: Client) -> None:
-        """Close the client, then the replica."""
+        """Close the client, then the embedded replica."""
         replica, self._replica = self._replica, None
         try:
             await client.close()
@@ -423,14 +596,14 @@ class ResourceManager(QuotaCalls, Questions):
                 await replica.close()
 
     def _parts(self) -> tuple[Client, KeepAlive, Asking]:
-        """What `initialize` made."""
+        """Return the objects created by `initialize`, or raise `InvalidRequest`."""
         client = self.client
         assert self._keep_alive is not None
         assert self._asking is not None
         return client, self._keep_alive, self._asking
 
     async def _range_ms(self, time_range: Length | tuple[Moment, Moment]) -> tuple[int, int]:
-        """From and to, in the group's clock; a `to` of 0 is now."""
+        """Resolve a time range to (start, end) on the cluster clock. An end of 0 means now."""
         if isinstance(time_range, tuple):
             if len(time_range) != 2:
                 raise InvalidRequest("time_range", "is no pair", 'write "24h" or (from, to)')

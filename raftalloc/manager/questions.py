@@ -1,4 +1,4 @@
-"""What ResourceManager can be asked about decisions: why, and what if. Neither changes anything."""
+"""The read-only diagnostic methods of `ResourceManager`."""
 
 from __future__ import annotations
 
@@ -13,20 +13,29 @@ if TYPE_CHECKING:
 
 
 class Questions:
-    """The part of ResourceManager that only asks."""
+    """Mixin that provides `explain` and `what_if`."""
 
     @property
     def client(self) -> Client:
-        """The API itself."""
+        """The RPC client, provided by `ResourceManager`."""
         raise NotImplementedError
 
     async def explain(
         self, what: ResourceRequest | int, *, at: int | Moment | None = None
     ) -> allocator_pb2.ExplainResponse:
-        """Why a request waits, was granted or preempted, by its id; or what would become of one that is not made.
+        """Explain why a request is pending, granted or preempted, or evaluate a new one.
 
-        All that is in the way with its numbers, the least that would let it start, and when it would start. `at`: as
-        the state was at an index or time. Raises Rejected (UNKNOWN_ALLOCATION), InvalidRequest, Compacted.
+        Args:
+            what: The ID of a submitted request, or a request to evaluate without submitting it.
+            at: Log index or timestamp to read at. Defaults to the current state.
+
+        Returns:
+            A protobuf message. For a blocked request, it lists each blocker with its amounts, a
+            minimal change that would unblock the request, and the estimated start time.
+
+        Raises:
+            Rejected: `UNKNOWN_ALLOCATION` if the ID is not found.
+            Compacted: `at` is older than the retained history.
         """
         at_index, at_time_ms = index_or_ms(at, field="at")
         request = allocator_pb2.ExplainRequest(at_index=at_index, at_time_ms=at_time_ms)
@@ -41,10 +50,18 @@ class Questions:
         *steps: ResourceRequest | simulation_pb2.WhatIfStep,
         at: int | Moment | None = None,
     ) -> simulation_pb2.WhatIfResponse:
-        """What would come of these steps, on a copy of the state as it is, or was `at` an index or time.
+        """Simulate a sequence of steps on a copy of the state, without changing the cluster.
 
-        A ResourceRequest is asked; every other step is a WhatIfStep: `WhatIfStep(lose_node="n1")`,
-        `WhatIfStep(advance_ms=3_600_000)`. Changes nothing. Raises InvalidRequest, Compacted.
+        Args:
+            *steps: Steps to apply in order: a `ResourceRequest` to allocate, or a message such as
+                `WhatIfStep(lose_node="n1")` or `WhatIfStep(advance_ms=3_600_000)`.
+            at: Log index or timestamp to start from. Defaults to the current state.
+
+        Returns:
+            A protobuf message with one entry in `outcomes` per step.
+
+        Raises:
+            Compacted: `at` is older than the retained history.
         """
         at_index, at_time_ms = index_or_ms(at, field="at")
         request = simulation_pb2.WhatIfRequest(at_index=at_index, at_time_ms=at_time_ms)

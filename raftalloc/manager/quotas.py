@@ -1,4 +1,4 @@
-"""What ResourceManager asks about quotas."""
+"""The quota and budget methods of `ResourceManager`. See docs/concepts/quotas.md."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 
 class QuotaCalls:
-    """The part of ResourceManager that speaks of quotas."""
+    """Mixin that provides quota management. `ResourceManager` documents units and errors."""
 
     @property
     def client(self) -> Client:
-        """The API itself."""
+        """The RPC client, provided by `ResourceManager`."""
         raise NotImplementedError
 
     async def set_quota(
@@ -38,15 +38,38 @@ class QuotaCalls:
         weight: Amount = 0,
         **rules: Any,
     ) -> QuotaUsage:
-        """Replace the limits of an agent type; an absent kind is not limited, 0 forbids it. parent: default root.
+        """Create or update the quota of an agent type.
 
-        weight: of its share in the queue, such as 2 or 0.5; 0 leaves it as it is.
-        rules (docs/quotas.md), each replaced as a whole, while those that are not named stay: nominal,
-        borrowing_limits, lending_limits, agent_limits: amounts by kind; allocations_max, agent_allocations_max:
-        numbers, or None for any; enforcement: "strict" or "soft"; refuse_unknown, of `default`; budgets: `{"gpu":
-        "100h/month"}`, or a list for each kind; adjustments: `{"busy": "waits>5m: nominal+20%, for=10m"}`;
-        grace_period, burst_allowance, burst_period, burst_priority.
-        Raises Rejected (UNKNOWN_QUOTA for an unknown parent, QUOTA_CYCLE, QUOTA_CHANGED), InvalidRequest.
+        Args:
+            agent_type: Name of the quota.
+            resources: Limits by resource kind, replacing all current limits. An omitted kind is
+                unlimited, and 0 forbids the kind.
+            parent: Parent quota. Defaults to the root, even when updating an existing quota.
+            weight: Fair-share weight, such as 2 or 0.5. 0 keeps the current weight (initially 1).
+            **rules: The settings below. Each is replaced as a whole; omitted ones are unchanged.
+
+        Keyword Args:
+            nominal: Amounts by kind that the quota can use without borrowing.
+            borrowing_limits: Maximum amounts by kind to borrow above the nominal quota.
+            lending_limits: Maximum amounts by kind of unused nominal quota to lend.
+            agent_limits: Limits by kind for each individual agent.
+            allocations_max: Maximum number of allocations, or None for no limit.
+            agent_allocations_max: Maximum number of allocations per agent, or None for no limit.
+            enforcement: "strict" or "soft".
+            refuse_unknown: On the `default` quota, whether to reject agent types without a quota.
+            budgets: A budget or list of budgets by kind, such as `{"gpu": "100h/month"}`.
+            adjustments: Automatic adjustment rules by name. See `set_quota_rule`.
+            grace_period: Duration before over-quota allocations are ended.
+            burst_allowance: Multiplier on the limits during a burst, such as 1.5.
+            burst_period: Duration of a burst. Required with `burst_allowance`.
+            burst_priority: Lowest priority that may burst: "low", "medium", "high" or "critical".
+
+        Returns:
+            The updated quota and its usage.
+
+        Raises:
+            Rejected: `UNKNOWN_QUOTA` if the parent does not exist, `QUOTA_CYCLE` if it would create
+                a cycle, or `QUOTA_CHANGED` after a concurrent update.
         """
         if rules:
             name = check_name(agent_type, field="agent_type")
@@ -63,17 +86,39 @@ class QuotaCalls:
         return QuotaUsage((await self.client.quotas.set_quota(request)).quota)
 
     async def set_quota_rule(self, agent_type: str, name: str, rule: str) -> QuotaUsage:
-        """Give a quota a rule that adjusts it by itself, or another of that name, and leave all else as it is.
+        """Add or replace a rule that adjusts a quota automatically.
 
-        rule: "waits>5m, fleet<70%: nominal+20%, for=10m" (docs/quotas.md).
-        Raises InvalidRequest, Rejected (UNKNOWN_QUOTA, QUOTA_CHANGED, LIMIT_REACHED).
+        Args:
+            agent_type: Name of the quota. Its other settings are unchanged.
+            name: Name of the rule. An existing rule with this name is replaced.
+            rule: Conditions and action, such as "waits>5m, fleet<70%: nominal+20%, for=10m". See
+                docs/concepts/quotas.md for the syntax.
+
+        Returns:
+            The updated quota and its usage.
+
+        Raises:
+            Rejected: `UNKNOWN_QUOTA`, `QUOTA_CHANGED` after a concurrent update, or `LIMIT_REACHED`
+                if there are too many rules.
         """
         message = adjustment_of(check_name(name, field="name"), rule, field="rule")
         quota = check_name(agent_type, field="agent_type")
         return QuotaUsage((await quotas.put_adjustment(self.client.quotas, quota, message)).quota)
 
     async def remove_quota_rule(self, agent_type: str, name: str) -> QuotaUsage:
-        """Take a rule away; what it did is taken back at once. Raises as above."""
+        """Remove an adjustment rule and revert its effect immediately.
+
+        Args:
+            agent_type: Name of the quota.
+            name: Name of the rule.
+
+        Returns:
+            The updated quota and its usage.
+
+        Raises:
+            InvalidRequest: The quota has no such rule.
+            Rejected: `UNKNOWN_QUOTA`, or `QUOTA_CHANGED` after a concurrent update.
+        """
         quota = check_name(agent_type, field="agent_type")
         return QuotaUsage((await quotas.remove_adjustment(self.client.quotas, quota, name)).quota)
 
@@ -88,11 +133,27 @@ class QuotaCalls:
         parent_token: str = "",
         ttl: Length = "1d",
     ) -> Delegation:
-        """Hand on a part of a budget, `{"gpu": "2h", "api_quota.openai": 50000}`; who has the token may spend it.
+        """Set aside part of a budget for the holders of a bearer token.
 
-        quota: whose budget; absent: the nearest one from the agent's type up. parent_token: a part of what was handed
-        on to this agent. What is not spent within ttl, or until return_budget, goes back.
-        Raises Rejected (BUDGET_EXCEEDED where less is left, UNKNOWN_DELEGATION), InvalidRequest.
+        The unspent remainder is returned after `ttl`, or earlier by `return_budget`.
+
+        Args:
+            agent_id: The delegating agent.
+            amounts: Resource time or request counts by kind. For example, `{"gpu": "2h",
+                "api_quota.openai": 50000}` is 2 GPU-hours and 50,000 requests.
+            agent_type: The agent's type. Defaults to `agent_id` without a trailing `_<digits>`.
+            quota: The quota to draw from: the agent type or an ancestor. Defaults to the nearest
+                one with a budget.
+            parent_token: Token of an existing delegation to draw from instead.
+            ttl: Duration of the delegation, at most 31 days.
+
+        Returns:
+            The delegation. Pass its `token` as `ResourceRequest.budget_token`. The cluster stores
+            only a digest, so the token cannot be retrieved later.
+
+        Raises:
+            Rejected: `BUDGET_EXCEEDED` if too little budget remains, or `UNKNOWN_DELEGATION` if
+                `parent_token` is not valid.
         """
         token = new_token()
         request = quotas_pb2.DelegateBudgetRequest(
@@ -110,9 +171,13 @@ class QuotaCalls:
         return Delegation((await self.client.quotas.delegate_budget(request)).delegation_id, token)
 
     async def return_budget(self, delegation: Delegation | int, /) -> None:
-        """End a delegation, and all that were made of it: what is left goes back.
+        """End a delegation and its sub-delegations, returning their unspent budget.
 
-        Raises Rejected (UNKNOWN_DELEGATION, WRONG_OWNER).
+        Args:
+            delegation: The result of `delegate_budget`, or its ID.
+
+        Raises:
+            Rejected: `UNKNOWN_DELEGATION`, or `WRONG_OWNER` if another principal owns it.
         """
         ident = delegation if isinstance(delegation, int) else delegation.id
         await self.client.quotas.return_budget(quotas_pb2.ReturnBudgetRequest(delegation_id=ident))
@@ -120,9 +185,18 @@ class QuotaCalls:
     async def get_quota_usage(
         self, agent_type: str, *, at: int | Moment | None = None
     ) -> QuotaUsage:
-        """What an agent type may hold, and holds; at: then, an index of the log or a time.
+        """Get the quota of an agent type.
 
-        Raises Rejected (UNKNOWN_QUOTA) where it was never seen, Compacted for what is no longer kept.
+        Args:
+            agent_type: Name of the quota.
+            at: Log index or timestamp to read at. Defaults to the current state.
+
+        Returns:
+            The quota's limits and usage by resource kind.
+
+        Raises:
+            Rejected: `UNKNOWN_QUOTA` if the agent type has never been configured or used.
+            Compacted: `at` is older than the retained history.
         """
         at_index, at_time_ms = index_or_ms(at, field="at")
         request = quotas_pb2.GetQuotaUsageRequest(
@@ -135,10 +209,19 @@ class QuotaCalls:
     async def get_quota_tree(
         self, under: str = "root", *, agents: bool = False, at: int | Moment | None = None
     ) -> list[QuotaUsage]:
-        """A node of the tree of quotas and all that stands below it, parents first; at: then, as above.
+        """List a quota and all its descendants, including implicitly created quotas.
 
-        agents: with what each agent holds, of at most 1,000 of them.
-        Raises Rejected (UNKNOWN_QUOTA), Compacted.
+        Args:
+            under: Name of the quota at the top of the subtree.
+            agents: Whether to include per-agent usage, for up to 1,000 agents.
+            at: Log index or timestamp to read at. Defaults to the current state.
+
+        Returns:
+            The quotas with their usage and entitlements, parents before children.
+
+        Raises:
+            Rejected: `UNKNOWN_QUOTA` if `under` does not exist.
+            Compacted: `at` is older than the retained history.
         """
         at_index, at_time_ms = index_or_ms(at, field="at")
         request = quotas_pb2.ListQuotasRequest(

@@ -1,8 +1,4 @@
-"""SyncResourceManager: ResourceManager for code without an event loop. Each method blocks its caller until it is done.
-
-It runs the manager on a loop in a thread of its own, so leases are kept alive and heartbeats sent while the caller
-computes. Several threads may share it. Ctrl-C while a call waits cancels the call there, and with it the request.
-"""
+"""Blocking wrappers around `ResourceManager` and its handles."""
 
 from __future__ import annotations
 
@@ -43,7 +39,7 @@ JOIN_S: Final = 10.0
 def _blocking(
     method: Callable[Concatenate[ResourceManager, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[SyncResourceManager, P], T]:
-    """The blocking twin of a method of ResourceManager: same name, same arguments, same documentation."""
+    """Wrap a `ResourceManager` coroutine method, keeping its signature and docstring."""
 
     @functools.wraps(method)
     def call(self: SyncResourceManager, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -55,7 +51,7 @@ def _blocking(
 def _reserving(
     method: Callable[Concatenate[ResourceManager, P], Coroutine[Any, Any, Reservation]],
 ) -> Callable[Concatenate[SyncResourceManager, P], SyncReservation]:
-    """As `_blocking`, for what answers a Reservation."""
+    """Wrap a method like `_blocking`, converting its result to a `SyncReservation`."""
 
     @functools.wraps(method)
     def call(self: SyncResourceManager, /, *args: P.args, **kwargs: P.kwargs) -> SyncReservation:
@@ -65,7 +61,17 @@ def _reserving(
 
 
 class SyncResourceManager:
-    """See ResourceManager; `with` initializes and closes it."""
+    """A `ResourceManager` for code without an event loop.
+
+    Methods block, with the same arguments, units and errors as their asynchronous versions. Use
+    `with`, or call `initialize` and `close`. Threads may share an instance.
+
+    A background thread runs the event loop, so lease renewals and heartbeats continue while the
+    caller is busy. Ctrl-C during a call cancels it and withdraws its pending request.
+
+    Attributes:
+        asynchronous: The wrapped manager.
+    """
 
     def __init__(
         self,
@@ -77,7 +83,19 @@ class SyncResourceManager:
         tls: TlsFiles | str | None = None,
         timeout: float = TIMEOUT_S,
     ) -> None:
-        """Either a manager that no loop has initialized yet, or what ResourceManager takes."""
+        """Wrap an existing manager, or create one from the `ResourceManager` arguments.
+
+        Args:
+            manager: An uninitialized manager. If set, the other arguments are ignored.
+            config_path: Path of a cluster.toml that lists the replicas to connect to.
+            endpoints: Replica addresses, as "host:port".
+            data_dir: Data directory of the embedded replica.
+            tls: Client certificate files, or the directory containing them.
+            timeout: Deadline for each RPC in seconds, including retries.
+
+        Raises:
+            InvalidRequest: More than one of `config_path`, `endpoints` and `data_dir` is set.
+        """
         self.asynchronous = manager or ResourceManager(
             config_path, endpoints=endpoints, data_dir=data_dir, tls=tls, timeout=timeout
         )
@@ -108,26 +126,36 @@ class SyncResourceManager:
     reserve_resources = _reserving(ResourceManager.reserve_resources)
 
     def allocate_resources(self, request: ResourceRequest) -> SyncAllocation:
-        """See ResourceManager.allocate_resources."""
+        """Allocate resources. See `ResourceManager.allocate_resources`."""
         return SyncAllocation(self, self.run(self.asynchronous.allocate_resources(request)))
 
     def allocate_many(self, requests: Sequence[ResourceRequest]) -> list[SyncAllocation]:
-        """See ResourceManager.allocate_many."""
+        """Submit several requests concurrently. See `ResourceManager.allocate_many`."""
         granted = self.run(self.asynchronous.allocate_many(requests))
         return [SyncAllocation(self, allocation) for allocation in granted]
 
     def allocations_of(self, agent_id: str, *, keep_alive: bool = True) -> list[SyncAllocation]:
-        """See ResourceManager.allocations_of."""
+        """List an agent's live allocations. See `ResourceManager.allocations_of`."""
         held = self.run(self.asynchronous.allocations_of(agent_id, keep_alive=keep_alive))
         return [SyncAllocation(self, allocation) for allocation in held]
 
     @property
     def client(self) -> Client:
-        """The API itself: `manager.run(manager.client.fleet.drain(...))`."""
+        """The asynchronous RPC client, as in `manager.run(manager.client.fleet.drain(...))`."""
         return self.asynchronous.client
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the manager's loop and wait for it."""
+        """Run a coroutine on the manager's event loop and wait for it.
+
+        Args:
+            coroutine: The coroutine to run, typically a call on `client`.
+
+        Returns:
+            The coroutine's result. Its exceptions propagate to the caller.
+
+        Raises:
+            RuntimeError: The caller is on the manager's own loop and would deadlock.
+        """
         loop = self._started()
         done = threading.Event()
 
@@ -149,7 +177,7 @@ class SyncResourceManager:
             raise
 
     def close(self) -> None:
-        """Close the manager and end its thread. What was granted stays granted."""
+        """Close the manager and stop its thread. Allocations are not released."""
         with self._starting:
             loop, thread = self._loop, self._thread
             self._loop = self._thread = None
@@ -175,7 +203,7 @@ class SyncResourceManager:
         self.close()
 
     def _started(self) -> asyncio.AbstractEventLoop:
-        """The loop, whose thread is started with the first call."""
+        """Return the event loop, starting its thread on first use."""
         with self._starting:
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
@@ -183,13 +211,13 @@ class SyncResourceManager:
                     target=_run_loop, args=(self._loop,), name="raftalloc-manager", daemon=True
                 )
                 self._thread.start()
-                # A daemon thread is cut off where it stands; so the manager is closed before that.
+                # Close cleanly before interpreter exit kills the daemon thread.
                 atexit.register(self.close)
             return self._loop
 
 
 def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
-    """The thread: run until stopped, then leave nothing open."""
+    """Run the loop until it is stopped, then close it."""
     asyncio.set_event_loop(loop)
     try:
         loop.run_forever()
@@ -199,7 +227,7 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 class SyncAllocation:
-    """An Allocation whose methods block; as `with` it is released at the end."""
+    """A blocking `Allocation` with the same attributes. Leaving a `with` block releases it."""
 
     success: bool
     reason: str
@@ -224,7 +252,6 @@ class SyncAllocation:
     index: int
 
     def __init__(self, manager: SyncResourceManager, allocation: Allocation) -> None:
-        """Made by SyncResourceManager."""
         self._manager = manager
         self.asynchronous = allocation
 
@@ -236,35 +263,35 @@ class SyncAllocation:
 
     @property
     def members(self) -> tuple[SyncAllocation, ...]:
-        """See Allocation.members."""
+        """The individual allocations of the request. See `Allocation.members`."""
         return tuple(SyncAllocation(self._manager, each) for each in self.asynchronous.members)
 
     def renew(self, extension: Length | None = None) -> None:
-        """See Allocation.renew."""
+        """Renew the allocation. See `Allocation.renew`."""
         self._manager.run(self.asynchronous.renew(extension))
 
     def resize(self, resources: Mapping[str, Amount]) -> None:
-        """See Allocation.resize."""
+        """Change the allocated amounts. See `Allocation.resize`."""
         self._manager.run(self.asynchronous.resize(resources))
 
     def wait_moved(self) -> Move:
-        """See Allocation.wait_moved."""
+        """Block until a migration starts. See `Allocation.wait_moved`."""
         return self._manager.run(self.asynchronous.wait_moved())
 
     def finish_move(self) -> None:
-        """See Allocation.finish_move."""
+        """Complete a migration. See `Allocation.finish_move`."""
         self._manager.run(self.asynchronous.finish_move())
 
     def wait_preempting(self) -> datetime:
-        """See Allocation.wait_preempting."""
+        """Block until a preemption notice arrives. See `Allocation.wait_preempting`."""
         return self._manager.run(self.asynchronous.wait_preempting())
 
     def wait_lost(self) -> RaftallocError:
-        """See Allocation.wait_lost."""
+        """Block until the allocation is lost. See `Allocation.wait_lost`."""
         return self._manager.run(self.asynchronous.wait_lost())
 
     def release(self) -> None:
-        """See Allocation.release."""
+        """Release the resources. See `Allocation.release`."""
         self._manager.run(self.asynchronous.release())
 
     def __enter__(self) -> Self:
@@ -280,7 +307,7 @@ class SyncAllocation:
 
 
 class SyncReservation:
-    """A Reservation whose `cancel` blocks."""
+    """A blocking `Reservation` with the same attributes."""
 
     success: bool
     reason: str
@@ -296,7 +323,6 @@ class SyncReservation:
     end_time: datetime | None
 
     def __init__(self, manager: SyncResourceManager, reservation: Reservation) -> None:
-        """Made by SyncResourceManager."""
         self._manager = manager
         self.asynchronous = reservation
 
@@ -307,5 +333,5 @@ class SyncReservation:
         return repr(self.asynchronous)
 
     def cancel(self) -> None:
-        """See Reservation.cancel."""
+        """Cancel the reservation. See `Reservation.cancel`."""
         self._manager.run(self.asynchronous.cancel())
