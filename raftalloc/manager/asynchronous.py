@@ -110,7 +110,9 @@ class ResourceManager(QuotaCalls, Questions):
         """
         if sum(each is not None for each in (config_path, endpoints, data_dir)) > 1:
             raise InvalidRequest(
-                "ResourceManager", "has two places to go", "give config_path, endpoints or data_dir"
+                "ResourceManager",
+                "conflicting connection options",
+                "pass only one of config_path, endpoints and data_dir",
             )
         self._config_path = config_path
         self._endpoints = endpoints
@@ -172,7 +174,9 @@ class ResourceManager(QuotaCalls, Questions):
         """
         if self._client is None:
             raise InvalidRequest(
-                "manager", "is not initialized", "await manager.initialize(), or `async with`"
+                "manager",
+                "is not initialized",
+                "use `async with`, or await manager.initialize() first",
             )
         return self._client
 
@@ -188,7 +192,9 @@ class ResourceManager(QuotaCalls, Questions):
         if self._sync is None:
             if self._client is not None:
                 raise InvalidRequest(
-                    "sync", "the manager is in use by an event loop", "make a SyncResourceManager"
+                    "sync",
+                    "the manager is already bound to an event loop",
+                    "create a separate SyncResourceManager",
                 )
             self._sync = SyncResourceManager(self)
         return self._sync
@@ -505,9 +511,9 @@ class ResourceManager(QuotaCalls, Questions):
             InvalidRequest: Neither `agent_id` nor `workflow_id` is set.
         """
         if not (agent_id or workflow_id):
-            raise InvalidRequest("agent_id", "is missing", "name an agent_id or a workflow_id")
+            raise InvalidRequest("agent_id", "is missing", "pass agent_id or workflow_id")
         if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
-            raise InvalidRequest("limit", "is no whole number above 0", f"e.g. {HISTORY_MAX}")
+            raise InvalidRequest("limit", "must be a positive integer", f"e.g. {HISTORY_MAX}")
         from_ms, to_ms = await self._range_ms(time_range)
         request = events_pb2.HistoryRequest(
             agent_id=check_name(agent_id, field="agent_id", optional=True),
@@ -606,7 +612,11 @@ class ResourceManager(QuotaCalls, Questions):
         """Resolve a time range to (start, end) on the cluster clock. An end of 0 means now."""
         if isinstance(time_range, tuple):
             if len(time_range) != 2:
-                raise InvalidRequest("time_range", "is no pair", 'write "24h" or (from, to)')
+                raise InvalidRequest(
+                    "time_range",
+                    "must have exactly two elements",
+                    'pass (start, end), or a duration such as "24h"',
+                )
             return (
                 moment_ms(time_range[0], field="time_range[0]"),
                 moment_ms(time_range[1], field="time_range[1]"),

@@ -167,7 +167,9 @@ class SyncResourceManager:
 
         if threading.current_thread() is self._thread:
             coroutine.close()
-            raise RuntimeError("the synchronous face was called on its own loop; use the other one")
+            raise RuntimeError(
+                "cannot block on the manager's own loop; await manager.asynchronous methods instead"
+            )
         future = asyncio.run_coroutine_threadsafe(marked(), loop)
         try:
             return future.result()
