@@ -1,5 +1,6 @@
-"""Who is who on the wire: certificates, the names in them, and TLS of connections.
+"""Mutual TLS: identities, certificate management and encrypted channels.
 
-`names` says what a certificate is called; `files` where certificate and keys are; `contexts` reads them, and again when
-they change; `channel` is the TLS of one connection without its socket; `certificates` makes them.
+Start with `names`, which defines certificate identities. `authority` manages a CA directory using
+`certificates`. At run time, `files` locates the PEM files, `inspection` validates them, `contexts`
+reloads them on change, and `channel` runs TLS for one connection.
 """

@@ -1,13 +1,13 @@
-"""A group's certificates in a directory, made and renewed.
+"""Issue and renew a cluster's certificates in a directory.
 
-    ca.pem              the CAs that are trusted: the newest first, older ones behind it until they are forgotten
-    ca-key.pem          the newest CA's key; needed only to issue, and better kept elsewhere
-    n1.pem, n1-key.pem  a replica
-    client.pem, client-key.pem              the client that `raftalloc` on this machine is
+    ca.pem                                  trusted CAs, newest first
+    ca-key.pem                              key of the newest CA
+    n1.pem, n1-key.pem                      a replica
+    client.pem, client-key.pem              the local CLI client
     client-alice.pem, client-alice-key.pem  other clients, by principal
 
-Nothing is overwritten unless it is asked for. Keys have the mode 0600, and every file is put in its place in one step,
-so that whoever reads while we write sees the old or the new.
+The CA key is needed only for issuing and is best stored elsewhere. Files are overwritten only on
+request, and each is replaced atomically. Keys have mode 0600.
 """
 
 from __future__ import annotations
@@ -34,15 +34,19 @@ if TYPE_CHECKING:
 CA_DAYS: Final = 3_650
 END_DAYS: Final = 365
 LOCAL_CLIENT: Final = "local"
-"""The principal of client.pem: the name that callers have where there are no certificates."""
+"""Principal of client.pem. Callers also have this name when TLS is off."""
 DAY_SECONDS: Final = 86_400
 RENEW_SECONDS: Final = 30 * DAY_SECONDS
-"""What ends sooner than that is pointed out, and made anew where we make certificates by ourselves."""
+"""Remaining validity below which certificates cause a warning or are renewed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Issued:
-    """What became of a certificate: "made", "kept" or "stale" (kept, though `why` it should not be)."""
+    """Outcome of issuing one certificate.
+
+    `status` is "made", "kept" or "stale". A stale certificate was kept but needs replacing, as
+    explained by `stale_reason`.
+    """
 
     path: str
     what: str
@@ -51,26 +55,25 @@ class Issued:
 
 
 class Authority:
-    """The directory of one group. `now_s`: seconds since the Unix epoch."""
+    """One cluster's certificate directory. `now_s` is the Unix time in seconds."""
 
     def __init__(self, directory: str | Path, cluster_id: str, now_s: int) -> None:
-        """Nothing is read yet."""
         self.directory = Path(directory)
         self._cluster_id = cluster_id
         self._now_s = now_s
 
     @property
     def ca_path(self) -> Path:
-        """Of the CAs that are trusted."""
+        """Path of the trust bundle."""
         return self.directory / "ca.pem"
 
     @property
     def exists(self) -> bool:
-        """Whether there is a CA."""
+        """Whether the CA has been created."""
         return self.ca_path.exists()
 
     def init(self, *, days: int = CA_DAYS, force: bool = False) -> Issued:
-        """Make a CA if there is none; with `force` a new one, before which the others stay trusted."""
+        """Create the CA if it is missing. With `force`, rotate it but keep trusting old CAs."""
         if self.exists and not force:
             newest = describe(_read(self.ca_path), str(self.ca_path))[0]
             return Issued(str(self.ca_path), "kept", newest.until_s)
@@ -82,7 +85,7 @@ class Authority:
         return Issued(str(self.ca_path), "made", made.until_s)
 
     def forget_old(self) -> int:
-        """Trust the newest CA only; answers how many are trusted no more."""
+        """Remove all but the newest CA from the trust bundle and return the number removed."""
         content = _read(self.ca_path)
         end = b"-----END CERTIFICATE-----\n"
         parts = [part + end for part in content.split(end) if part.strip()]
@@ -97,21 +100,21 @@ class Authority:
         days: int = END_DAYS,
         force: bool = False,
     ) -> Issued:
-        """A replica's certificate, for the IP addresses it is reached at."""
+        """Issue a replica certificate that is valid for the given IP addresses."""
         identity = Identity(self._cluster_id, REPLICA, replica_id)
         return self._issue(replica_id, identity, addresses, days, force=force)
 
     def client(
         self, principal: str, *, days: int = END_DAYS, force: bool = False, file: str = ""
     ) -> Issued:
-        """A client's certificate: `client-<principal>.pem`, or `file`."""
+        """Issue a client certificate as `<file>.pem`, by default `client-<principal>.pem`."""
         identity = Identity(self._cluster_id, CLIENT, principal)
         return self._issue(file or f"client-{principal}", identity, (), days, force=force)
 
     def everybody(
         self, replicas: Mapping[str, Sequence[str]], *, days: int = END_DAYS, force: bool = False
     ) -> list[Issued]:
-        """The replicas, by id with their addresses, and client.pem."""
+        """Issue client.pem and all replica certificates. `replicas` maps IDs to IP addresses."""
         issued = [
             self.replica(name, addresses, days=days, force=force)
             for name, addresses in replicas.items()
@@ -119,7 +122,7 @@ class Authority:
         return [*issued, self.client(LOCAL_CLIENT, days=days, force=force, file="client")]
 
     def ensure(self, replicas: Mapping[str, Sequence[str]]) -> list[Issued]:
-        """For a group that looks after itself: make what is missing or stale, if the CA's key is here."""
+        """Create missing certificates and renew stale ones, unless the CA key was removed."""
         can_issue = not self.exists or (self.directory / "ca-key.pem").exists()
         if not can_issue:
             return []
@@ -137,7 +140,7 @@ class Authority:
         return [each for each in found if each.path not in stale] + renewed
 
     def show(self) -> list[tuple[str, Described]]:
-        """Every certificate of the directory: file, and what it says."""
+        """Return the path and details of every certificate in the directory."""
         paths = sorted(self.directory.glob("*.pem"))
         ends = [path for path in paths if not path.name.endswith("-key.pem")]
         return [(str(path), each) for path in ends for each in describe(_read(path), str(path))]
@@ -153,7 +156,7 @@ class Authority:
         ca = Pair(_read(self.ca_path), _read(self.directory / "ca-key.pem"))
         now = self._now_s
         pair = make_end(ca, identity, addresses=sorted({*addresses}), now_s=now, days=days)
-        # The key first: a certificate without its key is what a reader must not find.
+        # Write the key first, so that readers never find a certificate without its key.
         self._put(f"{file}-key.pem", pair.key, 0o600)
         self._put(f"{file}.pem", pair.certificate, 0o644)
         return Issued(str(path), "made", describe(pair.certificate, str(path))[0].until_s)
@@ -175,7 +178,6 @@ class Authority:
         return found.until_s - self._now_s < min(RENEW_SECONDS, (found.until_s - found.from_s) // 3)
 
     def _put(self, name: str, content: bytes, mode: int) -> None:
-        """Beside it, then in its place."""
         try:
             self.directory.mkdir(parents=True, exist_ok=True)
             path = self.directory / name

@@ -1,7 +1,8 @@
-"""Makes certificates: the one door to `cryptography`.
+"""Create and parse X.509 certificates. This is the only module that uses `cryptography`.
 
-ECDSA on P-256, signed with SHA-256. A CA signs nothing but ends; an end is a replica (server and client) or a client.
-Keys are not encrypted: they are read by processes that start by themselves, and protected by the file's mode.
+Certificates use ECDSA P-256 with SHA-256. A CA signs only leaf certificates, for replicas (server
+and client authentication) or clients. Keys are unencrypted so that processes can start unattended;
+file permissions protect them.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _SKEW: Final = datetime.timedelta(minutes=5)
-"""A certificate is good from so long ago, since clocks differ."""
+"""Certificates are backdated by this much to tolerate clock skew."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """A certificate and its key, both PEM."""
+    """A PEM-encoded certificate and its private key."""
 
     certificate: bytes
     key: bytes
@@ -37,7 +38,7 @@ class Pair:
 
 @dataclass(frozen=True, slots=True)
 class Described:
-    """A certificate, for people. Times are seconds since the Unix epoch."""
+    """Parsed certificate fields. Times are in seconds since the Unix epoch."""
 
     subject: str
     issuer: str
@@ -51,7 +52,7 @@ class Described:
 
 
 def make_ca(cluster_id: str, *, now_s: int, days: int) -> Pair:
-    """A new CA for a group, good for `days` from now."""
+    """Create a self-signed CA that is valid for `days` from `now_s`."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"raftalloc CA of {cluster_id}")])
     public = key.public_key()
@@ -70,7 +71,10 @@ def make_ca(cluster_id: str, *, now_s: int, days: int) -> Pair:
 def make_end(
     ca: Pair, identity: Identity, *, addresses: Sequence[str], now_s: int, days: int
 ) -> Pair:
-    """A certificate for a replica (reachable at those IP addresses) or a client, never beyond the CA's own end."""
+    """Issue a leaf certificate that expires no later than its CA.
+
+    `addresses` lists a replica's IP addresses and is ignored for clients.
+    """
     issuer, issuer_key = _load(ca.certificate), _load_key(ca.key)
     key = ec.generate_private_key(ec.SECP256R1())
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
@@ -103,7 +107,7 @@ def make_end(
 
 
 def describe(pem: bytes, path: str) -> list[Described]:
-    """The certificates of a PEM file, in its order. Raises ConfigError."""
+    """Parse the certificates of a PEM file in order. Raises `ConfigError` naming `path`."""
     try:
         return [_described(each) for each in x509.load_pem_x509_certificates(pem)]
     except ValueError as error:
@@ -111,7 +115,7 @@ def describe(pem: bytes, path: str) -> list[Described]:
 
 
 def is_signed_by(pem: bytes, ca_pem: bytes) -> bool:
-    """Whether the first certificate is of one of those CAs."""
+    """Return whether any CA in `ca_pem` issued the first certificate in `pem`."""
     certificate = _load(pem)
     for ca in x509.load_pem_x509_certificates(ca_pem):
         try:

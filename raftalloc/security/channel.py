@@ -1,4 +1,4 @@
-"""The TLS of one connection, without the connection: bytes in, bytes out. And its plain counterpart."""
+"""Sans-I/O TLS and plaintext channels. The caller moves bytes to and from the socket."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _OF_VERIFY_CODE: Final = {
 
 
 class ChannelError(Exception):
-    """The connection is good for nothing any more. reason: one of a few words, for counting."""
+    """A fatal channel error. `reason` is a low-cardinality label for metrics."""
 
     def __init__(self, reason: str, problem: str) -> None:
         super().__init__(problem)
@@ -23,87 +23,82 @@ class ChannelError(Exception):
 
 
 class Channel(Protocol):
-    """What a link needs of TLS."""
+    """The encryption layer of a peer connection."""
 
     is_open: bool
-    """Whether the handshake is over, the other side's certificate included."""
+    """Whether the handshake, including peer certificate verification, is complete."""
 
     @property
     def identity(self) -> Identity | None:
-        """Who the other side is by its certificate; None without one, or one that is not ours."""
+        """The peer's identity, or None if it presented no raftalloc certificate."""
 
     def begin(self) -> bytes:
-        """The first bytes to be sent, if any."""
+        """Start the handshake and return any bytes to send."""
 
     def receive(self, data: memoryview) -> list[bytes]:
-        """What the other side says, in pieces. Raises ChannelError. After each call `take` what is to be sent."""
+        """Process received bytes and return plaintext chunks. Raises `ChannelError`.
+
+        Send the result of `take_outgoing` after every call.
+        """
 
     def take(self) -> bytes:
-        """What the channel itself has to send; also after a ChannelError."""
+        """Drain pending handshake and alert bytes. Also valid after a `ChannelError`."""
 
     def seal(self, data: bytes | memoryview) -> bytes:
-        """The bytes to be sent for `data`."""
+        """Encrypt all of `data` and return the bytes to send."""
 
 
 class PlainChannel:
-    """Without TLS: on loopback, where the operator says so."""
+    """A pass-through channel, for loopback clusters with TLS turned off."""
 
     is_open = True
     identity: Identity | None = None
 
     def begin(self) -> bytes:
-        """Nothing."""
         return b""
 
     def receive(self, data: memoryview) -> list[bytes]:
-        """As it is."""
         return [bytes(data)]
 
     def take(self) -> bytes:
-        """Nothing."""
         return b""
 
     def seal(self, data: bytes | memoryview) -> bytes:
-        """As it is."""
         return bytes(data)
 
 
 class TlsChannel:
-    """OpenSSL between two buffers in memory. A small message costs two to three microseconds a side."""
+    """A channel that runs OpenSSL over a pair of memory BIOs."""
 
     def __init__(self, context: ssl.SSLContext, *, server: bool) -> None:
-        """Of a connection that we accepted (`server`) or made."""
         self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._in, self._out, server_side=server)
         self.is_open = False
 
     @property
     def identity(self) -> Identity | None:
-        """See Channel."""
         names = (self._tls.getpeercert() or {}).get("subjectAltName", ())
         return identity_of(str(pair[1]) for pair in names if pair[0] == "URI")
 
     def begin(self) -> bytes:
-        """The client's first words."""
         self._shake()
         return self.take()
 
     def receive(self, data: memoryview) -> list[bytes]:
-        """See Channel."""
         self._in.write(data)
         parts: list[bytes] = []
         if not self.is_open and not self._shake():
             return parts
         tls = self._tls
         try:
-            # A record is read whole, so what is not in the buffer is not there: asking would only raise.
+            # Each read consumes a whole record, so reading from an empty BIO would only raise.
             while self._in.pending:
                 part = tls.read(_RECORD_BYTES)
                 if not part:
                     break
                 parts.append(part)
         except (ssl.SSLWantReadError, ssl.SSLZeroReturnError):
-            # The rest of a record is still to come; or nothing is, and the connection will say so itself.
+            # Either a record is incomplete, or the peer closed and the socket will report it.
             return parts
         except ssl.SSLError as error:
             if not parts:
@@ -111,11 +106,9 @@ class TlsChannel:
         return parts
 
     def take(self) -> bytes:
-        """See Channel."""
         return self._out.read() if self._out.pending else b""
 
     def seal(self, data: bytes | memoryview) -> bytes:
-        """See Channel. The buffer takes all there is."""
         try:
             self._tls.write(data)
         except ssl.SSLError as error:
@@ -123,7 +116,7 @@ class TlsChannel:
         return self._out.read()
 
     def _shake(self) -> bool:
-        """Go on with the handshake; whether it is over."""
+        """Advance the handshake and return whether it is complete."""
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -135,7 +128,7 @@ class TlsChannel:
 
 
 def _reason(error: ssl.SSLError) -> str:
-    """One of a few words."""
+    """Map an SSL error to a `ChannelError.reason` label."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return _OF_VERIFY_CODE.get(error.verify_code, "bad_certificate")
     name = error.reason or ""

@@ -1,7 +1,7 @@
-"""TLS contexts of files that may be replaced while we run.
+"""TLS contexts that reload when the certificate files change.
 
-TLS 1.3 and nothing older; both sides show a certificate; names are compared by whoever asks (names.py), since members
-are known by their ids and not by their addresses.
+Connections require mutual TLS 1.3. Hostname checking is off because Raft members are identified by
+ID, not address; callers must check the peer's `Identity` themselves.
 """
 
 from __future__ import annotations
@@ -22,17 +22,14 @@ logger = logging.getLogger(__name__)
 
 
 class _Watch:
-    """Whether files have been replaced since they were last looked at.
-
-    What is bad is complained of once, not for every stranger who knocks.
-    """
+    """Change detector for TLS files. Invalid files are logged per change, not per handshake."""
 
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
         self._signature: Signature = files.signature()
 
     def reload(self, use: Callable[[TlsFiles], None]) -> bool:
-        """Call `use` if there are other files now; whether it could."""
+        """Call `load` if the files changed, and return whether they were reloaded."""
         try:
             signature: Signature = self._files.signature()
             missing = None
@@ -52,16 +49,16 @@ class _Watch:
 
 
 class TlsContexts:
-    """Makes channels. Looks at the files at every handshake: three calls of stat, some ten microseconds."""
+    """Factory for TLS channels. Checks for new files with three `stat` calls per handshake."""
 
     def __init__(self, files: TlsFiles) -> None:
-        """Raises ConfigError for what cannot be used now."""
+        """Load the files. Raises `ConfigError` if they are invalid."""
         self._files = files
         self._watch = _Watch(files)
         self._use(files)
 
     def channel(self, *, server: bool) -> TlsChannel:
-        """The TLS of a new connection, with the files as they are now, or as they last could be used."""
+        """Create a channel that uses the most recent valid certificates."""
         if self._watch.reload(self._use):
             logger.info("connections from now on use the new %s", self._files.certificate)
         return TlsChannel(self._server if server else self._client, server=server)
@@ -71,15 +68,15 @@ class TlsContexts:
 
 
 class Reloading:
-    """The content of files that may be replaced, for those who make TLS of it themselves."""
+    """Reloadable PEM data for libraries that run TLS themselves, such as gRPC."""
 
     def __init__(self, files: TlsFiles) -> None:
-        """Raises ConfigError for what cannot be used now."""
+        """Load the files. Raises `ConfigError` if they are invalid."""
         self._watch = _Watch(files)
         self.pem = _usable(files)
 
     def changed(self) -> bool:
-        """Whether `pem` is another since the last call. Any thread may ask."""
+        """Reload the files if needed and return whether `pem` changed. Any thread may call."""
         before = self.pem
         return self._watch.reload(self._use) and self.pem != before
 
@@ -88,7 +85,7 @@ class Reloading:
 
 
 def _usable(files: TlsFiles) -> Pem:
-    """The content, if certificate and key go together. Raises ConfigError."""
+    """Read the files and check that the key matches the certificate. Raises `ConfigError`."""
     pem = files.read()
     _contexts(files)
     return pem
@@ -105,7 +102,7 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        # Nothing is resumed: each link proves anew who speaks.
+        # Disable session resumption, so that every connection verifies the peer's certificate.
         context.num_tickets = 0
     try:
         context.load_verify_locations(cafile=files.ca)

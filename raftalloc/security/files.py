@@ -1,4 +1,4 @@
-"""The three files that TLS needs: whom to trust, who we are, and the key that proves it."""
+"""Locate and read the CA bundle, certificate and private key used for mutual TLS."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from raftalloc.errors import ConfigError
 
 FILE_BYTES_MAX: Final = 1 << 20
 Signature = tuple[tuple[int, int, int], ...]
-"""Of each file: inode, size, time of change. Another signature: another content."""
+"""The (inode, size, mtime) of each file, used to detect changes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pem:
-    """The content of the three files."""
+    """The contents of the files named by `TlsFiles`."""
 
     ca: bytes
     certificate: bytes
@@ -25,10 +25,12 @@ class Pem:
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """Paths of PEM files.
+    """Paths of the PEM files for mutual TLS.
 
-    ca: one certificate or several, each of which is trusted (old and new, while one replaces the other). certificate,
-    key: our own.
+    Attributes:
+        ca: Trusted CA certificates. The file can hold several, as during a CA rotation.
+        certificate: The certificate to present to peers.
+        key: The certificate's unencrypted private key.
     """
 
     ca: str
@@ -37,18 +39,34 @@ class TlsFiles:
 
     @classmethod
     def of_client(cls, directory: str | Path, name: str = "client") -> TlsFiles:
-        """As `raftalloc certs issue` puts them: ca.pem, client.pem and client-key.pem of a directory."""
+        """Locate client files written by `raftalloc certs issue`, without reading them.
+
+        Args:
+            directory: The certificate directory.
+            name: Base name of the client's files, such as "client-alice".
+
+        Returns:
+            The paths of `ca.pem`, `<name>.pem` and `<name>-key.pem`.
+        """
         place = Path(directory)
         return cls(
             str(place / "ca.pem"), str(place / f"{name}.pem"), str(place / f"{name}-key.pem")
         )
 
     def signature(self) -> Signature:
-        """Changes when a file is replaced. Raises ConfigError for what is missing."""
+        """Return a value that changes when any of the files is modified or replaced.
+
+        Raises:
+            ConfigError: A file is missing or inaccessible.
+        """
         return tuple(_stat(path) for path in (self.ca, self.certificate, self.key))
 
     def read(self) -> Pem:
-        """Raises ConfigError, naming the file and what to do."""
+        """Return the contents of all three files.
+
+        Raises:
+            ConfigError: A file is unreadable, larger than 1 MiB or not in PEM format.
+        """
         return Pem(_read(self.ca), _read(self.certificate), _read(self.key))
 
 

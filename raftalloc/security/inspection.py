@@ -1,4 +1,4 @@
-"""Whether a replica's own files will do, before anything is opened."""
+"""Validate a replica's certificate at startup, before any listener is opened."""
 
 from __future__ import annotations
 
@@ -21,7 +21,11 @@ _REMEDY = "make it anew: raftalloc certs issue --force"
 def check_own_files(
     files: TlsFiles, cluster_id: str, replica_id: str, addresses: Sequence[str], now_s: int
 ) -> str:
-    """A warning, or empty. Raises ConfigError for files that nobody would take at those addresses."""
+    """Check the certificate's identity, issuer, addresses and expiry.
+
+    Returns a warning if it expires soon, or else an empty string. Raises `ConfigError` if peers
+    would reject it.
+    """
     pem = Reloading(files).pem
     found = describe(pem.certificate, files.certificate)[0]
     wanted = Identity(cluster_id, REPLICA, replica_id)

@@ -1,11 +1,10 @@
-"""What certificates are called.
-
-One URI in the subject's alternative names says group, role and name:
+"""Certificate identities, encoded as a SPIFFE URI in the subject alternative name.
 
     spiffe://raftalloc/<cluster id>/replica/<replica id>
     spiffe://raftalloc/<cluster id>/client/<principal>
 
-A client's certificate is no replica's, whatever the client is called; and no certificate is good for another group.
+The role prevents a client from impersonating a replica of the same name. The cluster ID prevents a
+certificate from being used in another cluster.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _URI: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who a certificate is for."""
+    """The replica or client that a certificate was issued to."""
 
     cluster_id: str
     role: str
@@ -35,17 +34,17 @@ class Identity:
 
     @property
     def uri(self) -> str:
-        """As it stands in the certificate."""
+        """The SPIFFE URI."""
         return f"spiffe://raftalloc/{self.cluster_id}/{self.role}/{self.name}"
 
 
 def is_name(text: str) -> bool:
-    """Whether somebody may be called that."""
+    """Return whether `text` is a valid cluster ID, replica ID or principal."""
     return re.fullmatch(NAME_PATTERN, text) is not None
 
 
 def identity_of(uris: Iterable[str]) -> Identity | None:
-    """The identity that the URIs of a certificate give; None where it is not exactly one of ours."""
+    """Parse a certificate's URIs. Returns None unless exactly one is a raftalloc identity."""
     found = [match for uri in uris if (match := _URI.fullmatch(uri))]
     if len(found) != 1:
         return None
