@@ -165,13 +165,15 @@ class Authority:
         self, found: Described, identity: Identity, addresses: Sequence[str], path: Path
     ) -> str:
         if found.identity != identity:
-            return f"it is for {found.identity.uri if found.identity else 'nobody of ours'}"
+            return (
+                f"issued to {found.identity.uri if found.identity else 'an unrecognized identity'}"
+            )
         if missing := sorted(set(addresses) - set(found.addresses)):
-            return f"it is not for {', '.join(missing)}"
+            return f"not valid for {', '.join(missing)}"
         if not is_signed_by(_read(path), _read(self.ca_path)):
-            return "it is of another CA"
+            return "signed by another CA"
         if self._is_ending(found):
-            return "it ends soon, or has ended"
+            return "expired or expiring soon"
         return ""
 
     def _is_ending(self, found: Described) -> bool:
@@ -193,7 +195,7 @@ class Authority:
         except OSError as error:
             reason = error.strerror or str(error)
             raise ConfigError(
-                f"{self.directory / name}: cannot be written: {reason}; name another --directory"
+                f"{self.directory / name}: cannot be written: {reason}; choose another --directory"
             ) from error
 
 
@@ -202,10 +204,10 @@ def _read(path: Path) -> bytes:
         return path.read_bytes()
     except FileNotFoundError as error:
         remedy = (
-            "bring the CA's key back to issue with it, or begin anew: raftalloc certs init --force"
+            "restore the CA key, or create a new CA: raftalloc certs init --force"
             if path.name == "ca-key.pem"
-            else "make a CA first: raftalloc certs init"
+            else "create a CA first: raftalloc certs init"
         )
-        raise ConfigError(f"{path}: there is no such file; {remedy}") from error
+        raise ConfigError(f"{path}: no such file; {remedy}") from error
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror or error}") from error

@@ -111,7 +111,7 @@ def describe(pem: bytes, path: str) -> list[Described]:
     try:
         return [_described(each) for each in x509.load_pem_x509_certificates(pem)]
     except ValueError as error:
-        raise ConfigError(f"{path}: holds no certificates: {error}") from error
+        raise ConfigError(f"{path}: contains no valid certificates: {error}") from error
 
 
 def is_signed_by(pem: bytes, ca_pem: bytes) -> bool:
@@ -184,7 +184,7 @@ def _load(pem: bytes) -> x509.Certificate:
 def _load_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
     key = serialization.load_pem_private_key(pem, None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise TypeError(f"the CA's key is no EC key but {type(key).__name__}")
+        raise TypeError(f"the CA key must be an EC key, not {type(key).__name__}")
     return key
 
 

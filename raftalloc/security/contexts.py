@@ -43,7 +43,9 @@ class _Watch:
                 raise missing
             use(self._files)
         except ConfigError as error:
-            logger.warning("new certificates are not used: %s", error)
+            logger.warning(
+                "certificate reload failed; keeping the previous certificates: %s", error
+            )
             return False
         return True
 
@@ -60,7 +62,7 @@ class TlsContexts:
     def channel(self, *, server: bool) -> TlsChannel:
         """Create a channel that uses the most recent valid certificates."""
         if self._watch.reload(self._use):
-            logger.info("connections from now on use the new %s", self._files.certificate)
+            logger.info("reloaded certificate %s for new connections", self._files.certificate)
         return TlsChannel(self._server if server else self._client, server=server)
 
     def _use(self, files: TlsFiles) -> None:
@@ -108,13 +110,13 @@ def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
         context.load_verify_locations(cafile=files.ca)
     except (OSError, ssl.SSLError) as error:
         raise ConfigError(
-            f"{files.ca}: cannot be used: {error}; it must hold the CA's certificate"
+            f"{files.ca}: cannot be loaded: {error}; the file must contain the CA certificate"
         ) from error
     try:
         context.load_cert_chain(files.certificate, files.key)
     except (OSError, ssl.SSLError) as error:
         raise ConfigError(
-            f"{files.certificate}, {files.key}: cannot be used: {error}; "
-            "they must be a certificate and its key, without a password"
+            f"{files.certificate}, {files.key}: cannot be loaded: {error}; "
+            "provide a certificate and its matching unencrypted key"
         ) from error
     return context

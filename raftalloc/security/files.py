@@ -85,15 +85,17 @@ def _read(path: str) -> bytes:
     except OSError as error:
         raise _unreadable(path, error) from error
     if len(content) > FILE_BYTES_MAX or b"-----BEGIN " not in content:
-        raise ConfigError(f"{path}: is no PEM file; make new ones: raftalloc certs issue --force")
+        raise ConfigError(
+            f"{path}: not a valid PEM file; reissue it: raftalloc certs issue --force"
+        )
     return content
 
 
 def _unreadable(path: str, error: OSError) -> ConfigError:
     if isinstance(error, FileNotFoundError):
         return ConfigError(
-            f"{path}: there is no such file; make certificates with `raftalloc certs init` and "
-            "`raftalloc certs issue`, or give the right path ([tls], RAFTALLOC_TLS_*); "
-            '[tls] mode = "off" does without, on loopback only'
+            f"{path}: no such file; create certificates with `raftalloc certs init` and "
+            "`raftalloc certs issue`, correct the path ([tls], RAFTALLOC_TLS_*), "
+            'or set [tls] mode = "off" (loopback only)'
         )
     return ConfigError(f"{path}: cannot be read: {error.strerror or error}; check its permissions")

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from raftalloc.security.files import TlsFiles
 
-_REMEDY = "make it anew: raftalloc certs issue --force"
+_REMEDY = "reissue it: raftalloc certs issue --force"
 
 
 def check_own_files(
@@ -31,14 +31,16 @@ def check_own_files(
     wanted = Identity(cluster_id, REPLICA, replica_id)
     if found.identity != wanted:
         whose = found.identity.uri if found.identity else found.subject
-        raise ConfigError(f"{files.certificate}: is for {whose}, not for {wanted.uri}; {_REMEDY}")
+        raise ConfigError(
+            f"{files.certificate}: issued to {whose}, expected {wanted.uri}; {_REMEDY}"
+        )
     if not is_signed_by(pem.certificate, pem.ca):
-        raise ConfigError(f"{files.certificate}: is of another CA than {files.ca}; {_REMEDY}")
+        raise ConfigError(f"{files.certificate}: not signed by a CA in {files.ca}; {_REMEDY}")
     if missing := sorted(set(addresses) - set(found.addresses)):
-        raise ConfigError(f"{files.certificate}: is not for {', '.join(missing)}; {_REMEDY}")
+        raise ConfigError(f"{files.certificate}: not valid for {', '.join(missing)}; {_REMEDY}")
     if now_s >= found.until_s:
         raise ConfigError(f"{files.certificate}: has expired; {_REMEDY}")
     days = (found.until_s - now_s) // 86_400
     if found.until_s - now_s < RENEW_SECONDS:
-        return f"{files.certificate} ends in {days} days; {_REMEDY}"
+        return f"{files.certificate} expires in {days} days; {_REMEDY}"
     return ""
