@@ -1,10 +1,12 @@
-"""A backup of a group in one file: the state at an index, and every block of events that leads to it.
+"""The backup file format: the state at a log index and the event blocks leading up to it.
 
-    raftalloc-backup 1      the first line; then frames:
-    length | crc32c | payload      4 bytes each, big-endian
+The line `raftalloc-backup 1` is followed by frames of `length | crc32c | payload`. Length and
+checksum are 4 bytes each, big-endian. Payloads are msgpack arrays, in this order:
 
-A payload is msgpack: [head, {...}] first, then [state, bytes]..., [blocks, [[index, block], ...]]..., and [end, {...}],
-whose digest is over everything before it. The file is written beside, synced, and gets its name last.
+    ["head", {...}]                    the header
+    ["state", bytes]                   repeated
+    ["blocks", [[index, block], ...]]  repeated
+    ["end", {...}]                     block count and a digest of all preceding bytes
 """
 
 from __future__ import annotations
@@ -37,7 +39,13 @@ _DIGEST_BYTES: Final = 32
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """What a backup is of. chain: hex, over all up to `index`; state_bytes: of the state; made_ms: wall clock."""
+    """Backup metadata. The field names are part of the file format.
+
+    Attributes:
+        chain: The hash chain at `index`, in hex.
+        state_bytes: Size of the serialized state.
+        made_ms: Wall-clock creation time.
+    """
 
     format: int
     cluster_id: str
@@ -49,10 +57,10 @@ class Head:
 
 
 class BackupWriter:
-    """Writes one; leaves nothing behind where it was not finished."""
+    """Context manager that writes a backup atomically through a temporary file."""
 
     def __init__(self, path: Path) -> None:
-        """`path` must not exist, nor its unfinished form be of a backup under way. Raises DataDirectoryError."""
+        """Prepare to write `path`. Raises `DataDirectoryError` if it exists."""
         self._path = path
         self._beside = path.with_name(path.name + UNFINISHED)
         if path.exists():
@@ -62,7 +70,7 @@ class BackupWriter:
         self._file: BinaryIO | None = None
 
     def __enter__(self) -> Self:
-        """Begin."""
+        """Create the temporary file. Raises `DataDirectoryError` if it exists."""
         try:
             self._file = self._beside.open("xb")
         except FileExistsError as error:
@@ -78,7 +86,7 @@ class BackupWriter:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Give it its name, if all went well."""
+        """Sync and publish the backup on success. Always remove the temporary file."""
         file, self._file = self._file, None
         assert file is not None
         try:
@@ -94,15 +102,15 @@ class BackupWriter:
             self._beside.unlink(missing_ok=True)
 
     def head(self, head: Head) -> None:
-        """First."""
+        """Write the header, which must be the first frame."""
         self._put(_framed(["head", asdict(head)]))
 
     def state(self, part: bytes) -> None:
-        """Parts of it, in order."""
+        """Append the next chunk of the serialized state."""
         self._put(_framed(["state", part]))
 
     def blocks(self, blocks: Sequence[tuple[int, bytes]]) -> None:
-        """(index, block), rising."""
+        """Append (index, block) pairs, which must be in ascending order."""
         self._blocks += len(blocks)
         self._put(_framed(["blocks", list(blocks)]))
 
@@ -113,7 +121,7 @@ class BackupWriter:
 
     def _name(self) -> None:
         try:
-            # A rename would replace what somebody put there meanwhile.
+            # Unlike a rename, a link cannot overwrite a file created in the meantime.
             os.link(self._beside, self._path)
         except FileExistsError as error:
             raise DataDirectoryError(f"{self._path} exists; nothing is overwritten") from error
@@ -121,9 +129,10 @@ class BackupWriter:
 
 
 def read_backup(path: Path) -> Iterator[tuple[str, Any]]:
-    """(kind, content) of every frame but the last, each checked as it comes. Raises DataDirectoryError on damage.
+    """Yield (kind, content) for each frame before the trailer, verifying checksums.
 
-    Only after the last one it is known that the file is whole.
+    The backup is only known to be complete once the iterator is exhausted. Raises
+    `DataDirectoryError` if the file is missing or corrupt.
     """
     whole = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     try:
@@ -146,7 +155,7 @@ def read_backup(path: Path) -> Iterator[tuple[str, Any]]:
 
 
 def head_of(content: Any) -> Head:
-    """From its frame. Raises DataDirectoryError."""
+    """Parse the content of a "head" frame. Raises `DataDirectoryError` if it is invalid."""
     try:
         return Head(**content)
     except TypeError as error:

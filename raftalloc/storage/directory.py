@@ -1,14 +1,15 @@
-"""A replica's data directory: whose it is, in which format, and that only one process uses it.
+"""Create, validate and lock a replica's data directory.
 
-    identity.json   cluster id, replica id, format; written once, before anything else
-    lock            held by the process that uses the directory; its pid inside
-    raft/           the journal
-    events/         the event store and its snapshots
-    stopped.json    the entry of the log that this replica could not apply, where there was one
-    diverged.json   only where this replica was found to differ from the others: it must not serve again as it is
+    identity.json   cluster ID, replica ID and format version; written once, before any data
+    lock            exclusive lock containing the holder's PID
+    raft/           the Raft log
+    events/         the event store and snapshots
+    stopped.json    present if the replica stopped on an entry it could not apply
+    diverged.json   present if the replica diverged from its peers; prevents startup
 
-A directory of another cluster, another replica, a newer format, or of something else altogether is refused untouched;
-so is one whose journal has been taken away: the replica would have forgotten its vote and what it acknowledged.
+A directory is rejected, unmodified, if it belongs to another cluster or replica, has a newer
+format, or holds unrelated files. It is also rejected if the Raft log is missing, because the
+replica would have forgotten its vote and the entries it acknowledged.
 """
 
 from __future__ import annotations
@@ -32,12 +33,12 @@ STOPPED: Final = "stopped.json"
 JOURNAL: Final = "raft"
 PARTS: Final = (JOURNAL, "events")
 ROOM_BYTES: Final = 4 << 20
-"""Without so much a new replica would stop soon after it has begun: its Raft log begins with 1 MiB, and doubles."""
+"""Free space required for a new replica, whose Raft log starts at 1 MiB and doubles."""
 
 
 @dataclass(frozen=True, slots=True)
 class DataDirectory:
-    """An open directory; `close` lets others use it."""
+    """A locked data directory. `close` releases the lock."""
 
     path: str
     cluster_id: str
@@ -48,7 +49,7 @@ class DataDirectory:
 
 
 def open_directory(disk: Disk, path: str, *, cluster_id: str, replica_id: str) -> DataDirectory:
-    """Take a directory into use; make it where there is none. Raises DataDirectoryError."""
+    """Open and lock a data directory, creating it if needed. Raises `DataDirectoryError`."""
     try:
         unlock = _take(disk, path, cluster_id, replica_id)
     except OSError as error:
@@ -67,12 +68,15 @@ def open_directory(disk: Disk, path: str, *, cluster_id: str, replica_id: str) -
 
 
 def _take(disk: Disk, path: str, cluster_id: str, replica_id: str) -> Callable[[], None]:
-    """Lock it, and see that it is whole. The identity is written last: a directory that has one was whole then."""
+    """Lock, validate and initialize the directory, and return the unlock function.
+
+    The identity is written last, so its presence proves that initialization finished.
+    """
     _check_identity(disk, path, cluster_id, replica_id)
     disk.make_directory(path)
     unlock = disk.lock(f"{path}/{LOCK}")
     try:
-        # Between the first look and the lock another process may have made it its own.
+        # Check again: another process may have initialized the directory before it was locked.
         known = _check_identity(disk, path, cluster_id, replica_id)
         _check_mark(disk, path)
         if known and JOURNAL not in disk.list(path):
@@ -96,19 +100,19 @@ def _take(disk: Disk, path: str, cluster_id: str, replica_id: str) -> Callable[[
 
 
 def mark_diverged(disk: Disk, path: str, *, index: int, reason: str) -> None:
-    """Have the directory refused from now on. Raises OSError."""
+    """Record a divergence, so that the directory cannot be opened again. Raises `OSError`."""
     mark = {"format": FORMAT, "index": index, "reason": reason}
     disk.write(f"{path}/{DIVERGED}", (json.dumps(mark, indent=2) + "\n").encode())
 
 
 def mark_stopped(disk: Disk, path: str, *, index: int, reason: str) -> None:
-    """Note at which entry of the log this replica stopped itself. Raises OSError."""
+    """Record the log entry that the replica failed to apply. Raises `OSError`."""
     mark = {"format": FORMAT, "index": index, "reason": reason}
     disk.write(f"{path}/{STOPPED}", (json.dumps(mark, indent=2) + "\n").encode())
 
 
 def stopped_at(disk: Disk, path: str) -> int:
-    """The entry that this replica could not apply when it last stopped itself for one; 0: there was none."""
+    """Return the index recorded by `mark_stopped`, or 0 if it is missing or malformed."""
     content = disk.read(f"{path}/{STOPPED}")
     try:
         return 0 if content is None else int(json.loads(content)["index"])
@@ -117,7 +121,6 @@ def stopped_at(disk: Disk, path: str) -> int:
 
 
 def _check_mark(disk: Disk, path: str) -> None:
-    """Raises DataDirectoryError where the directory is marked."""
     content = disk.read(f"{path}/{DIVERGED}")
     if content is None:
         return
@@ -138,7 +141,10 @@ def _encode(cluster_id: str, replica_id: str) -> bytes:
 
 
 def _check_identity(disk: Disk, path: str, cluster_id: str, replica_id: str) -> bool:
-    """Whether the directory is known to be ours; raises where it is anybody else's. Changes nothing."""
+    """Return True if the directory belongs to this replica, or False if it is uninitialized.
+
+    Raises `DataDirectoryError` in all other cases. Does not modify the directory.
+    """
     content = disk.read(f"{path}/{IDENTITY}")
     if content is None:
         others = [

@@ -1,11 +1,13 @@
-"""The event store in a process of its own: RocksDB's work never holds up a decision.
+"""Run the event store in a child process, so that RocksDB cannot stall decisions.
 
     python -m raftalloc.storage.process DIRECTORY
 
-Both sides speak frames of msgpack over pipes: [number, method, arguments] there, [number, error, result] back, in
-order; error is empty, or the name of an exception and its text. The child first says [0, error, None] once the store is
-open, and ends when its input does. Appends are not waited for, but no more than BEHIND_BYTES_MAX of them are under way;
-they are gathered for GATHER_SECONDS, since waking another process costs more than writing a block.
+The processes exchange msgpack frames over pipes, in order. A request is [id, method, arguments] and
+a response is [id, error, result], where error is None or [exception name, message]. The child first
+reports the result of opening the store as [0, error, None], and exits when its stdin closes.
+
+Appends are pipelined up to `PENDING_BYTES_MAX`. They are batched for `BATCH_DELAY_SECONDS`, because
+waking the child costs more than writing a block.
 """
 
 from __future__ import annotations
@@ -28,14 +30,14 @@ if TYPE_CHECKING:
     from raftalloc.ports import Child, Clock, Disk, Spawn
 
 BEHIND_BYTES_MAX: Final = 16 << 20
-"""Of appended blocks that the child has not taken: then `append` waits."""
+"""Unacknowledged bytes above which `append` applies backpressure."""
 BEHIND_BLOCKS_MAX: Final = 4096
 GATHER_SECONDS: Final = 0.005
 GATHER_BYTES_MAX: Final = 256 << 10
 PART_BYTES: Final = 1 << 20
-"""Of a snapshot, in one frame."""
+"""Maximum snapshot bytes per frame."""
 OPEN_SECONDS_MAX: Final = 10.0
-"""A predecessor that is just ending still holds RocksDB's lock."""
+"""Time to wait for an exiting store process to release the RocksDB lock."""
 _OPEN_RETRY_SECONDS: Final = 0.1
 _METHODS: Final = (
     "append_all",
@@ -59,9 +61,9 @@ _METHODS: Final = (
 async def open_process_store(
     spawn: Spawn, path: str, *, clock: Clock | None = None
 ) -> ProcessStore:
-    """Start the process and wait until the store below `path` (absolute) is open. Raises DataDirectoryError.
+    """Start the child and wait until it has opened the store at the absolute `path`.
 
-    `clock`: this machine's by default.
+    Raises `DataDirectoryError` if the store cannot be opened.
     """
     child = await spawn.child("raftalloc.storage.process", [path])
     try:
@@ -76,10 +78,9 @@ async def open_process_store(
 
 
 class ProcessStore:
-    """A `ports.EventStore` that asks the store process."""
+    """A `ports.EventStore` that forwards calls to the store process."""
 
     def __init__(self, child: Child, clock: Clock) -> None:
-        """Over a child whose store is open."""
         self._child = child
         self._clock = clock
         self._numbers = 0
@@ -99,11 +100,14 @@ class ProcessStore:
 
     @property
     def pid(self) -> int:
-        """Of the store process."""
+        """The PID of the store process."""
         return self._child.pid
 
     async def append(self, index: int, block: bytes, keys: Sequence[str]) -> None:
-        """Hand a block over; waits while the child is behind. An earlier append's failure is raised here."""
+        """Queue a block for writing, waiting only if the child has fallen behind.
+
+        Raises `ReplicaFailed` if an earlier append failed.
+        """
         while self._is_behind and self._failure is None:
             self._taken.clear()
             await self._taken.wait()
@@ -118,29 +122,24 @@ class ProcessStore:
                 await self._flush()
 
     async def read(self, from_index: int, limit: int) -> list[tuple[int, bytes]]:
-        """Up to `limit` blocks from `from_index` on, in order."""
         return [(index, block) for index, block in await self._ask("read", from_index, limit)]
 
     async def find(self, key: str, before_index: int, limit: int) -> list[tuple[int, bytes]]:
-        """Blocks under an index key, newest first, below `before_index`."""
         found = await self._ask("find", key, before_index, limit)
         return [(index, block) for index, block in found]
 
     async def bounds(self) -> tuple[int, int]:
-        """Lowest and highest index kept; (0, 0) when empty."""
         lowest, highest = await self._ask("bounds")
         return lowest, highest
 
     async def size(self) -> int:
-        """Bytes of blocks and keys, about."""
         return int(await self._ask("size"))
 
     async def prune(self, below_index: int) -> int:
-        """Forget some blocks below an index; answers how many."""
         return int(await self._ask("prune", below_index))
 
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
-        """Write a snapshot; answers its path and bytes. It goes in parts, so that nobody else waits long."""
+        """Save a snapshot and return (path, size). Chunking lets other calls interleave."""
         number = self._next_number()
         for start in range(0, len(state), PART_BYTES):
             await self._ask("take_part", number, state[start : start + PART_BYTES])
@@ -148,7 +147,7 @@ class ProcessStore:
         return path, size
 
     async def load_snapshot(self) -> tuple[int, bytes, bytes] | None:
-        """The newest snapshot that is whole. It comes in parts too."""
+        """Fetch the newest valid snapshot in chunks."""
         number = self._next_number()
         found = await self._ask("load_parts", number)
         if found is None:
@@ -157,30 +156,26 @@ class ProcessStore:
         state = bytearray(size)
         for start in range(0, size, PART_BYTES):
             state[start : start + PART_BYTES] = await self._ask("give_part", number, start)
-        return index, cast("bytes", state), manifest  # nobody writes to it any more
+        return index, cast("bytes", state), manifest  # Safe: the buffer is not modified again.
 
     async def snapshots(self) -> list[int]:
-        """Indices of whole snapshots, newest first."""
         return list(await self._ask("snapshots"))
 
     async def note(self) -> bytes:
-        """What `set_note` kept last."""
         return bytes(await self._ask("note"))
 
     async def set_note(
         self, note: bytes, blocks: Sequence[tuple[int, bytes, Sequence[str]]]
     ) -> None:
-        """Keep a note, and blocks of earlier indices, in one step, synced."""
         await self._ask(
             "set_note", note, [(index, block, list(keys)) for index, block, keys in blocks]
         )
 
     async def sync(self) -> None:
-        """Everything appended is on disk when this answers."""
         await self._ask("sync")
 
     async def close(self) -> None:
-        """Sync, let go, and end the process. May be called twice."""
+        """Sync and close the store, then stop the process. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -208,7 +203,7 @@ class ProcessStore:
         return self._behind_bytes > BEHIND_BYTES_MAX or self._behind_blocks >= BEHIND_BLOCKS_MAX
 
     async def _send_gathered(self) -> None:
-        """Send what was gathered, a moment after the first of it came."""
+        """Flush each batch `BATCH_DELAY_SECONDS` after its first append."""
         try:
             while True:
                 await self._has_gathered.wait()
@@ -216,10 +211,10 @@ class ProcessStore:
                 async with self._sending:
                     await self._flush()
         except ReplicaFailed:
-            return  # `_fail` has told everyone
+            return  # `_fail` has already notified all waiters.
 
     async def _flush(self) -> None:
-        """Hand over what was gathered, in one frame. Needs `_sending`, so that nothing overtakes it."""
+        """Send the batch as one frame. The caller must hold `_send_lock` to preserve order."""
         self._has_gathered.clear()
         if not self._gathered:
             return
@@ -264,7 +259,7 @@ class ProcessStore:
                 future.set_result(result)
 
     def _fail(self, error: Exception) -> None:
-        """Nothing more can be asked; everyone who waits is told."""
+        """Mark the store as permanently failed and wake all waiters."""
         self._failure = self._failure or error
         self._taken.set()
         calls, self._calls = self._calls, {}
@@ -283,23 +278,23 @@ def _exception(error: Sequence[str]) -> Exception:
 
 
 class _Served(RocksStore):
-    """The child's store: takes and gives the states of snapshots in parts, by a number that the parent chooses."""
+    """The child's store, extended with chunked snapshot transfers keyed by a parent-chosen ID."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         super().__init__(disk, path)
         self._states: dict[int, bytearray] = {}
 
     async def take_part(self, number: int, part: bytes) -> None:
-        """More of a state."""
+        """Append a chunk to an incoming snapshot."""
         self._states.setdefault(number, bytearray()).extend(part)
 
     async def save_parts(self, index: int, number: int, manifest: bytes) -> tuple[str, int]:
-        """All of it is here."""
+        """Save the received chunks as a snapshot."""
         state = cast("bytes", self._states.pop(number, b""))
         return await self.save_snapshot(index, state, manifest)
 
     async def load_parts(self, number: int) -> tuple[int, int, bytes] | None:
-        """The newest snapshot: index, bytes of its state, manifest."""
+        """Stage the newest snapshot for transfer and return (index, state size, manifest)."""
         found = await self.load_snapshot()
         if found is None:
             return None
@@ -309,7 +304,7 @@ class _Served(RocksStore):
         return index, len(state), manifest
 
     async def give_part(self, number: int, start: int) -> bytes:
-        """Some of it; after the last it is forgotten."""
+        """Return the chunk at offset `start`, freeing the snapshot after its last chunk."""
         state = self._states[number]
         if start + PART_BYTES >= len(state):
             del self._states[number]
@@ -317,18 +312,18 @@ class _Served(RocksStore):
 
 
 def main() -> None:
-    """The child: open, serve, close."""
-    # It ends when its input does, so that it still takes what its parent hands over while that is stopping.
+    """Run the store process."""
+    # Exit only on EOF, so that the parent can still write during its own shutdown.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    # What a library prints must not get between the frames.
+    # Redirect stdout, so that library output cannot corrupt the frame stream.
     answers = os.dup(sys.stdout.fileno())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     asyncio.run(_serve(sys.argv[1], sys.stdin.fileno(), answers))
 
 
 async def _serve(path: str, asked: int, answers: int) -> None:
-    """One call after the other; nothing else runs on this loop, so it may block."""
+    """Serve requests sequentially. Blocking is safe because the loop has no other tasks."""
     try:
         store = await _open(path)
     except DataDirectoryError as error:
@@ -339,7 +334,7 @@ async def _serve(path: str, asked: int, answers: int) -> None:
         while (frame := read_frame(asked)) is not None:
             write_frame(answers, msgpack.packb(await _answer(store, *msgpack.unpackb(frame))))
     except BrokenPipeError:
-        return  # the parent died between its question and our answer
+        return  # The parent exited before reading the response.
     finally:
         await store.close()
 

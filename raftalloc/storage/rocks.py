@@ -1,14 +1,17 @@
-"""The event store on RocksDB: the one door to rocksdict.
+"""The RocksDB event store. This is the only module that uses rocksdict.
 
-    b + index                    a block behind its keys (index: 8 bytes, big-endian)
-    k + key + 0x00 + index       the block at `index` is found under `key`
-    n                            the note of `set_note`
+Key layout, with log indexes as 8 bytes, big-endian:
 
-A block and its keys are written in one batch. RocksDB's log is synced once a megabyte: what a power cut takes from
-the end comes back from the Raft journal, which has all that is not synced here. A torn end of that log is cut; damage
-before it is an error. Values are bytes (raw mode: rocksdict would pickle). Scans check the iterator's status, or a
-damaged block would look like the end of the data. rocksdict holds the GIL: a group runs this in a process of its own
-(`process.py`).
+    b + index                 the block's secondary keys, followed by the block
+    k + key + 0x00 + index    secondary index entry, with an empty value
+    n                         the caller's metadata record
+
+A block and its keys are written atomically. RocksDB's WAL is synced after each megabyte; an
+unsynced tail lost in a power failure is replayed from the Raft log. Recovery truncates a torn tail
+but fails on earlier corruption.
+
+Raw mode stops rocksdict from pickling values. rocksdict holds the GIL, so cluster replicas run this
+store in a child process (see `process`).
 """
 
 from __future__ import annotations
@@ -38,11 +41,11 @@ if TYPE_CHECKING:
     from raftalloc.ports import Disk
 
 READ_BYTES_MAX: Final = 4 << 20
-"""A page of blocks ends once it holds this much, whatever the limit; as JSON in an answer it is ten times that."""
+"""Soft size limit for a page of blocks, which grows about tenfold when rendered as JSON."""
 PRUNE_BLOCKS_MAX: Final = 1000
 _WRITE_BUFFER_BYTES: Final = 16 << 20
 _BACKGROUND_BYTES_PER_S: Final = 64 << 20
-"""Of flushes and compaction together: too little for a lasting 20 MB/s of blocks (docs/performance.md)."""
+"""Combined flush and compaction rate limit. Too low to sustain 20 MB/s of appended blocks."""
 _BLOCK: Final = b"b"
 _KEY: Final = b"k"
 _NOTE: Final = b"n"
@@ -52,12 +55,12 @@ _KEYS_LENGTH: Final = struct.Struct(">I")
 
 
 class RocksStore:
-    """A `ports.EventStore` in a directory, in this process: every call blocks while it works."""
+    """An in-process `ports.EventStore`. Its methods block the event loop."""
 
     def __init__(self, disk: Disk, path: str, *, read_only: bool = False) -> None:
-        """Open or make the store below `path`. Raises DataDirectoryError: in use, or damaged.
+        """Open or create the store. Raises `DataDirectoryError` if it is locked or corrupt.
 
-        `read_only`: look at one that is there, as it is now, and change nothing; nobody else is kept out.
+        With `read_only`, open a point-in-time view of an existing store without locking it.
         """
         access = AccessType.read_only() if read_only else AccessType.read_write()
         if not read_only:
@@ -69,15 +72,14 @@ class RocksStore:
         try:
             self._db: Rdict | None = Rdict(f"{path}/db", options=_options(), access_type=access)
         except Exception as error:
-            # rocksdict raises bare Exception; its text is all there is.
+            # rocksdict raises plain `Exception`, so only the message identifies the cause.
             raise DataDirectoryError(f"{path}: {_reason(error)}") from error
 
     async def append(self, index: int, block: bytes, keys: Sequence[str]) -> None:
-        """Keep a block, with its keys, in one step."""
         await self.append_all([(index, block, keys)])
 
     async def append_all(self, blocks: Sequence[tuple[int, bytes, Sequence[str]]]) -> None:
-        """Keep several (index, block, keys), in one step."""
+        """Write several (index, block, keys) entries atomically."""
         batch = WriteBatch(raw_mode=True)
         _put_all(batch, blocks)
         self._unsynced_bytes += batch.size_in_bytes()
@@ -87,7 +89,7 @@ class RocksStore:
             await self.sync()
 
     async def read(self, from_index: int, limit: int) -> list[tuple[int, bytes]]:
-        """Up to `limit` blocks (or READ_BYTES_MAX of them) from `from_index` on, in order."""
+        """Return up to `limit` blocks from `from_index` on, stopping at `READ_BYTES_MAX`."""
         found: list[tuple[int, bytes]] = []
         size = 0
         for key, value in _scan(self._open_db(), _BLOCK + _INDEX.pack(from_index), _BLOCK):
@@ -98,7 +100,7 @@ class RocksStore:
         return found
 
     async def find(self, key: str, before_index: int, limit: int) -> list[tuple[int, bytes]]:
-        """Blocks under an index key, newest first, below `before_index`."""
+        """Return blocks indexed under `key` and older than `before_index`, newest first."""
         if before_index <= 0:
             return []
         db = self._open_db()
@@ -116,7 +118,7 @@ class RocksStore:
         return found
 
     async def bounds(self) -> tuple[int, int]:
-        """Lowest and highest index kept; (0, 0) when empty."""
+        """Return the lowest and highest stored index, or (0, 0) if the store is empty."""
         db = self._open_db()
         first = next(_scan(db, _BLOCK, _BLOCK), None)
         last = next(_scan_back(db, _BLOCK + _INDEX.pack(_INDEX_MAX), _BLOCK), None)
@@ -125,13 +127,13 @@ class RocksStore:
         return _INDEX.unpack(first[0][1:])[0], _INDEX.unpack(last[0][1:])[0]
 
     async def size(self) -> int:
-        """Bytes of the data files and of what is still in memory."""
+        """Return the size of the SST files and memtables in bytes."""
         db = self._open_db()
         names = ("rocksdb.live-sst-files-size", "rocksdb.cur-size-all-mem-tables")
         return sum(db.property_int_value(name) or 0 for name in names)
 
     async def prune(self, below_index: int) -> int:
-        """Forget up to PRUNE_BLOCKS_MAX blocks below an index, and their keys; answers how many."""
+        """Delete up to `PRUNE_BLOCKS_MAX` old blocks and their keys, and return the count."""
         db = self._open_db()
         batch = WriteBatch(raw_mode=True)
         count = 0
@@ -148,27 +150,25 @@ class RocksStore:
         return count
 
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
-        """Sync, checkpoint, and write the snapshot's directory; its manifest last."""
+        """Save a snapshot with a RocksDB checkpoint, and return its path and state size."""
         db = self._open_db()
         await self.sync()
         return self._snapshots.save(index, state, manifest, lambda path: _checkpoint(db, path))
 
     async def load_snapshot(self) -> tuple[int, bytes, bytes] | None:
-        """The newest snapshot that is whole."""
         return self._snapshots.load()
 
     async def snapshots(self) -> list[int]:
-        """Indices of whole snapshots, newest first."""
         return self._snapshots.indices()
 
     async def note(self) -> bytes:
-        """What `set_note` kept last."""
+        """Return the metadata record, or empty bytes if it was never set."""
         return self._open_db().get(_NOTE) or b""
 
     async def set_note(
         self, note: bytes, blocks: Sequence[tuple[int, bytes, Sequence[str]]]
     ) -> None:
-        """Keep a note, and blocks of earlier indices, in one step, synced."""
+        """Write the metadata record and older blocks atomically, then sync."""
         batch = WriteBatch(raw_mode=True)
         _put_all(batch, blocks)
         batch.put(_NOTE, note)
@@ -176,11 +176,11 @@ class RocksStore:
         await self.sync()
 
     async def sync(self) -> None:
-        """Everything appended is on disk when this answers."""
+        """Make all appended blocks durable."""
         self._open_db().flush_wal(sync=True)
 
     async def close(self) -> None:
-        """Sync and let go. May be called twice."""
+        """Sync and close the database. Idempotent."""
         db, self._db = self._db, None
         if db is not None:
             if not self._read_only:
@@ -233,7 +233,7 @@ def _put_all(batch: WriteBatch, blocks: Sequence[tuple[int, bytes, Sequence[str]
 
 
 def _prefix(key: str) -> bytes:
-    """Ends in a zero byte, so that no key is the beginning of another."""
+    """Encode a secondary key. The NUL terminator stops it from matching longer keys."""
     assert "\0" not in key, f"a zero byte in the index key {key!r}"
     return _KEY + key.encode() + b"\0"
 
@@ -244,7 +244,7 @@ def _with_keys(block: bytes, keys: Sequence[str]) -> bytes:
 
 
 def _split(value: bytes) -> tuple[bytes, list[str]]:
-    """The block, and its keys."""
+    """Split a stored value into the block and its secondary keys."""
     start = _KEYS_LENGTH.size
     end = start + _KEYS_LENGTH.unpack(value[:start])[0]
     names = value[start:end].decode()
@@ -252,7 +252,7 @@ def _split(value: bytes) -> tuple[bytes, list[str]]:
 
 
 def _scan(db: Rdict, start: bytes, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Pairs from `start` on that begin with `prefix`. Raises DataDirectoryError where the data is damaged."""
+    """Yield (key, value) from `start` while keys match `prefix`, checking for corruption."""
     cursor = db.iter()
     cursor.seek(start)
     while cursor.valid() and cursor.key().startswith(prefix):
@@ -262,7 +262,7 @@ def _scan(db: Rdict, start: bytes, prefix: bytes) -> Iterator[tuple[bytes, bytes
 
 
 def _scan_back(db: Rdict, start: bytes, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """The same, backwards."""
+    """Iterate like `_scan`, in descending key order."""
     cursor = db.iter()
     cursor.seek_for_prev(start)
     while cursor.valid() and cursor.key().startswith(prefix):
@@ -272,9 +272,9 @@ def _scan_back(db: Rdict, start: bytes, prefix: bytes) -> Iterator[tuple[bytes, 
 
 
 def _check(cursor: RdictIter) -> None:
-    """An iterator that met damage is just not valid any more; its status says why."""
+    """Raise `DataDirectoryError` on corruption, which otherwise looks like the end of data."""
     try:
         cursor.status()
     except Exception as error:
-        # rocksdict raises bare Exception here too.
+        # rocksdict raises plain `Exception`.
         raise DataDirectoryError(f"the event store is damaged: {error}") from error

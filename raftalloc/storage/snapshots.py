@@ -1,8 +1,11 @@
-"""State snapshots as immutable directories: files first, a checksummed manifest last, so that half of one is none.
+"""State snapshots, stored as immutable directories.
 
-snap-<index>/state       the state's bytes
-snap-<index>/db/         a checkpoint of the event store, where the store has one
-snap-<index>/MANIFEST    JSON: index, format, sizes, SHA-256 of the state, the caller's manifest; its own SHA-256
+    snap-<index>/state      the serialized state
+    snap-<index>/db/        a checkpoint of the event store, if it supports one
+    snap-<index>/MANIFEST   a line of JSON, followed by its SHA-256
+
+The manifest holds the index, the format, the state's size and SHA-256, and the caller's own
+manifest. It is written last, so a partially written snapshot is never loaded.
 """
 
 from __future__ import annotations
@@ -22,24 +25,26 @@ logger = logging.getLogger(__name__)
 
 FORMAT: Final = 1
 SNAPSHOTS_KEPT: Final = 2
-"""The newest, and one to fall back to."""
+"""The newest snapshot and one fallback."""
 _MANIFEST: Final = "MANIFEST"
 _STATE: Final = "state"
 _PREFIX: Final = "snap-"
 
 
 class Snapshots:
-    """The snapshots below one directory."""
+    """A directory of snapshots, created on the first save."""
 
     def __init__(self, disk: Disk, path: str) -> None:
-        """The directory is made with the first."""
         self._disk = disk
         self._path = path
 
     def save(
         self, index: int, state: bytes, manifest: bytes, checkpoint: Callable[[str], None]
     ) -> tuple[str, int]:
-        """Write one; answers its path and the bytes of state. One that is there and whole is kept as it is."""
+        """Write a snapshot, prune old ones, and return its path and state size in bytes.
+
+        An existing valid snapshot at `index` is left unchanged.
+        """
         directory = self._directory(index)
         if self._load(index) is None:
             self._disk.remove_tree(directory)
@@ -51,7 +56,7 @@ class Snapshots:
         return directory, len(state)
 
     def load(self) -> tuple[int, bytes, bytes] | None:
-        """The newest that is whole: index, state, manifest."""
+        """Return (index, state, manifest) of the newest valid snapshot, or None."""
         for index in self._indices():
             found = self._load(index)
             if found is not None:
@@ -62,7 +67,7 @@ class Snapshots:
         return None
 
     def load_at(self, index: int) -> tuple[int, bytes, bytes] | None:
-        """The newest whole one at or below an index: index, state, manifest."""
+        """Load the newest valid snapshot at or before `index`, in the same form as `load`."""
         for each in self._indices():
             found = self._load(each) if each <= index else None
             if found is not None:
@@ -70,7 +75,7 @@ class Snapshots:
         return None
 
     def indices(self) -> list[int]:
-        """Of the whole ones, newest first."""
+        """Return the indexes of snapshots with a valid manifest, newest first."""
         return [index for index in self._indices() if self._manifest(index) is not None]
 
     def _directory(self, index: int) -> str:
