@@ -64,7 +64,7 @@ class BackupWriter:
         self._path = path
         self._beside = path.with_name(path.name + UNFINISHED)
         if path.exists():
-            raise DataDirectoryError(f"{path} exists; name another file, nothing is overwritten")
+            raise DataDirectoryError(f"{path} already exists; choose another file name")
         self._hash = hashlib.blake2b(digest_size=_DIGEST_BYTES)
         self._blocks = 0
         self._file: BinaryIO | None = None
@@ -75,7 +75,8 @@ class BackupWriter:
             self._file = self._beside.open("xb")
         except FileExistsError as error:
             raise DataDirectoryError(
-                f"{self._beside} is there: a backup is under way, or was cut short; remove it in that case"
+                f"{self._beside} already exists: another backup is running or was interrupted; "
+                "remove the file if no backup is running"
             ) from error
         self._put(MAGIC)
         return self
@@ -124,7 +125,9 @@ class BackupWriter:
             # Unlike a rename, a link cannot overwrite a file created in the meantime.
             os.link(self._beside, self._path)
         except FileExistsError as error:
-            raise DataDirectoryError(f"{self._path} exists; nothing is overwritten") from error
+            raise DataDirectoryError(
+                f"{self._path} already exists; choose another file name"
+            ) from error
         sync_directory(str(self._path.parent))
 
 
@@ -140,7 +143,7 @@ def read_backup(path: Path) -> Iterator[tuple[str, Any]]:
             magic = file.read(len(MAGIC))
             if magic != MAGIC:
                 raise DataDirectoryError(
-                    f"{path} is no backup of raftalloc that this build can read"
+                    f"{path} is not a raftalloc backup, or its format is unsupported"
                 )
             whole.update(magic)
             while True:
@@ -151,7 +154,7 @@ def read_backup(path: Path) -> Iterator[tuple[str, Any]]:
                 whole.update(data)
                 yield kind, content
     except FileNotFoundError as error:
-        raise DataDirectoryError(f"{path}: there is no such file") from error
+        raise DataDirectoryError(f"{path}: no such file") from error
 
 
 def head_of(content: Any) -> Head:
@@ -159,7 +162,7 @@ def head_of(content: Any) -> Head:
     try:
         return Head(**content)
     except TypeError as error:
-        raise DataDirectoryError(f"the head of the backup cannot be read ({error})") from error
+        raise DataDirectoryError(f"invalid backup header ({error})") from error
 
 
 def _framed(payload: list[object]) -> bytes:
@@ -171,11 +174,11 @@ def _frame(path: Path, file: BinaryIO) -> tuple[bytes, str, Any]:
     at = file.tell()
     lengths = file.read(_FRAME.size)
     if len(lengths) < _FRAME.size:
-        raise _damaged(path, at, "it ends early")
+        raise _damaged(path, at, "unexpected end of file")
     size, crc = _FRAME.unpack(lengths)
     data = file.read(size) if size <= FRAME_BYTES_MAX else b""
     if len(data) != size or value(data) != crc:
-        raise _damaged(path, at, "a checksum is wrong")
+        raise _damaged(path, at, "checksum mismatch")
     try:
         kind, content = msgpack.unpackb(data)
     except (ValueError, TypeError) as error:
@@ -185,7 +188,7 @@ def _frame(path: Path, file: BinaryIO) -> tuple[bytes, str, Any]:
 
 def _check_end(path: Path, file: BinaryIO, content: Any, digest: bytes) -> None:
     if not isinstance(content, dict) or content.get("digest") != digest or file.read(1):
-        raise _damaged(path, file.tell(), "its digest is wrong")
+        raise _damaged(path, file.tell(), "digest mismatch")
 
 
 def _damaged(path: Path, at: int, problem: str) -> DataDirectoryError:

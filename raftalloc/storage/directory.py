@@ -81,13 +81,14 @@ def _take(disk: Disk, path: str, cluster_id: str, replica_id: str) -> Callable[[
         _check_mark(disk, path)
         if known and JOURNAL not in disk.list(path):
             raise DataDirectoryError(
-                f"{path}: its Raft log ({JOURNAL}/) is gone, and with it what this replica voted and acknowledged; "
-                "put it back, or move the whole directory away and rebuild the replica from the others"
+                f"{path}: the Raft log ({JOURNAL}/) is missing, so this replica has lost its vote "
+                "and acknowledged entries; restore the log, or move the whole directory away "
+                "and rebuild the replica from its peers"
             )
         if not known and not disk.has_room(path, ROOM_BYTES):
             raise DataDirectoryError(
-                f"{path}: its disk has less than {ROOM_BYTES >> 20} MiB left, which a new replica needs at least; "
-                "make room, or use another directory"
+                f"{path}: a new replica needs at least {ROOM_BYTES >> 20} MiB of free disk space; "
+                "free some space, or use another directory"
             )
         for name in PARTS:
             disk.make_directory(f"{path}/{name}")
@@ -128,10 +129,10 @@ def _check_mark(disk: Disk, path: str) -> None:
         mark = json.loads(content)
         reason = f"{mark['reason']}"
     except (ValueError, KeyError, TypeError):
-        reason = f"{DIVERGED} is there, and cannot be read"
+        reason = f"{DIVERGED} exists but cannot be read"
     raise DataDirectoryError(
-        f"{path}: this replica was found to differ from the others: {reason}; it must be made anew before it serves: "
-        f"move events/ and {DIVERGED} away, and start it"
+        f"{path}: this replica diverged from its peers: {reason}; "
+        f"to rebuild its state, move events/ and {DIVERGED} away and restart it"
     )
 
 
@@ -155,7 +156,8 @@ def _check_identity(disk: Disk, path: str, cluster_id: str, replica_id: str) -> 
         ]
         if others:
             raise DataDirectoryError(
-                f"{path}: holds other files ({others[0]}) and no {IDENTITY}; use an empty or a new directory"
+                f"{path}: contains other files ({others[0]}) but no {IDENTITY}; "
+                "use an empty or new directory"
             )
         return False
     try:
@@ -164,11 +166,13 @@ def _check_identity(disk: Disk, path: str, cluster_id: str, replica_id: str) -> 
         found_cluster, found_replica = str(identity["cluster_id"]), str(identity["replica_id"])
     except (ValueError, KeyError, TypeError) as error:
         raise DataDirectoryError(
-            f"{path}/{IDENTITY}: damaged ({error}); restore it from another replica's, with this replica's id"
+            f"{path}/{IDENTITY}: damaged ({error}); "
+            "copy it from another replica and set replica_id to this replica's ID"
         ) from error
     if found_format > FORMAT:
         raise DataDirectoryError(
-            f"{path}: written in format {found_format}, this build knows {FORMAT}; use a newer raftalloc"
+            f"{path}: written in format {found_format}, but this build supports up to {FORMAT}; "
+            "use a newer raftalloc"
         )
     if found_cluster != cluster_id:
         raise DataDirectoryError(

@@ -70,7 +70,7 @@ async def open_process_store(
         _, error, _ = msgpack.unpackb(await child.receive())
     except EOFError as gone:
         await child.stop()
-        raise DataDirectoryError(f"{path}: the store process ended before it was open") from gone
+        raise DataDirectoryError(f"{path}: the store process exited during startup") from gone
     if error:
         await child.stop()
         raise _exception(error)
@@ -228,8 +228,8 @@ class ProcessStore:
         try:
             await self._child.send(msgpack.packb((number, method, arguments)))
         except EOFError as gone:
-            self._fail(ReplicaFailed(f"the store process {self.pid} has gone"))
-            raise ReplicaFailed(f"the store process {self.pid} has gone") from gone
+            self._fail(ReplicaFailed(f"the store process {self.pid} exited"))
+            raise ReplicaFailed(f"the store process {self.pid} exited") from gone
 
     def _next_number(self) -> int:
         self._numbers += 1
@@ -240,7 +240,7 @@ class ProcessStore:
             try:
                 number, error, result = msgpack.unpackb(await self._child.receive())
             except EOFError:
-                self._fail(ReplicaFailed(f"the store process {self.pid} has gone"))
+                self._fail(ReplicaFailed(f"the store process {self.pid} exited"))
                 return
             if number in self._behind:
                 blocks, size = self._behind.pop(number)

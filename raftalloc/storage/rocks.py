@@ -213,10 +213,10 @@ def _reason(error: Exception) -> str:
     if "lock" in text.lower():
         return f"the event store is in use by another process ({text})"
     if "no space left" in text.lower() or "read-only" in text.lower():
-        return f"the event store cannot be written ({text}); make room on its disk, and see that it may be written"
+        return f"the event store cannot be written ({text}); check disk space and permissions"
     return (
-        f"the event store cannot be opened ({text}); move this directory away and restart: "
-        "it is made again from the journal"
+        f"the event store cannot be opened ({text}); move this directory away and restart "
+        "to rebuild it from the Raft log"
     )
 
 
@@ -234,7 +234,7 @@ def _put_all(batch: WriteBatch, blocks: Sequence[tuple[int, bytes, Sequence[str]
 
 def _prefix(key: str) -> bytes:
     """Encode a secondary key. The NUL terminator stops it from matching longer keys."""
-    assert "\0" not in key, f"a zero byte in the index key {key!r}"
+    assert "\0" not in key, f"index key {key!r} contains a zero byte"
     return _KEY + key.encode() + b"\0"
 
 

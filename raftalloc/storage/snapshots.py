@@ -61,9 +61,7 @@ class Snapshots:
             found = self._load(index)
             if found is not None:
                 return (index, *found)
-            logger.warning(
-                "snapshot %s is damaged or incomplete; passed over", self._directory(index)
-            )
+            logger.warning("skipping snapshot %s: damaged or incomplete", self._directory(index))
         return None
 
     def load_at(self, index: int) -> tuple[int, bytes, bytes] | None:
