@@ -1,7 +1,8 @@
-"""Messages of the API with some fields left as the bytes that they are on the wire.
+"""Variants of API messages that leave nested and repeated fields as raw bytes.
 
-A nested message, a text and a packed column all travel as a length and bytes (Protocol Buffers, "Encoding"). Whoever
-knows a request by its bytes, or reads a column as an array, need not have protobuf make an object of each item first.
+Nested messages, strings and packed fields share the length-delimited wire type (Protocol Buffers,
+"Encoding"). Declaring them as bytes lets callers cache a request by its encoding, or decode a
+column into an array, without creating an object per item.
 """
 
 from __future__ import annotations
@@ -26,16 +27,17 @@ _TAG_BYTES_MAX: Final = 5
 
 
 def first_unknown(message: Message) -> int | None:
-    """The number of the first field that its type does not know; those of nested messages are not looked at."""
+    """Return the number of the first unknown top-level field, or None."""
     data = message.SerializeToString()
     if len(data) <= _SHORT_BYTES:
         unknown = UnknownFieldSet(message)
         return unknown[0].field_number if len(unknown) else None
-    # That would make an object of each, and a message may have millions: seconds in which a replica hears nobody.
-    # A copy of its own type would cost as much as parsing did.
+    # `UnknownFieldSet` creates an object per field, so millions of fields would stall the replica
+    # for seconds. Strip the known fields from an unparsed copy instead; a regular copy would cost
+    # as much as parsing.
     rest = _unparsed(message.DESCRIPTOR).FromString(data)
     for field, items in rest.ListFields():
-        # An entry of a map that has more than key and value is not in the map: it is unknown as a whole.
+        # Protobuf treats a map entry with extra fields as unknown and omits it from the map.
         if field.is_repeated and len(items) > _items_in(getattr(message, field.name)):
             return int(field.number)
         rest.ClearField(field.name)
@@ -52,17 +54,17 @@ def _items_in(value: object) -> int:
 
 
 def as_type(kind: type[_Message], message: Message) -> _Message:
-    """The same message, parsed or unparsed as `kind` is. Raises DecodeError."""
+    """Convert a message between its parsed and unparsed types. Raises `DecodeError`."""
     assert kind.DESCRIPTOR.full_name == message.DESCRIPTOR.full_name, f"no {kind}: {type(message)}"
     return message if isinstance(message, kind) else kind.FromString(message.SerializeToString())
 
 
 @cache
 def _unparsed(known: Descriptor, *only: str) -> Any:
-    """A type of the same name in which whatever is repeated or nested is `repeated bytes`; single values are as ever.
+    """Build a same-named message type whose repeated and nested fields are `repeated bytes`.
 
-    A column is one item there, unless it was sent in pieces; one that was not packed is among the unknown fields, as is
-    all but `only`, where any are named.
+    Scalar fields keep their values. A packed column becomes one item per chunk sent; an unpacked
+    column becomes unknown fields. If `only` is given, all other fields are unknown too.
     """
     file = descriptor_pb2.FileDescriptorProto(
         name=known.file.name, package=known.file.package, syntax="proto3"
