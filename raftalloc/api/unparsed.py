@@ -55,7 +55,9 @@ def _items_in(value: object) -> int:
 
 def as_type(kind: type[_Message], message: Message) -> _Message:
     """Convert a message between its parsed and unparsed types. Raises `DecodeError`."""
-    assert kind.DESCRIPTOR.full_name == message.DESCRIPTOR.full_name, f"no {kind}: {type(message)}"
+    assert kind.DESCRIPTOR.full_name == message.DESCRIPTOR.full_name, (
+        f"expected {kind}, got {type(message)}"
+    )
     return message if isinstance(message, kind) else kind.FromString(message.SerializeToString())
 
 
