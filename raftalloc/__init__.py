@@ -1,7 +1,7 @@
-"""raftalloc: atomic, fenced, replayable allocation of unlike resources to agents and workflows, on Raft.
+"""Allocate CPU, memory, GPUs and API quota to agents and workflows, replicated with Raft.
 
-The names below are the public surface of Python; each is loaded when it is first used, so that a part of the package
-(the daemon, the store process) does not pay for the others.
+The names exported here are the public Python API; start with `ResourceManager`. They are imported
+lazily, so that the daemon and the store process load only the modules they need.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """Load a public name's module."""
+    """Import a public name on first access."""
     if name not in _HOMES:
         raise AttributeError(f"module 'raftalloc' has no attribute {name!r}")
     found: object = getattr(import_module(_HOMES[name]), name)
@@ -154,5 +154,5 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    """All public names, loaded or not."""
+    """List the module's names, including exports that are not imported yet."""
     return sorted({*globals(), *__all__})

@@ -1,21 +1,22 @@
-"""Exceptions that cross a package border.
+"""Public exceptions and their gRPC status codes.
 
     RaftallocError
-    ├─ InvalidRequest        INVALID_ARGUMENT     the request could never be meant; `field` and `remedy` say why
-    ├─ ConfigError           (no RPC)             cluster.toml or the environment; names file, line and key
-    ├─ DataDirectoryError    (no RPC)             in use, of another group, of a newer format, damaged
+    ├─ InvalidRequest        INVALID_ARGUMENT
+    ├─ ConfigError           (local only)
+    ├─ DataDirectoryError    (local only)
     ├─ Unauthenticated       UNAUTHENTICATED
     ├─ Forbidden             PERMISSION_DENIED
-    ├─ Rejected              by its code          a state-dependent "no"; carries the Rejection
-    ├─ Compacted             OUT_OF_RANGE         the index asked for has left the store; `lowest_index`
-    ├─ Unavailable           UNAVAILABLE          not done: retry
+    ├─ Rejected              depends on the rejection code
+    ├─ Compacted             OUT_OF_RANGE
+    ├─ Unavailable           UNAVAILABLE
     │  ├─ NoLeader           UNAVAILABLE
-    │  ├─ NotLeader          UNAVAILABLE          this replica is not it; `leader` may say who is
-    │  └─ Overloaded         RESOURCE_EXHAUSTED   shed before it reached the log
-    ├─ OutcomeUnknown        UNAVAILABLE          perhaps done: retry with the same idempotency
-    └─ ReplicaFailed         INTERNAL             this replica has stopped itself after a bug or a disk fault
+    │  ├─ NotLeader          UNAVAILABLE
+    │  └─ Overloaded         RESOURCE_EXHAUSTED
+    ├─ OutcomeUnknown        UNAVAILABLE
+    └─ ReplicaFailed         INTERNAL
 
-Every "no" is a Rejection, every fault one of these, every bug an assertion that stops the replica.
+The state machine returns rejections as `Rejection` values. Operational errors use these exceptions,
+and violated invariants are assertion failures that stop the replica.
 """
 
 from __future__ import annotations
@@ -27,14 +28,19 @@ if TYPE_CHECKING:
 
 
 class RaftallocError(Exception):
-    """Base of everything raftalloc raises on purpose."""
+    """Base class of all raftalloc errors."""
 
 
 class InvalidRequest(RaftallocError):
-    """The request is malformed whatever the state. `field` is its path (`resources.cpu`), `remedy` one sentence."""
+    """The request is invalid regardless of the cluster's state.
+
+    Attributes:
+        field: Path of the invalid field, such as `resources.cpu`.
+        problem: Description of the error.
+        remedy: Suggested fix, or an empty string.
+    """
 
     def __init__(self, field: str, problem: str, remedy: str = "") -> None:
-        """Build the sentence `field: problem; remedy`."""
         super().__init__(f"{field}: {problem}" + (f"; {remedy}" if remedy else ""))
         self.field = field
         self.problem = problem
@@ -42,23 +48,34 @@ class InvalidRequest(RaftallocError):
 
 
 class ConfigError(RaftallocError):
-    """The configuration cannot be used."""
+    """The configuration file, an environment variable or a TLS file is invalid."""
 
 
 class DataDirectoryError(RaftallocError):
-    """The data directory cannot be used; nothing in it was changed."""
+    """The data directory is unusable and was left unchanged.
+
+    It may be locked, corrupt, owned by another cluster or replica, or in a newer format.
+    """
 
 
 class Unauthenticated(RaftallocError):
-    """The caller did not prove who it is."""
+    """The caller did not present valid credentials."""
 
 
 class Forbidden(RaftallocError):
-    """The caller may not do this."""
+    """The caller does not have permission for the operation."""
 
 
 class Rejected(RaftallocError):
-    """The state of the group says no. `code`, `field`, `numbers` as in the Rejection, `remedy` in words."""
+    """The request is valid, but the cluster's current state does not allow it.
+
+    Attributes:
+        code: Stable rejection code, such as `UNKNOWN_QUOTA`.
+        message: Human-readable explanation. Its wording may change.
+        field: The request field involved, or an empty string.
+        remedy: Suggested fix, or an empty string.
+        numbers: Named values behind the decision. Amounts are in canonical units.
+    """
 
     def __init__(
         self,
@@ -69,7 +86,6 @@ class Rejected(RaftallocError):
         remedy: str = "",
         numbers: Mapping[str, int] | None = None,
     ) -> None:
-        """Carry a Rejection across a border where only exceptions pass."""
         super().__init__(message)
         self.code = code
         self.message = message
@@ -79,39 +95,46 @@ class Rejected(RaftallocError):
 
 
 class Compacted(RaftallocError):
-    """The index asked for is no longer kept; `lowest_index` is the lowest that is."""
+    """The requested log index is older than the retained history.
+
+    Attributes:
+        asked_index: The requested index.
+        lowest_index: The oldest index still available.
+    """
 
     def __init__(self, asked_index: int, lowest_index: int) -> None:
-        """Name both indices."""
         super().__init__(f"index {asked_index} is compacted; the lowest kept is {lowest_index}")
         self.asked_index = asked_index
         self.lowest_index = lowest_index
 
 
 class Unavailable(RaftallocError):
-    """Not done, and surely so: it may be tried again."""
+    """The operation did not take effect and is safe to retry."""
 
 
 class NoLeader(Unavailable):
-    """No replica leads at the moment."""
+    """The cluster currently has no leader."""
 
 
 class NotLeader(Unavailable):
-    """This replica does not lead. `leader` is the address of the one that does, or empty."""
+    """The contacted replica is not the leader.
+
+    Attributes:
+        leader: The leader's address, or an empty string if unknown.
+    """
 
     def __init__(self, leader: str = "") -> None:
-        """Name the leader where it is known."""
         super().__init__(f"not the leader; the leader is {leader or 'not known'}")
         self.leader = leader
 
 
 class Overloaded(Unavailable):
-    """Shed before it reached the log, since too much is waiting."""
+    """The replica is overloaded and shed the request before it reached the log."""
 
 
 class OutcomeUnknown(RaftallocError):
-    """It may have been done: ask again with the same idempotency."""
+    """The operation may have taken effect. Retry it with the same idempotency key."""
 
 
 class ReplicaFailed(RaftallocError):
-    """This replica has stopped itself."""
+    """The replica stopped itself after an internal error or a disk failure."""

@@ -1,4 +1,4 @@
-"""What this process keeps in memory, as far as its C library and the kernel can be told."""
+"""Process-wide tuning of malloc, the garbage collector and resident memory."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ _MADV_DONTNEED: Final = 4
 
 
 def keep_freed_memory() -> bool:
-    """Have this process keep up to 64 MB that were freed instead of giving them back to the kernel at once.
+    """Configure malloc to retain up to 64 MiB of freed memory for reuse.
 
-    A decision makes and drops arrays of 100 KB and more. By default glibc maps the large ones and trims its heap at
-    128 KB (mallopt(3)), so that each decision begins with page faults: half of what placement by fragments costs.
-    Answers whether the C library does so (glibc).
+    Decisions allocate temporary arrays of 100 KB or more. By default, glibc uses mmap for large
+    blocks and trims the heap at 128 KiB (mallopt(3)), so every decision would incur page faults.
+
+    Returns whether the C library accepted the settings, which are specific to glibc.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:
@@ -32,7 +33,7 @@ def keep_freed_memory() -> bool:
 
 @contextmanager
 def uncollected() -> Iterator[None]:
-    """For what makes much that stays, as reading a large state does: a quarter of its time went to the collector."""
+    """Pause garbage collection while creating many long-lived objects, as in a restore."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -43,17 +44,22 @@ def uncollected() -> Iterator[None]:
 
 
 def freeze_anew() -> None:
-    """Collect also what `gc.freeze` had put aside, and put aside what is left. A pause of a tenth of a second."""
+    """Collect all garbage, including frozen objects, then freeze the survivors.
+
+    This pauses the process for about 100 ms.
+    """
     gc.unfreeze()
     gc.collect()
     gc.freeze()
 
 
 def let_go(library: str) -> int:
-    """Let go of the pages of a loaded library, which come back from its file where they are used again.
+    """Drop the resident pages of a large, rarely used shared library.
 
-    For what is large and used once. Only of what was never written to: what the loader has relocated stands nowhere
-    else (madvise(2), MADV_DONTNEED). Answers how many bytes that were; 0 where it is not loaded.
+    The kernel reloads them from the file on demand. Only unmodified mappings are dropped, because
+    MADV_DONTNEED would discard the loader's relocations (madvise(2)).
+
+    Returns the size of those mappings in bytes, or 0 if the library is not loaded.
     """
     madvise, gone = ctypes.CDLL(None).madvise, 0
     for start, end in _unwritten(library):
@@ -63,7 +69,7 @@ def let_go(library: str) -> int:
 
 
 def _unwritten(library: str) -> Iterator[tuple[int, int]]:
-    """Where its file is mapped read-only, without a page of our own; see proc_pid_smaps(5)."""
+    """Yield the library's read-only ranges that have no anonymous pages (proc_pid_smaps(5))."""
     addresses = ""
     for line in Path("/proc/self/smaps").read_text(encoding="utf-8", errors="replace").splitlines():
         first, *rest = line.split()

@@ -1,4 +1,4 @@
-"""The ports of production: this machine's time, randomness, files, sockets and processes. Linux is the platform."""
+"""Linux implementations of the `ports` protocols: time, randomness, disk, TCP and processes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 READ_BUFFER_BYTES: Final = 256 << 10
 WRITE_BUFFER_BYTES: Final = 256 << 10
-"""Of one connection; what is above waits with its owner."""
+"""Per-connection high-water mark. Above it, the caller must queue further writes."""
 UNACKNOWLEDGED_MILLISECONDS: Final = 10_000
 LISTEN_BACKLOG: Final = 512
 ACCEPTS_A_TURN: Final = 32
@@ -43,59 +43,55 @@ _PACKAGE_ROOT: Final = str(Path(__file__).resolve().parent.parent)
 
 
 class SystemClock:
-    """This machine's clocks and the running event loop's timers."""
+    """System clocks and timers of the running event loop."""
 
     def monotonic(self) -> float:
-        """Seconds, never going back."""
+        """Return monotonic time in seconds."""
         return time.monotonic()  # noqa: TID251 - the port's own implementation
 
     def wall_ms(self) -> int:
-        """Milliseconds since the Unix epoch."""
+        """Return milliseconds since the Unix epoch."""
         return time.time_ns() // 1_000_000
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
         await asyncio.sleep(seconds)
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> asyncio.Handle:
-        """Call back on the running loop."""
         return asyncio.get_running_loop().call_later(seconds, callback)
 
     def call_soon(self, callback: Callable[[], None]) -> asyncio.Handle:
-        """Call back on the running loop's next turn."""
         return asyncio.get_running_loop().call_soon(callback)
 
 
 class SystemRng:
-    """The kernel's randomness."""
+    """Random numbers from `os.urandom`."""
 
     def __init__(self) -> None:
-        """Nothing is drawn yet."""
         self._drawn: list[int] = []
 
     def random(self) -> float:
-        """In [0, 1). Drawn in advance: each message of a leader takes one."""
+        """Return a float in [0, 1). Values are prefetched: a leader needs one per message."""
         if not self._drawn:
             self._drawn = list(struct.unpack("256Q", os.urandom(2048)))
         return (self._drawn.pop() >> 11) / (1 << 53)
 
     def token(self, bytes_count: int) -> bytes:
-        """Unpredictable bytes."""
+        """Return cryptographically secure random bytes."""
         return os.urandom(bytes_count)
 
 
 class SystemDisk:
-    """Files of this machine. A write is on the disk when it answers."""
+    """The local filesystem. Writes are durable when they return."""
 
     def read(self, path: str) -> bytes | None:
-        """The content, or None where there is no such file."""
+        """Return the file's contents, or None if it does not exist."""
         try:
             return Path(path).read_bytes()
         except FileNotFoundError:
             return None
 
     def write(self, path: str, content: bytes) -> None:
-        """Replace the file in one step: written beside, synced, renamed, the directory synced."""
+        """Replace a file atomically, syncing both the file and its directory."""
         beside = Path(path + ".tmp")
         with beside.open("wb") as file:
             for start in range(0, len(content), UNSYNCED_BYTES_MAX):
@@ -108,18 +104,21 @@ class SystemDisk:
         sync_directory(str(Path(path).parent))
 
     def list(self, path: str) -> list[str]:
-        """Names in a directory, sorted; empty where there is none."""
+        """Return the sorted entry names, or an empty list if the directory does not exist."""
         try:
             return sorted(os.listdir(path))
         except FileNotFoundError:
             return []
 
     def make_directory(self, path: str) -> None:
-        """Also its parents."""
+        """Create a directory and any missing parents."""
         Path(path).mkdir(parents=True, exist_ok=True)
 
     def has_room(self, path: str, size: int) -> bool:
-        """Reserves them for a moment: what is free is not all for everybody, and there are quotas."""
+        """Check for `size` free bytes by allocating them temporarily.
+
+        Reported free space does not account for disk quotas and reserved blocks.
+        """
         with tempfile.TemporaryFile(dir=path) as file:
             try:
                 os.posix_fallocate(file.fileno(), 0, size)
@@ -130,7 +129,7 @@ class SystemDisk:
         return True
 
     def remove_tree(self, path: str) -> None:
-        """And everything below; no error where there is none."""
+        """Remove a file or directory tree if it exists."""
         try:
             shutil.rmtree(path)
         except FileNotFoundError:
@@ -139,7 +138,10 @@ class SystemDisk:
             Path(path).unlink()
 
     def lock(self, path: str) -> Callable[[], None]:
-        """Hold `path` for this process; the kernel lets go when the process dies, however it does."""
+        """Lock `path` exclusively and return a function that unlocks it.
+
+        The kernel also releases the lock if the process dies.
+        """
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -159,9 +161,9 @@ class SystemDisk:
 
 
 def open_patiently(path: str, flags: int, mode: int = 0) -> int:
-    """As os.open, but where no descriptors are left it waits for one: up to ten seconds, and blocks meanwhile.
+    """Call `os.open`, blocking for up to ten seconds if file descriptors are exhausted.
 
-    For what a replica cannot do without: others, who connect and leave again, must not look like a failed disk.
+    Use this for essential files, so that a burst of connections is not treated as a disk failure.
     """
     for _ in range(DESCRIPTOR_TRIES):
         try:
@@ -174,7 +176,7 @@ def open_patiently(path: str, flags: int, mode: int = 0) -> int:
 
 
 def sync_directory(path: str) -> None:
-    """Names that were made, renamed or removed in a directory are on the disk when this returns."""
+    """Make file creations, renames and deletions in a directory durable."""
     descriptor = open_patiently(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -183,10 +185,9 @@ def sync_directory(path: str) -> None:
 
 
 class SystemStream(asyncio.BufferedProtocol):
-    """A TCP connection on the event loop."""
+    """A `ports.Stream` backed by an asyncio TCP transport."""
 
     def __init__(self, owner: StreamOwner, buffer: memoryview) -> None:
-        """`buffer`: what arrives is put there, and looked at before anything else can be."""
         self._owner = owner
         self._buffer = buffer
         self._transport: asyncio.Transport | None = None
@@ -194,25 +195,22 @@ class SystemStream(asyncio.BufferedProtocol):
 
     @property
     def is_to_itself(self) -> bool:
-        """See ports.Stream."""
         assert self._transport is not None
         name = self._transport.get_extra_info
         return bool(name("sockname") == name("peername"))
 
     def write(self, data: bytes) -> None:
-        """See ports.Stream."""
         assert self._transport is not None
         self._transport.write(data)
 
     def abort(self) -> None:
-        """See ports.Stream."""
         assert self._transport is not None
         self._transport.abort()
 
-    # What follows is asyncio's.
+    # asyncio protocol callbacks.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Small messages are not held back, and what nobody acknowledges ends the connection."""
+        """Disable Nagle's algorithm and set a timeout for unacknowledged data."""
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
         transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
@@ -224,32 +222,27 @@ class SystemStream(asyncio.BufferedProtocol):
         self._owner.opened(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - asyncio's signature
-        """One for all connections of this loop: nothing is kept in it."""
+        """Return the shared read buffer. Receivers must consume its data synchronously."""
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        """So many bytes have come."""
         self._owner.received(self._buffer[:nbytes])
 
     def pause_writing(self) -> None:
-        """Too much waits to be sent."""
         self.is_full = True
 
     def resume_writing(self) -> None:
-        """There is room again."""
         self.is_full = False
         self._owner.drained()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """It is over."""
         self._owner.closed("closed by the other side" if exc is None else str(exc))
 
 
 class SystemNet:
-    """TCP of this machine."""
+    """TCP networking on the running event loop."""
 
     def __init__(self) -> None:
-        """Nothing is opened yet."""
         self._buffer = memoryview(bytearray(READ_BUFFER_BYTES))
         self._dialling: set[asyncio.Task[None]] = set()
 
@@ -260,12 +253,10 @@ class SystemNet:
         admit: Callable[[str], StreamOwner | None],
         failed: Callable[[OSError], None],
     ) -> Callable[[], None]:
-        """See ports.Net."""
         return _Listener(host, port, admit, failed, self._buffer).close
 
     def connect(self, host: str, port: int, owner: StreamOwner) -> Callable[[], None]:
-        """See ports.Net."""
-        ipaddress.ip_address(host)  # or asyncio would look it up
+        ipaddress.ip_address(host)  # Reject hostnames, which asyncio would resolve.
         loop = asyncio.get_running_loop()
 
         async def dial() -> None:
@@ -284,7 +275,6 @@ class SystemNet:
         return give_up
 
     def can_bind(self, host: str, port: int) -> bool:
-        """Whether the address is free."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -299,7 +289,7 @@ class SystemNet:
 
 
 class _Listener:
-    """A listening socket. Whatever goes wrong with one connection, it goes on listening."""
+    """A listening socket that survives errors on individual connections."""
 
     def __init__(
         self,
@@ -309,7 +299,7 @@ class _Listener:
         failed: Callable[[OSError], None],
         buffer: memoryview,
     ) -> None:
-        """Raises OSError where the address cannot be taken."""
+        """Bind and start accepting. Raises `OSError` if the address is unavailable."""
         self._admit, self._failed, self._buffer = admit, failed, buffer
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[object]] = set()
@@ -327,7 +317,7 @@ class _Listener:
         self._go_on()
 
     def close(self) -> None:
-        """Listen no more; those that are there stay. May be called twice."""
+        """Stop listening, leaving established connections open. Idempotent."""
         if self._pause is not None:
             self._pause.cancel()
         if self._socket.fileno() >= 0:
@@ -341,21 +331,22 @@ class _Listener:
         self._loop.add_reader(self._socket, self._take)
 
     def _take(self) -> None:
-        """Those who wait, but not all of them at once: others have to have their turn."""
+        """Accept a bounded number of connections, to avoid starving the event loop."""
         for _ in range(ACCEPTS_A_TURN):
             try:
                 connection, address = self._socket.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                # No descriptors, most likely: the one who waits stays first in line, so look again only in a while.
+                # Probably out of descriptors. The socket stays readable, so back off to avoid a
+                # busy loop.
                 self._loop.remove_reader(self._socket)
                 self._pause = self._loop.call_later(ACCEPT_PAUSE_SECONDS, self._go_on)
                 self._failed(error)
                 return
             owner = self._admit(str(address[0]))
             if owner is None:
-                # With a reset, so that the kernel keeps nothing of it.
+                # Close with a reset, so that the kernel keeps no TIME_WAIT state.
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_NOT)
                 connection.close()
             else:
@@ -382,10 +373,9 @@ class _Listener:
 
 
 class SystemChild:
-    """A process of ours, spoken to in frames: four bytes of length, big-endian, and the frame."""
+    """A child process that exchanges frames, each prefixed by a 4-byte big-endian length."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
-        """Take over a process that was started with pipes."""
         assert process.stdin is not None
         assert process.stdout is not None
         self._process = process
@@ -393,7 +383,7 @@ class SystemChild:
         self._output = process.stdout
 
     async def send(self, frame: bytes) -> None:
-        """Waits while the pipe is full; raises EOFError when the child has gone."""
+        """Send a frame, waiting while the pipe is full. Raises `EOFError` if the child exited."""
         assert len(frame) <= FRAME_BYTES_MAX
         try:
             self._input.write(_FRAME_HEAD.pack(len(frame)) + frame)
@@ -402,7 +392,7 @@ class SystemChild:
             raise EOFError(f"process {self.pid} has gone") from error
 
     async def receive(self) -> bytes:
-        """The next frame; raises EOFError when the child has gone."""
+        """Return the next frame. Raises `EOFError` if the child exited."""
         try:
             head = await self._output.readexactly(_FRAME_HEAD.size)
             return await self._output.readexactly(_FRAME_HEAD.unpack(head)[0])
@@ -410,18 +400,18 @@ class SystemChild:
             raise EOFError(f"process {self.pid} has gone") from error
 
     async def stop(self) -> None:
-        """Close its input, wait, and kill it if it will not end."""
+        """Close the child's stdin and wait for it to exit, killing it after a timeout."""
         self._input.close()
         try:
             await asyncio.wait_for(self._process.wait(), CHILD_STOP_SECONDS)
         except TimeoutError:
             self._process.kill()
             await self._process.wait()
-        # What it still said is read, so that its pipe closes too.
+        # Drain stdout so that its pipe closes too.
         await self._output.read()
 
     async def kill(self) -> None:
-        """End it now, whatever it is doing."""
+        """Send SIGKILL and wait for the child to exit."""
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
         self._input.close()
@@ -429,15 +419,14 @@ class SystemChild:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
         return self._process.pid
 
 
 class SystemSpawn:
-    """Processes of this machine. Started fresh, never forked off a running interpreter."""
+    """Process launcher that starts fresh interpreters instead of forking this one."""
 
     async def child(self, module: str, arguments: Sequence[str]) -> SystemChild:
-        """Run `python -m module arguments...`, with this package first on its path; stderr is ours."""
+        """Run `python -m module` with this package first on its path and stderr inherited."""
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             "-m",
@@ -454,14 +443,14 @@ class SystemSpawn:
 
 
 def _widen(pipe: IO[bytes]) -> None:
-    """Let a pipe hold much, where the system can: a frame goes in one piece, for a fifth of the processor time."""
+    """Enlarge the pipe buffer if possible, so that large frames need fewer system calls."""
     if hasattr(fcntl, "F_SETPIPE_SZ"):
         with contextlib.suppress(OSError):
             fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, _PIPE_BUFFER_BYTES)
 
 
 def read_frame(descriptor: int) -> bytes | None:
-    """The next frame of a pipe, blocking; None at its end. The child's side of SystemChild."""
+    """Block for the next frame from the parent's `SystemChild`, or return None at EOF."""
     head = _read_exactly(descriptor, _FRAME_HEAD.size)
     if head is None:
         return None
@@ -469,7 +458,7 @@ def read_frame(descriptor: int) -> bytes | None:
 
 
 def write_frame(descriptor: int, frame: bytes) -> None:
-    """Write one frame to a pipe, blocking."""
+    """Write a frame to a pipe, blocking until it is complete."""
     rest = memoryview(_FRAME_HEAD.pack(len(frame)) + frame)
     while rest:
         rest = rest[os.write(descriptor, rest) :]
