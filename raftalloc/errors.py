@@ -103,7 +103,9 @@ class Compacted(RaftallocError):
     """
 
     def __init__(self, asked_index: int, lowest_index: int) -> None:
-        super().__init__(f"index {asked_index} is compacted; the lowest kept is {lowest_index}")
+        super().__init__(
+            f"index {asked_index} is compacted; the oldest available index is {lowest_index}"
+        )
         self.asked_index = asked_index
         self.lowest_index = lowest_index
 
@@ -124,7 +126,7 @@ class NotLeader(Unavailable):
     """
 
     def __init__(self, leader: str = "") -> None:
-        super().__init__(f"not the leader; the leader is {leader or 'not known'}")
+        super().__init__(f"not the leader; the leader is {leader or 'unknown'}")
         self.leader = leader
 
 

@@ -236,7 +236,7 @@ class SystemStream(asyncio.BufferedProtocol):
         self._owner.drained()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._owner.closed("closed by the other side" if exc is None else str(exc))
+        self._owner.closed("closed by peer" if exc is None else str(exc))
 
 
 class SystemNet:
@@ -389,7 +389,7 @@ class SystemChild:
             self._input.write(_FRAME_HEAD.pack(len(frame)) + frame)
             await self._input.drain()
         except (BrokenPipeError, ConnectionResetError) as error:
-            raise EOFError(f"process {self.pid} has gone") from error
+            raise EOFError(f"process {self.pid} exited") from error
 
     async def receive(self) -> bytes:
         """Return the next frame. Raises `EOFError` if the child exited."""
@@ -397,7 +397,7 @@ class SystemChild:
             head = await self._output.readexactly(_FRAME_HEAD.size)
             return await self._output.readexactly(_FRAME_HEAD.unpack(head)[0])
         except asyncio.IncompleteReadError as error:
-            raise EOFError(f"process {self.pid} has gone") from error
+            raise EOFError(f"process {self.pid} exited") from error
 
     async def stop(self) -> None:
         """Close the child's stdin and wait for it to exit, killing it after a timeout."""
