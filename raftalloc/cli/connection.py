@@ -1,7 +1,7 @@
-"""How a command reaches the group, and how its errors become exit codes.
+"""Command decorators that add the common options and map errors to exit codes.
 
-`connected` gives a command the three options that all of them have (--endpoint, --timeout, --json), as a Connection;
-`guarded` gives only --json, for commands about this machine. A parameter that is a dataclass stands for its fields.
+`cluster_command` adds --endpoint, --timeout and --json, and passes them as a `Connection`.
+`local_command` adds only --json. Both expand dataclass parameters (see `option_groups`).
 """
 
 from __future__ import annotations
@@ -64,14 +64,14 @@ AsJson = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """Which group is asked, for how long, and how the answer is printed."""
+    """The common options: cluster endpoints, timeout in seconds and output format."""
 
     endpoints: tuple[str, ...]
     timeout: float
     as_json: bool
 
     def ask(self, question: Callable[[Client], Awaitable[Answer]]) -> Answer:
-        """Open a client, ask, close it."""
+        """Run `operation` with a new client, close the client and return the result."""
 
         async def asking() -> Answer:
             async with open_client(self.endpoints, self.timeout) as client:
@@ -80,7 +80,7 @@ class Connection:
         return asyncio.run(asking())
 
     def show(self, message: Message, draw: Callable[[], None]) -> None:
-        """Print an answer: the message itself as JSON, or what `draw` draws."""
+        """Print `message` as JSON if --json was passed; otherwise call `print_text`."""
         if self.as_json:
             output.show_json(output.plain(message))
         else:
@@ -88,18 +88,18 @@ class Connection:
 
 
 def open_client(endpoints: Sequence[str], timeout: float) -> Client:
-    """A client of the group; it connects with its first call."""
+    """Create a client, which connects on its first call."""
     return Client(endpoints=list(endpoints), tls=tls_of_client(endpoints), timeout=timeout)
 
 
 async def group_now_ms(client: Client) -> int:
-    """What time it is: the group's clock, or this machine's where the group has been idle."""
+    """Return the later of the cluster clock and the local clock; an idle cluster's clock lags."""
     usage = await client.usage.utilization()
     return max(usage.at_ms, SystemClock().wall_ms())
 
 
 def known_endpoints(given: Sequence[str] | None) -> tuple[str, ...]:
-    """Those given; else those of the group that runs from ./local; else the usual three."""
+    """Return the explicit endpoints, else those of the cluster in ./local, else the defaults."""
     if given:
         words = [word.strip() for text in given for word in text.split(",")]
         return tuple(word for word in words if word)
@@ -108,7 +108,7 @@ def known_endpoints(given: Sequence[str] | None) -> tuple[str, ...]:
 
 
 def connected(command: Callable[Concatenate[Connection, Parameters], None]) -> Callable[..., None]:
-    """A command of the group: adds the common options, opens nothing yet, turns errors into exit codes."""
+    """Decorate a command whose first parameter is a `Connection`. No client is opened yet."""
     wanted = wanted_by(command)[1:]
 
     def run(
@@ -131,7 +131,7 @@ def connected(command: Callable[Concatenate[Connection, Parameters], None]) -> C
 
 
 def guarded(command: Callable[..., None]) -> Callable[..., None]:
-    """A command about this machine: it takes `as_json`, and its errors become exit codes."""
+    """Decorate a command that needs no connection and takes an `as_json` parameter."""
     wanted = [parameter for parameter in wanted_by(command) if parameter.name != "as_json"]
 
     def run(*, as_json: bool, **given: object) -> None:
@@ -143,9 +143,9 @@ def guarded(command: Callable[..., None]) -> Callable[..., None]:
 
 @contextmanager
 def answering(*, as_json: bool, command: Callable[..., None] | None = None) -> Iterator[None]:
-    """What goes wrong inside is said in words, and ends the command with its exit code.
+    """Print errors raised in the block and exit with the matching code.
 
-    command: whose options fields are named by.
+    If `command` is set, API field names are shown as its option names.
     """
     try:
         yield

@@ -1,28 +1,19 @@
-"""A group of replicas as processes of this machine: `raftalloc up`, the demonstration and tests/cluster stand on it.
+"""Run a cluster as local processes, for `raftalloc up`, the demo and the cluster tests.
 
-A group lives in a directory:
+A cluster's directory contains:
 
-    group.toml    its configuration, where none was given from elsewhere
-    run.json      which configuration it runs with, and the process of each replica
-    logs/n1.log   what each replica writes
-    data/n1/      its data, where group.toml is ours
-    certs/        its certificates, where group.toml is ours
+    group.toml    generated configuration, unless the user supplied one
+    run.json      configuration path and the process of each replica
+    logs/n1.log   output of each replica
+    data/n1/      replica data, with a generated configuration
+    certs/        certificates, with a generated configuration
 
-Starting, killing and looking are done here and by nobody else; the group is spoken to through the public API, as all
-that stands outside does.
+This module owns process management, and talks to replicas only through the public API.
 
-A replica as a process of this machine: started, found again by its pid, signalled, waited for.
-
-A pid alone does not name a process, since the system gives it out again; with the time the process was started it
-does. Both are kept, so that `raftalloc down` never signals a stranger.
-
-Reserve loopback ports for servers that start, or restart, later.
-
-A port is reserved by a socket that is bound but never listens. Linux then refuses the port to other reservations and
-never assigns it to an outgoing connection, while a server that sets SO_REUSEADDR can still listen on it.
-
-Reservations end with this process. The ports lie below the default ephemeral range, so that outgoing connections do not
-take those of a detached cluster either.
+`free_ports` reserves a port with a socket that is bound but never listens. Linux then refuses the
+port to other reservations and never assigns it to an outgoing connection, while a server that sets
+SO_REUSEADDR can still listen on it. Reservations end with this process. The ports lie below the
+default ephemeral range, so outgoing connections do not take those of a detached cluster either.
 """
 
 from __future__ import annotations
@@ -55,7 +46,7 @@ if TYPE_CHECKING:
 DEFAULT_DIRECTORY: Final = "local"
 FIRST_PORTS: Final = {"grpc": 7001, "raft": 7101, "http": 7201}
 START_SECONDS: Final = 60.0
-"""A replica may fold a long log first."""
+"""Startup timeout. A replica may have to replay a long log."""
 STOP_SECONDS: Final = 10.0
 _POLL_SECONDS: Final = 0.05
 _CALL_SECONDS: Final = 2.0
@@ -64,16 +55,15 @@ _STATUS: Final = "/raftalloc.api.v1.Admin/Status"
 
 
 class GroupError(RaftallocError):
-    """A replica did not start, or did not stay."""
+    """A local replica could not start or exited unexpectedly."""
 
 
 class LocalGroup:
-    """The replicas of one configuration. Asynchronous where it waits; `async with` stops and closes what it started."""
+    """The replica processes of one configuration. Leaving `async with` stops them."""
 
     def __init__(
         self, directory: Path, config: Config, processes: Mapping[str, Process] | None = None
     ) -> None:
-        """See `create` and `open`."""
         self.directory = directory
         self.config = config
         self._processes = dict(processes or {})
@@ -89,9 +79,9 @@ class LocalGroup:
         any_ports: bool = False,
         settings: Mapping[str, Mapping[str, int | str]] | None = None,
     ) -> Self:
-        """A new group with a configuration of its own, on 7001 and so on, or any free ports.
+        """Generate a configuration on the default ports, or on free ones if `any_ports` is set.
 
-        settings: section -> option -> value, as in cluster.toml.
+        `settings` maps cluster.toml section names to their options.
         """
         directory.mkdir(parents=True, exist_ok=True)
         path = directory / "group.toml"
@@ -103,12 +93,12 @@ class LocalGroup:
 
     @classmethod
     def configured(cls, directory: Path, path: Path) -> Self:
-        """A group as a configuration of the user's has it."""
+        """Load a cluster from an existing configuration file."""
         return cls(directory, load_config(path))
 
     @classmethod
     def find(cls, directory: Path) -> Self | None:
-        """The group that was started from this directory, or None."""
+        """Return the cluster that was started from `directory`, or None."""
         try:
             record = json.loads((directory / "run.json").read_text(encoding="utf-8"))
             config = record["config"]
@@ -126,69 +116,68 @@ class LocalGroup:
         return cls(directory, load_config(config), processes)
 
     async def __aenter__(self) -> Self:
-        """Nothing is started yet."""
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Stop what runs."""
         await self.stop()
 
     @property
     def replica_ids(self) -> list[str]:
-        """In the order of the configuration."""
+        """Replica IDs in configuration order."""
         return [replica.replica_id for replica in self.config.replicas]
 
     @property
     def endpoints(self) -> list[str]:
-        """The gRPC addresses, in the same order."""
+        """The gRPC addresses in configuration order."""
         return list(self.config.endpoints())
 
     def endpoint(self, replica_id: str) -> str:
-        """The gRPC address of one."""
+        """Return a replica's gRPC address."""
         return str(self.config.replica(replica_id).grpc)
 
     def alive(self, replica_id: str) -> bool:
-        """Whether its process runs."""
+        """Return whether the replica's process is running."""
         process = self._processes.get(replica_id)
         return process is not None and process.alive()
 
     def running(self) -> list[str]:
-        """Those whose processes run."""
+        """Return the IDs of the running replicas."""
         return [replica_id for replica_id in self.replica_ids if self.alive(replica_id)]
 
     def pid(self, replica_id: str) -> int:
-        """Of its process, running or not; 0 if there never was one."""
+        """Return the replica's last PID, even if it has exited, or 0 if it never started."""
         process = self._processes.get(replica_id)
         return process.pid if process else 0
 
     def log(self, replica_id: str) -> Path:
-        """What it writes."""
+        """Return the path of the replica's output file."""
         return self.directory / "logs" / f"{replica_id}.log"
 
     @property
     def tls(self) -> TlsFiles | None:
-        """What a client of this group uses."""
+        """Client TLS files for this cluster."""
         return self.config.tls_files("client")
 
     def program(self, replica_id: str) -> tuple[str, ...]:
-        """What the process of a replica runs: a module, and its arguments."""
+        """Return the Python module and arguments that start a replica."""
         return "raftalloc.server.start", "--config", self.config.path, "--replica", replica_id
 
     def certify(self) -> None:
-        """Make the certificates that are missing or end soon, where the key of the group's CA is here to do it."""
+        """Issue missing or expiring certificates if the CA key is available."""
         if self.config.tls.mode == "off":
             return
         now_s = SystemClock().wall_ms() // 1000
-        # Imported where it is wanted: what makes certificates takes longer to load than all else here.
+        # Deferred: the cryptography library is slow to import.
         from raftalloc.security.authority import Authority
 
         authority = Authority(self.config.tls.directory, self.config.cluster_id, now_s)
         authority.ensure(self.config.tls_addresses())
 
     def start(self, *replica_ids: str) -> list[str]:
-        """Start those named, or all; what runs already stays as it is. Answers what was started.
+        """Start the given replicas (default: all) unless running, and return the IDs started.
 
-        Raises GroupError, and starts nothing, if a port is in use.
+        Raises:
+            GroupError: A port is in use. No replica was started.
         """
         wanted = [name for name in replica_ids or self.replica_ids if not self.alive(name)]
         self._check_ports(wanted)
@@ -200,17 +189,17 @@ class LocalGroup:
         return wanted
 
     def signal(self, replica_id: str, number: signal.Signals) -> bool:
-        """Send a signal to one; False if it did not run."""
+        """Signal a replica. Return False if it was not running."""
         process = self._processes.get(replica_id)
         return process is not None and process.send(number)
 
     async def kill(self, replica_id: str) -> None:
-        """SIGKILL, and wait until it is gone."""
+        """Send SIGKILL and wait for the process to exit."""
         self.signal(replica_id, signal.SIGKILL)
         await self.wait_ended(replica_id)
 
     async def stop(self, seconds: float = STOP_SECONDS) -> list[str]:
-        """SIGTERM to all that run, SIGKILL to what is left after `seconds`. Answers the ones that had to be killed."""
+        """Send SIGTERM to all replicas, then SIGKILL after `seconds`. Return the IDs killed."""
         await self.close()
         running = self.running()
         for replica_id in running:
@@ -222,13 +211,13 @@ class LocalGroup:
         return left
 
     async def close(self) -> None:
-        """Let go of the connections; the replicas run on."""
+        """Close the connections, leaving the replicas running."""
         transports, self._transports = list(self._transports.values()), {}
         for transport in transports:
             await transport.close()
 
     def transport(self, replica_id: str) -> GrpcTransport:
-        """A connection to this replica itself, whoever leads."""
+        """Return a direct connection to the replica, with no leader routing."""
         if replica_id not in self._transports:
             self._transports[replica_id] = GrpcTransport(self.endpoint(replica_id), self.tls)
         return self._transports[replica_id]
@@ -236,7 +225,7 @@ class LocalGroup:
     async def status(
         self, replica_id: str, *, with_digest: bool = False, seconds: float = _CALL_SECONDS
     ) -> admin_pb2.StatusResponse:
-        """What one replica says of itself."""
+        """Fetch one replica's status."""
         request = admin_pb2.StatusRequest(with_digest=with_digest)
         answer, _ = await self.transport(replica_id).unary(
             _STATUS, request, admin_pb2.StatusResponse, timeout=seconds
@@ -246,7 +235,7 @@ class LocalGroup:
     async def statuses(
         self, *, with_digest: bool = False, seconds: float = _CALL_SECONDS
     ) -> dict[str, admin_pb2.StatusResponse | RaftallocError]:
-        """What all say, asked at the same time; of one that does not answer, why."""
+        """Query all replicas concurrently and return each status or error by replica ID."""
         asked = (
             self._try_status(name, with_digest=with_digest, seconds=seconds)
             for name in self.replica_ids
@@ -254,9 +243,11 @@ class LocalGroup:
         return dict(zip(self.replica_ids, await asyncio.gather(*asked), strict=True))
 
     async def wait_leader(self, *, seconds: float = START_SECONDS, other_than: str = "") -> str:
-        """Until a majority follows one leader and it says so itself; its replica id.
+        """Wait for a leader that a majority follows, and return its ID.
 
-        Raises GroupError if a replica ended meanwhile, Unavailable when the time is over.
+        Raises:
+            GroupError: A replica exited.
+            Unavailable: The timeout expired.
         """
         loop = asyncio.get_running_loop()
         give_up = loop.time() + seconds
@@ -269,7 +260,12 @@ class LocalGroup:
         raise Unavailable(f"no leader after {seconds:g} s; see {self.directory / 'logs'}")
 
     async def wait_answering(self, *replica_ids: str, seconds: float = START_SECONDS) -> None:
-        """Until those named, or all, answer. Raises GroupError if one ended."""
+        """Wait until the given replicas (default: all) respond.
+
+        Raises:
+            GroupError: A replica exited.
+            Unavailable: The timeout expired.
+        """
         waiting = set(replica_ids or self.replica_ids)
         loop = asyncio.get_running_loop()
         give_up = loop.time() + seconds
@@ -287,7 +283,7 @@ class LocalGroup:
                 await asyncio.sleep(_POLL_SECONDS)
 
     async def wait_ended(self, *replica_ids: str, seconds: float = STOP_SECONDS) -> list[str]:
-        """Until those named, or all, have ended; the ones that still run when the time is over."""
+        """Wait for the given replicas (default: all) to exit. Return those left at the timeout."""
         loop = asyncio.get_running_loop()
         give_up = loop.time() + seconds
         left = [name for name in replica_ids or self.replica_ids if self.alive(name)]
@@ -297,7 +293,7 @@ class LocalGroup:
         return left
 
     def last_lines(self, replica_id: str) -> str:
-        """The end of its log, for messages."""
+        """Return the last lines of the replica's output, for error messages."""
         try:
             lines = self.log(replica_id).read_text(encoding="utf-8", errors="replace").splitlines()
         except FileNotFoundError:
@@ -313,7 +309,7 @@ class LocalGroup:
             return error
 
     def _check_started(self, *replica_ids: str) -> None:
-        """Raise if a replica we started has ended by itself."""
+        """Raise `GroupError` if a started replica has exited, other than by SIGKILL."""
         for replica_id in replica_ids or self.replica_ids:
             process = self._processes.get(replica_id)
             if process is None or process.alive() or process.exit_code == -signal.SIGKILL:
@@ -325,7 +321,7 @@ class LocalGroup:
 
     @property
     def is_fresh(self) -> bool:
-        """Whether its configuration is ours, and it has never run: then it may have other ports as well."""
+        """Whether the configuration is generated and has never run, so its ports can change."""
         own = self.directory / "group.toml"
         return (
             Path(self.config.path).resolve() == own.resolve()
@@ -360,13 +356,13 @@ class LocalGroup:
 
 
 def members_of(answer: admin_pb2.StatusResponse) -> set[str]:
-    """The group as a replica knows it, by replica id."""
+    """Return the member IDs according to one replica."""
     named = {each.replica_id for each in answer.replicas}
     return named - {answer.replica_id} if answer.removed else named | {answer.replica_id}
 
 
 def leader_of(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) -> str:
-    """The leader that a majority of its members follows and that says so itself, or nothing."""
+    """Return the ID of a replica that claims leadership and has a majority, or an empty string."""
     answers = [status for status in statuses.values() if not isinstance(status, RaftallocError)]
     leaders = [status for status in answers if status.role == "leader"]
     for leader in leaders:
@@ -409,7 +405,7 @@ def _toml(
 
 
 _STARTED_FIELD: Final = 19
-"""Of /proc/<pid>/stat, counted after the name: clock ticks from boot to start (proc(5), field 22)."""
+"""Position of `starttime` in /proc/<pid>/stat, counted after the name (field 22 in proc(5))."""
 _STATE_FIELD: Final = 0
 _GONE: Final = ("Z", "X")
 _RESET: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -417,9 +413,11 @@ _RESET: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 @dataclass(slots=True)
 class Process:
-    """One process.
+    """A process identified by PID and start time, so that a reused PID is never signalled.
 
-    started_ticks: when, in clock ticks since boot. exit_code: once it has ended, where it was a child of ours.
+    Attributes:
+        started_ticks: Start time in clock ticks since boot.
+        exit_code: Set after exit, and only for a child of this process.
     """
 
     pid: int
@@ -428,9 +426,9 @@ class Process:
 
     @classmethod
     def spawn(cls, module: str, arguments: Sequence[str], log: Path) -> Process:
-        """Run `python -m module arguments...`, output appended to `log`, in a session of its own.
+        """Run `python -m module arguments...` in a new session, appending its output to `log`.
 
-        Its own session: Ctrl-C in a terminal reaches us alone, and we end the replicas in order.
+        The new session shields replicas from Ctrl-C, so the parent can stop them cleanly.
         """
         log.parent.mkdir(parents=True, exist_ok=True)
         appending = os.O_WRONLY | os.O_CREAT | os.O_APPEND
@@ -449,17 +447,18 @@ class Process:
         try:
             pid = start(setsid=True)
         except NotImplementedError:
-            # A Python that was built for old C libraries, as conda's is. Ctrl-C reaches no other group either.
+            # Python builds for old C libraries (such as conda's) lack `setsid`. A new process group
+            # also shields the child from Ctrl-C.
             pid = start(setpgroup=0)
         return cls(pid, _started_ticks(pid))
 
     def alive(self) -> bool:
-        """Whether it still runs. Reaps it where it was ours."""
+        """Return whether the process is running, reaping it if it is an exited child."""
         if self.exit_code is not None:
             return False
         try:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
-        except ChildProcessError:  # started by another command
+        except ChildProcessError:  # Started by another CLI invocation.
             return self.started_ticks != 0 and _started_ticks(self.pid) == self.started_ticks
         if pid == 0:
             return True
@@ -467,7 +466,7 @@ class Process:
         return False
 
     def send(self, number: signal.Signals) -> bool:
-        """Signal it; False if it had already ended."""
+        """Send a signal. Return False if the process has already exited."""
         if not self.alive():
             return False
         try:
@@ -478,12 +477,12 @@ class Process:
 
 
 def _started_ticks(pid: int) -> int:
-    """0 where there is no such process, or only what is left of one."""
+    """Return the start time in clock ticks, or 0 for a missing or zombie process."""
     try:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return 0
-    # The name stands in parentheses and may itself hold spaces and parentheses.
+    # The name is in parentheses and may itself contain spaces and parentheses.
     fields = text.rpartition(")")[2].split()
     return 0 if fields[_STATE_FIELD] in _GONE else int(fields[_STARTED_FIELD])
 

@@ -1,4 +1,4 @@
-"""The `raftalloc` command: what all commands have in common, and where it begins."""
+"""Entry point and global options of the `raftalloc` command."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ def options(
         typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version."),
     ] = False,
 ) -> None:
-    """Atomic, fenced, replayable allocation of unlike resources, on Raft."""
+    """Declare the global options."""
 
 
 def main() -> None:
-    """What the `raftalloc` script runs."""
+    """Run the `raftalloc` console script."""
     app()
 
 

@@ -1,7 +1,7 @@
-"""Commands that share options: a parameter that is a dataclass stands for its fields.
+"""Reusable option groups: a dataclass parameter expands into one option per field.
 
-Typer reads the signature of a function. `disguised` gives one function the parameters of another, with dataclasses
-taken apart and options added; `gathered` puts together again what Typer then gives.
+Typer builds a command from a function signature. `with_flat_signature` gives a wrapper the expanded
+signature, and `group_arguments` rebuilds the dataclasses from the parsed values.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ _KEYWORD: Final = inspect.Parameter.KEYWORD_ONLY
 
 
 def wanted_by(command: Callable[..., object]) -> list[inspect.Parameter]:
-    """The parameters of a command, their annotations resolved."""
+    """Return a command's parameters with their annotations resolved."""
     hints = get_type_hints(command, include_extras=True)
     parameters = inspect.signature(command).parameters.values()
     return [each.replace(annotation=hints.get(each.name, each.annotation)) for each in parameters]
 
 
 def gathered(wanted: Sequence[inspect.Parameter], given: Mapping[str, object]) -> dict[str, object]:
-    """What Typer gives by option -> what the command takes by parameter."""
+    """Convert Typer's flat values into the command's arguments, constructing each dataclass."""
     left = dict(given)
     together: dict[str, object] = {}
     for parameter in wanted:
@@ -47,9 +47,9 @@ def disguised(
     wanted: Sequence[inspect.Parameter],
     options: Sequence[tuple[str, object, object]],
 ) -> Callable[..., None]:
-    """Let Typer take `run` for a function with the parameters of the command, and the options behind them.
+    """Give `run` the command's name, docstring and expanded parameters.
 
-    options: (name, annotation, default).
+    `options` lists extra parameters to append, as `(name, annotation, default)`.
     """
     parameters: list[inspect.Parameter] = []
     for parameter in wanted:
@@ -58,7 +58,8 @@ def disguised(
     for name, annotation, default in options:
         parameters.append(inspect.Parameter(name, _KEYWORD, default=default, annotation=annotation))
     parameters = [parameter.replace(kind=_KEYWORD) for parameter in parameters]
-    run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # read by inspect
+    # Read by `inspect`.
+    run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     run.__name__, run.__doc__, run.__module__ = (
         command.__name__,
@@ -69,9 +70,10 @@ def disguised(
 
 
 def as_typed(field: str, command: Callable[..., None]) -> str:
-    """What the API calls a field, as the option of a command that says it, if one does.
+    """Return the command's option for an API field, or the field itself if there is none.
 
-    `start_ms` -> `--start`, `constraints[0]` -> `--constraint`, `allowance.nominal.cpu` -> `--nominal cpu`.
+    For example, `start_ms` becomes `--start`, `constraints[0]` becomes `--constraint`, and
+    `allowance.nominal.cpu` becomes `--nominal cpu`.
     """
     parts = re.sub(r"\[\d+\]", "", field).removeprefix("nodes.").removeprefix("allowance.")
     word, _, rest = parts.partition(".")
@@ -84,24 +86,25 @@ def as_typed(field: str, command: Callable[..., None]) -> str:
 
 
 def _option_of(parameter: inspect.Parameter | None) -> str:
-    """`--grace`; empty for an argument."""
+    """Return a parameter's long flag, or an empty string for a positional argument."""
     known = getattr(parameter.annotation, "__metadata__", ()) if parameter else ()
     for option in known:
         if parameter and isinstance(option, OptionInfo):
-            flags = (option.default, *(option.param_decls or ()))  # in Annotated the first is there
+            # Inside `Annotated`, Typer stores the first flag in `default`.
+            flags = (option.default, *(option.param_decls or ()))
             named = [flag for flag in map(str, flags) if flag.startswith("--")]
             return named[0].partition("/")[0] if named else f"--{parameter.name.replace('_', '-')}"
     return ""
 
 
 def _record_of(parameter: inspect.Parameter) -> Callable[..., object] | None:
-    """The dataclass that a parameter is, or None."""
+    """Return the parameter's type if it is a dataclass, otherwise None."""
     annotation = parameter.annotation
     return annotation if isinstance(annotation, type) and is_dataclass(annotation) else None
 
 
 def _fields_of(record: Callable[..., object]) -> list[inspect.Parameter]:
-    """The fields of a dataclass, as the parameters of its constructor."""
+    """Return a dataclass's constructor parameters with their annotations resolved."""
     hints = get_type_hints(record, include_extras=True)
     parameters = inspect.signature(record).parameters.values()
     return [each.replace(annotation=hints[each.name]) for each in parameters]

@@ -1,7 +1,8 @@
-"""What the commands print: tables for people, JSON for scripts, exit codes for both.
+"""Text, table and JSON output, and exit codes.
 
-JSON keeps the fields of the API's messages: times in ms, amounts in canonical units (docs/api.md), enum values without
-their prefix. Tables show whole units. Errors go to stderr, but to stdout as `{"error": ...}` where JSON was asked for.
+JSON mirrors the API messages: times in milliseconds, amounts in canonical units (docs/api.md), and
+enum values without their prefix. Tables use display units, such as cores. Errors go to stderr, or
+with --json to stdout as `{"error": ...}`.
 """
 
 from __future__ import annotations
@@ -39,12 +40,12 @@ if TYPE_CHECKING:
     Plain = str | int | float | bool | None | Sequence["Plain"] | Mapping[str, "Plain"]
 
 PIPE_WIDTH: Final = 200
-"""Columns of a table that goes into a file or pipe: nothing is cut at the 80 that Rich takes there."""
+"""Console width for files and pipes, where Rich would otherwise wrap at 80 columns."""
 _MS_PER_UNIT: Final = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000))
 
 
 class Exit(IntEnum):
-    """Exit codes. They are part of the surface: `raftalloc --help` and docs/cli.md list them."""
+    """Exit codes. These are public API and are listed in `raftalloc --help`."""
 
     OK = 0
     NO = 1
@@ -93,19 +94,19 @@ _REMEDY_OF: Final[tuple[tuple[type[RaftallocError], str], ...]] = (
 
 
 def exit_of(error: RaftallocError) -> Exit:
-    """The exit code of an error. Whatever is not in the table is a fault of this machine."""
+    """Return the exit code for an error. Unlisted types count as local errors."""
     return next((code for kind, code in _EXIT_OF if isinstance(error, kind)), Exit.LOCAL)
 
 
 def remedy_of(error: RaftallocError) -> str:
-    """What would help, or nothing."""
+    """Return the suggested remedy for an error, or an empty string."""
     if isinstance(error, Rejected | InvalidRequest) and error.remedy:
         return error.remedy
     return next((words for kind, words in _REMEDY_OF if isinstance(error, kind)), "")
 
 
 def error_record(error: RaftallocError) -> dict[str, Plain]:
-    """An error as JSON has it."""
+    """Convert an error to its JSON form."""
     record: dict[str, Plain] = {
         "code": error.code if isinstance(error, Rejected) else type(error).__name__,
         "field": error.field if isinstance(error, Rejected | InvalidRequest) else "",
@@ -119,24 +120,24 @@ def error_record(error: RaftallocError) -> dict[str, Plain]:
 
 
 def console(*, error: bool = False) -> Console:
-    """A console on what stdout or stderr are now; wide where it is no terminal."""
+    """Create a console on the current stdout, or on stderr if `error` is set."""
     stream = sys.stderr if error else sys.stdout
     width = None if stream.isatty() else PIPE_WIDTH
     return Console(file=stream, width=width, highlight=False)
 
 
 def printable(text: str) -> str:
-    """Without what would move a terminal's cursor or turn its text around: names of others may hold such things."""
+    """Replace control and bidirectional characters, which untrusted names could contain."""
     return "".join(c if c.isprintable() or c == "\n" else "?" for c in text)
 
 
 def counted(count: int, noun: str) -> str:
-    """`1 node`, `2 nodes`."""
+    """Format a count with its noun: `1 node`, `2 nodes`."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def say(words: str, *, note: str = "", error: bool = False) -> None:
-    """One line for people, and a note in small print. Names may hold what Rich takes for markup: it is not."""
+    """Print a line with an optional dimmed note, escaping any Rich markup."""
     small = f"({note})" if words and note else note
     dimmed = f"[dim]{escape(printable(small))}[/]" if note else ""
     line = " ".join(part for part in (escape(printable(words)), dimmed) if part)
@@ -144,7 +145,10 @@ def say(words: str, *, note: str = "", error: bool = False) -> None:
 
 
 def show_error(error: RaftallocError, *, as_json: bool, named: Callable[[str], str] = str) -> None:
-    """Say what went wrong, with field and remedy. named: what people know a field as; JSON has it as the API does."""
+    """Print an error with its field and remedy.
+
+    `field_label` maps an API field name to its display name. JSON keeps the API name.
+    """
     record = error_record(error)
     if as_json:
         show_json({"error": record})
@@ -159,13 +163,16 @@ def show_error(error: RaftallocError, *, as_json: bool, named: Callable[[str], s
 
 
 def show_json(value: Plain, *, line: bool = False) -> None:
-    """Print JSON on stdout; `line`: on one line, for streams."""
+    """Print JSON on stdout. Set `line` for single-line output in streams."""
     sys.stdout.write(json.dumps(value, indent=None if line else 2) + "\n")
     sys.stdout.flush()
 
 
 def plain(message: Message) -> dict[str, Plain]:
-    """A message as JSON has it: every field, int64 as numbers (protobuf's own mapping makes them strings)."""
+    """Convert a message to a JSON object that includes every field.
+
+    Unlike protobuf's own JSON mapping, this keeps int64 values as numbers.
+    """
     fields = cast("list[FieldDescriptor]", list(message.DESCRIPTOR.fields))
     return {field.name: _plain_field(message, field) for field in fields}
 
@@ -183,20 +190,20 @@ def _plain_field(message: Message, field: FieldDescriptor) -> Plain:
 
 def _plain_value(value: Plain | Message, field: FieldDescriptor) -> Plain:
     if field.message_type is not None:
-        return plain(value)  # type: ignore[arg-type]  # protobuf's descriptors do not narrow what getattr answers
+        return plain(value)  # type: ignore[arg-type]  # Descriptors do not narrow `value`.
     if field.enum_type is not None:
-        return enum_name(field.enum_type.values_by_number[value].name)  # type: ignore[index]  # as above
-    return value  # type: ignore[return-value]  # as above
+        return enum_name(field.enum_type.values_by_number[value].name)  # type: ignore[index]
+    return value  # type: ignore[return-value]
 
 
 def enum_name(name: str) -> str:
-    """`STATE_LIVE` -> `LIVE`, `VERDICT_FITS_NOW` -> `FITS_NOW`; an unset enum is empty."""
+    """Strip an enum prefix: `STATE_LIVE` becomes `LIVE`. An unspecified value becomes empty."""
     short = name.partition("_")[2]
     return "" if short == "UNSPECIFIED" else short
 
 
 def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
-    """A table; a column whose name ends with `#` is of numbers, on the right."""
+    """Build a table. A trailing `#` in a column name marks it as numeric and right-aligned."""
     made = Table(
         title=title,
         title_justify="left",
@@ -219,17 +226,17 @@ def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> 
 
 
 def shares(thousandths: Mapping[str, int]) -> str:
-    """`cpu=62.5 % memory=10 %`."""
+    """Format thousandths as percentages: `cpu=62.5 % memory=10 %`."""
     return " ".join(f"{kind}={share / 10:g} %" for kind, share in sorted(thousandths.items()))
 
 
 def amounts(resources: Mapping[str, int]) -> str:
-    """Canonical units as they are typed: `cpu=4 memory=8`."""
+    """Format canonical amounts in command-line syntax: `cpu=4 memory=8`."""
     return " ".join(f"{kind}={text_of(kind, resources[kind])}" for kind in sorted(resources))
 
 
 def moment(at_ms: int) -> str:
-    """A time of the group's clock in UTC; a dash for none."""
+    """Format Unix milliseconds as a UTC timestamp, or a dash for 0."""
     if not at_ms:
         return "-"
     return (
@@ -239,7 +246,7 @@ def moment(at_ms: int) -> str:
 
 
 def span(length_ms: int) -> str:
-    """A length of time in its two largest units: `1h 5m`, `2.5s`, `350ms`; a dash for none."""
+    """Format a duration in at most two units (`1h 5m`, `2.5s`, `350ms`), or a dash for 0."""
     if not length_ms:
         return "-"
     if length_ms < 0:

@@ -1,7 +1,7 @@
-"""Long work: a bar that shows how far it is, and Ctrl-C that ends it in good order.
+"""Progress reporting and graceful interruption for long-running commands.
 
-The bar is drawn on stderr, where that is a terminal; elsewhere, as in a log, a line says now and then how far it is.
-The first Ctrl-C asks the work to stop, the second stops it.
+Progress goes to stderr: a bar on a terminal, otherwise an occasional line. The first Ctrl-C
+requests a stop; the second raises `KeyboardInterrupt`.
 """
 
 from __future__ import annotations
@@ -20,11 +20,14 @@ if TYPE_CHECKING:
 
 _SHOW_EVERY_S: Final = 0.1
 _TELL_EVERY_S: Final = 30.0
-"""Between lines where there is no terminal; what takes less says nothing."""
+"""Interval between progress lines without a terminal. Shorter jobs print none."""
 
 
 class Patience:
-    """Used as a context manager around the work, in the main thread. `stopped`: Ctrl-C was pressed."""
+    """Context manager that shows progress and handles SIGINT. Use it in the main thread.
+
+    The first Ctrl-C sets `stopped` and calls `on_stop`.
+    """
 
     def __init__(self) -> None:
         self.stopped = False
@@ -54,7 +57,7 @@ class Patience:
         signal.signal(signal.SIGINT, self._before)
 
     def show(self, what: str, done: int, total: int, note: str = "") -> None:
-        """How far it is. May be called as often as one likes."""
+        """Report progress. Output is rate-limited, so frequent calls are cheap."""
         now = perf_counter()
         if now - self._shown_at < (_SHOW_EVERY_S if self._is_drawn else _TELL_EVERY_S):
             return

@@ -1,7 +1,7 @@
-"""Every command by name, and where it is: a module is loaded when its command is given, so that none pays for others.
+"""Command registry. A command's module is imported only when it runs, to keep startup fast.
 
-`raftalloc --help` and completion list the commands by what is said here: the first line of each command's own help
-(tests/cli/test_main.py compares them).
+`raftalloc --help` and shell completion use the summaries here. Each must equal the first line of
+the command's own help; tests/cli/test_help.py checks this.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Home(NamedTuple):
-    """Where a command is: a module of this package, and what it is called there."""
+    """A command's module in `commands`, its attribute name there, and its help summary."""
 
     module: str
     name: str
@@ -118,13 +118,13 @@ _HOMES: Final = {name: home for panel in PANELS.values() for name, home in panel
 
 
 class Commands(TyperGroup):
-    """Lists the commands without loading them; the one that is given is loaded.
+    """Root command group that imports a command only when it is invoked.
 
-    Commands and contexts are Click's, and which Click is Typer's affair: so they have no types here.
+    Commands and contexts are typed as `Any` because the Click version is internal to Typer.
     """
 
     def __init__(self, **given: Any) -> None:
-        """Of each command its name and what is said of it: enough for --help, completion and what was perhaps meant."""
+        """Register placeholders, which suffice for --help, completion and spelling hints."""
         listed = {
             name: TyperCommand(name, help=home.says, rich_help_panel=panel)
             for panel, homes in PANELS.items()
@@ -133,25 +133,25 @@ class Commands(TyperGroup):
         super().__init__(**{**given, "commands": listed})
 
     def resolve_command(self, context: Any, args: list[str]) -> Any:
-        """The command itself, and what is left of the arguments."""
+        """Resolve a name, replacing its placeholder with the real command."""
         name, found, rest = super().resolve_command(context, args)
         return name, load(name) if name and found else found, rest
 
     def parse_args(self, context: Any, args: list[str]) -> Any:
-        """Remember how errors are to be said."""
+        """Parse the arguments, noting first whether errors should be printed as JSON."""
         context.obj = "--json" in args
         with complaining(as_json=context.obj):
             return super().parse_args(context, args)
 
     def invoke(self, context: Any) -> Any:
-        """Run what was given."""
+        """Run the command and report usage errors."""
         with complaining(as_json=context.obj):
             return super().invoke(context)
 
 
 @contextmanager
 def complaining(*, as_json: bool) -> Iterator[None]:
-    """What is wrong with the words of a command is said in plain ones, and as JSON where that was asked for."""
+    """Tidy usage errors, and print them and aborted prompts as JSON if `as_json` is set."""
     try:
         yield
     except typer.Abort:
@@ -173,14 +173,15 @@ def complaining(*, as_json: bool) -> Iterator[None]:
 
 
 def plainly(error: Exception) -> None:
-    """Take from a complaint about the command line what only says which library found it."""
+    """Remove the validation library's prefix from a usage error, in place."""
     message = getattr(error, "message", None)
     if isinstance(message, str):
-        error.message = message.removeprefix("Value error, ")  # type: ignore[attr-defined]  # as it was found
+        # Checked above.
+        error.message = message.removeprefix("Value error, ")  # type: ignore[attr-defined]
 
 
 def load(name: str) -> Any:
-    """A command, from its module."""
+    """Import and return a command."""
     home = _HOMES[name]
     found = getattr(import_module(f"{__package__}.commands.{home.module}"), home.name)
     holder = typer.Typer()
@@ -192,5 +193,5 @@ def load(name: str) -> Any:
 
 
 def load_all() -> dict[str, Any]:
-    """All of them, by name."""
+    """Import every command and return them by name."""
     return {name: load(name) for name in _HOMES}

@@ -1,7 +1,4 @@
-"""The options that describe a request: `submit` makes it, `explain` asks what would become of it.
-
-`--term`: what a request asks of its place, one word each: `spread:zone:app=web` -> the message.
-"""
+"""Request options shared by `submit`, `explain` and `what-if`, and the `--term` parser."""
 
 from __future__ import annotations
 
@@ -24,21 +21,21 @@ ON_PREEMPT_UNSPECIFIED = allocator_pb2.AllocateRequest.ON_PREEMPT_UNSPECIFIED
 
 
 class OnPreempt(StrEnum):
-    """What becomes of an allocation that is preempted."""
+    """Handling of a preempted allocation."""
 
     END = "end"
     REQUEUE = "requeue"
 
     @property
     def message(self) -> allocator_pb2.AllocateRequest.OnPreempt.ValueType:
-        """As the API has it; left out where it is what it is anyway."""
+        """The protobuf enum value, left unspecified for the default (`end`)."""
         requeue = allocator_pb2.AllocateRequest.ON_PREEMPT_REQUEUE
         return requeue if self is OnPreempt.REQUEUE else ON_PREEMPT_UNSPECIFIED
 
 
 @dataclass(frozen=True, slots=True)
 class RequestOptions:
-    """As typed."""
+    """Option group that describes an allocation request."""
 
     agent: Annotated[
         str, typer.Option("--agent", "-a", help="Who asks.", rich_help_panel=_PANEL)
@@ -142,7 +139,7 @@ class RequestOptions:
 
 
 def request_of(resources: list[str], options: RequestOptions) -> allocator_pb2.AllocateRequest:
-    """What was typed -> what is asked. Raises InvalidRequest."""
+    """Build an allocation request. Raise `InvalidRequest` if a value is invalid."""
     if options.gang and options.count == 1:
         raise InvalidRequest("gang", "is for several members", "give --count too")
     return allocator_pb2.AllocateRequest(
@@ -174,7 +171,7 @@ _WRITE: Final = (
 
 
 def terms_of(pool: str, words: Sequence[str]) -> types_pb2.Terms | None:
-    """Nothing typed: None. Raises InvalidRequest."""
+    """Parse `--pool` and `--term` into a placement spec, or None if neither was passed."""
     if not pool and not words:
         return None
     terms = types_pb2.Terms(pool=pool)

@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM for a command that has processes to end in good order, in place of interrupting whatever runs."""
+"""Graceful SIGINT and SIGTERM handling for commands that must stop child processes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 @contextmanager
 def ending() -> Iterator[asyncio.Event]:
-    """An event that these signals set."""
+    """Yield an event that is set on SIGINT or SIGTERM."""
     ended = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in SIGNALS:
@@ -30,7 +30,7 @@ def ending() -> Iterator[asyncio.Event]:
 
 
 async def until_ended(course: Coroutine[Any, Any, T]) -> T | None:
-    """What the course answers; None where a signal came first, which cancels it and waits for it."""
+    """Return the coroutine's result. On a signal, cancel it, await its cleanup and return None."""
     with ending() as ended:
         playing = asyncio.create_task(course)
         stopping = asyncio.create_task(ended.wait())

@@ -1,10 +1,7 @@
-"""`raftalloc replay`: a recorded workload, through the machine itself or against a running group.
+"""`raftalloc replay`: run a workload trace in a local simulation or against a cluster.
 
-The report of a replay for people: a few tables, and the course of each kind as a line of blocks.
-
-`raftalloc replay --table`: one trace under every policy, order and backfill, and with preemption, as a table.
-
-`raftalloc replay --protocol fgd`: our policies beside the published ones.
+A normal run prints one report. `--table` compares scheduling settings on the same trace, and
+`--protocol fgd` compares placement policies with published GPU packing results.
 """
 
 from __future__ import annotations
@@ -58,20 +55,20 @@ if TYPE_CHECKING:
     from raftalloc.replay.traces.workload import Workload
 
 CALL_SECONDS_MIN: Final = 60.0
-"""A replay goes on through elections and restarts: a call is given up after a minute, no sooner."""
+"""Minimum call timeout, long enough to ride out elections and restarts."""
 
 LEFT_SHOWN: Final = 10
-"""Nodes that stayed, and are named on stderr."""
+"""Maximum number of leftover nodes listed on stderr."""
 
 
 class Protocol(StrEnum):
-    """A published way to measure packing."""
+    """A published packing benchmark."""
 
     FGD = "fgd"
 
 
 class VictimsFate(StrEnum):
-    """What becomes of a task that is preempted."""
+    """Handling of a preempted task."""
 
     ASK = "ask"
     REQUEUE = "requeue"
@@ -80,7 +77,7 @@ class VictimsFate(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ReplayOptions:
-    """How a trace is replayed."""
+    """Option group for `raftalloc replay`."""
 
     nodes: Annotated[
         str,
@@ -160,9 +157,9 @@ def replay(
     trace: Annotated[str, typer.Argument(metavar="TRACE.csv", help="Its form: docs/traces.md.")],
     options: ReplayOptions,
 ) -> None:
-    """Replay a recorded workload, and report waits, refusals and utilisation (docs/traces.md).
+    """Replay a workload trace and report wait times, rejections and utilization.
 
-    Ctrl-C ends it early and reports what was done until then; a second one ends it at once.
+    Press Ctrl-C once to stop and print a partial report, or twice to exit immediately.
     """
     _check(options)
     fleet = sampling.every(read_fleet(options.nodes), options.nodes_every)
@@ -204,7 +201,7 @@ def replay(
 
 
 def _check(options: ReplayOptions) -> None:
-    """Options that go together. Raises InvalidRequest."""
+    """Raise `InvalidRequest` for invalid option combinations."""
     if options.embedded and (options.speed is not None or options.keep):
         name = "keep" if options.keep else "speed"
         raise InvalidRequest(name, "has no meaning with --embedded", "leave one of them out")
@@ -230,7 +227,7 @@ def _check(options: ReplayOptions) -> None:
 
 
 def _tasks(trace: str, options: ReplayOptions, fleet: list[NodeSpec]) -> list[Task]:
-    """Those of the trace that are to be replayed, when they are to be."""
+    """Read the trace, then apply sampling and load scaling."""
     tasks = list(read_trace(trace, limit=options.limit))
     if options.every > 1:
         tasks = sampling.every(sampling.in_time(tasks), options.every)
@@ -238,7 +235,7 @@ def _tasks(trace: str, options: ReplayOptions, fleet: list[NodeSpec]) -> list[Ta
 
 
 def _queue(options: ReplayOptions) -> SetQueue:
-    """How the queue is to be served; what is left out stays."""
+    """Build the queue settings, leaving omitted options unchanged."""
     return SetQueue(
         order=int(options.order.message) if options.order else LEAVE,
         backfill=int(options.backfill.message) if options.backfill else LEAVE,
@@ -249,7 +246,7 @@ def _queue(options: ReplayOptions) -> SetQueue:
 def _sample(
     trace: str, options: ReplayOptions, tasks: list[Task], fleet: list[NodeSpec]
 ) -> dict[str, Any]:
-    """What of the trace is replayed, on what."""
+    """Describe the sampled trace and fleet for the report."""
     return {
         "trace": Path(trace).name,
         "trace_rows": len(tasks),
@@ -264,7 +261,7 @@ def _sample(
 def _embedded(
     fleet: list[NodeSpec], workload: Workload, options: ReplayOptions, patience: Patience
 ) -> dict[str, Any]:
-    # Imported where it is wanted: with numpy and the core it takes longer than all other commands together.
+    # Deferred: numpy and the core are slow to import.
     from raftalloc.replay.offline.runner import EmbeddedReplay
 
     fate = (options.on_preempt or VictimsFate.ASK).value
@@ -291,7 +288,7 @@ def _against_group(
     options: ReplayOptions,
     patience: Patience,
 ) -> tuple[dict[str, Any], RaftallocError | None]:
-    """The report of what was done, and what ended it, if something did."""
+    """Replay against a cluster. Return the report and the error that stopped it, if any."""
 
     async def replaying() -> tuple[dict[str, Any], RaftallocError | None]:
         stop = asyncio.Event()
@@ -307,7 +304,7 @@ def _against_group(
                 finished = await run.run(patience.show, stop)
             except RaftallocError as error:
                 if isinstance(error, InvalidRequest) and not run.began:
-                    raise  # there is nothing to report
+                    raise  # Nothing has run, so there is no report.
                 failure = error
             facts = run.facts(policy=str(options.policy), finished=finished)
             return report_of(run.audit.tally, facts), failure
@@ -316,7 +313,7 @@ def _against_group(
 
 
 def _show(connection: Connection, report: dict[str, Any], failure: RaftallocError | None) -> None:
-    """Print the report, and exit with what it comes to."""
+    """Print the report and exit with a non-zero code if the replay failed."""
     if failure is not None:
         report["error"] = output.error_record(failure)
     if connection.as_json:
@@ -335,7 +332,7 @@ def _show(connection: Connection, report: dict[str, Any], failure: RaftallocErro
 
 
 def _show_left(commands: dict[str, str], failure: RaftallocError | None) -> None:
-    """Say on stderr which nodes of the replay are still in the group, and how to remove them."""
+    """Print, on stderr, the commands that remove the replay's leftover nodes."""
     if not commands:
         return
     nodes = output.counted(len(commands), "node")
@@ -352,7 +349,7 @@ _COLUMNS: Final = 48
 
 
 def draw_report(report: Mapping[str, Any]) -> None:
-    """Print it on stdout."""
+    """Print the summary, wait time and utilization tables."""
     console = output.console()
     console.print(output.table("replay", ("", ""), _figures(report)), "")
     waits = [
@@ -398,7 +395,7 @@ def _figures(report: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def by_kind(minutes: Mapping[str, float]) -> str:
-    """Units x minutes of each kind."""
+    """Format unit-minutes per resource kind."""
     return ", ".join(f"{kind} {spent:,.0f}" for kind, spent in minutes.items())
 
 
@@ -411,7 +408,7 @@ def _seconds(seconds: float) -> str:
 
 
 def drawn_line(shares: Sequence[float]) -> str:
-    """At most _COLUMNS blocks, each the mean of the steps it stands for; a full one is the highest of them."""
+    """Draw a series as a sparkline. Each character is a bucket mean, scaled to the largest."""
     if not shares:
         return ""
     width = min(_COLUMNS, len(shares))
@@ -430,7 +427,10 @@ def run_table(
     gangs: bool,
     sample: Mapping[str, Any],
 ) -> None:
-    """Run the base and what differs from it in one thing, and print a row for each. Ctrl-C: of those that are done."""
+    """Simulate the baseline and each single-setting variant, and print one row per run.
+
+    After Ctrl-C, only completed runs are printed.
+    """
     from raftalloc.replay.offline.comparison import row_of, variants
     from raftalloc.replay.offline.runner import EmbeddedReplay
     from raftalloc.replay.report import report_of
@@ -462,7 +462,7 @@ def run_table(
 
 
 def base_of(policy: int, queue: SetQueue) -> Variant:
-    """What the first row of the table is; what is not given is as in a new group."""
+    """Build the baseline variant, using a new cluster's defaults for omitted settings."""
     from raftalloc.core.model.commands import LEAVE
     from raftalloc.replay.offline.comparison import Variant
 
@@ -522,7 +522,7 @@ POLICIES = (FIRST_FIT, BEST_FIT, BALANCED, FGD, LEAST_WASTE)
 def run_protocol(
     connection: Connection, fleet: list[NodeSpec], tasks: Sequence[Task], *, seeds: int
 ) -> None:
-    """Run each policy with seeds 1..n, and print the table."""
+    """Run the FGD benchmark for each policy with seeds 1 to `seeds`, and print the results."""
     from raftalloc.replay.offline.fgd_benchmark import PUBLISHED, packing, row_of
 
     rows: list[dict[str, Any]] = []

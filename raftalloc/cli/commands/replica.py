@@ -1,4 +1,4 @@
-"""`raftalloc replica`: the members of the group."""
+"""`raftalloc replica`: Raft membership changes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Wait = Annotated[
 @app.command("list")
 @connected
 def list_(connection: Connection) -> None:
-    """Who is in the group, who votes, and how far each is."""
+    """List replicas with their roles and replication progress."""
     answer = connection.ask(lambda client: client.admin.list_replicas())
     connection.show(answer, lambda: _table(answer))
 
@@ -41,7 +41,10 @@ def add(
     http: Annotated[str, typer.Option("--http", help="Its HTTP address, host:port.")],
     wait: Wait = 60.0,
 ) -> None:
-    """Take a replica into the group. It learns first, and votes once it has caught up."""
+    """Add a replica to the cluster.
+
+    It joins as a learner and becomes a voter once it has caught up.
+    """
     request = admin_pb2.AddReplicaRequest(
         replica_id=replica_id, raft_address=raft, address=grpc, http_address=http
     )
@@ -52,7 +55,10 @@ def add(
 @app.command("remove")
 @connected
 def remove(connection: Connection, replica_id: Id) -> None:
-    """Let a replica go; stop it afterwards. A leader that goes hands over."""
+    """Remove a replica from the cluster.
+
+    Stop its process afterwards. A removed leader transfers leadership.
+    """
     request = admin_pb2.RemoveReplicaRequest(replica_id=replica_id)
     answer = connection.ask(lambda client: client.admin.remove_replica(request))
     words = f"{replica_id} is no member any more: stop it"
@@ -62,14 +68,18 @@ def remove(connection: Connection, replica_id: Id) -> None:
 @app.command("replace")
 @connected
 def replace(connection: Connection, replica_id: Id, wait: Wait = 60.0) -> None:
-    """Give a replica's seat to the empty data directory that it comes back with. The leader has not lost its own."""
+    """Let a follower that lost its data rejoin.
+
+    Start the follower with an empty data directory. It becomes a voter again once it has caught up.
+    The leader cannot be replaced.
+    """
     request = admin_pb2.ReplaceReplicaRequest(replica_id=replica_id)
     answer = connection.ask(lambda client: client.admin.replace_replica(request))
     _learned(connection, replica_id, answer.index, wait)
 
 
 def _learned(connection: Connection, replica_id: str, index: int, wait: float) -> None:
-    """Wait until it votes, saying how far it is."""
+    """Wait up to `wait` seconds for a learner to become a voter, then print its progress."""
 
     async def watch(client: Client) -> admin_pb2.ListReplicasResponse:
         left = wait

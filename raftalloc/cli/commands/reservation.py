@@ -1,4 +1,4 @@
-"""`raftalloc reservation`: capacity held for a window in the future."""
+"""`raftalloc reservation`: reserve capacity for a future time window."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 app = typer.Typer(no_args_is_help=True, help="Capacity held for a window in the future.")
 
 SOON_MS: Final = 1000
-"""What is to begin now begins so much later: when the group decides, now has passed."""
+"""Minimum lead time, so that a start of `now` is not in the past when the cluster decides."""
 ReservationId = Annotated[int, typer.Argument(metavar="ID", min=1, help="The reservation's id.")]
 
 
@@ -35,7 +35,7 @@ def list_reservations(
 
 
 def show_list(connection: Connection, request: reservations_pb2.ListReservationsRequest) -> None:
-    """Print what a request lists."""
+    """Fetch and print the reservations."""
     answer = connection.ask(lambda client: client.reservations.list(request))
     connection.show(answer, lambda: output.console().print(_table(answer.reservations)))
 
@@ -43,7 +43,7 @@ def show_list(connection: Connection, request: reservations_pb2.ListReservations
 @app.command("show")
 @connected
 def show_reservation(connection: Connection, reservation_id: ReservationId) -> None:
-    """Show one reservation."""
+    """Show the details of a reservation."""
     request = reservations_pb2.GetReservationRequest(id=reservation_id)
     answer = connection.ask(lambda client: client.reservations.get(request))
     connection.show(answer, lambda: _draw(answer.reservation))
@@ -74,7 +74,10 @@ def create(
         typer.Option("--constraint", "-c", metavar="KEY=A,B", help="As for submit; repeatable."),
     ] = None,
 ) -> None:
-    """Book one guaranteed window; `submit --reservation ID` draws from it while it is open."""
+    """Reserve resources for a time window.
+
+    While the window is open, allocate from it with `raftalloc submit --reservation ID`.
+    """
     request = reservations_pb2.ReserveRequest(
         workflow_id=workflow,
         agent_id=agent,
@@ -100,7 +103,7 @@ def create(
 @app.command("cancel")
 @connected
 def cancel(connection: Connection, reservation_id: ReservationId) -> None:
-    """End a reservation; what was drawn from it ends too."""
+    """Cancel a reservation and end the allocations made from it."""
     request = reservations_pb2.CancelReservationRequest(id=reservation_id)
     answer = connection.ask(lambda client: client.reservations.cancel(request))
     note = f"index {answer.index}"

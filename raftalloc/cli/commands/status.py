@@ -1,4 +1,4 @@
-"""`raftalloc status`: how the replicas are."""
+"""`raftalloc status`: replica and cluster health."""
 
 from __future__ import annotations
 
@@ -30,17 +30,23 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 ASK_SECONDS = 2.0
-"""A replica that takes longer to say how it is counts as down."""
+"""A replica that does not respond within this time is reported as down."""
 
 Statuses = dict[str, admin_pb2.StatusResponse | RaftallocError]
-"""By endpoint: what it says, or why it says nothing."""
+"""The status response or error from each endpoint."""
 
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """What the statuses come to. up, total: members. differing: replicas whose digests at the same index differ.
+    """Cluster health, derived from the replica statuses.
 
-    learners: ids of members without a vote, sorted.
+    Attributes:
+        leader: ID of the leader, or empty.
+        up: Number of members that responded.
+        total: Number of members.
+        learners: Sorted IDs of the non-voting members.
+        diverged: Whether replicas have different digests at the same index.
+        violation: The first invariant violation reported, or empty.
     """
 
     leader: str
@@ -52,7 +58,7 @@ class Health:
 
     @property
     def exit(self) -> Exit:
-        """0: a leader and no complaint; down replicas are no complaint while there is a leader."""
+        """The exit code. Down replicas are not a failure while there is a leader."""
         if not self.leader:
             return Exit.UNAVAILABLE
         return Exit.NO if self.differing or self.unsound else Exit.OK
@@ -68,10 +74,10 @@ def status(
         ),
     ] = False,
 ) -> None:
-    """Show how every replica is, and the group as a whole.
+    """Show the health of the cluster and each replica.
 
-    Exits with 0 if the group has a leader, 3 if not, 1 if replicas differ or (with --digest) a conservation law breaks.
-    A replica that was removed and still runs is shown, and counts for nothing.
+    Exits with 0 if there is a leader, 3 if not, and 1 if replicas have diverged or --digest finds
+    an invariant violation. Removed replicas that are still running are listed but not counted.
     """
     statuses = connection.ask(lambda client: ask_all(client, with_digest=digest))
     found = health(statuses)
@@ -98,7 +104,7 @@ def status(
 
 
 async def ask_all(client: Client, *, with_digest: bool = False) -> Statuses:
-    """Every endpoint's status, and that of the replicas they name; asked at the same time."""
+    """Query all endpoints concurrently, then any other replicas they report."""
     known = list(client.endpoints)
     statuses = await _ask(client, known, with_digest=with_digest)
     answers = _answers(statuses)
@@ -134,7 +140,7 @@ def _answers(
 
 
 def _latest(answers: Sequence[admin_pb2.StatusResponse]) -> admin_pb2.StatusResponse | None:
-    """Of a member, if one answers: who was removed knows how the group was then."""
+    """Return the newest status, preferring members: a removed replica's view is stale."""
     return max(answers, key=lambda each: (not each.removed, each.applied_index), default=None)
 
 
@@ -144,7 +150,7 @@ def _learners(latest: admin_pb2.StatusResponse | None) -> tuple[str, ...]:
 
 
 def health(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) -> Health:
-    """What the statuses come to."""
+    """Summarize the replica statuses."""
     answers = _answers(statuses)
     latest = _latest(answers)
     members = members_of(latest) if latest is not None and latest.replicas else set()
@@ -167,7 +173,7 @@ def health(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) ->
 
 
 def replicas_table(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) -> Table:
-    """One replica a row."""
+    """Build a table with one row per replica."""
     learners = _learners(_latest(_answers(statuses)))
     rows = [
         (endpoint, "-", "up" if _is_up(answer) else "down", "", "", "", "", "", _why(answer))
@@ -218,12 +224,12 @@ def _follows(answer: admin_pb2.StatusResponse) -> str:
 
 
 def _is_up(error: RaftallocError) -> bool:
-    """Whether somebody is there, though not for this client."""
+    """Return whether the error shows a running server, as TLS and authorization errors do."""
     return isinstance(error, (Untrusted, WrongName, Unauthenticated, Forbidden))
 
 
 def _why(error: RaftallocError) -> str:
-    """In short: where nobody listens, gRPC tells a long story. Not of certificates: there something is to be done."""
+    """Shorten gRPC's verbose connection errors, but keep actionable TLS details."""
     text = str(error)
     if _is_up(error):
         refuses = not isinstance(error, Unavailable) or "closed the connection" in text

@@ -1,4 +1,4 @@
-"""`raftalloc submit`: asks for resources."""
+"""`raftalloc submit`: request resources."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ def submit(
         typer.Option(help="Idempotency key: the same again is answered as before, not repeated."),
     ] = "",
 ) -> None:
-    """Ask for resources, on nodes and providers at once: granted whole, queued, or refused with the reason.
+    """Request resources from nodes and providers atomically.
 
-    Exits with 0 if all of it is granted, 7 if some of it waits, 1 if it is refused or withdrawn. Ctrl-C ends only the
-    watching: what waits stays in the queue.
+    Exits with 0 if the request is fully granted, 7 if any of it is queued, and 1 if it is rejected
+    or withdrawn. Ctrl-C stops following but leaves the request in the queue.
     """
     if follow and not options.wait:
         raise InvalidRequest("follow", "has nothing to follow", "give --wait too")
@@ -71,7 +71,7 @@ def submit(
 
 
 def queued_of(answer: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued | None:
-    """What of a request waits, if any."""
+    """Return the queued part of a response, if any."""
     if answer.WhichOneof("outcome") == "queued":
         return answer.queued
     if answer.granted.HasField("queued"):
@@ -80,7 +80,7 @@ def queued_of(answer: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued | 
 
 
 def refusal(rejection: types_pb2.Rejection) -> Rejected:
-    """A Rejection, to be shown as the error it is."""
+    """Convert a `Rejection` message to an exception."""
     return Rejected(
         rejection.code,
         rejection.message or rejection.code,
@@ -96,7 +96,11 @@ async def _followed(
     answer: allocator_pb2.AllocateResponse,
     queued: allocator_pb2.Queued,
 ) -> allocator_pb2.AllocateResponse:
-    """The answer when nothing of the request waits any more."""
+    """Watch events until no part of the request is pending, then return its grants.
+
+    Raises:
+        Rejected: The request was withdrawn before anything was granted.
+    """
     granted = [allocation.id for allocation in answer.granted.allocations]
     withdrawn = ""
     waiting = queued.waiting_count
@@ -156,7 +160,7 @@ def _draw(answer: allocator_pb2.AllocateResponse) -> None:
 
 
 def _say_left(queued: allocator_pb2.Queued) -> None:
-    """Nobody watches any more; on stderr, as all that was said of it."""
+    """Warn on stderr that the request is still queued after Ctrl-C."""
     output.say(
         f"request {queued.request_id} stays in the queue until {output.moment(queued.deadline_ms)};"
         f" this withdraws it: raftalloc allocation cancel {queued.request_id}",
@@ -165,7 +169,7 @@ def _say_left(queued: allocator_pb2.Queued) -> None:
 
 
 def _draw_queued(queued: allocator_pb2.Queued, *, error: bool = False) -> None:
-    """error: on stderr, since the answer is still to come."""
+    """Print the queue position. Set `error` to keep stdout free for the final result."""
     count = f"{queued.waiting_count} of " if queued.waiting_count > 1 else ""
     output.say(
         f"{count}request {queued.request_id} waits, number {queued.position} in the queue,"

@@ -1,4 +1,4 @@
-"""`raftalloc top`: a live view of the group, its fleet and its queue."""
+"""`raftalloc top`: a live dashboard of the cluster, fleet and queue."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ QUOTA_ROWS = 10
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """One look at everything. usage, waiting, quotas are None while there is no leader to ask; `problem` says so."""
+    """Data for one refresh. If a query fails, only `statuses` and `problem` are set."""
 
     statuses: Statuses
     usage: usage_pb2.UtilizationResponse | None = None
@@ -40,7 +40,7 @@ class View:
     problem: str = ""
 
     def grants(self) -> int:
-        """Grants since the group was made."""
+        """Return the total number of grants since the cluster was created."""
         answers = [each for each in self.statuses.values() if not isinstance(each, RaftallocError)]
         return max((answer.grants_total for answer in answers), default=0)
 
@@ -53,7 +53,10 @@ def top(
     ] = 1.0,
     once: Annotated[bool, typer.Option("--once", help="One look, and end.")] = False,
 ) -> None:
-    """Watch replicas, resources, queue and quotas live, until Ctrl-C. --json: one look a line."""
+    """Show a live view of replicas, resources, the queue and quotas.
+
+    Runs until Ctrl-C. With --json, prints one line per refresh.
+    """
     if once or connection.as_json:
         connection.ask(lambda client: _printed(client, connection, interval, once=once))
     else:
@@ -90,7 +93,7 @@ async def _live(client: Client, interval: float) -> None:
 
 
 async def _look(client: Client) -> View:
-    """Ask for everything at the same time."""
+    """Fetch the statuses, then usage, pending requests and quotas concurrently."""
     statuses = await ask_all(client)
     everything = quotas_pb2.ListQuotasRequest(with_implicit=True)
     waiting = allocator_pb2.ListRequest(state=State.WAITING.message, page_size=WAITING_ROWS)

@@ -1,4 +1,4 @@
-"""`raftalloc up` and `raftalloc down`: a group of replicas on this machine."""
+"""`raftalloc up` and `raftalloc down`: start and stop a local cluster."""
 
 from __future__ import annotations
 
@@ -50,9 +50,10 @@ def up(
         bool, typer.Option("--any-ports", help="Free ports in place of 7001 and so on.")
     ] = False,
 ) -> None:
-    """Start a group of replicas on this machine, and show how it is until Ctrl-C ends it.
+    """Start a cluster on this machine.
 
-    What runs already is left as it is: with --detach, the same again does nothing.
+    Shows its status until Ctrl-C stops it. With --detach, starts only the replicas that are not
+    already running, so it is safe to repeat.
     """
     group = _group(directory, config, replicas, any_ports=any_ports)
     running = group.running()
@@ -67,7 +68,7 @@ def up(
 
 @guarded
 def down(as_json: bool, directory: Directory = Path(DEFAULT_DIRECTORY)) -> None:
-    """End the group that `raftalloc up` started; its data stays."""
+    """Stop the local cluster, keeping its data."""
     group = LocalGroup.find(directory)
     running = group.running() if group else []
     killed = asyncio.run(group.stop()) if group else []
@@ -80,7 +81,7 @@ def down(as_json: bool, directory: Directory = Path(DEFAULT_DIRECTORY)) -> None:
 
 
 def _group(directory: Path, config: Path | None, replicas: int, *, any_ports: bool) -> LocalGroup:
-    """The group of this directory: running, as it was made before, as configured, or a new one."""
+    """Return the running cluster, else the one in `config`, else the directory's or a new one."""
     found = LocalGroup.find(directory)
     if found is not None and found.running():
         if config is not None and config.resolve() != Path(found.config.path).resolve():
@@ -107,7 +108,7 @@ async def _detached(group: LocalGroup, *, as_json: bool) -> None:
     try:
         leader = await _ready(group)
     except (RaftallocError, asyncio.CancelledError):
-        # Half a group that nobody watches would only keep the ports.
+        # Do not leave a partly started cluster holding the ports.
         for replica_id in started:
             await group.kill(replica_id)
         await group.close()
@@ -134,19 +135,19 @@ async def _foreground(group: LocalGroup, *, as_json: bool) -> None:
 
 
 def _say_started(replica_ids: list[str]) -> None:
-    """On stderr: the answer is still to come, and may be JSON."""
+    """Print to stderr, because stdout is reserved for the result, which may be JSON."""
     if replica_ids:
         output.say("", note=f"starting {', '.join(replica_ids)} ...", error=True)
 
 
 async def _ready(group: LocalGroup) -> str:
-    """Until all answer and one leads."""
+    """Wait until every replica responds and a leader is elected. Return the leader's ID."""
     await group.wait_answering()
     return await group.wait_leader()
 
 
 async def _watch(group: LocalGroup, ended: asyncio.Event, *, silent: bool) -> None:
-    """Show how the group is until it is to end; on a terminal live, else a line when something changes."""
+    """Show status until shutdown: a live table on a terminal, otherwise a line per change."""
     screen = output.console()
     live = Live(console=screen, auto_refresh=False) if screen.is_terminal and not silent else None
     before = ""
@@ -172,7 +173,7 @@ async def _pause(ended: asyncio.Event) -> None:
 
 
 def by_endpoint(group: LocalGroup, statuses: Statuses) -> Statuses:
-    """By endpoint in place of replica id."""
+    """Re-key the statuses from replica ID to endpoint."""
     return {group.endpoint(name): answer for name, answer in statuses.items()}
 
 

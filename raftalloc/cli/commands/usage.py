@@ -1,7 +1,4 @@
-"""`raftalloc usage`: what is used of the fleet, or of a quota with all that stands below it.
-
-`raftalloc usage report`: who had which part of the fleet, for how long, and what it costs.
-"""
+"""`raftalloc usage`: usage of the fleet or a quota subtree, and usage and cost reports."""
 
 from __future__ import annotations
 
@@ -33,13 +30,13 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import ledger_pb2
 
 TIMEOUT_SECONDS: Final = 90.0
-"""A reader goes over the log for up to a minute."""
+"""The query worker may scan the log for up to a minute."""
 NOBODY: Final = "-"
 CSV_COLUMNS: Final = ("group", "account", "kind", "node_class", "unit_ms", "hours", "unit")
 
 
 class By(StrEnum):
-    """What a report tells apart."""
+    """Field by which report rows are grouped."""
 
     TEAM = "team"
     AGENT_TYPE = "agent_type"
@@ -51,7 +48,7 @@ class By(StrEnum):
 
 
 class Billing(StrEnum):
-    """How one allocation is billed."""
+    """Method of combining an allocation's per-resource costs."""
 
     SUM = "sum"
     MAX = "max"
@@ -78,7 +75,10 @@ def report(
     ] = Billing.SUM,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV on stdout.")] = False,
 ) -> None:
-    """Show who had which part of the fleet, to the last unit: used, reserved, idle, out of service."""
+    """Report resource usage and cost over a period.
+
+    Accounts for all capacity as used, reserved, idle or out of service.
+    """
     if as_csv and connection.as_json:
         raise InvalidRequest("csv", "is given beside --json", "give one of them")
     now_ms = connection.ask(group_now_ms)
@@ -99,7 +99,7 @@ def report(
 
 
 def read_rates(path: Path) -> list[ledger_pb2.Rate]:
-    """The rates in a file. Raises InvalidRequest that names the key."""
+    """Read a rates file. Raise `InvalidRequest`, naming the key, if it is invalid."""
     try:
         given: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"), parse_float=Decimal)
     except OSError as error:
@@ -115,7 +115,7 @@ def read_rates(path: Path) -> list[ledger_pb2.Rate]:
 
 
 def _draw(report: UsageReport) -> None:
-    """One line for each group, account and kind, each with its share of the capacity; then the costs."""
+    """Print usage by group, account and kind, followed by the costs."""
     rows = [
         (
             line.group or NOBODY,
@@ -142,7 +142,7 @@ def _draw(report: UsageReport) -> None:
 
 
 def _write_csv(report: UsageReport) -> None:
-    """A header, the lines, then a line for each cost: kind `cost`, its amount under `hours`."""
+    """Write the usage rows, then cost rows, which have kind `cost` and the amount in `hours`."""
     writer = csv.writer(sys.stdout, lineterminator="\n")
     writer.writerow(CSV_COLUMNS)
     for line in report.lines:
@@ -162,12 +162,12 @@ def _write_csv(report: UsageReport) -> None:
 
 
 def _cell(text: str) -> str:
-    """A name as a spreadsheet may have it: one that begins like a formula is not to become one."""
+    """Escape a name that a spreadsheet would evaluate as a formula (CSV injection)."""
     return f"'{text}" if text.startswith(("=", "+", "-", "@", "\t")) else text
 
 
 def _hours(hours: Fraction) -> str:
-    """Six decimals, rounded half up."""
+    """Format with up to six decimals, rounding half up."""
     millionths = (2 * hours.numerator * 1_000_000 + hours.denominator) // (2 * hours.denominator)
     return f"{millionths // 1_000_000}.{millionths % 1_000_000:06d}".rstrip("0").rstrip(".")
 
@@ -177,10 +177,10 @@ def _percent(part: Fraction, whole: Fraction) -> str:
 
 
 class UsageGroup(TyperGroup):
-    """`usage report` is a verb of its own; whatever else stands there is the name of a quota: `usage of` it."""
+    """Command group whose default subcommand is `of`: `usage QUOTA` means `usage of QUOTA`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Put the verb in front where it is left out."""
+        """Insert `of` unless the first argument is a subcommand or a help option."""
         verb = args[0] if args else ""
         if verb not in self.commands and verb not in ctx.help_option_names:
             args = ["of", *args]
@@ -205,7 +205,10 @@ def usage(
         bool, typer.Option("--agents", help="Also what each agent holds of a quota.")
     ] = False,
 ) -> None:
-    """Show what of the fleet is used; or of a quota, with all that stands below it. `of` may be left out."""
+    """Show the usage of the fleet, or of a quota and its descendants.
+
+    This is the default subcommand, so `of` can be omitted.
+    """
     at_index, at_time_ms = moment.resolved(connection)
     if not quota:
         if agents:
@@ -224,7 +227,7 @@ def usage(
 
 
 def show_quota_usage(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> None:
-    """Print the tree from a quota down."""
+    """Fetch and print the usage of a quota subtree."""
     answer = connection.ask(lambda client: client.quotas.list_quotas(request))
 
     def draw() -> None:
@@ -237,7 +240,7 @@ def show_quota_usage(connection: Connection, request: quotas_pb2.ListQuotasReque
 
 
 def show_usage(connection: Connection, request: usage_pb2.UtilizationRequest) -> None:
-    """Print the fleet's figures."""
+    """Fetch and print fleet utilization."""
     answer = connection.ask(lambda client: client.usage.utilization(request))
 
     def draw() -> None:
@@ -248,7 +251,7 @@ def show_usage(connection: Connection, request: usage_pb2.UtilizationRequest) ->
 
 
 def usage_table(answer: usage_pb2.UtilizationResponse) -> Table:
-    """One kind a row, with a bar."""
+    """Build a table with one row and utilization bar per resource kind."""
     measured = any(kind.measured_capacity for kind in answer.kinds)
     rows = [
         (
@@ -269,14 +272,14 @@ def usage_table(answer: usage_pb2.UtilizationResponse) -> Table:
 
 
 def _measured(kind: usage_pb2.KindUtilization) -> str:
-    """How much is in use, whoever uses it, of the nodes that say so."""
+    """Format the utilization of the nodes that report it, including load outside allocations."""
     if not kind.measured_capacity:
         return "-"
     return f"{100 * kind.measured / kind.measured_capacity:.1f} %"
 
 
 def bar(used: int, reserved: int, capacity: int, width: int = 24) -> str:
-    """`████▒▒····`: used, reserved, the rest. Anything above nothing shows."""
+    """Draw used, reserved and free capacity as `████▒▒····`, rounding non-zero amounts up."""
     if capacity <= 0:
         return ""
     filled = min(width, -(-used * width // capacity))
@@ -285,7 +288,7 @@ def bar(used: int, reserved: int, capacity: int, width: int = 24) -> str:
 
 
 def summary(answer: usage_pb2.UtilizationResponse) -> str:
-    """The counts beside the kinds."""
+    """Format the allocation, request, node and provider counts."""
     return (
         f"{answer.active_allocations} live, {answer.waiting_requests} waiting,"
         f" {answer.nodes_ready} of {answer.nodes_total} nodes ready, {answer.providers_total} providers"

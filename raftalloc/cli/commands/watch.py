@@ -1,4 +1,4 @@
-"""`raftalloc watch`: what becomes of allocations and waiting requests, until they end."""
+"""`raftalloc watch`: follow the events of allocations and pending requests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _ENDED = types_pb2.Allocation.STATE_ENDED
 
 
 class Until(StrEnum):
-    """When to stop watching."""
+    """State at which to stop watching."""
 
     GRANTED = "granted"
     ENDED = "ended"
@@ -39,14 +39,15 @@ def watch(
     ],
     until: Annotated[Until, typer.Option(help="Stop when each of them is that.")] = Until.ENDED,
 ) -> None:
-    """Follow allocations and waiting requests until they have ended. --json: one event a line.
+    """Follow allocations and pending requests until they end.
 
-    Exits with 0 when each has come so far; with 1 if one was withdrawn, or has ended before it was to be `granted`.
+    Exits with 0 once every ID reaches the --until state. Exits with 1 if a request is withdrawn or,
+    with --until granted, an ID has already ended. With --json, prints one event per line.
     """
 
     async def follow(client: Client) -> bool:
         status = await client.admin.status()
-        # What happens from here on is watched, what has happened before is asked for: nothing falls between.
+        # Fix the watch index before reading the current state, so that no event is missed.
         request = events_pb2.WatchRequest(from_index=status.applied_index + 1)
         found = [
             (await client.allocator.get(allocator_pb2.GetRequest(id=each))).allocation
@@ -70,10 +71,12 @@ def watch(
 
 
 class Pending:
-    """Those that have not come so far yet. `came`: whether the others did as they were to."""
+    """Tracker of the IDs that have not reached the target state.
+
+    `succeeded` becomes False once any ID can no longer reach it.
+    """
 
     def __init__(self, found: Iterable[types_pb2.Allocation], until: Until) -> None:
-        """From how they are now."""
         self._until = until
         self._requests: dict[int, int] = {}
         self._live: set[int] = set()
@@ -88,11 +91,11 @@ class Pending:
 
     @property
     def left(self) -> int:
-        """How many are still to come."""
+        """The number of IDs still being watched."""
         return len(self._requests) + len(self._live)
 
     def concerns(self, event: events_pb2.Event) -> bool:
-        """Whether the event is about one of them; takes note of it."""
+        """Apply an event and return whether it concerns a watched ID."""
         detail = json.loads(event.detail_json)
         request_id, allocation_id = detail.get("request_id"), detail.get("allocation_id")
         match event.type:

@@ -1,13 +1,13 @@
-"""`raftalloc what-if`: try things on a copy of the state, and see what would come of them.
+"""`raftalloc what-if`: simulate changes on a copy of the state.
 
-The steps of a what-if, as they are typed: each is a small command line of its own.
+Each step is a small command line, parsed by a private Typer app:
 
     submit cpu=4 memory=8 --agent auditor_01 --wait 10m
     quota auditor cpu=16 --parent compliance
     lose n3
     advance 2h
 
-A file has one step a line; what follows `#` is a remark. Options are those of the commands of the same name.
+A file has one step per line, and `#` starts a comment. Options follow those of the real commands.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _UNTOLD: Final = (
     *("Answered", "Refused", "Queued", "Sought", "Unpromised"),
     *("WeightsSet", "WorkloadSet", "SessionOpened", "SessionsExpired"),
 )
-"""Events that the outcome of a step tells already, or that only keep the books."""
+"""Event types that repeat a step's outcome or are only bookkeeping."""
 
 
 @connected
@@ -62,10 +62,14 @@ def what_if(
         str, typer.Option("--file", "-f", metavar="FILE", help="Steps, one a line; - is stdin.")
     ] = "",
 ) -> None:
-    """Try steps on a copy of the state, as it is or was, and show what comes of them. Changes nothing.
+    """Simulate changes on a copy of the current or a past state.
 
-    A step is written like the command of its name: submit, renew, resize, release, cancel, reserve, register, cordon,
-    uncordon, drain, remove, quota, queue; and lose and return (a node), advance (the time). See docs/cli.md.
+    These steps are written like the commands of the same name: submit, renew, resize, migrate,
+    release, cancel, register, cordon, uncordon, drain and remove. The steps reserve, quota, rule
+    and queue follow `reservation create`, `quota set`, `quota rule try` and `queue set`.
+
+    Use `lose NODE` and `return NODE` to simulate a failure and recovery, `measure NODE
+    KIND=PERCENT` to set measured load, and `advance DURATION` to move the clock.
     """
     lines = list(typed or [])
     if len(lines) > 1 and lines[0] in VERBS:
@@ -83,7 +87,7 @@ def what_if(
 
 
 def _lines(file: str) -> list[str]:
-    """Of a file, or of stdin."""
+    """Read lines from a file, or from stdin for `-`."""
     if file == "-":
         return sys.stdin.read().splitlines()
     try:
@@ -93,7 +97,7 @@ def _lines(file: str) -> list[str]:
 
 
 def _now_ms(connection: Connection, lines: Sequence[str]) -> int:
-    """What time it is in the group; asked only where a step names a moment."""
+    """Return the cluster time, or 0 without a call if no step needs it."""
     named = any(option in line for line in lines for option in ("--start", "--deadline"))
     return connection.ask(group_now_ms) if named else 0
 
@@ -122,7 +126,7 @@ def _draw(lines: Sequence[str], answer: simulation_pb2.WhatIfResponse) -> None:
 
 
 def words_of(outcome: simulation_pb2.WhatIfOutcome) -> str:
-    """What a step came to, in a line."""
+    """Summarize a step's outcome in one line."""
     if outcome.HasField("rejected"):
         return f"refused: {outcome.rejected.message}"
     if not outcome.HasField("allocated"):
@@ -146,7 +150,7 @@ def _allocated(response: allocator_pb2.AllocateResponse) -> str:
 
 
 def _draw_events(outcome: simulation_pb2.WhatIfOutcome) -> None:
-    """What else happened: not the events that the outcome itself tells of."""
+    """Print a step's side effects, omitting events that its outcome already covers."""
     others = [
         event
         for event in outcome.events
@@ -165,7 +169,7 @@ def _draw_events(outcome: simulation_pb2.WhatIfOutcome) -> None:
 def _draw_usage(
     before: usage_pb2.UtilizationResponse, after: usage_pb2.UtilizationResponse
 ) -> None:
-    """Before and after, by kind."""
+    """Print the usage of each resource kind before and after the steps."""
     old = {kind.kind: kind for kind in before.kinds}
     rows = []
     for kind in after.kinds:
@@ -201,7 +205,11 @@ _app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
 
 def parse(lines: Iterable[str], *, now_ms: int) -> list[Step]:
-    """Steps as typed; empty lines and remarks are passed over. Raises InvalidRequest, which names the step."""
+    """Parse one step per line, ignoring blank lines and comments.
+
+    Raises:
+        InvalidRequest: A step is invalid. The field names the step.
+    """
     _clock["now_ms"] = now_ms
     steps = []
     for number, line in enumerate(lines, 1):
@@ -223,20 +231,20 @@ def _step_of(number: int, words: list[str]) -> Step:
         field = f"step {number} ({words[0]}): {error.field}"
         raise InvalidRequest(field, error.problem, error.remedy) from error
     except Exception as error:
-        # What Click finds wrong with words; its exceptions are Typer's affair, and have a message in common.
+        # Click's exception types are internal to Typer, so detect them by `format_message`.
         plainly(error)
         problem = getattr(error, "format_message", None)
         if problem is None:
             raise
         known = ", ".join(VERBS)
         raise InvalidRequest(f"step {number}", str(problem()), f"there are {known}") from None
-    if not isinstance(step, Step):  # --help
+    if not isinstance(step, Step):  # The step was `--help`.
         raise InvalidRequest(f"step {number}", "asks for help", f"there are {', '.join(VERBS)}")
     return step
 
 
 def _verb(name: str) -> Callable[[Callable[..., Step]], Callable[..., Step]]:
-    """A step of this name. As with commands, a parameter that is a dataclass stands for its fields."""
+    """Register a step parser under `name`, expanding its option groups."""
 
     def add(make: Callable[..., Step]) -> Callable[..., Step]:
         wanted = wanted_by(make)
@@ -244,25 +252,26 @@ def _verb(name: str) -> Callable[[Callable[..., Step]], Callable[..., Step]]:
         def run(**given: Any) -> Step:
             return make(**gathered(wanted, given))
 
-        _app.command(name)(disguised(run, make, wanted, []))  # type: ignore[arg-type]  # what it answers is handed on
+        # Steps return a value.
+        _app.command(name)(disguised(run, make, wanted, []))  # type: ignore[arg-type]
         return make
 
     return add
 
 
 _clock: dict[str, int] = {"now_ms": 0}
-"""What `+10m` counts from."""
+"""Reference time for relative timestamps such as `+10m`."""
 
 
 @_verb("submit")
 def submit(resources: Words, options: RequestOptions) -> Step:
-    """Somebody asks for resources."""
+    """Request resources."""
     return Step(allocate=request_of(resources, options))
 
 
 @_verb("renew")
 def renew(allocation_id: Number, extend: Annotated[str, typer.Option()] = "0") -> Step:
-    """A lease is renewed, the run time extended."""
+    """Renew a lease and optionally extend the run time."""
     extension_ms = arguments.duration(extend, field="extend")
     request = allocator_pb2.RenewRequest(allocation_id=allocation_id, extension_ms=extension_ms)
     return Step(renew=request)
@@ -270,7 +279,7 @@ def renew(allocation_id: Number, extend: Annotated[str, typer.Option()] = "0") -
 
 @_verb("resize")
 def resize(allocation_id: Number, resources: Words) -> Step:
-    """An allocation is made larger or smaller: all that it is to hold."""
+    """Resize an allocation to the given resources."""
     request = allocator_pb2.ResizeRequest(
         allocation_id=allocation_id, resources=arguments.resources(resources)
     )
@@ -283,7 +292,7 @@ def migrate(
     to: Annotated[str, typer.Option(metavar="NODE")] = "",
     deadline: Annotated[str, typer.Option(metavar="DURATION")] = "5m",
 ) -> Step:
-    """An allocation is given another place, and the old one ends by then."""
+    """Migrate an allocation, ending the original by the deadline."""
     grace_ms = arguments.duration(deadline, field="deadline")
     request = allocator_pb2.MigrateRequest(
         allocation_id=allocation_id, to_node_id=to, grace_ms=grace_ms
@@ -293,13 +302,13 @@ def migrate(
 
 @_verb("release")
 def release(allocation_id: Number) -> Step:
-    """An allocation is given back."""
+    """Release an allocation."""
     return Step(release=allocator_pb2.ReleaseRequest(allocation_id=allocation_id))
 
 
 @_verb("cancel")
 def cancel(request_id: Number) -> Step:
-    """What waits of a request is withdrawn."""
+    """Cancel a pending request."""
     return Step(cancel=allocator_pb2.CancelRequest(request_id=request_id))
 
 
@@ -311,7 +320,7 @@ def reserve(
     duration: Annotated[str, typer.Option(metavar="DURATION")],
     agent_type: Annotated[str, typer.Option("--type")] = "",
 ) -> Step:
-    """A window is booked."""
+    """Reserve resources for a time window."""
     request = reservations_pb2.ReserveRequest(
         workflow_id=workflow,
         agent_type=agent_type,
@@ -330,7 +339,7 @@ def register(
     attribute: Annotated[list[str] | None, typer.Option("--attribute", "-a")] = None,
     provider: Annotated[bool, typer.Option("--provider")] = False,
 ) -> Step:
-    """There is another node or provider, or one has these resources instead."""
+    """Register a node or provider, or replace its resources."""
     devices = arguments.devices(gpu or [])
     request = fleet_pb2.RegisterNodeRequest(
         node_id=node_id,
@@ -345,13 +354,13 @@ def register(
 
 @_verb("cordon")
 def cordon(node_id: NodeId) -> Step:
-    """Nothing more is granted on a node."""
+    """Mark a node unschedulable."""
     return Step(cordon=fleet_pb2.CordonRequest(node_id=node_id))
 
 
 @_verb("uncordon")
 def uncordon(node_id: NodeId) -> Step:
-    """It is granted on again."""
+    """Mark a node schedulable."""
     return Step(uncordon=fleet_pb2.UncordonRequest(node_id=node_id))
 
 
@@ -361,7 +370,7 @@ def drain(
     deadline: Deadline = "",
     in_place: Annotated[bool, typer.Option("--in-place")] = False,
 ) -> Step:
-    """A node is emptied: what finds room elsewhere moves, what is left at the deadline ends."""
+    """Migrate allocations off a node, ending those left at the deadline."""
     request = fleet_pb2.DrainRequest(node_id=node_id, in_place=in_place)
     if deadline:
         now_ms = _clock["now_ms"]
@@ -371,19 +380,19 @@ def drain(
 
 @_verb("remove")
 def remove(node_id: NodeId, force: Annotated[bool, typer.Option("--force")] = False) -> Step:
-    """A node is forgotten; with --force what is on it ends."""
+    """Remove a node. With --force, end its allocations."""
     return Step(remove_node=fleet_pb2.RemoveNodeRequest(node_id=node_id, force=force))
 
 
 @_verb("lose")
 def lose(node_id: NodeId) -> Step:
-    """A node is not heard of any more."""
+    """Mark a node as lost."""
     return Step(lose_node=node_id)
 
 
 @_verb("return")
 def come_back(node_id: NodeId) -> Step:
-    """A lost node is heard of again."""
+    """Bring a lost node back."""
     return Step(return_node=node_id)
 
 
@@ -392,7 +401,7 @@ def measure(
     node_id: NodeId,
     shares: Annotated[list[str] | None, typer.Argument(metavar="KIND=PERCENT")] = None,
 ) -> Step:
-    """A node is as busy as this, whoever uses it: `measure n1 cpu=80`. Without figures: it reports nothing."""
+    """Set a node's measured utilization, as in `measure n1 cpu=80`. Omit values to clear it."""
     request = fleet_pb2.MeasureNodeRequest(node_id=node_id, shares=arguments.percents(shares or []))
     return Step(measure_node=request)
 
@@ -405,7 +414,7 @@ def quota(
     parent: Annotated[str, typer.Option()] = "",
     weight: Annotated[str, typer.Option()] = "",
 ) -> Step:
-    """Rules of an agent type or group: each that is named is replaced as a whole, the others stay."""
+    """Replace the given settings of a quota, keeping the others."""
     given = options.given(rules, limits, parent, weight)
     node = quotas.node_of(agent_type, given, at="")
     names = map(quotas.api_name, given)
@@ -418,7 +427,7 @@ def rule(
     text: Annotated[str, typer.Argument(metavar="RULE")],
     name: Annotated[str, typer.Option()] = "tried",
 ) -> Step:
-    """A quota gets a rule that adjusts it by itself: `rule risk 'waits>5m: limit+20%, for=10m'`."""
+    """Add an adjustment rule, as in `rule risk 'waits>5m: limit+20%, for=10m'`."""
     adjustment = adjustment_of(name, text, field="RULE")
     return Step(
         adjust_quota=simulation_pb2.AdjustQuotaStep(agent_type=agent_type, adjustment=adjustment)
@@ -427,15 +436,14 @@ def rule(
 
 @_verb("queue")
 def queue(options: QueueOptions) -> Step:
-    """The queue is served otherwise; what is left out stays."""
+    """Change the queue settings, keeping those omitted."""
     return Step(set_queue=options.request())
 
 
 @_verb("advance")
 def advance(length: Annotated[str, typer.Argument(metavar="DURATION")]) -> Step:
-    """Time passes."""
+    """Advance the clock."""
     return Step(advance_ms=arguments.duration(length, field="length"))
 
 
 VERBS: Final = tuple(str(command.name) for command in _app.registered_commands)
-"""Every step there is."""
