@@ -43,7 +43,8 @@ Endpoint = Annotated[
         "-e",
         metavar="HOST:PORT",
         envvar="RAFTALLOC_ENDPOINTS",
-        help="A replica; repeat it or separate with commas. Default: the group in ./local, or 127.0.0.1:7001-7003.",
+        help="Replica address; repeat or separate with commas. Default: the cluster in ./local, "
+        "else 127.0.0.1:7001-7003.",
         rich_help_panel=_PANEL,
     ),
 ]
@@ -53,7 +54,7 @@ Timeout = Annotated[
         "--timeout",
         metavar="SECONDS",
         min=0.1,
-        help="How long to go on trying.",
+        help="Time limit for each call, including retries.",
         rich_help_panel=_PANEL,
     ),
 ]

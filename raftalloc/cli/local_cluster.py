@@ -111,7 +111,7 @@ class LocalGroup:
         except (ValueError, KeyError, TypeError) as error:
             path = directory / "run.json"
             raise DataDirectoryError(
-                f"{path} is damaged ({error}); remove it if no replica of it runs"
+                f"{path} is damaged ({error}); remove it if none of its replicas are running"
             ) from error
         return cls(directory, load_config(config), processes)
 
@@ -277,7 +277,7 @@ class LocalGroup:
             self._check_started(*waiting)
             if waiting and loop.time() > give_up:
                 raise Unavailable(
-                    f"{', '.join(sorted(waiting))} did not answer within {seconds:g} s"
+                    f"{', '.join(sorted(waiting))} did not respond within {seconds:g} s"
                 )
             if waiting:
                 await asyncio.sleep(_POLL_SECONDS)
@@ -316,7 +316,7 @@ class LocalGroup:
                 continue
             code = "" if process.exit_code is None else f" with exit code {process.exit_code}"
             raise GroupError(
-                f"replica {replica_id} ended{code}; {self.log(replica_id)} says:\n{self.last_lines(replica_id)}"
+                f"replica {replica_id} exited{code}; end of {self.log(replica_id)}:\n{self.last_lines(replica_id)}"
             )
 
     @property
@@ -329,7 +329,7 @@ class LocalGroup:
         )
 
     def _check_ports(self, replica_ids: Iterable[str]) -> None:
-        instead = "take free ones with --any-ports" if self.is_fresh else "choose another port"
+        instead = "pick free ports with --any-ports" if self.is_fresh else "choose another port"
         for replica_id in replica_ids:
             replica = self.config.replica(replica_id)
             for name, address in (
@@ -340,7 +340,7 @@ class LocalGroup:
                 if address is not None and not is_free(address.host, address.port):
                     raise GroupError(
                         f"{self.config.path}: {address}, the {name} address of {replica_id}, is in use;"
-                        f" end what listens there, or {instead}"
+                        f" stop the process using it, or {instead}"
                     )
 
     def _write_record(self) -> None:
@@ -381,7 +381,7 @@ def _toml(
     settings: Mapping[str, Mapping[str, int | str]],
 ) -> str:
     if replicas not in (1, 3, 5):
-        raise ConfigError(f"{replicas} replicas: 1, 3 or 5 make a group")
+        raise ConfigError(f"{replicas} replicas: the cluster size must be 1, 3 or 5")
     names = list(FIRST_PORTS)
     if any_ports:
         free = free_ports(replicas * len(names))

@@ -14,8 +14,8 @@ _EXITS = "\n".join(f"{int(code):>5}  {meaning}" for code, meaning in EXIT_MEANIN
 app = typer.Typer(
     name="raftalloc",
     cls=Commands,
-    help="Atomic, fenced, replayable allocation of unlike resources, on Raft.",
-    epilog=f"Exit codes:\n{_EXITS}\n\nEvery command takes --json; docs/cli.md describes them all.",
+    help="Allocate CPU, memory, GPUs and API quota to agents.",
+    epilog=f"Exit codes:\n{_EXITS}\n\nEvery command accepts --json. Reference: docs/reference/cli.md.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
@@ -34,7 +34,9 @@ def _show_version(wanted: bool) -> None:
 def options(
     _version: Annotated[
         bool,
-        typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version."),
+        typer.Option(
+            "--version", callback=_show_version, is_eager=True, help="Show the version and exit."
+        ),
     ] = False,
 ) -> None:
     """Declare the global options."""

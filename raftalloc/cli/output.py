@@ -59,14 +59,14 @@ class Exit(IntEnum):
 
 
 EXIT_MEANINGS: Final[Mapping[Exit, str]] = {
-    Exit.OK: "done, granted, healthy",
-    Exit.NO: "the answer is no: rejected, not found, ended, a check failed",
-    Exit.USAGE: "the command line, the request or the configuration is invalid",
-    Exit.UNAVAILABLE: "no replica or no leader answered; nothing was done, try again",
-    Exit.UNKNOWN: "the answer was lost; it may have been done, look before you repeat it",
-    Exit.FORBIDDEN: "the caller may not do this",
-    Exit.LOCAL: "something on this machine stands in the way: port, process, data directory",
-    Exit.QUEUED: "submit: accepted and waiting, not granted yet",
+    Exit.OK: "success",
+    Exit.NO: "rejected, not found, already ended, or a check failed",
+    Exit.USAGE: "invalid command line, request or configuration",
+    Exit.UNAVAILABLE: "cluster unavailable; nothing was changed, so it is safe to retry",
+    Exit.UNKNOWN: "outcome unknown; check whether it took effect before retrying",
+    Exit.FORBIDDEN: "not authenticated or not authorized",
+    Exit.LOCAL: "local error with a port, process or data directory",
+    Exit.QUEUED: "request queued but not yet granted (submit)",
     Exit.INTERRUPTED: "Ctrl-C",
 }
 _EXIT_OF: Final[tuple[tuple[type[RaftallocError], Exit], ...]] = (
@@ -81,14 +81,14 @@ _EXIT_OF: Final[tuple[tuple[type[RaftallocError], Exit], ...]] = (
     (DataDirectoryError, Exit.LOCAL),
 )
 _REMEDY_OF: Final[tuple[tuple[type[RaftallocError], str], ...]] = (
-    (Compacted, "start at that index"),
+    (Compacted, "start from the oldest retained index"),
     (
         Unavailable,
-        "is the group up? see `raftalloc status`, name replicas with --endpoint, or allow more --timeout",
+        "check the cluster with `raftalloc status`, set --endpoint, or increase --timeout",
     ),
     (
         OutcomeUnknown,
-        "look with `raftalloc allocation list` or `raftalloc events tail` before repeating it",
+        "check `raftalloc allocation list` or `raftalloc events tail` before retrying",
     ),
 )
 

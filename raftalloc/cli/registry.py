@@ -30,18 +30,18 @@ class Home(NamedTuple):
 
 
 PANELS: Final[Mapping[str, Mapping[str, Home]]] = {
-    "The group": {
+    "Cluster": {
         "up": Home(
             "up",
             "up",
-            "Start a group of replicas on this machine, and show how it is until Ctrl-C ends it.",
+            "Start a cluster on this machine.",
         ),
-        "down": Home("up", "down", "End the group that `raftalloc up` started; its data stays."),
-        "status": Home("status", "status", "Show how every replica is, and the group as a whole."),
+        "down": Home("up", "down", "Stop the local cluster, keeping its data."),
+        "status": Home("status", "status", "Show the health of the cluster and each replica."),
         "top": Home(
             "top",
             "top",
-            "Watch replicas, resources, queue and quotas live, until Ctrl-C. --json: one look a line.",
+            "Show a live view of replicas, resources, the queue and quotas.",
         ),
         "demo": Home(
             "demo.command",
@@ -51,67 +51,67 @@ PANELS: Final[Mapping[str, Mapping[str, Home]]] = {
         "backup": Home(
             "backup",
             "backup",
-            "Write state and events of the group, as of now, into one file, while it goes on.",
+            "Back up the state and events of a running cluster to a file.",
         ),
         "restore": Home(
             "backup",
             "restore",
-            "Make the data directories of a new group from a backup. Nothing of it may run, nor its directories exist.",
+            "Create a new cluster's data directories from a backup.",
         ),
     },
     "Requests": {
         "submit": Home(
             "submit",
             "submit",
-            "Ask for resources, on nodes and providers at once: granted whole, queued, or refused with the reason.",
+            "Request resources from nodes and providers atomically.",
         ),
         "watch": Home(
             "watch",
             "watch",
-            "Follow allocations and waiting requests until they have ended. --json: one event a line.",
+            "Follow allocations and pending requests until they end.",
         ),
         "explain": Home(
             "explain",
             "explain",
-            "Say why a request waits, was granted or was refused, or what would become of one. Changes nothing.",
+            "Explain why a request is pending, was granted or was rejected.",
         ),
         "what-if": Home(
             "whatif",
             "what_if",
-            "Try steps on a copy of the state, as it is or was, and show what comes of them. Changes nothing.",
+            "Simulate changes on a copy of the current or a past state.",
         ),
         "migrate": Home(
             "migrate",
             "migrate",
-            "Give a live allocation another place: the replacement first, then the old one ends.",
+            "Move a live allocation to another node.",
         ),
         "rebalance": Home(
             "rebalance",
             "rebalance",
-            "Propose moves that would even out how full the nodes are: each with what it gains. Moves nothing unasked.",
+            "Propose migrations that even out node utilization.",
         ),
         "replay": Home(
             "replay",
             "replay",
-            "Replay a recorded workload, and report waits, refusals and utilisation (docs/traces.md).",
+            "Replay a workload trace and report wait times, rejections and utilization.",
         ),
     },
-    "What there is": {
-        "usage": Home(
-            "usage", "app", "What is used, of the fleet or of a quota: `usage`, `usage QUOTA`."
+    "Management": {
+        "usage": Home("usage", "app", "Show resource usage and cost reports."),
+        "allocation": Home("allocation", "app", "Manage allocations and pending requests."),
+        "node": Home("node", "app", "Manage nodes and cluster-wide providers."),
+        "quota": Home("quota.main", "app", "Manage quotas and budgets."),
+        "queue": Home("queue", "app", "List pending requests and configure scheduling."),
+        "reservation": Home("reservation", "app", "Reserve capacity for a future time window."),
+        "at": Home("at", "app", "Show the cluster state at a past log index or time."),
+        "policy": Home("policy", "app", "Compare scheduling policies on past requests."),
+        "events": Home("events", "app", "Read and follow the event log."),
+        "admin": Home(
+            "admin", "app", "Transfer leadership, take snapshots and upgrade the rules version."
         ),
-        "allocation": Home("allocation", "app", "What is granted and what waits."),
-        "node": Home("node", "app", "Machines and cluster-wide providers."),
-        "quota": Home("quota.main", "app", "What agent types may hold at once."),
-        "queue": Home("queue", "app", "How waiting requests are served, and who waits."),
-        "reservation": Home("reservation", "app", "Capacity held for a window in the future."),
-        "at": Home("at", "app", "What there was at an index, or at a time."),
-        "policy": Home("policy", "app", "How else the log could have gone."),
-        "events": Home("events", "app", "The allocation event log."),
-        "admin": Home("admin", "app", "The replicas themselves."),
-        "replica": Home("replica", "app", "The members of the group."),
-        "log": Home("log", "app", "The Raft log of a replica that is stopped."),
-        "certs": Home("certs", "app", "The CA and the certificates of a group."),
+        "replica": Home("replica", "app", "List, add, remove and replace replicas."),
+        "log": Home("log", "app", "Inspect or repair the Raft log of a stopped replica."),
+        "certs": Home("certs", "app", "Manage the cluster's CA and TLS certificates."),
     },
 }
 _HOMES: Final = {name: home for panel in PANELS.values() for name, home in panel.items()}
@@ -157,7 +157,9 @@ def complaining(*, as_json: bool) -> Iterator[None]:
     except typer.Abort:
         if not as_json:
             raise
-        refused = Rejected("NOT_CONFIRMED", "nobody said yes; nothing is done", remedy="add --yes")
+        refused = Rejected(
+            "NOT_CONFIRMED", "not confirmed; nothing was changed", remedy="add --yes"
+        )
         output.show_error(refused, as_json=True)
         raise typer.Exit(int(output.Exit.NO)) from None
     except Exception as error:

@@ -15,7 +15,7 @@ from raftalloc.errors import InvalidRequest
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-_PANEL = "The request"
+_PANEL = "Request"
 DEFAULT_AGENT = "cli"
 ON_PREEMPT_UNSPECIFIED = allocator_pb2.AllocateRequest.ON_PREEMPT_UNSPECIFIED
 
@@ -38,29 +38,40 @@ class RequestOptions:
     """Option group that describes an allocation request."""
 
     agent: Annotated[
-        str, typer.Option("--agent", "-a", help="Who asks.", rich_help_panel=_PANEL)
+        str,
+        typer.Option("--agent", "-a", help="ID of the requesting agent.", rich_help_panel=_PANEL),
     ] = DEFAULT_AGENT
     agent_type: Annotated[
         str,
         typer.Option(
             "--type",
-            help="The quota it is charged to; left out: the agent's name without its number.",
+            help="Agent type whose quota is charged. Default: the agent ID without its numeric suffix.",
             rich_help_panel=_PANEL,
         ),
     ] = ""
     workflow: Annotated[
-        str, typer.Option("--workflow", "-w", help="What it belongs to.", rich_help_panel=_PANEL)
+        str,
+        typer.Option(
+            "--workflow",
+            "-w",
+            help="ID of the workflow the request belongs to.",
+            rich_help_panel=_PANEL,
+        ),
     ] = ""
     priority: Annotated[
         arguments.Priority,
         typer.Option(
-            "--priority", "-p", case_sensitive=False, help="How urgent.", rich_help_panel=_PANEL
+            "--priority",
+            "-p",
+            case_sensitive=False,
+            help="Request priority.",
+            rich_help_panel=_PANEL,
         ),
     ] = arguments.Priority.MEDIUM
     gpu_model: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="MODEL", help="An accepted GPU model; repeatable.", rich_help_panel=_PANEL
+            metavar="MODEL", help="Acceptable GPU model; repeatable.", rich_help_panel=_PANEL
         ),
     ] = None
     constraint: Annotated[
@@ -69,31 +80,40 @@ class RequestOptions:
             "--constraint",
             "-c",
             metavar="KEY=A,B",
-            help="On node attributes: zone=a,b zone!=c generation>3 nvme; all must hold.",
+            help="Required node attribute, such as zone=a,b or zone!=c or generation>3 or nvme; repeatable.",
             rich_help_panel=_PANEL,
         ),
     ] = None
     count: Annotated[
-        int, typer.Option(min=1, help="So many equal allocations.", rich_help_panel=_PANEL)
+        int, typer.Option(min=1, help="Number of identical allocations.", rich_help_panel=_PANEL)
     ] = 1
     gang: Annotated[
-        bool, typer.Option("--gang", help="All of them or none.", rich_help_panel=_PANEL)
+        bool,
+        typer.Option(
+            "--gang", help="Grant all --count allocations together or none.", rich_help_panel=_PANEL
+        ),
     ] = False
     duration: Annotated[
         str | None,
         typer.Option(
-            metavar="DURATION", help="Longest run time; it ends then.", rich_help_panel=_PANEL
+            metavar="DURATION",
+            help="Maximum run time, after which the allocation ends.",
+            rich_help_panel=_PANEL,
         ),
     ] = None
     lease: Annotated[
         str | None,
-        typer.Option(metavar="DURATION", help="Must be renewed within it.", rich_help_panel=_PANEL),
+        typer.Option(
+            metavar="DURATION",
+            help="End the allocation unless it is renewed within this time.",
+            rich_help_panel=_PANEL,
+        ),
     ] = None
     wait: Annotated[
         str | None,
         typer.Option(
             metavar="DURATION",
-            help="May wait so long; left out: granted or refused now.",
+            help="Maximum time to wait in the queue. Default: grant or reject immediately.",
             rich_help_panel=_PANEL,
         ),
     ] = None
@@ -101,7 +121,7 @@ class RequestOptions:
         arguments.Policy | None,
         typer.Option(
             case_sensitive=False,
-            help="How a node is chosen; left out: as the group is configured.",
+            help="Placement policy. Default: the cluster's configured policy.",
             rich_help_panel=_PANEL,
         ),
     ] = None
@@ -110,7 +130,7 @@ class RequestOptions:
         typer.Option(
             metavar="ID",
             show_default=False,
-            help="Draw from this reservation.",
+            help="Allocate from this reservation.",
             rich_help_panel=_PANEL,
         ),
     ] = 0
@@ -118,21 +138,26 @@ class RequestOptions:
         bool,
         typer.Option(
             "--non-preemptible",
-            help="Never ended to make room for a higher priority.",
+            help="Protect the allocation from preemption by higher priorities.",
             rich_help_panel=_PANEL,
         ),
     ] = False
     on_preempt: Annotated[
         OnPreempt,
-        typer.Option(help="If it is preempted: end, or wait again.", rich_help_panel=_PANEL),
+        typer.Option(
+            help="End or requeue the allocation if it is preempted.", rich_help_panel=_PANEL
+        ),
     ] = OnPreempt.END
-    pool: Annotated[str, typer.Option(help="Only nodes of this pool.", rich_help_panel=_PANEL)] = ""
+    pool: Annotated[
+        str, typer.Option(help="Use only nodes in this pool.", rich_help_panel=_PANEL)
+    ] = ""
     term: Annotated[
         list[str] | None,
         typer.Option(
             metavar="TERM",
-            help="label:app=web, tolerate:gpu=yes, spread:zone:app=web, near:rack:app=db, away:rack:app=db, "
-            "else:gpu=2;T4, scorer:fgd=2, min:3, layout:pack:zone; repeatable (docs/policies.md).",
+            help="Placement rule, such as label:app=web, tolerate:gpu=yes, spread:zone:app=web, "
+            "near:rack:app=db, away:rack:app=db, else:gpu=2;T4, scorer:fgd=2, min:3 or "
+            "layout:pack:zone; repeatable (see docs/concepts/placement.md).",
             rich_help_panel=_PANEL,
         ),
     ] = None
@@ -141,7 +166,7 @@ class RequestOptions:
 def request_of(resources: list[str], options: RequestOptions) -> allocator_pb2.AllocateRequest:
     """Build an allocation request. Raise `InvalidRequest` if a value is invalid."""
     if options.gang and options.count == 1:
-        raise InvalidRequest("gang", "is for several members", "give --count too")
+        raise InvalidRequest("gang", "requires more than one allocation", "add --count")
     return allocator_pb2.AllocateRequest(
         agent_id=options.agent,
         agent_type=options.agent_type,
@@ -164,9 +189,9 @@ def request_of(resources: list[str], options: RequestOptions) -> allocator_pb2.A
 
 
 _WRITE: Final = (
-    "write label:app=web  tolerate:key=a,b  spread:zone:app=web  near:rack:app=db  away:rack:app=db  "
+    "use label:app=web  tolerate:key=a,b  spread:zone:app=web  near:rack:app=db  away:rack:app=db  "
     "else:gpu=2,cpu=4;T4|P100  scorer:fgd=2  min:3  layout:pack:zone  budget:TOKEN; "
-    "soft-spread, soft-near, soft-away too"
+    "spread, near and away accept the prefix soft-"
 )
 
 
@@ -180,7 +205,7 @@ def terms_of(pool: str, words: Sequence[str]) -> types_pb2.Terms | None:
         soft = sort.startswith("soft-")
         add = _SORTS.get(sort.removeprefix("soft-"))
         if add is None or not text or (soft and add not in (_spread, _near, _away)):
-            raise InvalidRequest(f"term[{row}]", f"{word!r} is no term", _WRITE)
+            raise InvalidRequest(f"term[{row}]", f"{word!r} is not a valid term", _WRITE)
         add(terms, text, f"term[{row}]", soft)
     return terms
 
@@ -188,13 +213,13 @@ def terms_of(pool: str, words: Sequence[str]) -> types_pb2.Terms | None:
 def _pair(text: str, field: str) -> tuple[str, str]:
     key, sign, value = text.partition("=")
     if not (key and sign):
-        raise InvalidRequest(field, f"{text!r} is no key=value", _WRITE)
+        raise InvalidRequest(field, f"{text!r} is not a key=value pair", _WRITE)
     return key, value
 
 
 def _number(text: str, field: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 10):
-        raise InvalidRequest(field, f"{text!r} is no whole number", _WRITE)
+        raise InvalidRequest(field, f"{text!r} is not a valid whole number", _WRITE)
     return int(text)
 
 
@@ -251,7 +276,7 @@ def _layout(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
     name = f"GANG_LAYOUT_{layout.upper()}"
     known = [value.name for value in types_pb2.Terms.GangLayout.DESCRIPTOR.values]
     if name not in known:
-        raise InvalidRequest(field, f"{layout!r} is no layout", _WRITE)
+        raise InvalidRequest(field, f"{layout!r} is not a valid layout", _WRITE)
     terms.gang_layout, terms.gang_key = types_pb2.Terms.GangLayout.Value(name), key
 
 

@@ -81,80 +81,99 @@ class ReplayOptions:
 
     nodes: Annotated[
         str,
-        typer.Option(metavar="FILE|uniform:N,cpu=C,memory=G", help="The fleet, or N equal nodes."),
+        typer.Option(
+            metavar="FILE|uniform:N,cpu=C,memory=G", help="Fleet file, or N identical nodes."
+        ),
     ]
     embedded: Annotated[
-        bool, typer.Option("--embedded", help="Drive the machine itself, in the trace's own time.")
+        bool, typer.Option("--embedded", help="Simulate locally; no cluster is needed.")
     ] = False
     speed: Annotated[
         float | None,
         typer.Option(
             metavar="X",
-            help="Against a group: trace seconds in one second. Default: it fits ten minutes.",
+            help="Trace seconds per real second (cluster only). Default: fit the trace into ten minutes.",
         ),
     ] = None
-    policy: Annotated[Policy, typer.Option(help="Which node is taken.")] = Policy.BEST_FIT
+    policy: Annotated[Policy, typer.Option(help="Placement policy.")] = Policy.BEST_FIT
     order: Annotated[
-        Order | None, typer.Option(help="Embedded: whose turn it is; left out: as in a new group.")
+        Order | None,
+        typer.Option(help="Queue order (simulation only). Default: that of a new cluster."),
     ] = None
-    backfill: Annotated[
-        Backfill | None, typer.Option(help="Embedded: whether later requests may start earlier.")
-    ] = None
+    backfill: Annotated[Backfill | None, typer.Option(help="Backfill mode (simulation only).")] = (
+        None
+    )
     preemption: Annotated[
-        Preemption | None, typer.Option(help="Embedded: whom a waiting request may end.")
+        Preemption | None, typer.Option(help="Preemption mode (simulation only).")
     ] = None
     on_preempt: Annotated[
         VictimsFate | None,
-        typer.Option(help="Embedded: what becomes of victims; left out, their agents ask again."),
+        typer.Option(
+            help="Resubmit (ask), requeue or end preempted tasks (simulation only). Default: ask."
+        ),
     ] = None
     table: Annotated[
         bool,
-        typer.Option("--table", help="Embedded: each policy, order and backfill, a row for each."),
+        typer.Option(
+            "--table", help="Simulate each policy, queue order and backfill mode, and compare them."
+        ),
     ] = False
     every: Annotated[
-        int, typer.Option(metavar="N", min=1, help="Every N-th row of the trace, in order of time.")
+        int, typer.Option(metavar="N", min=1, help="Use every Nth trace row, in time order.")
     ] = 1
     nodes_every: Annotated[
-        int, typer.Option(metavar="N", min=1, help="Every N-th node of the fleet.")
+        int, typer.Option(metavar="N", min=1, help="Use every Nth node of the fleet.")
     ] = 1
     load: Annotated[
         float | None,
         typer.Option(
             metavar="PERCENT",
             min=0.001,
-            help="Submissions closer together or further apart, so that so much of the fleet is asked for.",
+            help="Scale arrival times so that demand is this percentage of fleet capacity.",
         ),
     ] = None
     gangs: Annotated[
-        bool, typer.Option("--gangs", help="The tasks of a row start all together or not at all.")
+        bool, typer.Option("--gangs", help="Schedule the tasks of each row as a gang: all or none.")
     ] = False
     limit: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="Only the first N rows of the file.")
+        int | None, typer.Option(metavar="N", min=1, help="Read only the first N trace rows.")
     ] = None
     verify: Annotated[
         bool,
-        typer.Option("--verify", help="Embedded: fold the events again and check every law."),
+        typer.Option(
+            "--verify",
+            help="Rebuild the state from events and check its invariants (simulation only).",
+        ),
     ] = False
     keep: Annotated[
-        bool, typer.Option("--keep", help="Against a group: leave nodes and grants there.")
+        bool,
+        typer.Option("--keep", help="Keep the nodes and allocations afterwards (cluster only)."),
     ] = False
     protocol: Annotated[
         Protocol | None,
-        typer.Option(help="A published protocol instead: fgd fills the fleet and counts GPUs."),
+        typer.Option(
+            help="Run a published benchmark instead: fgd fills the fleet and measures GPU allocation."
+        ),
     ] = None
     seeds: Annotated[
-        int, typer.Option(metavar="N", min=1, max=100, help="Of the protocol: runs per policy.")
+        int, typer.Option(metavar="N", min=1, max=100, help="Runs per policy, with --protocol.")
     ] = 3
     picture: Annotated[
         Path | None,
-        typer.Option(metavar="FILE.svg", dir_okay=False, help="Draw the utilisation over time."),
+        typer.Option(
+            metavar="FILE.svg",
+            dir_okay=False,
+            help="Write a chart of utilization over time to this file.",
+        ),
     ] = None
 
 
 @connected
 def replay(
     connection: Connection,
-    trace: Annotated[str, typer.Argument(metavar="TRACE.csv", help="Its form: docs/traces.md.")],
+    trace: Annotated[
+        str, typer.Argument(metavar="TRACE.csv", help="Trace file (see docs/guides/replay.md).")
+    ],
     options: ReplayOptions,
 ) -> None:
     """Replay a workload trace and report wait times, rejections and utilization.
@@ -180,7 +199,9 @@ def replay(
         requeue=options.on_preempt is VictimsFate.REQUEUE,
     )
     if not workload.submissions:
-        raise InvalidRequest(trace, "asks for nothing", "give at least one row with a demand")
+        raise InvalidRequest(
+            trace, "contains no requests", "include at least one row with a demand"
+        )
     failure: RaftallocError | None = None
     with Patience() as patience:
         if options.embedded:
@@ -192,7 +213,7 @@ def replay(
     if options.picture is not None:
         course = report["utilisation_over_time"]
         picture = draw(
-            f"{Path(trace).name}: share of the capacity that is used",
+            f"{Path(trace).name}: utilization",
             course["step_s"],
             course["kinds"],
         )
@@ -204,26 +225,30 @@ def _check(options: ReplayOptions) -> None:
     """Raise `InvalidRequest` for invalid option combinations."""
     if options.embedded and (options.speed is not None or options.keep):
         name = "keep" if options.keep else "speed"
-        raise InvalidRequest(name, "has no meaning with --embedded", "leave one of them out")
+        raise InvalidRequest(name, "cannot be combined with --embedded", "omit one of them")
     queue = (options.order, options.backfill, options.preemption)
     if not (options.embedded or options.table) and any(setting is not None for setting in queue):
-        remedy = "add --embedded, or set it in the group: `raftalloc queue set`"
-        raise InvalidRequest("order, backfill, preemption", "are for embedded replays", remedy)
+        remedy = "add --embedded, or configure the cluster with `raftalloc queue set`"
+        raise InvalidRequest(
+            "order, backfill, preemption", "apply only to embedded replays", remedy
+        )
     if options.on_preempt is not None and (
         options.table or not options.embedded or options.preemption is not Preemption.LOWER_PRIORITY
     ):
-        problem = "is for an embedded replay in which somebody may be preempted"
-        remedy = "add --embedded --preemption lower_priority, and leave --table out"
+        problem = "applies only to an embedded replay with preemption"
+        remedy = "add --embedded --preemption lower_priority, and omit --table"
         raise InvalidRequest("on_preempt", problem, remedy)
     if options.table and (options.verify or options.keep or options.picture or options.protocol):
-        problem = "has no meaning with --verify, --keep, --picture or --protocol"
-        raise InvalidRequest("table", problem, "leave one of them out")
+        problem = "cannot be combined with --verify, --keep, --picture or --protocol"
+        raise InvalidRequest("table", problem, "omit one of them")
     if options.verify and not options.embedded:
         raise InvalidRequest(
-            "verify", "needs --embedded", "a group is checked by `raftalloc status --digest`"
+            "verify", "needs --embedded", "to check a cluster, run `raftalloc status --digest`"
         )
     if options.speed is not None and not 0 < options.speed < 1e9:
-        raise InvalidRequest("speed", f"{options.speed} is no speed", "give a number above 0")
+        raise InvalidRequest(
+            "speed", f"{options.speed} is not a valid speed", "use a number above 0 and below 1e9"
+        )
 
 
 def _tasks(trace: str, options: ReplayOptions, fleet: list[NodeSpec]) -> list[Task]:
@@ -336,12 +361,12 @@ def _show_left(commands: dict[str, str], failure: RaftallocError | None) -> None
     if not commands:
         return
     nodes = output.counted(len(commands), "node")
-    why = "cordoned, with what others have there" if failure is None else "nothing was taken back"
-    output.say(f"{nodes} of the replay stayed: {why}. Later:", error=True)
+    why = "cordoned, in use by other clients" if failure is None else "cleanup did not run"
+    output.say(f"{nodes} left behind by the replay ({why}). To clean up, run:", error=True)
     for command in list(commands.values())[:LEFT_SHOWN]:
         output.say(f"  {command}", error=True)
     if len(commands) > LEFT_SHOWN:
-        output.say("", note=f"the first {LEFT_SHOWN}; --json reports all", error=True)
+        output.say("", note=f"showing the first {LEFT_SHOWN}; --json reports all", error=True)
 
 
 _BLOCKS: Final = " ▁▂▃▄▅▆▇█"
@@ -363,7 +388,7 @@ def draw_report(report: Mapping[str, Any]) -> None:
         for kind, mean in report["utilisation"].items()
     ]
     console.print(
-        output.table("utilisation", ("kind", "mean#", "peak#", "over time, of its peak"), kinds)
+        output.table("utilisation", ("kind", "mean#", "peak#", "over time (scaled to peak)"), kinds)
     )
 
 
@@ -383,14 +408,14 @@ def _figures(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     if report.get("wasted_ms"):
         rows.append(("wasted minutes", by_kind(wasted_minutes(report))))
     if report["gpu_allocated_percent"] is not None:
-        rows.append(("GPUs allocated", f"{report['gpu_allocated_percent']:.2f} % at most at once"))
+        rows.append(("GPUs allocated", f"{report['gpu_allocated_percent']:.2f} % at peak"))
     if report["mode"] == "group":
-        rows.append(("speed", f"{report['speed']:,.1f}, behind by {report['behind_s']} s at most"))
+        rows.append(("speed", f"{report['speed']:,.1f}, maximum lag {report['behind_s']} s"))
         rows.append(("failovers", f"{report['failovers']:,}, {report['retries']:,} retries"))
     if "violations" in report:
         rows.append(("violations", "; ".join(report["violations"]) or "none"))
     if report["interrupted"]:
-        rows.append(("interrupted", "this is what was done until then"))
+        rows.append(("interrupted", "results are partial"))
     return rows
 
 

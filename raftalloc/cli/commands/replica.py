@@ -14,12 +14,17 @@ from raftalloc.cli.connection import Connection, connected
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
-app = typer.Typer(no_args_is_help=True, help="The members of the group.")
+app = typer.Typer(no_args_is_help=True, help="List, add, remove and replace replicas.")
 
 LOOK_SECONDS: Final = 0.2
-Id = Annotated[str, typer.Argument(metavar="REPLICA", help="Its id, as in its cluster.toml.")]
+Id = Annotated[str, typer.Argument(metavar="REPLICA", help="Replica ID, as in cluster.toml.")]
 Wait = Annotated[
-    float, typer.Option("--wait", min=0, help="Seconds to wait until it votes; 0: do not wait.")
+    float,
+    typer.Option(
+        "--wait",
+        min=0,
+        help="Seconds to wait for the replica to become a voter; 0 to return immediately.",
+    ),
 ]
 
 
@@ -36,9 +41,9 @@ def list_(connection: Connection) -> None:
 def add(
     connection: Connection,
     replica_id: Id,
-    raft: Annotated[str, typer.Option("--raft", help="Its Raft address, host:port.")],
-    grpc: Annotated[str, typer.Option("--grpc", help="Its API address, host:port.")],
-    http: Annotated[str, typer.Option("--http", help="Its HTTP address, host:port.")],
+    raft: Annotated[str, typer.Option("--raft", help="Raft address, as host:port.")],
+    grpc: Annotated[str, typer.Option("--grpc", help="gRPC API address, as host:port.")],
+    http: Annotated[str, typer.Option("--http", help="HTTP address, as host:port.")],
     wait: Wait = 60.0,
 ) -> None:
     """Add a replica to the cluster.
@@ -61,7 +66,7 @@ def remove(connection: Connection, replica_id: Id) -> None:
     """
     request = admin_pb2.RemoveReplicaRequest(replica_id=replica_id)
     answer = connection.ask(lambda client: client.admin.remove_replica(request))
-    words = f"{replica_id} is no member any more: stop it"
+    words = f"{replica_id} is removed from the cluster; stop its process"
     connection.show(answer, lambda: output.say(words, note=f"index {answer.index}"))
 
 
@@ -88,8 +93,8 @@ def _learned(connection: Connection, replica_id: str, index: int, wait: float) -
             if left <= 0 or any(m.replica_id == replica_id and m.voter for m in answer.members):
                 return answer
             if left == wait:
-                words = f"{replica_id} learns, and has no vote until it has caught up"
-                output.say(words, note=f"waiting, at most {wait:g} s", error=True)
+                words = f"{replica_id} is a learner until it has caught up"
+                output.say(words, note=f"waiting up to {wait:g} s", error=True)
             left -= LOOK_SECONDS
             await asyncio.sleep(LOOK_SECONDS)
 
@@ -100,12 +105,10 @@ def _learned(connection: Connection, replica_id: str, index: int, wait: float) -
 def _say(answer: admin_pb2.ListReplicasResponse, replica_id: str, index: int) -> None:
     member = next((each for each in answer.members if each.replica_id == replica_id), None)
     if member is not None and member.voter:
-        output.say(f"{replica_id} has caught up, and votes", note=f"index {index}")
+        output.say(f"{replica_id} has caught up and is a voter", note=f"index {index}")
         return
     at = 0 if member is None else member.match_index
-    words = (
-        f"{replica_id} learns: it has {at} of {answer.last_index}; it votes once it has caught up"
-    )
+    words = f"{replica_id} is a learner at index {at} of {answer.last_index}; it votes once it has caught up"
     output.say(words, note=f"index {index}")
 
 
@@ -125,12 +128,12 @@ def _table(answer: admin_pb2.ListReplicasResponse) -> None:
     output.console().print(output.table("", columns, rows))
     for each in answer.members:
         if each.stranger:
-            story = f"{each.replica_id} answers from a data directory that does not have its seat: it does not count"
+            story = f"{each.replica_id} runs from an unrecognized data directory and does not count towards the quorum"
             output.say(story, note=f"raftalloc replica replace {each.replica_id}", error=True)
 
 
 def _role(member: admin_pb2.Member) -> str:
     role = "voter" if member.voter else "learner"
     if member.leader:
-        role = "leader" if member.voter else "leader, no vote"
-    return f"{role}, EMPTIED" if member.stranger else role
+        role = "leader" if member.voter else "leader, non-voter"
+    return f"{role}, DATA LOST" if member.stranger else role

@@ -17,18 +17,18 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
 
-app = typer.Typer(no_args_is_help=True, help="Capacity held for a window in the future.")
+app = typer.Typer(no_args_is_help=True, help="Reserve capacity for a future time window.")
 
 SOON_MS: Final = 1000
 """Minimum lead time, so that a start of `now` is not in the past when the cluster decides."""
-ReservationId = Annotated[int, typer.Argument(metavar="ID", min=1, help="The reservation's id.")]
+ReservationId = Annotated[int, typer.Argument(metavar="ID", min=1, help="Reservation ID.")]
 
 
 @app.command("list")
 @connected
 def list_reservations(
     connection: Connection,
-    workflow: Annotated[str, typer.Option(help="Of this workflow.")] = "",
+    workflow: Annotated[str, typer.Option(help="Filter by workflow ID.")] = "",
 ) -> None:
     """List booked and open reservations."""
     show_list(connection, reservations_pb2.ListReservationsRequest(workflow_id=workflow))
@@ -53,25 +53,40 @@ def show_reservation(connection: Connection, reservation_id: ReservationId) -> N
 @connected
 def create(
     connection: Connection,
-    workflow: Annotated[str, typer.Argument(metavar="WORKFLOW", help="Whom it is for.")],
+    workflow: Annotated[
+        str, typer.Argument(metavar="WORKFLOW", help="ID of the workflow to reserve for.")
+    ],
     resources: Annotated[
-        list[str], typer.Argument(metavar="KIND=AMOUNT", help="E.g. cpu=8 memory=16 gpu=1.")
+        list[str],
+        typer.Argument(
+            metavar="KIND=AMOUNT", help="Resources to reserve, such as cpu=8 memory=16 gpu=1."
+        ),
     ],
     start: Annotated[
-        str, typer.Option(metavar="TIME", help="2026-12-01T09:00:00Z, +10m from now, or now.")
+        str,
+        typer.Option(metavar="TIME", help="Start time, such as 2026-12-01T09:00:00Z, +10m or now."),
     ],
-    duration: Annotated[str, typer.Option(metavar="DURATION", help="How long: 2h.")],
-    agent: Annotated[str, typer.Option(help="The agent it is for.")] = "",
-    agent_type: Annotated[str, typer.Option("--type", help="The quota it is charged to.")] = "",
+    duration: Annotated[
+        str, typer.Option(metavar="DURATION", help="Duration of the window, such as 2h.")
+    ],
+    agent: Annotated[str, typer.Option(help="ID of the agent to reserve for.")] = "",
+    agent_type: Annotated[
+        str, typer.Option("--type", help="Agent type whose quota is charged.")
+    ] = "",
     priority: Annotated[
-        arguments.Priority, typer.Option(case_sensitive=False, help="How urgent.")
+        arguments.Priority, typer.Option(case_sensitive=False, help="Reservation priority.")
     ] = arguments.Priority.MEDIUM,
     gpu_model: Annotated[
-        list[str] | None, typer.Option(metavar="MODEL", help="An accepted GPU model; repeatable.")
+        list[str] | None, typer.Option(metavar="MODEL", help="Acceptable GPU model; repeatable.")
     ] = None,
     constraint: Annotated[
         list[str] | None,
-        typer.Option("--constraint", "-c", metavar="KEY=A,B", help="As for submit; repeatable."),
+        typer.Option(
+            "--constraint",
+            "-c",
+            metavar="KEY=A,B",
+            help="Required node attribute, such as zone=a,b or generation>3; repeatable.",
+        ),
     ] = None,
 ) -> None:
     """Reserve resources for a time window.
@@ -141,7 +156,7 @@ def _draw(reservation: reservations_pb2.Reservation) -> None:
         ("charged to", reservation.agent_type),
         ("priority", priority),
         ("resources", output.amounts(reservation.resources)),
-        ("not drawn", output.amounts(reservation.remaining)),
+        ("remaining", output.amounts(reservation.remaining)),
         ("node", reservation.node_id),
         ("start", output.moment(reservation.start_ms)),
         ("end", output.moment(reservation.end_ms)),

@@ -70,7 +70,8 @@ def status(
     digest: Annotated[
         bool,
         typer.Option(
-            "--digest", help="Also compare the replicas' states, and check the conservation laws."
+            "--digest",
+            help="Also compare state digests across replicas and check resource accounting.",
         ),
     ] = False,
 ) -> None:
@@ -208,7 +209,7 @@ def replicas_table(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocEr
 def _role(answer: admin_pb2.StatusResponse, learners: Sequence[str]) -> str:
     if answer.removed:
         return "removed"
-    return f"{answer.role}, no vote" if answer.replica_id in learners else answer.role
+    return f"{answer.role}, non-voter" if answer.replica_id in learners else answer.role
 
 
 def _follows(answer: admin_pb2.StatusResponse) -> str:
@@ -217,7 +218,7 @@ def _follows(answer: admin_pb2.StatusResponse) -> str:
     if answer.removed:
         return "stop it"
     if answer.without_seat:
-        return "NO SEAT"
+        return "NOT A MEMBER"
     if not answer.leader_id:
         return "no leader"
     return "" if answer.leader_id == answer.replica_id else f"follows {answer.leader_id}"
@@ -236,7 +237,7 @@ def _why(error: RaftallocError) -> str:
         return f"but {'refuses this client: ' if refuses else ''}{text.partition(': ')[2] or text}"
     if "TLS" in text or ".pem" in text or "certificate" in text:
         return text.partition(": ")[2] or text
-    return "does not answer" if isinstance(error, Unavailable | OutcomeUnknown) else text
+    return "not responding" if isinstance(error, Unavailable | OutcomeUnknown) else text
 
 
 def _draw(statuses: Statuses, found: Health) -> None:
@@ -245,7 +246,7 @@ def _draw(statuses: Statuses, found: Health) -> None:
     latest = _latest(answers)
     if latest is not None:
         output.say(
-            f"group {latest.cluster_id}: {found.up} of {found.total} replicas up,"
+            f"cluster {latest.cluster_id}: {found.up} of {found.total} replicas up,"
             f" {output.counted(latest.nodes_total, 'node')}, {latest.allocations_live} live,"
             f" {latest.requests_waiting} waiting,"
             f" {output.counted(latest.grants_total, 'grant')} so far",
@@ -255,33 +256,35 @@ def _draw(statuses: Statuses, found: Health) -> None:
         each for each in statuses.values() if isinstance(each, RaftallocError) and _is_up(each)
     ]
     if not found.leader and refusing:
-        output.say("no leader is known", note="not every replica takes this client", error=True)
+        output.say(
+            "no leader is known",
+            note="authentication or authorization failed with some replicas",
+            error=True,
+        )
     elif not found.leader:
         output.say("no leader", note="more than half of the replicas must be up", error=True)
     if found.learners:
         voters = found.total - len(found.learners)
         story = (
-            f"without a vote yet: {', '.join(found.learners)};"
-            f" of the {voters} that vote {voters // 2 + 1} must be up"
+            f"learners: {', '.join(found.learners)};"
+            f" a quorum is {voters // 2 + 1} of {voters} voters"
         )
-        output.say(story, note="raftalloc replica list shows how far each is", error=True)
+        output.say(story, note="`raftalloc replica list` shows their progress", error=True)
     if found.differing:
-        output.say("the replicas DIFFER: their digests at the same index are not equal", error=True)
+        output.say("replicas have DIVERGED: their digests differ at the same index", error=True)
     for answer in answers:
         if answer.divergence:
-            story = f"{answer.replica_id} serves no more: {answer.divergence}"
-            output.say(story, note="docs/operations.md says how it is made anew", error=True)
+            story = f"{answer.replica_id} has stopped serving: {answer.divergence}"
+            output.say(story, note="see docs/troubleshooting.md to rebuild it", error=True)
         if answer.removed:
-            story = f"{answer.replica_id} was removed from the group, and serves nobody: stop it"
+            story = f"{answer.replica_id} was removed from the cluster; stop its process"
             output.say(story, error=True)
         elif answer.without_seat:
-            story = (
-                f"{answer.replica_id} does not count: its data directory has no seat in the group"
-            )
+            story = f"{answer.replica_id} is not a member: the cluster does not recognize its data directory"
             note = f"if it lost its disk: raftalloc replica replace {answer.replica_id}"
             output.say(story, note=note, error=True)
     if found.unsound:
-        output.say(f"a conservation law is broken: {found.unsound}", error=True)
+        output.say(f"invariant violated: {found.unsound}", error=True)
     for answer in answers:
         if answer.content_digest:
             digest = f"{answer.chain_digest[:16]} {answer.content_digest[:16]}"

@@ -26,16 +26,25 @@ def submit(
     connection: Connection,
     resources: Annotated[
         list[str],
-        typer.Argument(metavar="KIND=AMOUNT", help="E.g. cpu=4 memory=8 api_quota=1000."),
+        typer.Argument(
+            metavar="KIND=AMOUNT",
+            help="Resources to request, such as cpu=4 memory=8 api_quota=1000.",
+        ),
     ],
     options: RequestOptions,
     follow: Annotated[
         bool,
-        typer.Option("--follow", "-f", help="With --wait: stay until it is granted or withdrawn."),
+        typer.Option(
+            "--follow",
+            "-f",
+            help="Block until the request is granted or withdrawn. Requires --wait.",
+        ),
     ] = False,
     key: Annotated[
         str,
-        typer.Option(help="Idempotency key: the same again is answered as before, not repeated."),
+        typer.Option(
+            help="Idempotency key. A retry with the same key returns the original result."
+        ),
     ] = "",
 ) -> None:
     """Request resources from nodes and providers atomically.
@@ -44,7 +53,7 @@ def submit(
     or withdrawn. Ctrl-C stops following but leaves the request in the queue.
     """
     if follow and not options.wait:
-        raise InvalidRequest("follow", "has nothing to follow", "give --wait too")
+        raise InvalidRequest("follow", "requires --wait", "add --wait DURATION")
     request = request_of(resources, options)
     if key:
         request.idempotency.key = key
@@ -127,11 +136,11 @@ async def _followed(
 
 
 def _withdrawal(queued: allocator_pb2.Queued, reason: str) -> Rejected:
-    why = f"; in its way stood: {queued.why.message}" if queued.why.message else ""
+    why = f"; blocked by: {queued.why.message}" if queued.why.message else ""
     return Rejected(
         reason,
         f"request {queued.request_id} was withdrawn ({reason}){why}",
-        remedy=queued.why.remedy or "let it wait longer",
+        remedy=queued.why.remedy or "use a longer --wait",
         numbers=queued.why.numbers,
     )
 
@@ -156,23 +165,23 @@ def _draw(answer: allocator_pb2.AllocateResponse) -> None:
     if queued is not None:
         _draw_queued(queued)
     if answer.replayed:
-        output.say("", note="the answer to an earlier attempt with this key")
+        output.say("", note="result of an earlier request with this key")
 
 
 def _say_left(queued: allocator_pb2.Queued) -> None:
     """Warn on stderr that the request is still queued after Ctrl-C."""
     output.say(
         f"request {queued.request_id} stays in the queue until {output.moment(queued.deadline_ms)};"
-        f" this withdraws it: raftalloc allocation cancel {queued.request_id}",
+        f" to cancel it: raftalloc allocation cancel {queued.request_id}",
         error=True,
     )
 
 
 def _draw_queued(queued: allocator_pb2.Queued, *, error: bool = False) -> None:
     """Print the queue position. Set `error` to keep stdout free for the final result."""
-    count = f"{queued.waiting_count} of " if queued.waiting_count > 1 else ""
+    count = f"{queued.waiting_count} members of " if queued.waiting_count > 1 else ""
     output.say(
-        f"{count}request {queued.request_id} waits, number {queued.position} in the queue,"
+        f"{count}request {queued.request_id} queued at position {queued.position},"
         f" until {output.moment(queued.deadline_ms)}",
         note=queued.why.message,
         error=error,

@@ -49,9 +49,10 @@ class View:
 def top(
     connection: Connection,
     interval: Annotated[
-        float, typer.Option("--interval", "-i", min=0.2, metavar="SECONDS", help="Between looks.")
+        float,
+        typer.Option("--interval", "-i", min=0.2, metavar="SECONDS", help="Refresh interval."),
     ] = 1.0,
-    once: Annotated[bool, typer.Option("--once", help="One look, and end.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Print once and exit.")] = False,
 ) -> None:
     """Show a live view of replicas, resources, the queue and quotas.
 
@@ -131,7 +132,10 @@ def _drawn(view: View, grants_per_s: float) -> RenderableType:
     if view.usage is not None:
         parts += [Text(), usage_table(view.usage), Text(summary(view.usage))]
     if view.waiting is not None and view.waiting.allocations:
-        parts += [Text("\nWaiting, first come", style="bold"), table_of(view.waiting.allocations)]
+        parts += [
+            Text("\nPending requests, oldest first", style="bold"),
+            table_of(view.waiting.allocations),
+        ]
     if view.quotas is not None and view.quotas.quotas:
         busy = [quota for quota in view.quotas.quotas if quota.allocations_count]
         parts += [Text(), quota_table(busy[:QUOTA_ROWS])] if busy else []

@@ -27,27 +27,38 @@ LOOK_SECONDS = 1.0
 
 Directory = Annotated[
     Path,
-    typer.Option("--directory", "-d", metavar="DIR", help="Where the group keeps its files."),
+    typer.Option(
+        "--directory",
+        "-d",
+        metavar="DIR",
+        help="Directory for the cluster's data, logs and certificates.",
+    ),
 ]
 
 
 @guarded
 def up(
     as_json: bool,
-    replicas: Annotated[int, typer.Option("--replicas", "-n", help="1, 3 or 5.")] = REPLICAS,
+    replicas: Annotated[
+        int, typer.Option("--replicas", "-n", help="Number of replicas: 1, 3 or 5.")
+    ] = REPLICAS,
     config: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="A cluster.toml; left out: one is made in the directory."
+            metavar="FILE", help="Cluster configuration. Default: generate one in --directory."
         ),
     ] = None,
     directory: Directory = Path(DEFAULT_DIRECTORY),
     detach: Annotated[
         bool,
-        typer.Option("--detach", help="Return when it has a leader; `raftalloc down` ends it."),
+        typer.Option(
+            "--detach",
+            help="Run in the background and return once a leader is elected. Stop with `raftalloc down`.",
+        ),
     ] = False,
     any_ports: Annotated[
-        bool, typer.Option("--any-ports", help="Free ports in place of 7001 and so on.")
+        bool,
+        typer.Option("--any-ports", help="Use free ports instead of the defaults (7001 and up)."),
     ] = False,
 ) -> None:
     """Start a cluster on this machine.
@@ -59,7 +70,7 @@ def up(
     running = group.running()
     if running and not detach:
         raise GroupError(
-            f"{', '.join(running)} of {directory} run already; end them with `raftalloc down`, or add --detach"
+            f"already running in {directory}: {', '.join(running)}; run `raftalloc down`, or add --detach"
         )
     asyncio.run(
         _detached(group, as_json=as_json) if detach else _foreground(group, as_json=as_json)
@@ -75,9 +86,9 @@ def down(as_json: bool, directory: Directory = Path(DEFAULT_DIRECTORY)) -> None:
     if as_json:
         output.show_json({"ended": running, "killed": killed})
     elif running:
-        output.say(f"ended {', '.join(running)}", note=_killed(killed))
+        output.say(f"stopped {', '.join(running)}", note=_killed(killed))
     else:
-        output.say(f"nothing runs in {directory}")
+        output.say(f"no replicas are running in {directory}")
 
 
 def _group(directory: Path, config: Path | None, replicas: int, *, any_ports: bool) -> LocalGroup:
@@ -85,7 +96,9 @@ def _group(directory: Path, config: Path | None, replicas: int, *, any_ports: bo
     found = LocalGroup.find(directory)
     if found is not None and found.running():
         if config is not None and config.resolve() != Path(found.config.path).resolve():
-            raise GroupError(f"{directory} runs with {found.config.path}; `raftalloc down` first")
+            raise GroupError(
+                f"{directory} is running with {found.config.path}; run `raftalloc down` first"
+            )
         return found
     if config is not None:
         return LocalGroup.configured(directory, config)
@@ -96,8 +109,8 @@ def _group(directory: Path, config: Path | None, replicas: int, *, any_ports: bo
         return LocalGroup.create(directory, replicas=replicas, any_ports=True)
     if len(group.replica_ids) != replicas:
         raise GroupError(
-            f"{directory} holds a group of {len(group.replica_ids)}, not of {replicas};"
-            " name another --directory"
+            f"{directory} holds a cluster of size {len(group.replica_ids)}, not {replicas};"
+            " use another --directory"
         )
     return group
 
@@ -131,7 +144,7 @@ async def _foreground(group: LocalGroup, *, as_json: bool) -> None:
             ready.cancel()
             await asyncio.wait((ready, stop))
             if not as_json:
-                output.say("ending the replicas", error=True)
+                output.say("stopping the replicas", error=True)
 
 
 def _say_started(replica_ids: list[str]) -> None:
@@ -155,7 +168,7 @@ async def _watch(group: LocalGroup, ended: asyncio.Event, *, silent: bool) -> No
         while not ended.is_set():
             statuses = by_endpoint(group, await group.statuses())
             leader = leader_of(statuses) or "nobody"
-            now = f"{leader} leads, {len(group.running())} of {len(group.replica_ids)} replicas run"
+            now = f"leader: {leader}, {len(group.running())} of {len(group.replica_ids)} replicas running"
             if live is not None:
                 live.update(_drawn(statuses), refresh=True)
             elif now != before and not silent:
@@ -179,7 +192,7 @@ def by_endpoint(group: LocalGroup, statuses: Statuses) -> Statuses:
 
 def _drawn(statuses: Statuses) -> Table:
     drawn = replicas_table(statuses)
-    drawn.caption = "Ctrl-C ends the group"
+    drawn.caption = "Press Ctrl-C to stop the cluster"
     drawn.caption_justify = "left"
     return drawn
 
@@ -212,4 +225,4 @@ def _announce(group: LocalGroup, leader: str, *, as_json: bool) -> None:
 
 
 def _killed(replica_ids: list[str]) -> str:
-    return f"killed, since they did not end: {', '.join(replica_ids)}" if replica_ids else ""
+    return f"killed after the shutdown timeout: {', '.join(replica_ids)}" if replica_ids else ""

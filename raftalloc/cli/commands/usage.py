@@ -58,20 +58,35 @@ class Billing(StrEnum):
 @connected
 def report(
     connection: Connection,
-    by: Annotated[By, typer.Option(help="What is told apart.")] = By.TEAM,
+    by: Annotated[By, typer.Option(help="Group rows by this field.")] = By.TEAM,
     since: Annotated[
-        str, typer.Option(metavar="TIME", help="So long ago, or 2026-12-01T09:00:00Z.")
+        str,
+        typer.Option(
+            metavar="TIME",
+            help="Start of the period: a duration ago (24h) or a timestamp (2026-12-01T09:00:00Z).",
+        ),
     ] = "24h",
-    until: Annotated[str, typer.Option(metavar="TIME", help="Likewise; now if left out.")] = "",
+    until: Annotated[
+        str, typer.Option(metavar="TIME", help="End of the period, in the same form. Default: now.")
+    ] = "",
     level: Annotated[
-        int, typer.Option(min=0, max=32, help="Of the quotas called teams; 1: directly below root.")
+        int,
+        typer.Option(
+            min=0, max=32, help="Depth of teams in the quota tree; 1 is the children of root."
+        ),
     ] = 1,
     rates: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="What an hour costs, as TOML (docs/quotas.md)."),
+        typer.Option(
+            metavar="FILE", help="TOML file of hourly prices (see docs/concepts/quotas.md)."
+        ),
     ] = None,
     billing: Annotated[
-        Billing, typer.Option(help="All kinds of an allocation, or its dearest.")
+        Billing,
+        typer.Option(
+            help="Charge for all node resources (sum), the most expensive one (max), or GPUs plus the most "
+            "expensive other one (max_gpu). Provider resources are always charged."
+        ),
     ] = Billing.SUM,
     as_csv: Annotated[bool, typer.Option("--csv", help="Print CSV on stdout.")] = False,
 ) -> None:
@@ -80,7 +95,7 @@ def report(
     Accounts for all capacity as used, reserved, idle or out of service.
     """
     if as_csv and connection.as_json:
-        raise InvalidRequest("csv", "is given beside --json", "give one of them")
+        raise InvalidRequest("csv", "cannot be combined with --json", "pass only one of them")
     now_ms = connection.ask(group_now_ms)
     request = report_message(
         by.value,
@@ -104,13 +119,17 @@ def read_rates(path: Path) -> list[ledger_pb2.Rate]:
         given: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"), parse_float=Decimal)
     except OSError as error:
         problem = f"{path} cannot be read: {error.strerror}"
-        raise InvalidRequest("rates", problem, "name a file") from error
+        raise InvalidRequest("rates", problem, "pass a readable file") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise InvalidRequest(
-            "rates", f"{path} is no TOML: {error}", "see docs/quotas.md"
+            "rates", f"{path} is not valid TOML: {error}", "see docs/concepts/quotas.md"
         ) from error
     if not isinstance(given.get("rates"), dict) or len(given) > 1:
-        raise InvalidRequest("rates", f"{path} has no [rates], or more", "write [rates] alone")
+        raise InvalidRequest(
+            "rates",
+            f"{path} must contain a [rates] table and nothing else",
+            "put all prices under [rates]",
+        )
     return rate_messages(given["rates"])
 
 
@@ -137,8 +156,10 @@ def _draw(report: UsageReport) -> None:
         ]
         output.console().print(output.table("", (report.by.upper(), "ACCOUNT", "COST#"), costs))
     for kind, hours in report.overdrawn.items():
-        output.say(f"{kind}: {_hours(hours)} of this was used beyond a capacity that was lowered")
-    output.say("debits equal credits equal capacity x time", note=f"up to index {report.index}")
+        output.say(f"{kind}: {_hours(hours)} unit-hours were used above a reduced capacity")
+    output.say(
+        f"Period: {period}. All capacity is accounted for.", note=f"up to index {report.index}"
+    )
 
 
 def _write_csv(report: UsageReport) -> None:
@@ -188,7 +209,9 @@ class UsageGroup(TyperGroup):
 
 
 app = typer.Typer(
-    cls=UsageGroup, help="What is used, of the fleet or of a quota: `usage`, `usage QUOTA`."
+    cls=UsageGroup,
+    help="Show resource usage and cost reports.\n\n"
+    "Run `raftalloc usage` for the whole fleet, or `raftalloc usage QUOTA` for one quota.",
 )
 app.command("report")(report)
 
@@ -199,10 +222,10 @@ def usage(
     connection: Connection,
     moment: Moment,
     quota: Annotated[
-        str, typer.Argument(metavar="QUOTA", help="A quota; the whole fleet if left out.")
+        str, typer.Argument(metavar="QUOTA", help="Quota name. Default: the whole fleet.")
     ] = "",
     agents: Annotated[
-        bool, typer.Option("--agents", help="Also what each agent holds of a quota.")
+        bool, typer.Option("--agents", help="Also show each agent's usage. Requires QUOTA.")
     ] = False,
 ) -> None:
     """Show the usage of the fleet, or of a quota and its descendants.
@@ -212,7 +235,7 @@ def usage(
     at_index, at_time_ms = moment.resolved(connection)
     if not quota:
         if agents:
-            raise InvalidRequest("agents", "are those of a quota", "name one, such as root")
+            raise InvalidRequest("agents", "requires a quota", "pass a quota name, such as root")
         fleet = usage_pb2.UtilizationRequest(at_index=at_index, at_time_ms=at_time_ms)
         return show_usage(connection, fleet)
     request = quotas_pb2.ListQuotasRequest(
@@ -234,7 +257,7 @@ def show_quota_usage(connection: Connection, request: quotas_pb2.ListQuotasReque
         output.console().print(tables.table(answer.quotas, answer.agents))
         tables.show(answer.quotas)
         if answer.agents_left_out:
-            output.say(f"{answer.agents_left_out} more agents hold something")
+            output.say(f"{answer.agents_left_out} more agents not shown")
 
     connection.show(answer, draw)
 

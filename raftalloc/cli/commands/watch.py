@@ -35,9 +35,11 @@ class Until(StrEnum):
 def watch(
     connection: Connection,
     ids: Annotated[
-        list[int], typer.Argument(metavar="ID", min=1, help="Allocations or waiting requests.")
+        list[int], typer.Argument(metavar="ID", min=1, help="Allocation or request IDs.")
     ],
-    until: Annotated[Until, typer.Option(help="Stop when each of them is that.")] = Until.ENDED,
+    until: Annotated[
+        Until, typer.Option(help="Stop when every ID has reached this state.")
+    ] = Until.ENDED,
 ) -> None:
     """Follow allocations and pending requests until they end.
 

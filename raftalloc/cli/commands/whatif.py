@@ -56,10 +56,18 @@ def what_if(
     moment: Moment,
     typed: Annotated[
         list[str] | None,
-        typer.Argument(metavar="STEP", help='Each in quotes: "submit cpu=4 -a a_1" "advance 2h".'),
+        typer.Argument(
+            metavar="STEP", help='Steps, each in quotes: "submit cpu=4 -a a_1" "advance 2h".'
+        ),
     ] = None,
     file: Annotated[
-        str, typer.Option("--file", "-f", metavar="FILE", help="Steps, one a line; - is stdin.")
+        str,
+        typer.Option(
+            "--file",
+            "-f",
+            metavar="FILE",
+            help="Read steps from this file, one per line; - for stdin.",
+        ),
     ] = "",
 ) -> None:
     """Simulate changes on a copy of the current or a past state.
@@ -74,7 +82,7 @@ def what_if(
     lines = list(typed or [])
     if len(lines) > 1 and lines[0] in VERBS:
         remedy = f'put each step in quotes: "{" ".join(lines)}"'
-        raise InvalidRequest("STEP", f"{lines[0]} stands alone", remedy)
+        raise InvalidRequest("STEP", f"{lines[0]} has no arguments", remedy)
     if file:
         lines += _lines(file)
     asked = parse(lines, now_ms=_now_ms(connection, lines))
@@ -93,7 +101,7 @@ def _lines(file: str) -> list[str]:
     try:
         return Path(file).read_text(encoding="utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
-        raise InvalidRequest("file", f"{file}: {error}", "name a text file of steps") from error
+        raise InvalidRequest("file", f"{file}: {error}", "pass a readable text file") from error
 
 
 def _now_ms(connection: Connection, lines: Sequence[str]) -> int:
@@ -104,7 +112,10 @@ def _now_ms(connection: Connection, lines: Sequence[str]) -> int:
 
 def _draw(lines: Sequence[str], answer: simulation_pb2.WhatIfResponse) -> None:
     began = output.moment(answer.at_ms)
-    output.say(f"on a copy of the state at index {answer.index}", note=f"{began}; nothing is done")
+    output.say(
+        f"simulating on the state at index {answer.index}",
+        note=f"{began}; the cluster is not changed",
+    )
     for number, (line, outcome) in enumerate(zip(lines, answer.outcomes, strict=True), 1):
         output.say(f"{number}. {line}")
         output.say(f"   {words_of(outcome)}")
@@ -128,7 +139,7 @@ def _draw(lines: Sequence[str], answer: simulation_pb2.WhatIfResponse) -> None:
 def words_of(outcome: simulation_pb2.WhatIfOutcome) -> str:
     """Summarize a step's outcome in one line."""
     if outcome.HasField("rejected"):
-        return f"refused: {outcome.rejected.message}"
+        return f"rejected: {outcome.rejected.message}"
     if not outcome.HasField("allocated"):
         return f"done, at {output.moment(outcome.at_ms)}"
     return _allocated(outcome.allocated)
@@ -136,16 +147,16 @@ def words_of(outcome: simulation_pb2.WhatIfOutcome) -> str:
 
 def _allocated(response: allocator_pb2.AllocateResponse) -> str:
     if response.HasField("rejected"):
-        return f"refused: {response.rejected.message}"
+        return f"rejected: {response.rejected.message}"
     if response.HasField("queued"):
         queued = response.queued
         why = f": {queued.why.message}" if queued.why.message else ""
-        return f"request {queued.request_id} waits at place {queued.position}{why}"
+        return f"request {queued.request_id} queued at position {queued.position}{why}"
     granted = response.granted
     where = sorted({each.node_id for each in granted.allocations if each.node_id})
     ids = [each.id for each in granted.allocations]
     name = str(ids[0]) if len(ids) == 1 else f"{ids[0]} to {ids[-1]}"
-    waiting = f", {granted.queued.waiting_count} wait" if granted.HasField("queued") else ""
+    waiting = f", {granted.queued.waiting_count} waiting" if granted.HasField("queued") else ""
     return f"granted {name}" + (f" on {', '.join(where)}" if where else "") + waiting
 
 
@@ -163,7 +174,7 @@ def _draw_events(outcome: simulation_pb2.WhatIfOutcome) -> None:
         output.say(f"   {event.type}{subject} {about}", note=output.moment(event.at_ms))
     hidden = max(0, len(others) - EVENTS_SHOWN) + outcome.events_count - len(outcome.events)
     if hidden:
-        output.say("", note=f"   and {hidden} events more")
+        output.say("", note=f"   and {hidden} more events")
 
 
 def _draw_usage(
@@ -237,9 +248,11 @@ def _step_of(number: int, words: list[str]) -> Step:
         if problem is None:
             raise
         known = ", ".join(VERBS)
-        raise InvalidRequest(f"step {number}", str(problem()), f"there are {known}") from None
+        raise InvalidRequest(f"step {number}", str(problem()), f"valid steps: {known}") from None
     if not isinstance(step, Step):  # The step was `--help`.
-        raise InvalidRequest(f"step {number}", "asks for help", f"there are {', '.join(VERBS)}")
+        raise InvalidRequest(
+            f"step {number}", "--help is not a step", f"valid steps: {', '.join(VERBS)}"
+        )
     return step
 
 
