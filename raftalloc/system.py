@@ -47,7 +47,7 @@ class SystemClock:
 
     def monotonic(self) -> float:
         """Return monotonic time in seconds."""
-        return time.monotonic()  # noqa: TID251 - the port's own implementation
+        return time.monotonic()  # noqa: TID251 - this implements the clock port
 
     def wall_ms(self) -> int:
         """Return milliseconds since the Unix epoch."""

@@ -65,7 +65,7 @@ def _parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="KIND=AMOUNT",
-        help="override a discovered capacity, such as disk=100 (GiB); 0 omits the resource",
+        help="override a discovered capacity, such as disk=100 (GB); 0 omits the resource",
     )
     parser.add_argument(
         "--no-measure", action="store_true", help="do not report measured utilization"

@@ -70,9 +70,10 @@ class ResourceManager(QuotaCalls, Questions):
 
     All methods use the same units:
 
-    - Amounts are cores for `cpu`, GiB for `memory` and `disk`, devices for `gpu` and Mbps for
+    - Amounts are cores for `cpu`, GB for `memory` and `disk`, devices for `gpu` and Mbps for
       `network`. They are never rounded, and must be multiples of the canonical unit: 1/1024 for
       memory and disk, otherwise 1/1000. Protobuf messages count in canonical units.
+    - One GB is 1024 MiB.
     - A duration is a number of seconds, a `timedelta`, or a string such as "30m" or "24h".
     - A timestamp is a `datetime` or an ISO 8601 string, with a time zone in either case.
 
@@ -312,7 +313,8 @@ class ResourceManager(QuotaCalls, Questions):
     async def set_queue(self, **settings: Any) -> QueueSettings:
         """Update the cluster-wide queue settings. Omitted settings are unchanged.
 
-        See docs/concepts/scheduling.md for the policies.
+        Args:
+            **settings: The settings below. See docs/concepts/scheduling.md for the policies.
 
         Keyword Args:
             order: "fifo", "priority", "fair_share", "priority_with_fairshare", "fair_tree" or

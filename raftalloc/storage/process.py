@@ -95,7 +95,7 @@ class ProcessStore:
         self._taken = asyncio.Event()
         self._failure: Exception | None = None
         self._closed = False
-        self._reader = asyncio.create_task(self._read_answers(), name="event-store-answers")
+        self._reader = asyncio.create_task(self._read_answers(), name="event-store-responses")
         self._gatherer = asyncio.create_task(self._send_gathered(), name="event-store-appends")
 
     @property
@@ -359,7 +359,7 @@ async def _answer(
         return number, None, await getattr(store, method)(*arguments)
     except RaftallocError as error:
         return number, (type(error).__name__, str(error)), None
-    except Exception as error:  # noqa: BLE001 - the boundary of the process: the parent raises it, and stops
+    except Exception as error:  # noqa: BLE001 - forwarded to the parent, which raises it
         return number, (type(error).__name__, f"{method}: {error}"), None
 
 
