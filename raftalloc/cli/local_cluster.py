@@ -53,6 +53,20 @@ _CALL_SECONDS: Final = 2.0
 _LOG_LINES: Final = 5
 _STATUS: Final = "/raftalloc.api.v1.Admin/Status"
 
+_STARTED_FIELD: Final = 19
+"""Position of `starttime` in /proc/<pid>/stat, counted after the name (field 22 in proc(5))."""
+_STATE_FIELD: Final = 0
+_GONE: Final = ("Z", "X")
+_RESET: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+HOST: Final = "127.0.0.1"
+_PORTS: Final = range(20_000, 32_000)
+_RECENT_RESERVATIONS: Final = 128
+
+# Start at a different port in each process, to avoid the ports of a detached cluster that is stopped.
+_port_cursor: Final = itertools.count(os.getpid() * 97)
+_reserved_ports: Final[dict[int, socket.socket]] = {}
+
 
 class GroupError(RaftallocError):
     """A local replica could not start or exited unexpectedly."""
@@ -404,13 +418,6 @@ def _toml(
     return "\n".join(lines)
 
 
-_STARTED_FIELD: Final = 19
-"""Position of `starttime` in /proc/<pid>/stat, counted after the name (field 22 in proc(5))."""
-_STATE_FIELD: Final = 0
-_GONE: Final = ("Z", "X")
-_RESET: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
 @dataclass(slots=True)
 class Process:
     """A process identified by PID and start time, so that a reused PID is never signalled.
@@ -485,15 +492,6 @@ def _started_ticks(pid: int) -> int:
     # The name is in parentheses and may itself contain spaces and parentheses.
     fields = text.rpartition(")")[2].split()
     return 0 if fields[_STATE_FIELD] in _GONE else int(fields[_STARTED_FIELD])
-
-
-HOST: Final = "127.0.0.1"
-_PORTS: Final = range(20_000, 32_000)
-_RECENT_RESERVATIONS: Final = 128
-
-# Start at a different port in each process, to avoid the ports of a detached cluster that is stopped.
-_port_cursor: Final = itertools.count(os.getpid() * 97)
-_reserved_ports: Final[dict[int, socket.socket]] = {}
 
 
 def free_ports(count: int) -> list[int]:

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
 _KEYWORD: Final = inspect.Parameter.KEYWORD_ONLY
+_ARGUMENT_NAMES: Final = {"under": "QUOTA"}
+"""Positional arguments whose API field has an unrelated name."""
 
 
 def wanted_by(command: Callable[..., object]) -> list[inspect.Parameter]:
@@ -82,7 +84,7 @@ def as_typed(field: str, command: Callable[..., None]) -> str:
         option = _option_of(parameters.get(name))
         if option:
             return f"{option} {rest}".rstrip()
-    return field
+    return _ARGUMENT_NAMES.get(field, field)
 
 
 def _option_of(parameter: inspect.Parameter | None) -> str:

@@ -67,7 +67,7 @@ EXIT_MEANINGS: Final[Mapping[Exit, str]] = {
     Exit.FORBIDDEN: "not authenticated or not authorized",
     Exit.LOCAL: "local error with a port, process or data directory",
     Exit.QUEUED: "request queued but not yet granted (submit)",
-    Exit.INTERRUPTED: "Ctrl-C",
+    Exit.INTERRUPTED: "interrupted by Ctrl-C",
 }
 _EXIT_OF: Final[tuple[tuple[type[RaftallocError], Exit], ...]] = (
     (InvalidRequest, Exit.USAGE),

@@ -19,6 +19,12 @@ _PANEL = "Request"
 DEFAULT_AGENT = "cli"
 ON_PREEMPT_UNSPECIFIED = allocator_pb2.AllocateRequest.ON_PREEMPT_UNSPECIFIED
 
+_WRITE: Final = (
+    "use label:app=web  tolerate:key=a,b  spread:zone:app=web  near:rack:app=db  away:rack:app=db  "
+    "else:gpu=2,cpu=4;T4|P100  scorer:fgd=2  min:3  layout:pack:zone  budget:TOKEN; "
+    "spread, near and away accept the prefix soft-"
+)
+
 
 class OnPreempt(StrEnum):
     """Handling of a preempted allocation."""
@@ -186,13 +192,6 @@ def request_of(resources: list[str], options: RequestOptions) -> allocator_pb2.A
         on_preempt=options.on_preempt.message,
         terms=terms_of(options.pool, options.term or []),
     )
-
-
-_WRITE: Final = (
-    "use label:app=web  tolerate:key=a,b  spread:zone:app=web  near:rack:app=db  away:rack:app=db  "
-    "else:gpu=2,cpu=4;T4|P100  scorer:fgd=2  min:3  layout:pack:zone  budget:TOKEN; "
-    "spread, near and away accept the prefix soft-"
-)
 
 
 def terms_of(pool: str, words: Sequence[str]) -> types_pb2.Terms | None:

@@ -24,6 +24,16 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
 
+app = typer.Typer(no_args_is_help=True, help="Manage allocations and pending requests.")
+
+AllocationId = Annotated[int, typer.Argument(metavar="ID", min=1, help="Allocation ID.")]
+Token = Annotated[
+    int | None,
+    typer.Option(metavar="TOKEN", help="Fencing token. Default: the current token."),
+]
+Agent = Annotated[str, typer.Option(help="ID of the owning agent. Default: the current owner.")]
+LIST_ROWS = 100
+
 UNASKED_MAX: Final = 10
 """Releasing more allocations than this requires confirmation."""
 _TOGETHER: Final = 10_000
@@ -110,8 +120,8 @@ def release(
 ) -> None:
     """Release allocations by ID or by filter.
 
-    An allocation must match every filter passed (--request, --agent, --workflow). Pending requests
-    stay in the queue; use `allocation cancel` for those.
+    An allocation must match every filter passed (--request, --agent, --workflow).
+    Pending requests stay in the queue; use `allocation cancel` for those.
     """
     named = list(dict.fromkeys(ids or ()))
     if named and (request_id or workflow):
@@ -210,17 +220,6 @@ def _say(done: Released) -> None:
         number, error = next(iter(done.failed.items()))
         output.say(f"first failure, allocation {number}:", error=True)
         output.show_error(error, as_json=False)
-
-
-app = typer.Typer(no_args_is_help=True, help="Manage allocations and pending requests.")
-
-AllocationId = Annotated[int, typer.Argument(metavar="ID", min=1, help="Allocation ID.")]
-Token = Annotated[
-    int | None,
-    typer.Option(metavar="TOKEN", help="Fencing token. Default: the current token."),
-]
-Agent = Annotated[str, typer.Option(help="ID of the owning agent. Default: the current owner.")]
-LIST_ROWS = 100
 
 
 class State(StrEnum):

@@ -115,8 +115,9 @@ def restore(
 ) -> None:
     """Create a new cluster's data directories from a backup.
 
-    The target cluster must be stopped and have no data directories. All directories are created on
-    this machine; move each one to the host that runs its replica.
+    The target cluster must be stopped and have no data directories. All
+    directories are created on this machine; move each one to the host that runs
+    its replica.
     """
     loaded = load_config(config)
     with Patience() as patience:

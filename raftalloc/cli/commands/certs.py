@@ -102,8 +102,9 @@ def issue(
 ) -> None:
     """Issue replica and client certificates.
 
-    By default, covers every replica and the local client. Existing certificates are replaced only
-    with --force. Exits with 1 if an existing certificate is stale.
+    By default, covers every replica and the local client. Existing certificates
+    are replaced only with --force. Exits with 1 if an existing certificate is
+    stale.
     """
     found = _config(config)
     authority = _issuing(found, directory)
@@ -154,7 +155,9 @@ def show(as_json: bool, config: ConfigFile = None, directory: Directory = None) 
         for path, each in found
     ]
     output.console().print(
-        output.table(str(authority.directory), ("file", "for", "addresses", "until", "left"), rows)
+        output.table(
+            str(authority.directory), ("file", "subject", "addresses", "expires", "remaining"), rows
+        )
     )
 
 

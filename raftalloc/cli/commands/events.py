@@ -46,6 +46,24 @@ Index = Annotated[
 ]
 BOOKKEEPING = frozenset(("SessionOpened", "SessionsExpired", "Answered"))
 """Idempotency events. They accompany every request, so they are hidden by default."""
+EVENT_LABELS = {
+    "Aged": "priority raised by ageing",
+    "Answered": "result saved for retries",
+    "BudgetReached": "budget threshold reached",
+    "KindDefined": "resource kind added",
+    "LeaderTook": "new leader",
+    "PastReset": "historical usage reset",
+    "PromiseDropped": "planned start cancelled",
+    "Promised": "start planned",
+    "RulesSwitched": "rules version changed",
+    "Sought": "searched for preemption victims",
+    "Spared": "preemption cancelled",
+    "Stayed": "migration cancelled",
+    "Unpromised": "no start could be planned",
+    "WeightsSet": "placement weights updated",
+    "WorkloadSet": "typical demand mix updated",
+}
+"""Descriptions of event types whose names are unclear. The name is printed too, for `--type`."""
 TAIL_EVENTS = 10
 TAIL_BACK_ENTRIES = 20_000
 """Maximum number of entries `tail` scans backwards. An idle cluster mostly logs ticks, which have
@@ -262,7 +280,10 @@ def show_event(event: events_pb2.Event, *, as_json: bool) -> None:
         if part
     )
     place = f"{event.index}/{event.sequence}"
-    output.say(f"{output.moment(event.at_ms)} {place:>10} {event.type:<16} {about}")
+    output.say(
+        f"{output.moment(event.at_ms)} {place:>10} {event.type:<16} {about}",
+        note=EVENT_LABELS.get(event.type, ""),
+    )
 
 
 def details(event: events_pb2.Event) -> str:

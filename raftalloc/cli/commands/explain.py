@@ -44,8 +44,9 @@ def explain(
 ) -> None:
     """Explain why a request is pending, was granted or was rejected.
 
-    Pass resources instead of an ID to test a request without submitting it. Use --index or --time
-    to query a past state. Exits with 0 if the request fits or was granted, otherwise 1.
+    Pass resources instead of an ID to test a request without submitting it. Use
+    --index or --time to query a past state. Exits with 0 if the request fits or
+    was granted, otherwise 1.
     """
     words = what or []
     if event:
@@ -213,7 +214,7 @@ def draw_blockers(answer: allocator_pb2.ExplainResponse) -> None:
             )
             for blocker in answer.blockers
         ]
-        columns = ("BLOCKER", "WHAT", "KIND", "ASKED#", "AVAILABLE#", "")
+        columns = ("BLOCKER", "SUBJECT", "KIND", "REQUESTED#", "AVAILABLE#", "")
         output.console().print(output.table("", columns, rows))
 
 

@@ -89,8 +89,8 @@ def dump(
 ) -> None:
     """Print the log records in write order.
 
-    With --from or --limit, shows only entries and their truncate and skip records. With --json,
-    prints one record per line, with the payload in hex.
+    With --from or --limit, shows only entries and their truncate and skip
+    records. With --json, prints one record per line, with the payload in hex.
     """
     wanted = _Wanted(start, limit)
 
@@ -130,9 +130,9 @@ def skip(
 ) -> None:
     """Skip a log entry that crashes every replica.
 
-    Use this only if no replica has applied the entry. Stop all replicas, then run it with the same
-    INDEX on a majority; the rest learn of the skip from their peers. The entry's commands are
-    discarded.
+    Use this only if no replica has applied the entry. Stop all replicas, then run
+    it with the same INDEX on a majority; the rest learn of the skip from their
+    peers. The entry's commands are discarded.
     """
     path = log_directory(str(directory))
     check_unused(path)
@@ -183,7 +183,7 @@ def _line_of(record: Shown) -> str:
     if record.kind == "entry":
         return f"entry {record.a} term {record.b}: {_summary_of(record)}"
     if record.kind == "vote":
-        vote = record.payload[1:].decode() if record.payload else "nobody"
+        vote = record.payload[1:].decode() if record.payload else "none"
         return f"term {record.a}, vote for {vote}"
     if record.kind == "truncate":
         return f"entries above {record.a} truncated: conflict with the leader's log"

@@ -38,8 +38,8 @@ def migrate(
 ) -> None:
     """Move a live allocation to another node.
 
-    The replacement is granted first. The original ends when its holder releases it, or at the
-    deadline. Nothing changes unless there is capacity for both.
+    The replacement is granted first. The original ends when its holder releases
+    it, or at the deadline. Nothing changes unless there is capacity for both.
     """
     request = allocator_pb2.MigrateRequest(
         allocation_id=allocation_id,

@@ -26,6 +26,10 @@ app = typer.Typer(no_args_is_help=True, help="Manage nodes and cluster-wide prov
 NodeId = Annotated[str, typer.Argument(metavar="NODE", help="Node or provider ID.")]
 LIST_ROWS = 200
 
+NONE: Final = ["none"]
+"""Option value that clears GPUs, attributes or taints."""
+_TABLES: Final = ("attributes", "taints", "soft_taints")
+
 
 @app.command("list")
 @connected
@@ -138,8 +142,9 @@ def register(
 ) -> None:
     """Register or update a node or provider.
 
-    An update keeps the settings you omit, and is safe to repeat. Set a resource to 0 to remove it.
-    Pass `none` to --gpu, --attribute, --taint or --soft-taint to clear that setting.
+    An update keeps the settings you omit, and is safe to repeat. Set a resource
+    to 0 to remove it. Pass `none` to --gpu, --attribute, --taint or --soft-taint
+    to clear that setting.
     """
     said = {"devices": device, "attributes": attribute, "taints": taint, "soft_taints": soft_taint}
     named = [name for name, words in said.items() if words]
@@ -259,8 +264,9 @@ def drain(
 ) -> None:
     """Cordon a node and migrate its allocations elsewhere.
 
-    Allocations still on the node at the deadline are ended. Without --deadline, they run to
-    completion. Repeat the command to retry migrations that lacked capacity.
+    Allocations still on the node at the deadline are ended. Without --deadline,
+    they run to completion. Repeat the command to retry migrations that lacked
+    capacity.
     """
 
     async def ask(client: Client) -> fleet_pb2.NodeChangeResponse:
@@ -311,7 +317,7 @@ def _table(nodes: Iterable[fleet_pb2.Node]) -> Table:
         )
         for node in nodes
     )
-    columns = ("NODE", "SORT", "STATE", "LIVE#", "USED/CAPACITY")
+    columns = ("NODE", "TYPE", "STATE", "LIVE#", "USED/CAPACITY")
     more = ("MEASURED", "GPUS") if measured else ("GPUS",)
     return output.table("", (*columns, *more), rows)
 
@@ -364,11 +370,6 @@ def _draw_node(node: fleet_pb2.Node) -> None:
             output.say(f"{which} {key}={value}")
 
 
-NONE: Final = ["none"]
-"""Option value that clears GPUs, attributes or taints."""
-_TABLES: Final = ("attributes", "taints", "soft_taints")
-
-
 def capacity_of(words: Sequence[str], devices: Sequence[str]) -> dict[str, int]:
     """Parse `cpu=16 memory=64` into canonical units.
 
@@ -408,7 +409,7 @@ async def merge_and_register(
     except Rejected as error:
         if error.code != "WRONG_SCOPE" or known is not None:
             raise
-        remedy = f"{'omit' if request.provider else 'add'} --provider"
+        remedy = f"{'omit' if request.provider else 'add'} --provider: {error.remedy}"
         raise Rejected(error.code, error.message, field=error.field, remedy=remedy) from error
 
 

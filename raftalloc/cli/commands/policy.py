@@ -64,8 +64,8 @@ def evaluate(
 ) -> None:
     """Replay past requests with different settings and compare the results.
 
-    Does not change the cluster. With no settings, verifies that the replay reproduces the log byte
-    for byte, and exits with 1 if it does not.
+    Does not change the cluster. With no settings, verifies that the replay
+    reproduces the log byte for byte, and exits with 1 if it does not.
     """
     # Deferred: numpy and the core are slow to import.
     from raftalloc.replay.counterfactual.runner import Change
@@ -159,7 +159,7 @@ def _draw(report: Mapping[str, Any]) -> None:
         ("Jain's index", f"{lived['fairness']['jain']:.3f}", f"{other['fairness']['jain']:.3f}"),
         *_shares(lived["fairness"]["dominant_share"], other["fairness"]["dominant_share"]),
     ]
-    output.console().print(output.table("", ("", "BASELINE#", "OTHERWISE#"), rows))
+    output.console().print(output.table("", ("", "BASELINE#", "SIMULATED#"), rows))
     for assumption in report["assumptions"]:
         output.say("", note=f"assumed: {assumption}")
 

@@ -110,7 +110,8 @@ class QueueOptions:
     backfill: Annotated[
         Backfill | None,
         typer.Option(
-            help="Let later requests start ahead of blocked ones: always (greedy), unless that delays the first (easy), "
+            help="Let later requests start ahead of blocked ones: always (greedy), "
+            "unless that delays the first (easy), "
             "or unless it delays any within --backfill-depth (conservative)."
         ),
     ] = None
@@ -297,7 +298,7 @@ def _draw_rows(answer: queue_pb2.ListQueueResponse, after: int) -> None:
         "PRIORITY",
         "CLASS",
         "SHARE#",
-        "PROMISED",
+        "PLANNED",
         "ESTIMATE",
         "RESOURCES",
     )

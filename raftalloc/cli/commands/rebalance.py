@@ -34,7 +34,8 @@ def rebalance(
 ) -> None:
     """Propose migrations that even out node utilization.
 
-    Shows how much each migration reduces the imbalance. Changes nothing without --apply.
+    Shows how much each migration reduces the imbalance. Changes nothing without
+    --apply.
     """
     grace_ms = arguments.duration(deadline, field="deadline")
 

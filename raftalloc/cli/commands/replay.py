@@ -60,6 +60,11 @@ CALL_SECONDS_MIN: Final = 60.0
 LEFT_SHOWN: Final = 10
 """Maximum number of leftover nodes listed on stderr."""
 
+_BLOCKS: Final = " ▁▂▃▄▅▆▇█"
+_COLUMNS: Final = 48
+
+POLICIES = (FIRST_FIT, BEST_FIT, BALANCED, FGD, LEAST_WASTE)
+
 
 class Protocol(StrEnum):
     """A published packing benchmark."""
@@ -178,7 +183,8 @@ def replay(
 ) -> None:
     """Replay a workload trace and report wait times, rejections and utilization.
 
-    Press Ctrl-C once to stop and print a partial report, or twice to exit immediately.
+    Press Ctrl-C once to stop and print a partial report, or twice to exit
+    immediately.
     """
     _check(options)
     fleet = sampling.every(read_fleet(options.nodes), options.nodes_every)
@@ -369,10 +375,6 @@ def _show_left(commands: dict[str, str], failure: RaftallocError | None) -> None
         output.say("", note=f"showing the first {LEFT_SHOWN}; --json reports all", error=True)
 
 
-_BLOCKS: Final = " ▁▂▃▄▅▆▇█"
-_COLUMNS: Final = 48
-
-
 def draw_report(report: Mapping[str, Any]) -> None:
     """Print the summary, wait time and utilization tables."""
     console = output.console()
@@ -541,9 +543,6 @@ def _waits(waits: Mapping[str, float] | None) -> str:
     )
 
 
-POLICIES = (FIRST_FIT, BEST_FIT, BALANCED, FGD, LEAST_WASTE)
-
-
 def run_protocol(
     connection: Connection, fleet: list[NodeSpec], tasks: Sequence[Task], *, seeds: int
 ) -> None:
@@ -588,5 +587,5 @@ def run_protocol(
         for row in rows
     ]
     title = f"GPUs allocated, percent; {seeds} seeds"
-    columns = ("", "policy", "mean#", "least#", "most#")
+    columns = ("", "policy", "mean#", "min#", "max#")
     output.console().print(output.table(title, columns, shown))

@@ -75,8 +75,8 @@ def remove(connection: Connection, replica_id: Id) -> None:
 def replace(connection: Connection, replica_id: Id, wait: Wait = 60.0) -> None:
     """Let a follower that lost its data rejoin.
 
-    Start the follower with an empty data directory. It becomes a voter again once it has caught up.
-    The leader cannot be replaced.
+    Start the follower with an empty data directory. It becomes a voter again once
+    it has caught up. The leader cannot be replaced.
     """
     request = admin_pb2.ReplaceReplicaRequest(replica_id=replica_id)
     answer = connection.ask(lambda client: client.admin.replace_replica(request))
@@ -124,7 +124,7 @@ def _table(answer: admin_pb2.ListReplicasResponse) -> None:
         )
         for each in answer.members
     )
-    columns = ("REPLICA", "ROLE", "API", "RAFT", "INDEX", "HEARD")
+    columns = ("REPLICA", "ROLE", "API", "RAFT", "INDEX", "LAST CONTACT")
     output.console().print(output.table("", columns, rows))
     for each in answer.members:
         if each.stranger:

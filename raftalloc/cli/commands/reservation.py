@@ -91,7 +91,8 @@ def create(
 ) -> None:
     """Reserve resources for a time window.
 
-    While the window is open, allocate from it with `raftalloc submit --reservation ID`.
+    While the window is open, allocate from it with `raftalloc submit
+    --reservation ID`.
     """
     request = reservations_pb2.ReserveRequest(
         workflow_id=workflow,
@@ -142,7 +143,7 @@ def _table(reservations: Iterable[reservations_pb2.Reservation]) -> Table:
         )
         for each in reservations
     )
-    columns = ("ID#", "STATE", "WORKFLOW", "RESOURCES", "NODE", "START", "LENGTH")
+    columns = ("ID#", "STATE", "WORKFLOW", "RESOURCES", "NODE", "START", "DURATION")
     return output.table("", columns, rows)
 
 

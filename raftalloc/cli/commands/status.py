@@ -77,8 +77,9 @@ def status(
 ) -> None:
     """Show the health of the cluster and each replica.
 
-    Exits with 0 if there is a leader, 3 if not, and 1 if replicas have diverged or --digest finds
-    an invariant violation. Removed replicas that are still running are listed but not counted.
+    Exits with 0 if there is a leader, 3 if not, and 1 if replicas have diverged
+    or --digest finds an invariant violation. Removed replicas that are still
+    running are listed but not counted.
     """
     statuses = connection.ask(lambda client: ask_all(client, with_digest=digest))
     found = health(statuses)
@@ -214,7 +215,7 @@ def _role(answer: admin_pb2.StatusResponse, learners: Sequence[str]) -> str:
 
 def _follows(answer: admin_pb2.StatusResponse) -> str:
     if answer.divergence:
-        return "DIFFERS"
+        return "DIVERGED"
     if answer.removed:
         return "stop it"
     if answer.without_seat:

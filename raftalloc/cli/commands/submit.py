@@ -49,8 +49,9 @@ def submit(
 ) -> None:
     """Request resources from nodes and providers atomically.
 
-    Exits with 0 if the request is fully granted, 7 if any of it is queued, and 1 if it is rejected
-    or withdrawn. Ctrl-C stops following but leaves the request in the queue.
+    Exits with 0 if the request is fully granted, 7 if any of it is queued, and 1
+    if it is rejected or withdrawn. Ctrl-C stops following but leaves the request
+    in the queue.
     """
     if follow and not options.wait:
         raise InvalidRequest("follow", "requires --wait", "add --wait DURATION")

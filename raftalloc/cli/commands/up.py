@@ -63,8 +63,8 @@ def up(
 ) -> None:
     """Start a cluster on this machine.
 
-    Shows its status until Ctrl-C stops it. With --detach, starts only the replicas that are not
-    already running, so it is safe to repeat.
+    Shows its status until Ctrl-C stops it. With --detach, starts only the
+    replicas that are not already running, so it is safe to repeat.
     """
     group = _group(directory, config, replicas, any_ports=any_ports)
     running = group.running()
@@ -167,7 +167,7 @@ async def _watch(group: LocalGroup, ended: asyncio.Event, *, silent: bool) -> No
     with live or nullcontext():
         while not ended.is_set():
             statuses = by_endpoint(group, await group.statuses())
-            leader = leader_of(statuses) or "nobody"
+            leader = leader_of(statuses) or "none"
             now = f"leader: {leader}, {len(group.running())} of {len(group.replica_ids)} replicas running"
             if live is not None:
                 live.update(_drawn(statuses), refresh=True)
@@ -217,7 +217,7 @@ def _announce(group: LocalGroup, leader: str, *, as_json: bool) -> None:
         output.show_json(record)
         return
     for name in group.replica_ids:
-        mark = "leads" if name == leader else ""
+        mark = "leader" if name == leader else ""
         http = group.config.replica(name).http
         output.say(
             f"{name}  {group.endpoint(name)}  pid {group.pid(name)}  metrics http://{http}/metrics {mark}"

@@ -6,6 +6,7 @@ import csv
 import sys
 import tomllib
 from decimal import Decimal
+from difflib import get_close_matches
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -20,7 +21,7 @@ from raftalloc.cli.commands.quota import tables
 from raftalloc.cli.connection import Connection, connected, group_now_ms
 from raftalloc.client.model.usage import UsageReport, rate_messages, report_message
 from raftalloc.core.model.quantities import text_of, unit_of
-from raftalloc.errors import InvalidRequest
+from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
     from fractions import Fraction
@@ -78,7 +79,7 @@ def report(
     rates: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="TOML file of hourly prices (see docs/concepts/quotas.md)."
+            metavar="FILE", help="TOML file of hourly prices (see docs/guides/history.md)."
         ),
     ] = None,
     billing: Annotated[
@@ -122,7 +123,7 @@ def read_rates(path: Path) -> list[ledger_pb2.Rate]:
         raise InvalidRequest("rates", problem, "pass a readable file") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise InvalidRequest(
-            "rates", f"{path} is not valid TOML: {error}", "see docs/concepts/quotas.md"
+            "rates", f"{path} is not valid TOML: {error}", "see docs/guides/history.md"
         ) from error
     if not isinstance(given.get("rates"), dict) or len(given) > 1:
         raise InvalidRequest(
@@ -155,6 +156,9 @@ def _draw(report: UsageReport) -> None:
             for (group, account), cost in report.costs.items()
         ]
         output.console().print(output.table("", (report.by.upper(), "ACCOUNT", "COST#"), costs))
+    period = " to ".join(
+        f"{bound:%Y-%m-%d %H:%M:%S}Z" if bound else "-" for bound in (report.since, report.until)
+    )
     for kind, hours in report.overdrawn.items():
         output.say(f"{kind}: {_hours(hours)} unit-hours were used above a reduced capacity")
     output.say(
@@ -246,7 +250,16 @@ def usage(
         with_agents=agents,
         with_entitlements=True,
     )
-    return show_quota_usage(connection, request)
+    try:
+        return show_quota_usage(connection, request)
+    except Rejected as error:
+        # A mistyped subcommand arrives here as a quota name.
+        if error.code != "UNKNOWN_QUOTA" or not get_close_matches(quota, ["report"], cutoff=0.75):
+            raise
+        remedy = "Did you mean `usage report`?"
+        raise Rejected(
+            error.code, error.message, field=error.field, remedy=remedy, numbers=error.numbers
+        ) from error
 
 
 def show_quota_usage(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> None:

@@ -43,8 +43,9 @@ def watch(
 ) -> None:
     """Follow allocations and pending requests until they end.
 
-    Exits with 0 once every ID reaches the --until state. Exits with 1 if a request is withdrawn or,
-    with --until granted, an ID has already ended. With --json, prints one event per line.
+    Exits with 0 once every ID reaches the --until state. Exits with 1 if a
+    request is withdrawn or, with --until granted, an ID has already ended. With
+    --json, prints one event per line.
     """
 
     async def follow(client: Client) -> bool:

@@ -23,7 +23,7 @@ from typer.main import get_command
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, reservations_pb2, simulation_pb2, usage_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import Moment
-from raftalloc.cli.commands.events import details
+from raftalloc.cli.commands.events import EVENT_LABELS, details
 from raftalloc.cli.commands.explain import draw_blockers
 from raftalloc.cli.commands.node import capacity_of
 from raftalloc.cli.commands.queue import QueueOptions
@@ -72,12 +72,14 @@ def what_if(
 ) -> None:
     """Simulate changes on a copy of the current or a past state.
 
-    These steps are written like the commands of the same name: submit, renew, resize, migrate,
-    release, cancel, register, cordon, uncordon, drain and remove. The steps reserve, quota, rule
-    and queue follow `reservation create`, `quota set`, `quota rule try` and `queue set`.
+    These steps are written like the commands of the same name: submit, renew,
+    resize, migrate, release, cancel, register, cordon, uncordon, drain and
+    remove. The steps reserve, quota, rule and queue follow `reservation create`,
+    `quota set`, `quota rule try` and `queue set`.
 
-    Use `lose NODE` and `return NODE` to simulate a failure and recovery, `measure NODE
-    KIND=PERCENT` to set measured load, and `advance DURATION` to move the clock.
+    Use `lose NODE` and `return NODE` to simulate a failure and recovery, `measure
+    NODE KIND=PERCENT` to set measured load, and `advance DURATION` to move the
+    clock.
     """
     lines = list(typed or [])
     if len(lines) > 1 and lines[0] in VERBS:
@@ -133,7 +135,7 @@ def _draw(lines: Sequence[str], answer: simulation_pb2.WhatIfResponse) -> None:
             )
             for change in answer.queue
         ]
-        output.console().print(output.table("", ("REQUEST#", "AGENT", "PLACE#", "THEN#"), rows))
+        output.console().print(output.table("", ("REQUEST#", "AGENT", "POSITION#", "AFTER#"), rows))
 
 
 def words_of(outcome: simulation_pb2.WhatIfOutcome) -> str:
@@ -171,7 +173,8 @@ def _draw_events(outcome: simulation_pb2.WhatIfOutcome) -> None:
     for event in others[:EVENTS_SHOWN]:
         about = event.agent_id or event.node_id or details(event)
         subject = f" {event.subject}" if event.subject else ""
-        output.say(f"   {event.type}{subject} {about}", note=output.moment(event.at_ms))
+        note = ", ".join(filter(None, (EVENT_LABELS.get(event.type), output.moment(event.at_ms))))
+        output.say(f"   {event.type}{subject} {about}", note=note)
     hidden = max(0, len(others) - EVENTS_SHOWN) + outcome.events_count - len(outcome.events)
     if hidden:
         output.say("", note=f"   and {hidden} more events")
@@ -197,7 +200,7 @@ def _draw_usage(
                 unit_of(kind.kind),
             )
         )
-    columns = ("KIND", "USED#", "THEN#", "CHANGE#", "CAPACITY#", "UNIT")
+    columns = ("KIND", "USED#", "AFTER#", "CHANGE#", "CAPACITY#", "UNIT")
     output.console().print(output.table("", columns, rows))
     output.say(
         f"{before.active_allocations} -> {after.active_allocations} live,"

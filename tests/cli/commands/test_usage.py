@@ -8,6 +8,7 @@ import pytest
 
 from raftalloc.api.v1 import quotas_pb2, usage_pb2
 from raftalloc.cli.output import Exit
+from raftalloc.errors import Rejected
 
 Usage = quotas_pb2.QuotaUsage
 
@@ -132,3 +133,20 @@ def test_until_when_one_may_hold_more_stands_beside_its_name(group, raftalloc):
     shown = raftalloc("quota", "tree").stdout
     assert "bursting (bursts until 1970-01-01 00:01:00.000Z)" in shown
     assert "lowered (some of it ends at 1970-01-01 00:01:30.000Z)" in shown
+
+
+@pytest.mark.parametrize(("name", "is_typo"), [("reprot", True), ("research", False)])
+def test_unknown_quota_suggests_report_only_for_a_similar_name(group, raftalloc, name, is_typo):
+    error = Rejected("UNKNOWN_QUOTA", f"quota {name} not found", field="under", remedy="create it")
+    group.answer("ListQuotas", error)
+    result = raftalloc("usage", name)
+    assert result.exit_code == Exit.NO
+    assert f"quota {name} not found" in result.stderr
+    assert "under:" not in result.stderr
+    assert ("Did you mean `usage report`?" in result.stderr) == is_typo
+
+
+def test_existing_quota_with_a_name_like_report_is_shown(group, raftalloc):
+    group.answer("ListQuotas", a_tree())
+    assert raftalloc("usage", "reports").exit_code == Exit.OK
+    assert group.only("ListQuotas").under == "reports"

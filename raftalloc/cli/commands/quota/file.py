@@ -88,7 +88,7 @@ def differences(
             if was.get(what, "-") != then.get(what, "-"):
                 yield node.name, what, was.get(what, "-"), then.get(what, "-")
     for gone in request.deleted:
-        yield gone.name, "quota", "there" if gone.name in known else "-", "deleted"
+        yield gone.name, "quota", "exists" if gone.name in known else "-", "deleted"
 
 
 def _told(usage: quotas_pb2.QuotaUsage | None) -> dict[str, str]:

@@ -96,8 +96,8 @@ def set_quota(
 ) -> None:
     """Create or change a quota.
 
-    Each setting you pass is replaced in full; the others are unchanged. A name alone creates a
-    quota group with no limits.
+    Each setting you pass is replaced in full; the others are unchanged. A name
+    alone creates a quota group with no limits.
     """
     given = options.given(rules, limits, parent, weight)
     name = check_name(agent_type, field="TYPE")
@@ -202,7 +202,7 @@ def _draw_change(file: Path, request: quotas_pb2.ApplyQuotasRequest, rows: Rows)
 
 
 def _differences(rows: Rows) -> Table:
-    return output.table("", ("QUOTA", "WHAT", "NOW", "THEN"), rows)
+    return output.table("", ("QUOTA", "SETTING", "BEFORE", "AFTER"), rows)
 
 
 @app.command("delegate")

@@ -157,7 +157,7 @@ def _draw(report: Mapping[str, Any]) -> None:
         for each in with_it["adjusted"]
     ]
     if rows:
-        output.console().print(output.table("", ("WHEN", "WHAT", "WHY"), rows))
+        output.console().print(output.table("", ("TIME", "CHANGE", "REASON"), rows))
     lived, other = report["lived"], report["other"]
     kinds = dict.fromkeys((*without["used"], *with_it["used"]))
     figures = [

@@ -33,7 +33,7 @@ COLUMNS: Final[tuple[tuple[str, Callable[[Kind], str]], ...]] = (
     ("KIND", lambda kind: kind.kind),
     ("USED#", lambda kind: text_of(kind.kind, kind.used)),
     ("LIMIT#", lambda kind: text_of(kind.kind, limit_now(kind)) if kind.limited else "none"),
-    ("OWN#", lambda kind: _amount(kind, kind.nominal)),
+    ("NOMINAL#", lambda kind: _amount(kind, kind.nominal)),
     ("BORROWED#", lambda kind: _amount(kind, kind.borrowed)),
     ("LENT#", lambda kind: _amount(kind, kind.lent)),
     ("ENTITLED#", lambda kind: text_of(kind.kind, kind.entitlement) if kind.entitled else NOTHING),
@@ -43,6 +43,20 @@ COLUMNS: Final[tuple[tuple[str, Callable[[Kind], str]], ...]] = (
 """Header and cell formatter of each per-kind column."""
 _ALWAYS: Final = ("QUOTA", "LIVE#", "SHARE#", "KIND", "USED#", "LIMIT#")
 _TITLES: Final = ("QUOTA", "LIVE#", "SHARE#", "FACTOR#", *(title for title, _ in COLUMNS))
+
+_COLUMNS: Final = ("BUDGET OF", "KIND", "BUDGET", "SPENT#", "LEFT#", "RUNS OUT", "RENEWS")
+
+
+_HANDED_ON: Final = (
+    "DELEGATION#",
+    "SOURCE",
+    "AGENT",
+    "KIND",
+    "DELEGATED#",
+    "LEFT#",
+    "LIVE#",
+    "UNTIL",
+)
 
 
 def table(
@@ -163,12 +177,6 @@ def _leaf(depth: int, agent: quotas_pb2.AgentUsage) -> Iterator[tuple[str, ...]]
         name = count = ""
 
 
-_COLUMNS: Final = ("BUDGET OF", "KIND", "BUDGET", "SPENT#", "LEFT#", "RUNS OUT", "RENEWS")
-
-
-_HANDED_ON: Final = ("DELEGATION#", "OF", "BY", "KIND", "DELEGATED#", "LEFT#", "LIVE#", "UNTIL")
-
-
 def show(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
     """Print the budgets and delegations of the quotas, if any."""
     rows = [_row(quota.agent_type, use) for quota in quotas for use in quota.budgets]
@@ -185,7 +193,7 @@ def show(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
 
 def _parts(name: str, one: quotas_pb2.DelegationUsage) -> Iterator[tuple[str, ...]]:
     """Yield one row per kind. The source is the parent delegation, or else the quota."""
-    until = "over" if one.ended else output.moment(one.expires_ms)
+    until = "ended" if one.ended else output.moment(one.expires_ms)
     for each in one.kinds:
         yield (
             str(one.delegation_id),
