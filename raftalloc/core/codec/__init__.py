@@ -1,1 +1,1 @@
-"""The codec package."""
+"""Storage formats of log entries, event blocks and snapshots. Start with `entries`."""

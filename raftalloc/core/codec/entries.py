@@ -1,13 +1,15 @@
-"""Entries, events, blocks and snapshots <-> bytes. Format 0.
+"""Encode and decode log entries, events and event store blocks (format 0).
 
-    entry    what was asked: commands and origins as columns            the Raft log
-    events   what happened, and which command caused what, as columns
-    block    index, time, entry, events, chain: one index of the event store
-    state    the whole state, as columns
+    entry    commands and their origins, as stored in the Raft log
+    events   the resulting events and the command that caused each
+    block    index, time, entry, events and chain hash, as stored in the event store
+    state    a snapshot (see `snapshot_writer` and `snapshot_reader`)
 
-Every encoding begins with its format, and a newer one is refused, never guessed at. Golden files pin the bytes
-(tests/core/golden). The CHAIN runs through every block: chain(i) = H(chain(i-1), i, entry, events), so two
-replicas with the same chain at an index have had the same entries and decided the same.
+Every encoding starts with its format version, and newer versions are rejected. Golden files pin the
+bytes.
+
+Blocks form a hash chain: chain(i) = H(chain(i-1), i, entry, events). Replicas with equal hashes at
+an index have applied the same entries and made the same decisions.
 """
 
 from __future__ import annotations
@@ -45,16 +47,16 @@ __all__ = [
 ]
 
 CHAIN_START = bytes(32)
-"""The chain before the first entry."""
+"""The chain hash before the first entry."""
 
 
 BLOCK_MIN = 8
-"""So many commands stay columns until somebody looks at one: below that objects are cheaper."""
+"""Entries with at least this many commands decode to columns. For fewer, objects are cheaper."""
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """One index of the event store."""
+    """The event store's record of one log index."""
 
     index: int
     at_ms: int
@@ -64,7 +66,7 @@ class Block:
 
 
 def encode_entry(entry: Entry) -> bytes:
-    """A block of commands and who asked them."""
+    """Encode an entry's commands and their origins."""
     strings = Strings()
     if isinstance(entry.asked, Asks):
         asked, origins = entry.asked.commands.pack(strings), entry.asked.origins.pack(strings)
@@ -75,7 +77,7 @@ def encode_entry(entry: Entry) -> bytes:
 
 
 def decode_entry(data: bytes) -> Entry:
-    """The inverse. Raises ValueError for garbage and for a format this build does not know."""
+    """Decode an entry. Raise ValueError for corrupt input or an unsupported format."""
     _, at_ms, proposer, strings, asked, origins = unpack(data, 6, "entry")
     try:
         check_types("entry", (at_ms, int), (proposer, str), (origins, list))
@@ -92,7 +94,7 @@ def decode_entry(data: bytes) -> Entry:
 
 
 def encode_events(happened: Sequence[Happened]) -> bytes:
-    """Events, and the row of the command that caused each."""
+    """Encode events with the index of the command that caused each."""
     strings = Strings()
     if isinstance(happened, Happenings):
         packed, causes = happened.rows.pack(strings), pack_numbers(happened.causes)
@@ -103,7 +105,7 @@ def encode_events(happened: Sequence[Happened]) -> bytes:
 
 
 def decode_events(data: bytes) -> tuple[Happened, ...]:
-    """The inverse. Raises ValueError."""
+    """Decode events. Raise ValueError for corrupt input or an unsupported format."""
     _, strings, packed, causes = unpack(data, 4, "event block")
     try:
         check_list("texts", strings, str)
@@ -115,7 +117,7 @@ def decode_events(data: bytes) -> tuple[Happened, ...]:
 
 
 def count_events(data: bytes, event_type: type[Event]) -> int:
-    """How many of the events in these bytes are of this type; no object is made of any. Raises ValueError."""
+    """Count encoded events of one type without decoding them. Raise ValueError if corrupt."""
     _, _, packed, _ = unpack(data, 4, "event block")
     try:
         return bytes.count(packed[0], EVENTS.numbers[event_type])
@@ -124,12 +126,12 @@ def count_events(data: bytes, event_type: type[Event]) -> int:
 
 
 def encode_block(block: Block) -> bytes:
-    """One index of the event store."""
+    """Encode a block for the event store."""
     return pack([FORMAT, block.index, block.at_ms, block.entry, block.events, block.chain])
 
 
 def decode_block(data: bytes) -> Block:
-    """The inverse; entry and events stay packed. Raises ValueError."""
+    """Decode a block, leaving its entry and events encoded. Raise ValueError if corrupt."""
     _, index, at_ms, entry, happened, chain = unpack(data, 6, "block")
     try:
         check_types("block", (index, int), (at_ms, int), (entry, bytes), (happened, bytes))
@@ -142,7 +144,7 @@ def decode_block(data: bytes) -> Block:
 
 
 def next_chain(previous: bytes, index: int, entry: bytes, events_bytes: bytes) -> bytes:
-    """32 bytes that depend on every entry and event up to this index."""
+    """Extend the hash chain by one block and return the new 32-byte hash."""
     digest = blake2b(previous, digest_size=32)
     digest.update(index.to_bytes(8, "big") + len(entry).to_bytes(8, "big"))
     digest.update(entry)

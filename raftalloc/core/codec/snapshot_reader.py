@@ -1,7 +1,7 @@
-"""The whole state, from its bytes (`writing.py` makes them).
+"""Restore the state from a snapshot written by `snapshot_writer`.
 
-Use, headroom, scores, lines and deadlines are computed again, so a snapshot cannot disagree with itself. State -> bytes
--> state -> bytes gives the same bytes.
+Usage, free capacity, scores, queue buckets and deadlines are recomputed, so they cannot disagree
+with the stored data. Encoding a restored state reproduces the same bytes.
 """
 
 from __future__ import annotations
@@ -46,10 +46,9 @@ from raftalloc.core.state.strings import Names
 
 
 def decode_state(data: bytes) -> State:
-    """The inverse. Raises ValueError for garbage, a newer format or rules that this build does not know.
+    """Decode a snapshot. Raise ValueError if it is malformed or has a newer format or rules.
 
-    What is damaged beyond reading is refused; bytes that read well but lie are for checksums to find, and for
-    `invariants.check`.
+    Corruption that still parses is left to checksums and the invariant checks.
     """
     _, strings, body = unpack(data, 3, "state snapshot")
     try:
@@ -121,7 +120,7 @@ def _unpack_records(
     return found
 
 
-# -- fleet and quotas ------------------------------------------------------------------------------
+# Fleet and quotas
 
 
 def _unpack_fleet(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
@@ -141,7 +140,7 @@ def _unpack_fleet(state: State, packed: Sequence[Any], strings: Sequence[str]) -
 
 
 def _capacities(registered: Sequence[NodeRegistered | None], kinds: Kinds) -> Column:
-    """(rows, kinds): what each row has."""
+    """Build the (rows, kinds) capacity matrix."""
     capacity = np.zeros((len(registered), len(kinds)), np.int64)
     numbers = {name: column for column, name in enumerate(kinds.names)}
     rows = [(row, event.capacity) for row, event in enumerate(registered) if event]
@@ -183,7 +182,7 @@ def _unpack_past(state: State, packed: Sequence[Any]) -> None:
 
 
 def _check_tree(parents: list[int], order: list[int]) -> None:
-    """Every quota leads up to root: a circle would never end."""
+    """Reject cycles, which would make walks to the root quota loop forever."""
     for start in order:
         row, steps = start, 0
         while row >= 0:
@@ -192,7 +191,7 @@ def _check_tree(parents: list[int], order: list[int]) -> None:
                 raise ValueError("a damaged state snapshot: quotas stand in a circle")
 
 
-# -- queue, reservations, sessions -----------------------------------------------------------------
+# Queue, reservations and sessions
 
 
 def _unpack_queue(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
@@ -250,11 +249,11 @@ def _unpack_sessions(state: State, packed: Sequence[Any], strings: Sequence[str]
         state.sessions.tombstones[key] = at_ms
 
 
-# -- what follows from the rest --------------------------------------------------------------------
+# Derived state
 
 
 def _derive(state: State) -> None:
-    """Use, headroom and counts, from what is live and what is held; then deadlines."""
+    """Recompute usage, free capacity, counts and deadlines from allocations and reservations."""
     leases, fleet, quotas = state.leases, state.fleet, state.quotas
     fleet.make_devices_room(_devices_in_use(state))
     rows, columns = leases.live_rows(), leases.table.columns
@@ -287,14 +286,17 @@ def _derive(state: State) -> None:
 
 
 def _counted(numbers: Column) -> Iterator[tuple[int, int]]:
-    """Each of these rows, and how often it is there."""
+    """Return (value, occurrences) for each distinct value."""
     counts = np.bincount(numbers)
     distinct = np.flatnonzero(counts)
     return zip(distinct.tolist(), counts[distinct].tolist(), strict=True)
 
 
 def _devices_in_use(state: State) -> int:
-    """One more than the highest device number in use or promised: its node may have fewer devices by now."""
+    """Return the highest allocated or reserved device index plus one.
+
+    This can exceed the node's current device count.
+    """
     table = state.leases.table
     held = np.unique(table.columns["devices"][: table.high]).tolist()
     in_use = [devices_of(bits)[-1] for bits in held if bits]

@@ -1,13 +1,11 @@
-"""The whole state -> bytes, a little at a time, while it goes on changing.
+"""Encode a snapshot incrementally while the state keeps changing.
 
-Written down is what cannot be derived (`snapshot.py` reads it, and derives the rest). Orders that decisions depend on
-(rows, free lists, ages) are written as they are: equal states give equal bytes, and the digest of the bytes is the
-digest of the state.
+Only data that cannot be derived is stored. Orders that affect decisions (rows, free lists, ages)
+are preserved, and equal states give equal bytes, so a hash of the snapshot identifies the state.
 
-    Writing(state)   what the state is at this moment: short lists are copied, records never change, and the table of
-                     allocations notes what changes from now on (`stills.py`)
-    for _ in ...     each step takes a few milliseconds at most, however much there is
-    pieces           the bytes, once there are no more steps
+`SnapshotWriter` captures a point in time by copying short lists, sharing immutable records and
+taking a copy-on-write snapshot of the allocation table. Each iteration then does a few milliseconds
+of work at most, regardless of the state's size.
 """
 
 from __future__ import annotations
@@ -55,7 +53,7 @@ from raftalloc.core.state.sessions import Kept, Run, Sessions
 from raftalloc.core.state.usage_history import Past
 
 GAP_BYTES = 64
-"""Of what a fleet has at most, by a weight that has doubled 256 times."""
+"""Size of a historical usage value: fits the largest fleet amount times a weight of 2^256."""
 LAYOUTS = {
     record_type: Layout(record_type)
     for record_type in (
@@ -78,24 +76,27 @@ RECORDS_A_STEP = 2048
 VALUES_A_STEP = 1 << 15
 
 Pieces = Iterator[bytes]
-"""msgpack, as it is made; an empty one only ends a step."""
+"""Fragments of msgpack output. An empty fragment only ends a step."""
 
 
 class Writing:
-    """One state as it was when this was made. Iterate until there is no more; to give up, `close`."""
+    """Encodes the state as of construction. Iterate to the end, or `close` to abandon it."""
 
     def __init__(self, state: State, *, at_once: bool = False) -> None:
-        """Take note of what the state is: O(nodes + waiting + names), but quick. at_once: all steps follow now."""
+        """Capture the state in O(nodes + pending requests + strings).
+
+        Pass `at_once` if the state will not change until iteration ends.
+        """
         self.index = state.index
         self.pieces: list[bytes] = []
-        """The whole state as bytes, in order; empty until it is done."""
+        """The encoded snapshot, in order. Empty until iteration ends."""
         self._strings = Strings()
         self._leases = state.leases.table
         self._still = self._leases.still(stands=at_once)
         self._parts = _parts(state, self._still, self._strings)
 
     def __iter__(self) -> Iterator[None]:
-        """Each step does a part of the work."""
+        """Do a bounded amount of encoding per step."""
         body = [_PACKER.pack_map_header(len(self._parts))]
         for name, pieces in self._parts.items():
             body.append(pack(name))
@@ -108,12 +109,12 @@ class Writing:
         self.pieces = head + body
 
     def close(self) -> None:
-        """Nobody needs to note any more what changes."""
+        """Release the copy-on-write table snapshot."""
         self._leases.let_go(self._still)
 
 
 def encode_state(state: State) -> bytes:
-    """The state as bytes, at once; equal states give equal bytes. O(state)."""
+    """Encode the state in one O(state) call. Equal states give equal bytes."""
     writing = Writing(state, at_once=True)
     for _ in writing:
         pass
@@ -121,12 +122,15 @@ def encode_state(state: State) -> bytes:
 
 
 def content_digest(state: State) -> str:
-    """64 hexadecimal digits over everything the state holds. O(state)."""
+    """Return a hash of the whole state as 64 hex digits. O(state)."""
     return blake2b(encode_state(state), digest_size=32).hexdigest()
 
 
 def _parts(state: State, still: Still, strings: Strings) -> dict[str, Pieces]:
-    """By name. Whatever may change is copied here; texts get their numbers in the order of the parts."""
+    """Copy the mutable data and return a lazy encoder for each section.
+
+    Section order determines the string table indices.
+    """
     counters = [state.index, state.now_ms, state.rules_version, state.token, state.next_id]
     quotas, fleet = state.quotas, state.fleet
     parts = {
@@ -169,23 +173,23 @@ def _parts(state: State, still: Still, strings: Strings) -> dict[str, Pieces]:
 _PACKER = msgpack.Packer()
 _ZEROS, _NO_ROWS = (pack(0),), (pack(b""),)
 _BIN_32, _BIN_32_FROM = b"\xc6", 1 << 16
-"""How so many bytes and more begin (MessagePack specification, "bin format family")."""
+"""Marker and minimum length of bin 32 (MessagePack specification, "bin format family")."""
 
 
 def _of(value: Any) -> Pieces:
-    """What is short: written at once."""
+    """Encode a small value eagerly."""
     return iter((pack(value),))
 
 
 def _long(values: Sequence[Any]) -> Pieces:
-    """A long list, which does not change any more."""
+    """Encode a long list in steps. The list must not change meanwhile."""
     yield _PACKER.pack_array_header(len(values))
     for start in range(0, len(values), VALUES_A_STEP):
         yield b"".join(map(_PACKER.pack, values[start : start + VALUES_A_STEP]))
 
 
 def _list(*items: Pieces) -> Pieces:
-    """A list of so many."""
+    """Wrap encoded items in a msgpack array."""
     return chain((_PACKER.pack_array_header(len(items)),), *items)
 
 
@@ -194,7 +198,7 @@ def _by_row(events: Mapping[int, Any]) -> list[Any]:
 
 
 def _records(record_type: type[Any], records: Sequence[Any], strings: Strings) -> Pieces:
-    """Their number and columns."""
+    """Encode records as `[count, *columns]`."""
     layout = LAYOUTS[record_type]
     if len(records) <= RECORDS_A_STEP:
         yield pack([len(records), *layout.pack(records, strings)])
@@ -207,7 +211,7 @@ def _records(record_type: type[Any], records: Sequence[Any], strings: Strings) -
 def _columns(
     record_type: type[Any], found: Iterable[Sequence[Sequence[Any]]], strings: Strings
 ) -> Pieces:
-    """The same, as `Layout.pack` gives it, of the values of each field for some records at a time."""
+    """Encode groups of per-field values in steps, with the same output as `_encode_records`."""
     fields, groups = LAYOUTS[record_type].fields, []
     for group in found:
         groups.append(group)
@@ -227,11 +231,11 @@ def _columns(
         yield pack(packed if field.type.widths else packed[0])
 
 
-# -- the parts -------------------------------------------------------------------------------------
+# Sections
 
 
 def write_table(table: Table, still: Still) -> Pieces:
-    """High-water mark, free rows and columns; a column with several numbers a row is as many columns."""
+    """Encode the high-water mark, free list and columns, splitting wide columns into lanes."""
     yield _PACKER.pack_array_header(3) + pack(still.high)
     yield pack([len(still.free), pack_numbers(still.free)])
     written: list[list[bytes]] = []
@@ -253,11 +257,11 @@ def write_table(table: Table, still: Still) -> Pieces:
 def _column(
     still: Still, name: str, place: int, room: Column
 ) -> Generator[bytes, None, Sequence[bytes]]:
-    """One of a table, packed. room: for all its rows, where these are read in steps; else empty."""
+    """Encode one lane: in steps through a full-length `buffer`, or at once if that is empty."""
     if not len(room):
         whole = still.read(name, place, 0, still.high)
         return (pack(pack_numbers(whole)),) if np.count_nonzero(whole) or not still.high else _ZEROS
-    filled = 0  # half of all columns have nothing but zeros, and are never copied
+    filled = 0  # Many lanes are all zero and need no copy.
     for start in range(0, still.high, ROWS_A_STEP):
         some = still.read(name, place, start, min(start + ROWS_A_STEP, still.high))
         if filled or np.count_nonzero(some):
@@ -269,7 +273,11 @@ def _column(
 
 
 def _in_parts(numbers: Column) -> Generator[bytes, None, Sequence[bytes]]:
-    """`pack(pack_numbers(numbers))`. At once that touches three times its bytes of new memory: 20 ms for a million."""
+    """Compute `pack(pack_numbers(numbers))` in steps.
+
+    A single call would touch three times the column's size in fresh memory and stall the event
+    loop.
+    """
     low, high, step = extent.run(numbers)
     width = width_of(len(numbers), low, high, step)
     if width * len(numbers) < _BIN_32_FROM:
@@ -283,7 +291,7 @@ def _in_parts(numbers: Column) -> Generator[bytes, None, Sequence[bytes]]:
 
 
 def _of_columns(columns: Columns, strings: Strings) -> Pieces:
-    """As `_records`, of some thousands that do not change any more."""
+    """Encode a few thousand immutable records in one step, as `[count, *columns]`."""
     yield pack([columns.count, *columns.pack(strings)])
 
 
@@ -328,7 +336,7 @@ def _quotas(state: State) -> list[Any]:
 
 
 def _past(past: Past) -> list[Any]:
-    """Since when, and of each row and kind the gap: none of which is 0."""
+    """Pack the start time and each non-zero usage history value by quota row and kind."""
     gaps = sorted(
         (row, kind, gap) for row, gaps in past.gaps.items() for kind, gap in gaps.items() if gap
     )
@@ -365,7 +373,7 @@ def _reservations(state: State, strings: Strings) -> Pieces:
 
 
 def _sessions(sessions: Sessions, strings: Strings) -> Pieces:
-    """Who they are, and then the outcomes of all."""
+    """Encode sessions, idempotency keys and tombstones, followed by their cached outcomes."""
     of_sessions = [
         ([one.session, one.principal, one.used_ms, one.floor], one.outcomes.parts())
         for one in sessions.sessions.values()
@@ -394,7 +402,7 @@ def _sessions(sessions: Sessions, strings: Strings) -> Pieces:
 
 
 def _outcomes(part: list[Kept] | tuple[Run, int]) -> tuple[list[int], Sequence[Sequence[Any]]]:
-    """The log index of each, and the values of each field."""
+    """Return the log indices and per-field values of cached outcomes."""
     if isinstance(part, list):
         return [index for _, index in part], LAYOUTS[Answered].values([one for one, _ in part])
     run, first = part

@@ -1,13 +1,13 @@
-"""Columns of integers <-> what msgpack writes of them: small where they say little.
+"""Compact msgpack encoding of int64 columns.
 
-    nothing                      b""
-    all equal                    the number
-    rising or falling evenly     [first, step]
-    close together               [lowest, bytes]: what each is above it, in 1, 2 or 4 bytes
-    anything else                bytes: int64
+    empty                    b""
+    constant                 the value
+    arithmetic progression   [first, step]
+    small range              [minimum, bytes]: offsets of 1, 2 or 4 bytes (frame of reference)
+    otherwise                bytes: raw int64
 
-Little-endian. The form follows from the numbers alone, so equal columns are equal bytes, however they were made:
-short ones in plain Python, which for the few numbers of a single request costs a tenth of what numpy does.
+All bytes are little-endian. The encoding is canonical: it depends only on the values. Short lists
+are encoded in pure Python to avoid numpy's per-call overhead.
 """
 
 from __future__ import annotations
@@ -38,18 +38,18 @@ _FEW = 32
 _ONE = Struct("<q")
 LEAST, MOST = -(1 << 63), (1 << 63) - 1
 _FAR = 1 << 32
-"""Steps and distances of so much are not written in short."""
+"""Exclusive upper bound on the step or range of a compactly encoded column."""
 _NARROW = {1: ("B", np.uint8), 2: ("H", np.uint16), 4: ("I", np.uint32)}
 
 
 @lru_cache(maxsize=1024)
 def repeated(number: int, count: int) -> Column:
-    """(count,): one number again and again, that takes the room of one. `says_one` tells it from others at once."""
+    """Return a read-only constant column that stores `number` once (stride 0)."""
     return np.ndarray((count,), np.int64, _ONE.pack(number), 0, (0,))
 
 
 def column_of(numbers: Numbers) -> Column:
-    """(numbers,): of a list."""
+    """Convert a sequence to a column, broadcasting it if all values are equal."""
     if isinstance(numbers, np.ndarray):
         return numbers
     if numbers and numbers[0] == numbers[-1] and numbers.count(numbers[0]) == len(numbers):
@@ -58,19 +58,19 @@ def column_of(numbers: Numbers) -> Column:
 
 
 def says_one(numbers: Column) -> bool:
-    """Whether it is known to have the same number in all rows, of which there are some."""
+    """Return whether the column is non-empty and has stride 0, and so is constant."""
     return numbers.strides[0] == 0 and len(numbers) > 0
 
 
 def pack_numbers(numbers: Numbers) -> Any:
-    """A column for msgpack. Raises OverflowError for what does not fit int64."""
+    """Encode a column as a msgpack value. Raise OverflowError for values outside int64."""
     count = len(numbers)
     if not count:
         return b""
     if type(numbers) is np.ndarray:
         if count == 1 or not numbers.strides[0]:
             return numbers.item(0)
-    elif count == 1 and LEAST <= numbers[0] <= MOST:  # as of a request alone
+    elif count == 1 and LEAST <= numbers[0] <= MOST:  # Common case: a single request.
         return int(numbers[0])
     elif count <= _FEW:
         return _pack_few(numbers)
@@ -105,18 +105,18 @@ def _pack_many(numbers: Column) -> Any:
 
 
 def width_of(count: int, low: int, high: int, step: int) -> int:
-    """Bytes for each number of a column of this `extent`; 0 where all are equal, or rise or fall evenly."""
-    # What overflowed is not as far apart as it should be.
+    """Return the encoded bytes per value, or 0 for a constant or arithmetic progression."""
+    # Comparing against the range also rejects a step that overflowed.
     if abs(step) < _FAR and high - low == abs(step) * (count - 1):
         return 0
     return _width(high - low)
 
 
 def narrowed(numbers: Column, low: int, width: int) -> bytes:
-    """What each is above `low` in so many bytes; in WIDE ones, what it is."""
+    """Encode each value as a `width`-byte offset from `low`, or as is at full width."""
     if width == WIDE:
         return numbers.tobytes()
-    # Both lose their upper bytes, and the difference has none: so no copy is made that is as wide as the column.
+    # Truncating before subtracting gives the same offsets and avoids a full-width copy.
     above = numbers.astype(_NARROW[width][1])
     if low:
         above -= low % (1 << 8 * width)
@@ -135,7 +135,7 @@ def _extent(numbers: Column) -> tuple[int, int, int]:
 
 
 def _extent_in_steps(numbers: Column) -> tuple[int, int, int]:
-    # Not min, max and all: for a short column those take several times as long.
+    # On short columns, argmin and argmax are much faster than min, max and all.
     low, high = numbers.item(numbers.argmin()), numbers.item(numbers.argmax())
     if low == high:
         return low, high, 0
@@ -144,18 +144,18 @@ def _extent_in_steps(numbers: Column) -> tuple[int, int, int]:
 
 
 extent = Loop(_extent, _extent_in_steps)
-"""Of some numbers: the lowest, the highest, and what each is above the one before, or 0; that may have overflowed."""
+"""Return (minimum, maximum, step). The step is 0 if it varies, and may have overflowed."""
 
 
 def bounds(numbers: Column) -> tuple[int, int]:
-    """The lowest and the highest, of one number at least."""
+    """Return the minimum and maximum of a non-empty column."""
     if not numbers.strides[0]:
         return (numbers.item(0),) * 2
     return extent.run(numbers)[:2]
 
 
 def are_within(numbers: Column, least: int, most: int = MOST) -> bool:
-    """Whether all of them are; also where there are none."""
+    """Return whether all values lie within the inclusive bounds (true if empty)."""
     if not len(numbers):
         return True
     low, high = bounds(numbers)
@@ -163,14 +163,14 @@ def are_within(numbers: Column, least: int, most: int = MOST) -> bool:
 
 
 def one_after_another(columns: Sequence[Column]) -> Column:
-    """As one; it has a single number in memory where all of them say the same one."""
+    """Concatenate columns. Broadcasts of the same value remain a broadcast."""
     if all(map(says_one, columns)) and len({each.item(0): None for each in columns}) == 1:
         return repeated(columns[0].item(0), sum(map(len, columns)))
     return np.concatenate(columns)
 
 
 def _width(distance: int) -> int:
-    """Bytes for each number of a column that reaches so far."""
+    """Return the bytes needed to store offsets up to `distance`."""
     if distance < 1 << 8:
         return 1
     if distance < 1 << 16:
@@ -179,7 +179,7 @@ def _width(distance: int) -> int:
 
 
 def unpack_numbers(packed: Any, count: int) -> list[int]:
-    """The inverse, for a column known to be so long. Raises ValueError or TypeError for what is no such column."""
+    """Decode `count` values into a list. Raise ValueError or TypeError if malformed."""
     if type(packed) is int:
         return [_checked(packed)] * count
     if type(packed) is bytes:
@@ -198,7 +198,7 @@ def unpack_numbers(packed: Any, count: int) -> list[int]:
 
 
 def unpack_column(packed: Any, count: int) -> Column:
-    """The same as an array, (count,), not to be written to."""
+    """Decode like `unpack_numbers`, into an array that the caller must not modify."""
     if type(packed) is int:
         return repeated(_checked(packed), count)
     if type(packed) is bytes:
@@ -224,14 +224,14 @@ def unpack_column(packed: Any, count: int) -> Column:
 
 
 def _evenly(first: int, step: int, count: int) -> None:
-    """Refuse a column that cannot rise or fall evenly so far."""
+    """Raise ValueError if an arithmetic progression is degenerate or overflows int64."""
     if not step or not count:
         raise ValueError("a column that rises by nothing, or to nowhere")
     _checked(first), _checked(first + step * (count - 1))
 
 
 def _width_of(data: Any, count: int) -> int:
-    """Bytes of each number of a narrow column."""
+    """Return the bytes per value of an offset-encoded column, validating its size."""
     if type(data) is not bytes:
         raise TypeError(f"{data!r:.40} is no column")
     width = len(data) // count if count else 0

@@ -1,11 +1,10 @@
-"""Which row of a table an id stands in: an open hash table of row numbers alone; the ids are a column of the table.
+"""Map ids to table rows with linear probing and backward-shift deletion.
 
-slots: 0, or 1 + a row. A row stands in the first slot that was free from `home_of` its id on, so that a search ends at
-the first 0; where one goes, those behind it move up. What stands where depends on the order in which ids came, and
-shows nowhere.
+A slot holds row + 1, or 0 if empty; keys are read from the table's id column. The slot layout
+depends on insertion order but is never observable.
 
-The functions are written in the part of Python that numba compiles, for `kernel`. Uncompiled they are given views of
-the arrays, whose single numbers cost a third.
+The fast-path kernel calls the module-level functions, so they must stay within numba's subset of
+Python. Interpreted callers pass memoryviews, whose scalar access is faster than numpy's.
 """
 
 from __future__ import annotations
@@ -20,58 +19,62 @@ from raftalloc.core.columnar.jit import Loop, Room, Slots
 _SLOTS_MIN = 128
 _SLOTS_FEW = 1 << 17
 _SLOTS_MANY = 1 << 21
-"""Beyond _SLOTS_FEW there are so many at once, 8 MB: to move half a million rows would keep all waiting for 40 ms."""
+"""Size (8 MB) to jump to beyond `_SLOTS_SMALL`. Doubling instead would stall the event loop to
+rehash hundreds of thousands of rows.
+"""
 _LOW = 0xFFFF_FFFF
 _FACTOR = 1_640_531_527
-"""2^32 over the square of the golden ratio: ids that follow each other stand far apart."""
+"""Fibonacci hashing multiplier (2^32 / golden ratio squared), which spreads consecutive ids."""
 Cells = Any
-"""A column, or its memory view."""
+"""A column or its memoryview."""
 
 
 class Lookup:
-    """Rows by id."""
+    """Hash index over the id column of a table."""
 
     __slots__ = ("_cells", "_ids", "count", "ids", "slots")
 
     def __init__(self, ids: Column) -> None:
-        """`ids`: the column."""
         self.count = 0
         self.slots: Column = np.zeros(_SLOTS_MIN, np.int32)
         self.look_at(ids)
 
     def look_at(self, ids: Column) -> None:
-        """The column, or the slots, are another array now."""
+        """Refresh the cached views after the id column or the slots were reallocated."""
         self.ids = ids
         self._ids, self._cells = ids.data, self.slots.data
 
     def row(self, ident: int) -> int:
-        """Where an id stands, or -1."""
+        """Return the row of an id, or -1."""
         return find(ident, self._ids, self._cells)
 
     def rows(self, idents: Column) -> Column:
-        """The same of many."""
+        """Return the row of each id, or -1 for unknown ids."""
         found = np.empty(len(idents), np.int64)
         find_all.run(idents, self.ids, self.slots, found)
         return found
 
     def put(self, row: int) -> None:
-        """A row, in whose column the id stands."""
+        """Index a row whose id is already in the id column."""
         self.make_room(1)
         put(row, self._ids[row], self._cells)
         self.count += 1
 
     def take(self, row: int) -> None:
-        """It is forgotten, before its id is."""
+        """Remove a row. Call this before clearing its id."""
         take(row, self._ids, self._cells)
         self.count -= 1
 
     def make_room(self, more: int) -> None:
-        """For so many."""
+        """Grow and rehash if needed to fit `extra` more rows."""
         if _slots_for(self.count + more) > len(self.slots):
             self.fill(self.slots[self.slots > 0].astype(np.int64) - 1, more)
 
     def renew(self, more: int) -> Column:
-        """The same for a batch: new slots where there are too few, and the old ones for `refill`; else nothing."""
+        """Grow to fit `extra` more rows, leaving the rehash to the caller.
+
+        Return the old slots to pass to `rehash`, or an empty array if the index did not grow.
+        """
         before, count = self.slots, _slots_for(self.count + more)
         if count <= len(before):
             return before[:0]
@@ -80,11 +83,11 @@ class Lookup:
         return before
 
     def fill(self, rows: Column, more: int = 0) -> None:
-        """Hold these rows and no others, with room for more."""
+        """Index exactly these rows, with capacity for `extra` more."""
         count = max(len(self.slots), _slots_for(len(rows) + more))
         self.count, self.slots = len(rows), np.zeros(count, np.int32)
         at = home_of(self.ids[rows], count - 1)
-        while len(rows):  # of those that want the same slot the last gets it
+        while len(rows):  # On a collision the last row wins and the others keep probing.
             free = self.slots[at] == 0
             self.slots[at[free]] = rows[free] + 1
             left = self.slots[at] != rows + 1
@@ -93,19 +96,19 @@ class Lookup:
 
 
 def _slots_for(rows: int) -> int:
-    """A power of two, of which half at most are in use; of many, two thirds."""
+    """Return a power-of-two size with a load factor of at most 1/2, or 2/3 when large."""
     if 2 * rows <= _SLOTS_FEW:
         return 1 << (2 * rows - 1).bit_length()
     return max(_SLOTS_MANY, 1 << (3 * rows // 2).bit_length())
 
 
 def home_of(ident: Any, last: int) -> Any:
-    """The slot in which an id would like to stand, of 0 .. last; of a number, or of many."""
+    """Hash an id, or an array of ids, to a slot in 0..mask."""
     return (((ident ^ (ident >> 32)) & _LOW) * _FACTOR & _LOW) * (last + 1) >> 32
 
 
 def find(ident: int, ids: Cells, slots: Cells) -> int:
-    """The row in which an id stands, or -1."""
+    """Return the row of an id, or -1."""
     last = len(slots) - 1
     at = home_of(ident, last)
     while slots[at] > 0:
@@ -133,11 +136,11 @@ def _find_all_in_steps(idents: Column, ids: Column, slots: Slots, found: Room) -
 
 
 find_all = Loop(_find_all, _find_all_in_steps)
-"""Writes to `found` what `find` says of each."""
+"""Write the result of `find_row` for each id to `found`."""
 
 
 def put(row: int, ident: int, slots: Cells) -> None:
-    """A row that is not there yet."""
+    """Insert a row that is not yet indexed."""
     last = len(slots) - 1
     at = home_of(ident, last)
     while slots[at] > 0:
@@ -146,21 +149,21 @@ def put(row: int, ident: int, slots: Cells) -> None:
 
 
 def refill(before: Cells, ids: Cells, slots: Cells) -> None:
-    """Move all that stands in other slots. They are in the order of the new ones, but for few: that is quick."""
+    """Reinsert all rows. The hash nearly preserves slot order, so writes are sequential."""
     for slot in before:
         if slot > 0:
             put(slot - 1, ids[slot - 1], slots)
 
 
 def take(row: int, ids: Cells, slots: Cells) -> None:
-    """A row that is there."""
+    """Remove a row, which must be indexed."""
     last = len(slots) - 1
     hole = home_of(ids[row], last)
     while slots[hole] != row + 1:
         hole = (hole + 1) & last
     at = (hole + 1) & last
     while slots[at] > 0:
-        # What stands as far from its home as from the hole, or further, is found there as well.
+        # An entry can move back if the hole lies on its probe path.
         if (at - home_of(ids[slots[at] - 1], last)) & last >= (at - hole) & last:
             slots[hole] = slots[at]
             hole = at

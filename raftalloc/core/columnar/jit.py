@@ -1,10 +1,12 @@
-"""Short loops over columns, for which numpy takes ten steps: one, where they were compiled.
+"""Optional numba compilation of short loops that would take many numpy calls.
 
-A batch costs what its steps cost, however short it is. `kernel` has these compiled when it is. Until then each runs as
-it is written, or, where that would take too long or overflow, what stands in for it; both answer the same.
+Per-call overhead dominates small batches. The loops are compiled together with the fast-path
+kernel. Until then each runs interpreted, or uses an equivalent fallback if interpreting it would be
+too slow or overflow.
 
-A loop is compiled once, for the types that it is annotated with, and every index is checked: some read what strangers
-sent. It makes no array, and calls nothing of other modules, since numba's cache looks at one file.
+The compiled signature comes from the annotation text, so parameters must use the type names listed
+in `JitLoop.compile`. Bounds checks are on because some loops read untrusted input. A loop must not
+allocate arrays, or call into other modules: numba's cache tracks only one source file.
 """
 
 from __future__ import annotations
@@ -16,31 +18,30 @@ import numpy as np
 from numpy.typing import NDArray
 
 Column = NDArray[np.int64]
-"""(n,), only read, however it lies in memory."""
+"""Read-only, shape (n,), any stride."""
 Room = NDArray[np.int64]
-"""(n,), in one piece, to be written to."""
+"""Writable and contiguous, shape (n,)."""
 Slots = NDArray[Any]
-"""(n,) int32, in one piece."""
+"""Contiguous int32, shape (n,)."""
 Mask = NDArray[np.bool_]
 Octets = NDArray[np.uint8]
-"""(n,), in one piece, to be written to; as is a Mask."""
+"""Writable and contiguous, shape (n,). The same holds for `Mask`."""
 
 Takes = ParamSpec("Takes")
 Gives = TypeVar("Gives")
 
 
 class Loop(Generic[Takes, Gives]):
-    """`run` is the fastest form of it that this process has."""
+    """A function whose `run` attribute is the fastest implementation loaded so far."""
 
     def __init__(
         self, written: Callable[Takes, Gives], uncompiled: Callable[Takes, Gives] | None = None
     ) -> None:
-        """Not compiled yet."""
         self.written = written
         self.run = self.uncompiled = uncompiled or written
 
     def compile(self, numba: Any) -> None:
-        """Compile it, or take it from numba's cache on the disk."""
+        """Compile the function, or load it from numba's disk cache."""
         types = {
             "int": numba.int64,
             "bytes": numba.typeof(b""),

@@ -1,15 +1,15 @@
-"""A struct of arrays: columns of integers over rows that come and go.
+"""Struct-of-arrays integer table with copy-on-write snapshots.
 
-A freed row is used again, the latest freed first. Rows and free list are part of the state. Columns are numpy arrays of
-shape (rows,) or (rows, width); those of several numbers a row lie place by place. Nothing is written to a row before it
-is used, and no zero where a zero stands: the system finds memory only for what is written to. So beyond some thousand
-rows there is room for millions at once, and nobody waits while a large table grows.
+Columns have shape (rows,) or (rows, width), in column-major order. Freed rows are reused in LIFO
+order; row numbers and the free list are part of the replicated state.
 
-A table as it was at one moment, while it goes on changing: what a row was is kept before it changes.
+The OS commits memory only for written pages, so the table avoids touching unused rows or
+overwriting zeros. A large table can therefore reserve millions of rows at once instead of pausing
+to grow.
 
-Copying a million rows at once would hold up everybody. So nothing is copied at that moment but the list of free rows;
-columns are read later, a slice at a time, from the table itself, and what changed since is put right. Whoever changes a
-row in use says so first (`Table.keep`). A row that was free then was all zero, whatever it holds by now.
+Taking a snapshot copies only the free list. Readers later take slices of the live table and overlay
+the saved old values, so writers must call `Table.before_write` before modifying a live row. Rows
+that were free at the time read as zero.
 """
 
 from __future__ import annotations
@@ -26,19 +26,23 @@ from raftalloc.core.columnar.columns import Column, unpack_column
 _ROWS_MIN = 64
 _ROWS_FEW = 1 << 15
 _ROWS_MANY = 1 << 23
-"""Room beyond _ROWS_FEW: 32 MB and more a column, which C libraries map instead of cutting it from their heap."""
+"""Capacity to jump to beyond `_ROWS_SMALL`. At 32 MB or more per column, the C allocator uses mmap
+instead of the heap.
+"""
 _STAGGER_BYTES = 3 * 64
-"""So much later in its page does each column begin: else all numbers of a row compete for one set of the cache."""
+"""Page offset between columns, so that a row's values do not compete for one cache set."""
 ROWS_MAX = 1 << 26
-"""What says more is damaged."""
+"""A snapshot that declares more rows is corrupt."""
 
 
 class Table:
-    """Columns by name. `self.columns[name][row]`; keep no reference to a column across `add`, which may replace it.
+    """Named columns, accessed as `columns[name][row]`.
 
-    Rows from `high` on were never used. Look at no others: there may be millions of them.
+    Do not hold a column across `add`, which may reallocate it.
 
-    latest_free[:free_count]: rows that are free; the last of them is used next.
+    Attributes:
+        high_water: First row that was never used. Stop scans here: millions may follow.
+        free_stack: Free rows, valid up to `free_count`. The last is reused first.
     """
 
     __slots__ = (
@@ -55,10 +59,12 @@ class Table:
     def __init__(
         self, widths: Mapping[str, int], appended: Sequence[str] = (), narrow: Sequence[str] = ()
     ) -> None:
-        """`widths`: column name -> how many numbers a row has in it (1: a flat column).
+        """Create an empty table.
 
-        appended: columns that an older format does not have, not written down where they are all 0. narrow: those of
-        numbers that fit 4 bytes: of rows, kinds and names, never of amounts or times.
+        Args:
+            widths: Values per row, by column name. Width 1 gives a one-dimensional column.
+            optional: Columns that older formats lack. Snapshots omit them when all zero.
+            narrow: Columns stored as int32: row, kind and string indices, never amounts or times.
         """
         self.widths = dict(widths)
         self.appended = tuple(appended)
@@ -76,11 +82,11 @@ class Table:
 
     @property
     def free(self) -> Column:
-        """Rows that are free, the one that is used next last; not to be written to."""
+        """The free rows, with the next to be reused last. Do not modify."""
         return self.latest_free[: self.free_count]
 
     def add(self) -> int:
-        """A row, all zero."""
+        """Allocate a zeroed row and return its index."""
         if self.free_count:
             self.free_count -= 1
             return self.latest_free.item(self.free_count)
@@ -89,13 +95,13 @@ class Table:
         return self.high - 1
 
     def remove(self, row: int, places: int) -> None:
-        """Give a row back, zeroed, so that equal states are equal bytes. places: as in `clear`."""
+        """Free a row, zeroing it with `clear` so that equal states encode to equal bytes."""
         self.clear(row, self.columns, places)
         self.latest_free[self.free_count] = row
         self.free_count += 1
 
     def clear(self, row: int, names: Sequence[str] | Mapping[str, Any], places: int) -> None:
-        """Write zeros into these columns. places: of several numbers a row uses only the first so many."""
+        """Zero a row in the named columns; in wide columns, only the first `used_width` values."""
         self.keep(row)
         for name in names:
             column = self.columns[name]
@@ -106,19 +112,18 @@ class Table:
                 column[row, :places] = 0
 
     def make_room(self, more: int) -> None:
-        """Grow until `more` rows fit behind those that were ever used."""
+        """Ensure capacity for `extra` rows above the high-water mark."""
         self._make_room(self.high + more)
 
     def count(self) -> int:
-        """Rows in use."""
+        """Return the number of live rows."""
         return self.high - self.free_count
 
     def rows_allocated(self) -> int:
-        """Rows that fit before the next growth."""
+        """Return the number of rows that fit without growing."""
         return len(self.latest_free)
 
     def _make_room(self, rows: int) -> None:
-        """For so many in all."""
         allocated = self.rows_allocated()
         if rows <= allocated:
             return
@@ -132,30 +137,36 @@ class Table:
         self.latest_free = grown(self.latest_free, rows)
 
     def still(self, *, stands: bool = False) -> Still:
-        """What it is now, for who reads it little by little, until `let_go`. stands: or at once."""
+        """Take a snapshot that stays valid until `release_snapshot`.
+
+        Pass `frozen` to skip copy-on-write if the table will not change while it is read.
+        """
         still = Still(self.columns, self.high, np.array(self.free, np.int64), stands=stands)
         if not stands:
             self._stills.append(still)
         return still
 
     def let_go(self, still: Still) -> None:
-        """Nobody reads it any more. May be called twice."""
+        """Stop maintaining a snapshot. Idempotent."""
         self._stills = [each for each in self._stills if each is not still]
 
     @property
     def is_read(self) -> bool:
-        """Whether somebody still reads what it was."""
+        """Whether any copy-on-write snapshot is open."""
         return bool(self._stills)
 
     def keep(self, rows: Column | int) -> None:
-        """To be called before rows in use are changed: somebody may still read what they are."""
+        """Save live rows in all open snapshots. Call this before modifying them."""
         for still in self._stills:
             still.keep(np.atleast_1d(np.asarray(rows, np.int64)))
 
     def restore(self, high: int, free: Any, columns: Mapping[str, Sequence[Any]]) -> None:
-        """From what `writing` made of one; a column that is missing (an older format) stays zero. Raises ValueError."""
+        """Load an encoded table, raising ValueError if it is malformed.
+
+        Columns that an older format lacks stay zero.
+        """
         if not columns or not 0 <= high <= ROWS_MAX or not 0 <= free[0] <= high:
-            raise ValueError(f"a table of {high} rows")  # before room is made for them
+            raise ValueError(f"a table of {high} rows")  # Before allocating.
         found = {name: [_unpacked(each, high) for each in rows] for name, rows in columns.items()}
         if any(len(rows) != self.widths[name] for name, rows in found.items()):
             raise ValueError("columns of another width")
@@ -171,23 +182,23 @@ class Table:
 
 
 def _unpacked(packed: Any, count: int) -> Column:
-    """As `unpack_column`; one number that stands for all takes no room."""
+    """Decode like `unpack_column`, broadcasting constant columns."""
     if type(packed) is int and count:
         return np.broadcast_to(unpack_column(packed, 1), count)
     return unpack_column(packed, count)
 
 
 def _checked(numbers: Column, first: int, end: int) -> Column:
-    """What is within these bounds."""
+    """Return `numbers`, or raise ValueError if any lies outside [first, end)."""
     if len(numbers) and not first <= numbers.min() <= numbers.max() < end:
         raise ValueError(f"a table that speaks of {numbers.min()} .. {numbers.max()}")
     return numbers
 
 
 def grown(column: Column, rows: int, offset: int = 0) -> Column:
-    """A column of so many rows that begins as this one; places of which all are 0 are left alone.
+    """Return a copy extended to `rows` rows, without writing to all-zero lanes.
 
-    offset: bytes before it that are not used.
+    The copy starts `offset` bytes into its allocation.
     """
     shape, unused = (rows, *column.shape[1:]), offset // column.itemsize
     longer = np.zeros(unused + prod(shape), column.dtype)[unused:].reshape(shape, order="F")
@@ -201,12 +212,12 @@ def grown(column: Column, rows: int, offset: int = 0) -> Column:
 
 
 _BLOCK: int = 4096
-"""Rows that are kept together: room for more is made without moving those that are there."""
+"""Saved rows per block. Fixed-size blocks let a snapshot grow without copying."""
 
 
 @dataclass(slots=True, eq=False)
 class _Block:
-    """Rows, and what they were; the first `count` are filled."""
+    """Row numbers and their old values. The first `count` entries are valid."""
 
     rows: Column
     columns: dict[str, Column]
@@ -221,14 +232,17 @@ class _Block:
 
 
 class Still:
-    """What columns were when this was made. `columns` answers what they are now: a table that grows replaces them."""
+    """Copy-on-write view of a table at one point in time.
+
+    It shares the table's column mapping, and so sees columns that are reallocated later.
+    """
 
     __slots__ = ("_blocks", "_columns", "_known", "_stands", "free", "high")
 
     def __init__(
         self, columns: Mapping[str, Column], high: int, free: Column, *, stands: bool
     ) -> None:
-        """Over rows below `high`, of which these are free. stands: nothing changes until all is read."""
+        """Cover the rows below `high_water`. `frozen` means that the table will not change."""
         self._stands = stands
         self.high = high
         self.free = free
@@ -238,7 +252,7 @@ class Still:
         self._blocks: list[_Block] = []
 
     def keep(self, rows: Column) -> None:
-        """These are about to change: note what they are, unless they changed before."""
+        """Save the current values of those rows that have not been saved yet."""
         rows = rows[rows < self.high]
         rows = rows[~self._known[rows]]
         self._known[rows] = True
@@ -258,7 +272,7 @@ class Still:
         return _Block(np.empty(_BLOCK, np.int64), room)
 
     def read(self, name: str, place: int, start: int, stop: int) -> Column:
-        """One number of each of these rows, as it was; not to be written to. place: which of those that a row has."""
+        """Return rows [start, stop) of one lane as of the snapshot. Do not modify the result."""
         now = _numbers(self._columns[name], place)[start:stop]
         if self._stands:
             return now
@@ -280,5 +294,5 @@ class Still:
 
 
 def _numbers(column: Column, place: int) -> Column:
-    """One number of each row."""
+    """Return `column[:, lane]`, or the column itself if it is one-dimensional."""
     return column if column.ndim == 1 else column[:, place]

@@ -1,4 +1,4 @@
-"""Which numbers and which rows are equal, without making an object of any."""
+"""Deduplicate the values or rows of an array without creating an object for each."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from raftalloc.core.columnar.columns import Column, repeated, says_one
 from raftalloc.core.columnar.jit import Loop, Room, Slots
 
 _ODD: Final = 0x9E3779B97F4A7C15
-"""2^64 over the golden ratio: its multiples lie far apart (Knuth, TAOCP 3, 6.4)."""
+"""Fibonacci hashing multiplier: 2^64 / golden ratio (Knuth, TAOCP 3, 6.4)."""
 _ODD_SIGNED: Final = _ODD - (1 << 64)
 
 
 def distinct(numbers: Column) -> tuple[list[int], Column]:
-    """Each number once, in the order in which they come first; and (numbers,), which of these each is."""
+    """Return the distinct values by first occurrence, and each input's index into them."""
     if says_one(numbers):
         return [numbers.item(0)], repeated(0, len(numbers))
     firsts, places = _apart(numbers)
@@ -24,15 +24,15 @@ def distinct(numbers: Column) -> tuple[list[int], Column]:
 
 
 def each_once(numbers: Column) -> Column:
-    """The first of the two, as an array."""
+    """Return an array of the distinct values in order of first occurrence."""
     return numbers[_apart(numbers)[0]]
 
 
 def distinct_rows(rows: Column) -> tuple[Column, Column]:
-    """Of (rows, columns): (distinct rows,) a place of each, and (rows,) which of these each row equals."""
+    """Return one row index per distinct row of a matrix, and each row's index into those."""
     places, numbers = _apart(rows @ _factors(rows.shape[1]))
     if (rows.take(places[numbers], axis=0) != rows).any():
-        # Two that differ came to the same sum: sorting whole rows takes ten times as long, and errs never.
+        # Hash collision: fall back to sorting whole rows, which is exact but much slower.
         _, places, numbers = np.unique(rows, axis=0, return_index=True, return_inverse=True)
     return places, numbers.reshape(-1)
 
@@ -68,22 +68,24 @@ def _tell_apart_by_sorting(numbers: Column, slots: Slots, firsts: Room, places: 
 
 
 tell_apart = Loop(_tell_apart, _tell_apart_by_sorting)
-"""Writes where each number comes first, and which of these each is; answers how many there are.
+"""Write each distinct value's first row and the inverse mapping; return the distinct count.
 
-slots: zeros, a power of two and more than twice the numbers: an open hash table of 1 + row.
+`slots` is scratch space for a hash table of row + 1. It must be zeroed, with a power-of-two size
+above twice the input length.
 """
 
 
 @lru_cache(maxsize=64)
 def _factors(columns: int) -> Column:
-    """(columns,): odd, and unlike each other."""
+    """Return a different odd hash multiplier for each column."""
     return np.array([pow(_ODD, 1 + at, 1 << 64) for at in range(columns)], np.uint64).view(np.int64)
 
 
 def present(column: Column, below: int) -> tuple[Column, Column]:
-    """(distinct,): the numbers of a column, all of 0 .. below - 1, rising; (rows,): which of these each row has.
+    """Return the sorted distinct values and each row's index into them.
 
-    As np.unique, without its sorting: for numbers of a table, which are not far below how many there are.
+    Unlike `np.unique`, this does not sort. Values must lie in [0, limit), and `limit` should not be
+    much larger than the column.
     """
     places = np.zeros(below, np.int64)
     places[column] = 1

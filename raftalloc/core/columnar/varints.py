@@ -1,6 +1,7 @@
-"""Columns <-> base 128 varints, as a packed `repeated int64` has them (Protocol Buffers, "Encoding").
+"""Base-128 varints, as in a packed `repeated int64` (Protocol Buffers, "Encoding").
 
-Seven bits a byte, the lowest first; the eighth says that another follows. What is below 0 takes ten bytes.
+Each byte holds seven bits, least significant first, and a continuation bit. Negative values take
+ten bytes.
 """
 
 from __future__ import annotations
@@ -12,14 +13,14 @@ import numpy as np
 from raftalloc.core.columnar.jit import Column, Loop, Octets, Room
 
 BYTES_MAX: Final = 10
-"""Of one number."""
+"""Maximum encoded size of one value."""
 _LONGER_FROM: Final = np.array([1 << 7 * size for size in range(1, BYTES_MAX)], np.uint64)
 _SIGN: Final = -(1 << 63)
 _BELOW_SEVEN: Final = (1 << 57) - 1
 
 
 def read(data: bytes) -> Column:
-    """The numbers. Raises ValueError where one is too long, or the last is cut off."""
+    """Decode varints. Raise ValueError if one is truncated or too long."""
     numbers = np.empty(len(data), np.int64)
     count = read_into.run(data, numbers)
     if count < 0:
@@ -28,19 +29,19 @@ def read(data: bytes) -> Column:
 
 
 def write(numbers: Column) -> bytes:
-    """The inverse."""
+    """Encode a column as varints."""
     data = np.empty(BYTES_MAX * len(numbers), np.uint8)
     return data[: write_into.run(numbers, data)].tobytes()
 
 
 def sizes(numbers: Column) -> Column:
-    """How many bytes each takes."""
+    """Return the encoded size of each value in bytes."""
     return _LONGER_FROM.searchsorted(numbers.astype(np.uint64), "right") + 1
 
 
 @Loop
 def read_into(data: bytes, numbers: Room) -> int:
-    """Answers how many, or -1. Bits beyond the 64th are dropped, as protobuf does."""
+    """Decode and return the count, or -1 if malformed. Like protobuf, drop bits beyond 64."""
     count = number = shift = 0
     for byte in data:
         if shift < 63:
@@ -59,7 +60,7 @@ def read_into(data: bytes, numbers: Room) -> int:
 
 @Loop
 def write_into(numbers: Column, data: Octets) -> int:
-    """Answers how many bytes."""
+    """Encode into `data` and return the number of bytes written."""
     end = 0
     for each in numbers:
         number = int(each)

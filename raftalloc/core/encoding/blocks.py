@@ -1,11 +1,11 @@
-"""Many records as columns that nobody has made objects of: batches between the wire, the log and the kernel.
+"""Columnar record batches, passed between the wire, the log and the kernel.
 
-    Columns    records of one type: streams of numbers (`fields`) by field, and the texts that they speak of
-    Rows       records of several types in their order: what `layout.Family` packs and unpacks as objects
-    Asks       what an entry asks: commands and their origins; a sequence of Asked for whoever looks at one
-    joined     several of them, or plain sequences of Asked, as one
+    RecordColumns    records of one type: integer streams per field, plus a string table
+    MixedRecords     an ordered sequence of records of several types
+    CommandColumns   the commands and origins of one log entry
 
-Equal records give equal bytes, whichever way they come: `Columns.pack` writes what `Layout.pack` writes of the objects.
+Objects are created only on demand. `RecordColumns.pack` and `Layout.pack` produce the same bytes
+for the same records.
 """
 
 from __future__ import annotations
@@ -39,15 +39,16 @@ ORIGINS = Layout(Origin)
 Streams = tuple[Column, ...]
 _ALL = slice(None)
 _SINGLE_COSTS = 4
-"""An object that is made by itself costs as much as so many that are made together."""
+"""Cost of materializing one item alone, relative to one item in bulk."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Columns:
-    """`count` records of one type. streams: by field, as `fields` says; a field that is absent has its default.
+    """`count` records of one type, stored as integer streams per field (see `fields`).
 
-    Numbers of texts are places in `texts`, which may have a text twice. Arrays are not to be written to, and those that
-    say the same of all records have one number in memory (`columns.repeated`): copy what compiled code is to read.
+    A field missing from `streams` has its default value. Strings are indices into `string_table`,
+    which may contain duplicates. The arrays are read-only and may be broadcast, so copy them before
+    passing them to the kernel.
     """
 
     layout: Layout
@@ -56,9 +57,9 @@ class Columns:
     streams: Mapping[str, Streams]
 
     def column(self, name: str) -> Column:
-        """(count,): the first stream of a field: its numbers, or those of its texts, or the lengths of its lists.
+        """Return a field's first stream: integers, string indices or list lengths.
 
-        Of a text that is absent: -1.
+        The shape is (count,). A missing field yields its default if that is an integer, else -1.
         """
         found = self.streams.get(name)
         if found is not None:
@@ -67,7 +68,7 @@ class Columns:
         return repeated(int(default) if isinstance(default, int) else -1, self.count)
 
     def translate(self, name: str, of: Callable[[str], int], among: slice = _ALL) -> Column:
-        """A new array: what `of` says of each text of a field, of some records; it is asked once for each text."""
+        """Map a string field to a new integer array, calling `lookup` once per string."""
         found = self.streams.get(name)
         if found is None:
             count = len(range(self.count)[among])
@@ -75,14 +76,14 @@ class Columns:
         return translated(found[0][among], self.texts, of)
 
     def is_usual(self, name: str) -> NDArray[np.bool_]:
-        """(count,): which of them have the default there."""
+        """Return a (count,) mask of the records in which the field has its default value."""
         found, field = self.streams.get(name), self.layout.field(name)
         if found is None or field.default is MISSING:
             return np.full(self.count, found is None, np.bool_)
         return _are_default(field, found[0], self.texts)
 
     def says_nothing(self, name: str) -> bool:
-        """Whether no record has anything but the default there."""
+        """Return whether the field has its default value in every record."""
         found, field = self.streams.get(name), self.layout.field(name)
         if found is None or field.default is MISSING:
             return found is None
@@ -91,7 +92,7 @@ class Columns:
         return bool(_are_default(field, found[0], self.texts).all())
 
     def take(self, places: Column) -> Columns:
-        """The records at these places, in this order; one may be taken several times."""
+        """Select records by index, in the given order. Indices may repeat."""
         streams: dict[str, Streams] = {}
         for name, found in self.streams.items():
             widths = self.layout.field(name).type.widths
@@ -108,7 +109,7 @@ class Columns:
         return Columns(self.layout, len(places), self.texts, streams)
 
     def records(self) -> list[Any]:
-        """All of them as objects."""
+        """Materialize all records."""
         values = []
         for field in self.layout.fields:
             streams = self.streams.get(field.name)
@@ -119,7 +120,7 @@ class Columns:
         return self.layout.build(values, self.count)
 
     def record(self, place: int) -> Any:
-        """One of them as an object."""
+        """Materialize one record."""
         values = {}
         for name, (first, *items) in self.streams.items():
             its_type, streams = self.layout.field(name).type, [[first.item(place)]]
@@ -132,7 +133,7 @@ class Columns:
         return self.layout.record_type(**values)
 
     def pack(self, strings: Strings) -> list[Any]:
-        """What `Layout.pack` gives for the records."""
+        """Encode the records exactly as `Layout.pack` would."""
         fields = self.layout.fields
         used = len(fields)
         while used and self.says_nothing(fields[used - 1].name):
@@ -155,7 +156,7 @@ class Columns:
 
 
 def _are_default(field: Field, numbers: Column, texts: Sequence[str]) -> NDArray[np.bool_]:
-    """(numbers,): of the first stream of a field that has a default, which say just that."""
+    """Return a mask of the values in a field's first stream that encode its default."""
     if field.type.widths:
         empty: NDArray[np.bool_] = numbers == 0
         return empty if field.default == () else np.zeros(len(numbers), np.bool_)
@@ -168,7 +169,7 @@ def _are_default(field: Field, numbers: Column, texts: Sequence[str]) -> NDArray
 
 
 def _is_default(field: Field, number: int, texts: Sequence[str]) -> bool:
-    """The same of one."""
+    """Return whether one value of a field's first stream encodes its default."""
     if field.type.widths:
         return not number and field.default == ()
     return bool(field.type.join([[number]], texts)[0] == field.default)
@@ -179,7 +180,7 @@ def _taken(numbers: Column, places: Column) -> Column:
 
 
 def _items_of(lengths: Column, places: Column, taken: Column) -> Column:
-    """Where the items of lists at these places stand. taken: the lengths of these."""
+    """Return the positions of the selected lists' items in the flattened item streams."""
     if says_one(lengths):
         length = lengths.item(0)
         return (places[:, None] * length + np.arange(length)).reshape(-1)
@@ -189,7 +190,10 @@ def _items_of(lengths: Column, places: Column, taken: Column) -> Column:
 
 
 def unpacked(layout: Layout, packed: Sequence[Any], texts: Sequence[str], count: int) -> Columns:
-    """The inverse of `Columns.pack`. Raises as `Layout.unpack` does, so that `records` cannot fail later."""
+    """Invert `RecordColumns.pack`, validating eagerly so that `records` cannot fail.
+
+    Raises the same errors as `Layout.unpack`.
+    """
     layout.check(len(packed), count)
     streams: dict[str, Streams] = {}
     for field, column in zip(layout.fields, packed, strict=False):
@@ -217,7 +221,7 @@ def _streams_of(field: Field, packed: Any, count: int) -> Streams:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rows:
-    """Records of a family: numbers is the type of each, in order; columns has them by type."""
+    """Records of several types. `type_ids` gives their order; `columns` is keyed by type id."""
 
     family: Family
     numbers: bytes
@@ -225,7 +229,7 @@ class Rows:
 
     @classmethod
     def unpack(cls, family: Family, packed: Sequence[Any], texts: Sequence[str]) -> Rows:
-        """What `Family.unpack` reads, read as columns. Raises as it does."""
+        """Decode like `UnionLayout.unpack`, with the same errors, but into columns."""
         numbers, tables = packed
         family.check(numbers, tables)
         columns = {
@@ -238,7 +242,7 @@ class Rows:
 
     @classmethod
     def of(cls, family: Family, records: Sequence[Any]) -> Rows:
-        """Objects as columns."""
+        """Convert record objects to columns."""
         numbers = bytes(family.numbers[type(record)] for record in records)
         grouped: dict[int, list[Any]] = {}
         for number, record in zip(numbers, records, strict=True):
@@ -248,7 +252,7 @@ class Rows:
 
     @classmethod
     def join(cls, parts: Sequence[Rows]) -> Rows:
-        """One after another."""
+        """Concatenate batches in order."""
         by_type: dict[int, list[Columns]] = {}
         for part in parts:
             for number, columns in part.columns.items():
@@ -257,17 +261,17 @@ class Rows:
         return cls(parts[0].family, b"".join(part.numbers for part in parts), whole)
 
     def records(self) -> list[Any]:
-        """All of them as objects, in order."""
+        """Materialize all records in order."""
         queues = {number: iter(each.records()) for number, each in self.columns.items()}
         return [next(queues[number]) for number in self.numbers]
 
     def record(self, row: int) -> Any:
-        """One of them as an object."""
+        """Materialize one record."""
         number = self.numbers[row]
         return self.columns[number].record(self.numbers.count(number, 0, row))
 
     def pack(self, strings: Strings) -> list[Any]:
-        """What `Family.pack` gives for the records."""
+        """Encode the records exactly as `UnionLayout.pack` would."""
         order = sorted(self.columns, key=self.numbers.index)
         tables = {
             number: [self.columns[number].count, *self.columns[number].pack(strings)]
@@ -277,7 +281,7 @@ class Rows:
 
 
 def _repeated(field: Field, strings: Strings, count: int) -> Streams:
-    """A field of records that all have its default."""
+    """Build the streams for `count` copies of a field's default value."""
     one = field.type.split([field.default], strings)
     return tuple(
         repeated(each[0], count) if len(each) == 1 else np.tile(np.array(each, np.int64), count)
@@ -286,7 +290,7 @@ def _repeated(field: Field, strings: Strings, count: int) -> Streams:
 
 
 def of_records(layout: Layout, records: Sequence[Any]) -> Columns:
-    """Objects as columns."""
+    """Convert objects of one record type to columns."""
     strings = Strings()
     streams = {
         field.name: tuple(map(column_of, field.type.split(values, strings)))
@@ -297,10 +301,10 @@ def of_records(layout: Layout, records: Sequence[Any]) -> Columns:
 
 
 def _one_after_another(parts: Sequence[Columns]) -> Columns:
-    """Records of one type, of several places."""
+    """Concatenate batches of one record type, merging their string tables."""
     if len(parts) == 1:
         return parts[0]
-    # Defaults come first among the texts; then each table once, as most parts have theirs in common.
+    # Default strings come first, then each table once: most parts share one.
     layout, defaults = parts[0].layout, Strings()
     names = dict.fromkeys(chain.from_iterable(part.streams for part in parts))
     found = {
@@ -327,10 +331,11 @@ def _one_after_another(parts: Sequence[Columns]) -> Columns:
 
 
 def _one_table(texts: list[str], tables: Sequence[Sequence[str]]) -> tuple[list[str], list[int]]:
-    """These texts with the tables behind them, and where each of those begins."""
+    """Append `tables` to `string_table`; return the result and each table's offset."""
     offsets: list[int] = []
     for at, table in enumerate(tables):
-        # Runs of one batch, with single events between them, or what one caller sent: the same is never far.
+        # Parts that share a table are adjacent or separated by one slow-path part, so looking back
+        # two is enough.
         same = [before for before in range(max(0, at - 2), at) if tables[before] is table]
         offsets.append(offsets[same[0]] if same else len(texts))
         if not same:
@@ -345,7 +350,7 @@ def _moved(places: Column, by: int) -> Column:
 
 
 def translated(numbers: Column, texts: Sequence[str], of: Callable[[str], int]) -> Column:
-    """A new array: places in `texts` as what `of` says of each text, which is asked once for each place in use."""
+    """Map string indices to a new integer array, calling `lookup` once per distinct index."""
     if not len(numbers):
         return np.zeros(0, np.int64)
     if says_one(numbers):
@@ -355,7 +360,7 @@ def translated(numbers: Column, texts: Sequence[str], of: Callable[[str], int]) 
 
 
 class Lazy(Sequence[Item], Generic[Item]):
-    """A sequence of so many items, which are made when they are looked at. Equal to a tuple of the same."""
+    """A sequence whose items are created on first access. Compares equal to a tuple."""
 
     __slots__ = ("_count", "_items", "_make", "_make_one", "_singles")
 
@@ -365,7 +370,7 @@ class Lazy(Sequence[Item], Generic[Item]):
         make: Callable[[], Sequence[Item]],
         make_one: Callable[[int], Item] | None = None,
     ) -> None:
-        """`make` gives `count` items, `make_one` that of a place; neither may fail."""
+        """Wrap `make` (all items) and `make_one` (one item by index). Neither may raise."""
         self._make_one = make_one
         self._singles: dict[int, Item] = {}
         self._count = count
@@ -374,7 +379,7 @@ class Lazy(Sequence[Item], Generic[Item]):
 
     @property
     def items(self) -> tuple[Item, ...]:
-        """All of them."""
+        """All items, materialized and cached."""
         if self._items is None:
             self._items = tuple(self._make())
             assert len(self._items) == self._count, "as many as were told"
@@ -388,10 +393,10 @@ class Lazy(Sequence[Item], Generic[Item]):
     @overload
     def __getitem__(self, place: slice) -> Lazy[Item]: ...
     def __getitem__(self, place: int | slice) -> Item | Lazy[Item]:
-        if isinstance(place, slice):  # of which perhaps nobody will look at one either
+        if isinstance(place, slice):  # Slices stay lazy.
             places = range(self._count)[place]
             return Lazy(len(places), lambda: [self[each] for each in places])
-        # One Tick among thousands of requests must not make an object of each.
+        # Reading one Tick must not materialize the thousands of requests around it.
         singles = self._singles
         if self._items is None and self._make_one and len(singles) * _SINGLE_COSTS < self._count:
             if place not in singles:
@@ -412,12 +417,11 @@ class Lazy(Sequence[Item], Generic[Item]):
 
 
 class Asks(Lazy[Asked]):
-    """What an entry asks, as columns; each of the commands has its origin."""
+    """The commands of a log entry and their origins, as columns of equal length."""
 
     __slots__ = ("commands", "origins")
 
     def __init__(self, commands: Rows, origins: Columns) -> None:
-        """Both of the same length."""
         super().__init__(
             len(commands.numbers),
             lambda: list(map(Asked, commands.records(), origins.records())),
@@ -428,7 +432,7 @@ class Asks(Lazy[Asked]):
 
     @classmethod
     def of(cls, asked: Sequence[Asked]) -> Asks:
-        """Objects as columns; columns as they are."""
+        """Convert envelopes to columns, unless they are columnar already."""
         if isinstance(asked, Asks):
             return asked
         commands = Rows.of(COMMANDS, [one.command for one in asked])
@@ -436,7 +440,7 @@ class Asks(Lazy[Asked]):
 
 
 def joined(parts: Sequence[Sequence[Asked]]) -> Sequence[Asked]:
-    """All that is asked, in order: as columns where any part is."""
+    """Concatenate command sequences. The result is columnar if any part is."""
     if len(parts) == 1:
         return parts[0]
     if not any(isinstance(part, Asks) for part in parts):

@@ -1,8 +1,9 @@
-"""Field types of records, each as a few columns of integers: what `layout` lays out and `columns` writes down.
+"""Map each supported field type to one to three integer streams.
 
-A FIELD is one to three STREAMS of numbers. The first has one number for each record; where a field is a list, that is
-its length, and the streams behind it have the items of all records, one after the other. A text is its number in the
-string table of the block; so is whatever few records differ in (constraints, nested records), written as one text.
+The first stream has one value per record. For a list field that value is the length, and the other
+streams hold the items of all records, flattened. A string is stored as its index in the block's
+string table. Low-cardinality structured values (constraints, nested records) are serialized to a
+string first.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from raftalloc.core.model.saved_request import Again, Wish
 
 
 class _Numbers(dict[str, int]):
-    """A text that is not there yet gets the next number: a look-up of one that is there runs no Python."""
+    """Assigns the next index to each new string. Hits run no Python code."""
 
     __slots__ = ()
 
@@ -37,29 +38,31 @@ class _Numbers(dict[str, int]):
 
 
 def picked(texts: Sequence[str], places: Sequence[int]) -> Sequence[str]:
-    """The texts at these places, without running Python for each."""
+    """Select strings by index without a Python-level loop."""
     return itemgetter(*places)(texts) if len(places) > 1 else [texts[place] for place in places]
 
 
 class Strings:
-    """The string table of a block being written: every text once, in order of first use."""
+    """Interns the strings of a block in order of first use."""
 
     __slots__ = ("_known", "_numbers", "number")
 
     def __init__(self) -> None:
-        """Start empty."""
         self._known: list[tuple[Sequence[str], Column]] = []
         self._numbers = _Numbers()
         self.number: Callable[[str], int] = self._numbers.__getitem__
-        """The table's number for a text."""
+        """Return the index of a string, adding it if new."""
 
     @property
     def texts(self) -> list[str]:
-        """All of them, by their number."""
+        """All interned strings, in index order."""
         return list(self._numbers)
 
     def renumbered(self, places: Column, texts: Sequence[str]) -> Column:
-        """Places in other texts, which must not change, as numbers of this table: the new get theirs in order."""
+        """Translate indices from another table into this one, interning new strings in order.
+
+        The mapping is cached, so `string_table` must not change afterwards.
+        """
         if not len(places):
             return places
         if says_one(places):
@@ -69,13 +72,13 @@ class Strings:
         if are_within(found, 0):
             return found
         new, _ = distinct(places[found < 0])
-        # As `number` of each, without running Python for any: the length is asked for before each text is put in.
+        # Intern without a Python-level loop: `map` reads the length just before each insertion.
         following = iter(self._numbers.__len__, -1)
         known[new] = list(map(self._numbers.setdefault, picked(texts, new), following))
         return known[places]
 
     def _of(self, texts: Sequence[str]) -> Column:
-        """(texts,): the number of each that was asked for before, else -1."""
+        """Return the cached index mapping for another table, with -1 for unmapped strings."""
         for others, known in self._known:
             if others is texts:
                 return known
@@ -85,11 +88,15 @@ class Strings:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FieldType:
-    """How values of one type lie in streams.
+    """The stream representation of one field type.
 
-    texts: of each stream, whether it has numbers of texts. widths: of each stream behind the first, how many numbers an
-    item has there. split: values -> streams. join: streams, as lists, and the texts -> values; raises ValueError or
-    IndexError for a text that is not there. is_parsed: a text may be there and yet be none that can be read.
+    Attributes:
+        is_string: For each stream, whether it holds string indices.
+        split: Converts values to streams.
+        join: Converts streams (as lists) and a string table to values. Raises ValueError or
+            IndexError for an invalid string index.
+        widths: Integers per list item, for each stream after the first.
+        is_parsed: Whether the strings are serialized values, which may fail to parse.
     """
 
     texts: tuple[bool, ...]
@@ -100,7 +107,7 @@ class FieldType:
 
 
 def _texts_of(numbers: Sequence[int], texts: Sequence[str]) -> list[str]:
-    """Texts of the table; a number below 0 is damage, which Python would read as one from the end."""
+    """Look up strings, rejecting the negative indices that Python would wrap around."""
     if numbers and min(numbers) < 0:
         raise ValueError(f"there is no text {min(numbers)}")
     return [texts[number] for number in numbers]
@@ -127,7 +134,7 @@ def _join_texts(streams: Sequence[list[int]], texts: Sequence[str]) -> list[str]
 
 
 def _in_lists(lengths: Sequence[int], items: Sequence[Any]) -> list[tuple[Any, ...]]:
-    """Items of all records as a tuple for each."""
+    """Split flattened items into one tuple per record."""
     rest = iter(items)
     return [tuple(islice(rest, length)) for length in lengths]
 
@@ -167,7 +174,7 @@ _OPERATORS = tuple(str(operator) for operator in OPERATOR_NAMES)
 
 
 def _constraints_text(constraints: tuple[Constraint, ...]) -> str:
-    """Key, operator and values, lengths in front, so that no name can be mistaken for a separator."""
+    """Serialize key, operator and values with length prefixes, which need no escaping."""
     parts: list[str] = []
     for constraint in constraints:
         words = (constraint.key, str(constraint.operator), *constraint.values)
@@ -192,7 +199,7 @@ def _constraints_of(text: str) -> tuple[Constraint, ...]:
 
 
 def _length_at(text: str, position: int) -> tuple[int, int]:
-    """The length written at a position, and the position behind it."""
+    """Parse a length prefix; return it and the position after it."""
     colon = text.index(":", position)
     digits = text[position:colon]
     if len(digits) > 9 or not digits.isascii() or not digits.isdigit():
@@ -201,7 +208,7 @@ def _length_at(text: str, position: int) -> tuple[int, int]:
 
 
 def _as_text(to_text: Callable[[Any], str], of_text: Callable[[str], Any]) -> FieldType:
-    """What few records differ in: each distinct value is one text of the table."""
+    """Build a field type that stores each distinct value as one serialized string."""
 
     def split(values: Sequence[Any], strings: Strings) -> list[Numbers]:
         return _split_texts([to_text(value) for value in values], strings)
@@ -234,4 +241,4 @@ FIELD_TYPES: dict[Any, FieldType] = {
     tuple[QuotaNode, ...]: _nested(tuple[QuotaNode, ...]),
     tuple[Reason, ...]: _nested(tuple[Reason, ...]),
 }
-"""By the type that a record names."""
+"""Supported field types, keyed by dataclass annotation."""

@@ -1,8 +1,11 @@
-"""64 bits that tell one command from another, of one object or of thousands in columns: the same either way.
+"""64-bit command fingerprints, identical for objects and for columns.
 
-Multilinear hashing (Lemire and Kaser, "Strongly universal string hashing is fast", section 3): the sum, modulo 2^64,
-of every number of a record times a key of its field; a text counts as a hash of its own. What is at its default adds
-nothing, so a field that comes later changes no fingerprint. It finds mistakes, and keeps nobody out who means harm.
+Uses multilinear hashing (Lemire and Kaser, "Strongly universal string hashing is fast", section 3):
+the sum, modulo 2^64, of each value times a per-field key, with strings hashed first. Default values
+add nothing, so appending a field preserves existing fingerprints. The hash detects mistakes; it
+does not resist attackers.
+
+Keys derive from class and field names, so renaming either changes replicated data.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ _BITS = (1 << 64) - 1
 
 
 class _Hashes(dict[str, int]):
-    """64 bits of each text that was asked for lately; 0 of the empty one. To look one up again runs no Python."""
+    """Bounded cache of 64-bit string hashes; "" hashes to 0. Hits run no Python code."""
 
     __slots__ = ()
 
@@ -46,18 +49,18 @@ _of_text: Callable[[str], int] = _Hashes().__getitem__
 
 @cache
 def _keyed(layout: Layout) -> tuple[tuple[Field, int], ...]:
-    """The fields, each with its key."""
+    """Pair each field with its hash multiplier."""
     name = layout.record_type.__name__
     return tuple((field, _of_text(f"{name}.{field.name}") | 1) for field in layout.fields)
 
 
 def _usual(field: Field) -> int:
-    """What a number is told from: the default, or 0."""
+    """Return the baseline subtracted from an integer field: its default, or 0."""
     return int(field.default) if isinstance(field.default, int) else 0
 
 
 def fingerprint(layout: Layout, record: Any) -> int:
-    """Of one record."""
+    """Return the fingerprint of one record."""
     total = _of_text(layout.record_type.__name__)
     values = layout.row(record)
     says_more = map(ne, values, layout.defaults)
@@ -77,7 +80,7 @@ def _of_streams(field: Field, value: Any) -> int:
     texts = [_of_text(text) for text in strings.texts]
     if not field.type.widths:
         return texts[streams[0][0]]
-    if len(streams) == 3:  # a vector: texts and amounts
+    if len(streams) == 3:  # A resource vector: lengths, kinds and amounts.
         return sum(
             texts[text] * (2 * amount + 1)
             for text, amount in zip(streams[1], streams[2], strict=True)
@@ -86,12 +89,12 @@ def _of_streams(field: Field, value: Any) -> int:
 
 
 def hashes_of(texts: Sequence[str]) -> Prints:
-    """(texts,): what `fingerprints` counts each as."""
+    """Hash a string table for use with `fingerprints`."""
     return np.fromiter(map(_of_text, texts), np.uint64, len(texts))
 
 
 def fingerprints(columns: Columns, hashes: Prints | None = None) -> Prints:
-    """(count,): of many. hashes: those of the columns' texts, for who has them already."""
+    """Return each record's fingerprint. `hashes` is an optional `hash_strings` result."""
     hashes = hashes_of(columns.texts) if hashes is None else hashes
     alike = _of_text(columns.layout.record_type.__name__)
     total: Prints = np.zeros(columns.count, np.uint64)
@@ -116,7 +119,7 @@ def fingerprints(columns: Columns, hashes: Prints | None = None) -> Prints:
 
 
 def _of_lists(streams: tuple[NDArray[np.int64], ...], width: int, texts: Prints) -> Prints:
-    """(count,): the sum over the items of each."""
+    """Return the sum of the item hashes of each record's list."""
     lengths = streams[0] * width
     ends = lengths.cumsum()
     starts = ends - lengths

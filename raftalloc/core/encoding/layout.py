@@ -1,8 +1,8 @@
-"""Records of one kind, laid out as columns: the raw material of every storage format.
+"""Derive a columnar layout from a dataclass. All of the core's formats build on this.
 
-A BLOCK of records is a string table and, per record type, one packed column per field (design 9.1). A record type is a
-frozen dataclass whose fields are of the types named in `fields`; the layout is read off the type, so a field that is
-appended to a record appends a column, and a block that lacks it is read with the field's default.
+A block is a string table plus one packed column per field of each record type. Records are frozen
+dataclasses with the field types in `fields.FIELD_TYPES`. Appending a field appends a column; older
+blocks decode with the field's default.
 """
 
 from __future__ import annotations
@@ -21,40 +21,40 @@ from raftalloc.core.columnar.columns import LEAST, MOST, pack_numbers, unpack_nu
 from raftalloc.core.encoding.fields import FIELD_TYPES, FieldType, Strings
 
 FORMAT = 0
-"""Of everything that core writes. Golden files pin it; a newer one is refused, never guessed at."""
+"""Version of all core encodings, pinned by golden files. Decoders reject newer versions."""
 
 DAMAGE = (AttributeError, IndexError, KeyError, OverflowError, StopIteration, TypeError)
-"""What damaged bytes raise on their way through a decoder, besides ValueError; decoders make ValueError of it."""
+"""Exceptions that corrupt input can trigger. Decoders convert them to ValueError."""
 
 ITEMS_MAX = 1 << 20
-"""Items of all lists in one column: what is more is damage, found before room is made for it."""
+"""Maximum total list items per column, checked before allocating memory."""
 
 RECORDS_MAX = 1 << 26
-"""The same of records: a column that says little is short, however many it speaks of."""
+"""Maximum records per block. Input size is no bound: a constant column is always short."""
 
 _MANY = 8
 
 Record = Any
-"""Any frozen dataclass of the field types; the types differ from call to call."""
+"""Any frozen dataclass with supported field types."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Field:
-    """One column: how it is written and read, and what stands in for it in a block older than the field."""
+    """One column: its name, its encoding and the default for blocks that omit it."""
 
     name: str
     type: FieldType
     default: Any
 
     def pack(self, values: Sequence[Any], strings: Strings) -> Any:
-        """A column for msgpack: of a list, one for each of its streams."""
+        """Encode values for msgpack. A list field yields one packed column per stream."""
         streams = self.type.split(values, strings)
         if not self.type.widths:
             return pack_numbers(streams[0])
         return [pack_numbers(stream) for stream in streams]
 
     def unpack(self, packed: Any, strings: Sequence[str], count: int) -> list[Any]:
-        """The inverse."""
+        """Decode `count` values written by `pack`."""
         widths = self.type.widths
         if not widths:
             return self.type.join([unpack_numbers(packed, count)], strings)
@@ -69,15 +69,15 @@ class Field:
         return self.type.join([lengths, *rest], strings)
 
     def is_default(self, values: Sequence[Any]) -> bool:
-        """Whether no record says more in this column than a block without it."""
+        """Return whether all values equal the default."""
         return self.default is not dataclasses.MISSING and values.count(self.default) == len(values)
 
 
 class Layout:
-    """How the records of one type lie in columns."""
+    """Columnar encoder and decoder for one record type."""
 
     def __init__(self, record_type: type[Any]) -> None:
-        """Read the columns off a dataclass; raises KeyError for a field of a type that has no layout."""
+        """Derive the columns of a dataclass. Raise KeyError for an unsupported field type."""
         self.record_type = record_type
         hints = typing.get_type_hints(record_type)
         self.fields = tuple(
@@ -90,9 +90,9 @@ class Layout:
             if len(names) > 1
             else lambda record: tuple(getattr(record, name) for name in names)
         )
-        """The values of a record's fields."""
+        """Return a record's field values as a tuple."""
         self.field: Callable[[str], Field] = dict(zip(names, self.fields, strict=True)).__getitem__
-        """The column of a name."""
+        """Look up a field by name."""
         self._needed = sum(field.default is dataclasses.MISSING for field in self.fields)
         self._hints = tuple(hints[field.name] for field in self.fields)
         self.defaults = tuple(field.default for field in self.fields)
@@ -101,10 +101,9 @@ class Layout:
         self._setters = [getattr(record_type, name).__set__ for name in names if only_holds]
 
     def pack(self, records: Sequence[Record], strings: Strings) -> list[Any]:
-        """One packed column per field, in the order of the fields, up to the last that says more than its default.
+        """Encode one column per field, omitting trailing columns that hold only defaults.
 
-        A field that was appended and is not used leaves no trace, so that a build that does not know it writes the
-        same bytes, and reads them.
+        An unused new field therefore leaves the bytes unchanged, and older builds can read them.
         """
         if len(records) == 1:
             return self._pack_one(records[0], strings)
@@ -118,7 +117,7 @@ class Layout:
         ]
 
     def _pack_one(self, record: Record, strings: Strings) -> list[Any]:
-        """The same of one alone, as of most events: there a number is its column, and needs no function to say so."""
+        """Encode a single record, the common case, in which an integer is its own column."""
         values, number = self.row(record), strings.number
         says_more = map(ne, reversed(values), self._from_last)
         used = next(compress(range(len(values), 0, -1), says_more), 0)
@@ -132,11 +131,11 @@ class Layout:
         ]
 
     def values(self, records: Sequence[Record]) -> list[Sequence[Any]]:
-        """The values of each field."""
+        """Transpose records into one sequence of values per field."""
         return list(zip(*map(self.row, records), strict=True)) or [[] for _ in self.fields]
 
     def unpack(self, columns: Sequence[Any], strings: Sequence[str], count: int) -> list[Record]:
-        """The records. Raises ValueError if there are more columns than this build knows."""
+        """Decode `count` records. Raise ValueError if the block has unknown columns."""
         self.check(len(columns), count)
         if count == 1 and columns:
             return [self._unpack_one(columns, strings)]
@@ -147,7 +146,6 @@ class Layout:
         return self.build(values, count)
 
     def _unpack_one(self, columns: Sequence[Any], strings: Sequence[str]) -> Record:
-        """The inverse of `_pack_one`."""
         values = [
             column
             if hint is int and type(column) is int and LEAST <= column <= MOST
@@ -159,7 +157,7 @@ class Layout:
         return self.record_type(*values, *self.defaults[len(columns) :])
 
     def check(self, columns: int, count: int) -> None:
-        """Raise ValueError for so many columns, or records, that they cannot be read."""
+        """Raise ValueError if the number of columns or records is invalid."""
         name = self.record_type.__name__
         if columns > len(self.fields):
             raise ValueError(f"{name} has fields that this build does not know")
@@ -169,12 +167,12 @@ class Layout:
             raise ValueError(f"{name}.{self.fields[columns].name} is missing and has no default")
 
     def build(self, values: Sequence[Sequence[Any]], count: int) -> list[Record]:
-        """The records, of the values of each field."""
+        """Construct records from one sequence of values per field."""
         if not values:
             return [self.record_type() for _ in range(count)]
         if count < _MANY or not self._setters:
             return [self.record_type(*row) for row in zip(*values, strict=True)]
-        # Field by field, without running Python: a frozen dataclass takes three times as long to fill itself.
+        # Set the slots column by column in C, bypassing the slow `__init__` of frozen dataclasses.
         records: list[Record] = list(map(object.__new__, repeat(self.record_type, count)))
         for setter, column in zip(self._setters, values, strict=True):
             deque(starmap(setter, zip(records, column, strict=True)), maxlen=0)
@@ -182,15 +180,17 @@ class Layout:
 
 
 class Family:
-    """Record types that may stand in one block together; the number of a type is its place, so append only."""
+    """Layouts of the record types that may share a block.
+
+    A type's stored id is its position in `record_types`, so only append to that list.
+    """
 
     def __init__(self, record_types: Sequence[type[Any]]) -> None:
-        """Number the types by their order."""
         self.layouts = tuple(Layout(record_type) for record_type in record_types)
         self.numbers = {record_type: n for n, record_type in enumerate(record_types)}
 
     def pack(self, records: Sequence[Record], strings: Strings) -> list[Any]:
-        """[type of each record, {type: [count, columns]}], ready for msgpack."""
+        """Encode records for msgpack as `[type ids, {type id: [count, *columns]}]`."""
         numbers = [self.numbers[type(record)] for record in records]
         grouped: dict[int, list[Record]] = {}
         for number, record in zip(numbers, records, strict=True):
@@ -202,7 +202,7 @@ class Family:
         return [bytes(numbers), tables]
 
     def unpack(self, packed: Sequence[Any], strings: Sequence[str]) -> list[Record]:
-        """The records, in the order they were packed in. Raises ValueError for what it cannot read."""
+        """Decode records in their original order. Raise ValueError if they are unreadable."""
         numbers, tables = packed
         self.check(numbers, tables)
         queues = {
@@ -212,7 +212,7 @@ class Family:
         return [next(queues[number]) for number in numbers]
 
     def check(self, numbers: bytes, tables: Any) -> None:
-        """Raise ValueError where tables have other records than are named, before room is made for them."""
+        """Raise ValueError if tables and type ids disagree. Call this before allocating."""
         for number, table in tables.items():
             if not 0 <= number < len(self.layouts):
                 raise ValueError(f"record type {number} is not known to this build")
@@ -223,13 +223,16 @@ class Family:
 
 
 def pack(value: Any) -> bytes:
-    """msgpack, with integer map keys allowed."""
-    # Its buffer grows; to begin with 256 KB costs more than most values do.
+    """Serialize with msgpack, allowing integer map keys."""
+    # The buffer grows as needed. Allocating the default 256 KB costs more than packing most values.
     return typing.cast("bytes", msgpack.Packer(buf_size=256).pack(value))
 
 
 def unpack(data: bytes, length: int, what: str) -> list[Any]:
-    """The fields of an encoding, of which the first is its format; raises ValueError for garbage and newer formats."""
+    """Decode a msgpack list of `length` fields that starts with a format version.
+
+    Raises ValueError for corrupt input or a newer format.
+    """
     try:
         fields = msgpack.unpackb(data, raw=False, strict_map_key=False)
     except (msgpack.UnpackException, ValueError, *DAMAGE) as error:
@@ -244,14 +247,14 @@ def unpack(data: bytes, length: int, what: str) -> list[Any]:
 
 
 def check_types(what: str, *values: tuple[Any, type[Any]]) -> None:
-    """Raise TypeError for the first value that is not of its type; a bool is no int."""
+    """Raise TypeError unless each value has exactly its paired type (bool is not int)."""
     for value, wanted in values:
         if type(value) is not wanted:
             raise TypeError(f"{what}: {value!r:.40} is no {wanted.__name__}")
 
 
 def check_list(what: str, values: Any, wanted: type[Any]) -> None:
-    """The same for every item of a list."""
+    """Raise TypeError unless `values` is a list of items of exactly the expected type."""
     if type(values) is list and list(map(type, values)).count(wanted) == len(values):
         return
     check_types(what, (values, list), *((value, wanted) for value in values))

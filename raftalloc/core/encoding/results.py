@@ -1,7 +1,7 @@
-"""What an entry did, as it is gathered: events and outcomes one by one, or whole runs of them as columns.
+"""Collect and query the events and outcomes of one log entry.
 
-Where all came one by one they are plain tuples. Else they are columns, of which objects are made for whoever looks at
-one; `codec.encode_events` writes the same bytes of either.
+The slow path produces objects and the fast path produces columns. Results are tuples if only the
+slow path ran, and lazily materialized columns otherwise. Both encode to the same bytes.
 """
 
 from __future__ import annotations
@@ -24,16 +24,15 @@ from raftalloc.core.model.records import Outcome
 
 EVENTS = Family(get_args(Event))
 SETTLED = -1
-"""The cause of events that no command caused."""
+"""The cause of events that come from `settle` rather than from a command."""
 
 
 class Happenings(Lazy[Happened]):
-    """Events as columns. causes: (events,), the row of the command that caused each."""
+    """Events in columnar form. `causes` holds each event's command index within the entry."""
 
     __slots__ = ("causes", "rows")
 
     def __init__(self, rows: Rows, causes: Column) -> None:
-        """Both of the same length."""
         super().__init__(len(causes), lambda: list(map(Happened, rows.records(), causes.tolist())))
         self.rows = rows
         self.causes = causes
@@ -41,9 +40,9 @@ class Happenings(Lazy[Happened]):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Answers:
-    """Outcomes of a run that was carried out whole: (commands,) each, as in `Outcome`.
+    """Outcomes of successful fast-path commands: one (commands,) column per `Outcome` field.
 
-    What is done is a renewal where it has a token, and else a release.
+    A DONE outcome is a renewal if it has a token, and a release otherwise.
     """
 
     status: Column
@@ -54,7 +53,7 @@ class Answers:
 
     @property
     def spoken_of(self) -> Column | list[range]:
-        """(commands,): the allocation that was granted or renewed, or 0; where any are several, all of each."""
+        """The id each command granted or renewed, or 0; id ranges if there are job arrays."""
         firsts = np.where(self.token != 0, self.subject, 0)
         if says_one(self.count):
             return firsts
@@ -62,14 +61,14 @@ class Answers:
         return list(map(range, firsts.tolist(), ends.tolist()))
 
     def part(self, first: int, end: int) -> Answers:
-        """Those of commands first .. end - 1."""
+        """Return the outcomes of commands [first, end)."""
         its = slice(first, end)
         return Answers(
             self.status[its], self.subject[its], self.count[its], self.token[its], self.index
         )
 
     def outcomes(self) -> list[Outcome]:
-        """As objects."""
+        """Materialize the outcomes."""
         columns = (self.status, self.subject, self.count, self.token)
         return [
             Outcome(status, subject, count, token, index=self.index)
@@ -80,12 +79,11 @@ class Answers:
 
 
 class Outcomes(Lazy[Outcome]):
-    """Outcomes of an entry. parts: in order, either sort."""
+    """The outcomes of an entry, as one or more consecutive object lists or column batches."""
 
     __slots__ = ("parts",)
 
     def __init__(self, parts: Sequence[list[Outcome] | Answers]) -> None:
-        """At least one."""
         sizes = (len(part.status) if isinstance(part, Answers) else len(part) for part in parts)
         firsts = list(accumulate(sizes, initial=0))
 
@@ -111,11 +109,11 @@ class Outcomes(Lazy[Outcome]):
 
     @property
     def alone(self) -> int:
-        """How many were decided one by one."""
+        """Number of commands decided on the slow path."""
         return sum(len(part) for part in self.parts if isinstance(part, list))
 
     def part(self, first: int, end: int) -> Outcomes:
-        """Those of commands first .. end - 1, of which perhaps nobody makes objects either."""
+        """Return the outcomes of commands [first, end) without materializing them."""
         if end - first == len(self):
             return self
         found: list[list[Outcome] | Answers] = []
@@ -129,7 +127,7 @@ class Outcomes(Lazy[Outcome]):
 
 
 def of_types(happened: Iterable[Happened], *types: type[Event]) -> Iterator[Event]:
-    """Events of these types, in order. Of columns, objects are made of no others."""
+    """Yield the events of the given types in order, without materializing the others."""
     if not isinstance(happened, Happenings):
         yield from (item.event for item in happened if isinstance(item.event, types))
         return
@@ -142,7 +140,7 @@ def of_types(happened: Iterable[Happened], *types: type[Event]) -> Iterator[Even
 
 
 def count_types(happened: Iterable[Happened]) -> dict[type[Event], int]:
-    """How many events there are of each type that there is."""
+    """Count events by type, omitting types that do not occur."""
     if isinstance(happened, Happenings):
         return {each.layout.record_type: each.count for each in happened.rows.columns.values()}
     found: dict[type[Event], int] = {}
@@ -154,7 +152,7 @@ def count_types(happened: Iterable[Happened]) -> dict[type[Event], int]:
 def only(
     happened: Iterable[Happened], of: type[Event], name: str, values: Collection[object]
 ) -> list[Any]:
-    """Return the events of one type whose field `name` is in `values`, without decoding the others."""
+    """Return events of one type whose field `name` is in `values`, decoding no others."""
     if not isinstance(happened, Happenings):
         return [event for event in of_types(happened, of) if getattr(event, name) in values]
     columns = happened.rows.columns.get(EVENTS.numbers[of])
@@ -182,7 +180,8 @@ def count_by(happened: Iterable[Happened], of: type[Event], name: str) -> dict[A
 def _decode_field(columns: Columns, name: str) -> tuple[list[Any], Column]:
     """Return a field's values (possibly with duplicates) and each record's index into them.
 
-    A raw column holds integers, string table indices or list lengths, so only the field's type can decode it.
+    A raw column holds integers, string table indices or list lengths, so only the field's type can
+    decode it.
     """
     field, streams = columns.layout.field(name), columns.streams.get(name)
     if streams is None:
@@ -195,17 +194,16 @@ def _decode_field(columns: Columns, name: str) -> tuple[list[Any], Column]:
 
 
 class Log:
-    """Gathers them, in order."""
+    """Accumulates the events and outcomes of one entry, in order."""
 
     __slots__ = ("_happened", "_outcomes")
 
     def __init__(self) -> None:
-        """Nothing has happened."""
         self._happened: list[list[Happened] | Happenings] = []
         self._outcomes: list[list[Outcome] | Answers] = []
 
     def emit(self, event: Event, cause: int) -> None:
-        """One event."""
+        """Append one event, caused by the command at index `cause`."""
         if not self._happened or isinstance(self._happened[-1], Happenings):
             self._happened.append([])
         last = self._happened[-1]
@@ -213,7 +211,7 @@ class Log:
         last.append(Happened(event, cause))
 
     def answer(self, outcome: Outcome) -> None:
-        """The outcome of the next command."""
+        """Append the outcome of the next command."""
         if not self._outcomes or isinstance(self._outcomes[-1], Answers):
             self._outcomes.append([])
         last = self._outcomes[-1]
@@ -221,17 +219,17 @@ class Log:
         last.append(outcome)
 
     def tell(self, happened: Happenings) -> None:
-        """Many events of a command that is not answered yet."""
+        """Append a batch of events without completing a command."""
         self._happened.append(happened)
 
     def carry_on(self, happened: Happenings, answers: Answers) -> None:
-        """A run of commands, and all that they did."""
+        """Append the events and outcomes of a fast-path run."""
         self.tell(happened)
-        if len(answers.status):  # else all is of one that is not answered yet
+        if len(answers.status):  # Empty if the run started only part of a job array.
             self._outcomes.append(answers)
 
     def happened(self) -> Sequence[Happened]:
-        """All events."""
+        """Return all events in order."""
         parts = self._happened
         if len(parts) == 1 and isinstance(parts[0], Happenings):
             return parts[0]
@@ -244,7 +242,7 @@ class Log:
         )
 
     def outcomes(self) -> Sequence[Outcome]:
-        """An outcome for each command."""
+        """Return one outcome per command."""
         if not any(isinstance(part, Answers) for part in self._outcomes):
             return tuple(
                 chain.from_iterable(part for part in self._outcomes if isinstance(part, list))
