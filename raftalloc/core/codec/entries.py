@@ -89,7 +89,7 @@ def decode_entry(data: bytes) -> Entry:
         found = COMMANDS.unpack(asked, strings)
         who = ORIGINS.unpack(origins, strings, len(found))
     except DAMAGE as error:
-        raise ValueError(f"a damaged entry: {error!r}") from error
+        raise ValueError(f"corrupt entry: {error!r}") from error
     return Entry(at_ms, proposer, tuple(map(Asked, found, who)))
 
 
@@ -112,7 +112,7 @@ def decode_events(data: bytes) -> tuple[Happened, ...]:
         found = EVENTS.unpack(packed, strings)
         caused = unpack_numbers(causes, len(found))
     except DAMAGE as error:
-        raise ValueError(f"a damaged event block: {error!r}") from error
+        raise ValueError(f"corrupt event block: {error!r}") from error
     return tuple(map(Happened, found, caused))
 
 
@@ -122,7 +122,7 @@ def count_events(data: bytes, event_type: type[Event]) -> int:
     try:
         return bytes.count(packed[0], EVENTS.numbers[event_type])
     except DAMAGE as error:
-        raise ValueError(f"a damaged event block: {error!r}") from error
+        raise ValueError(f"corrupt event block: {error!r}") from error
 
 
 def encode_block(block: Block) -> bytes:
@@ -137,9 +137,9 @@ def decode_block(data: bytes) -> Block:
         check_types("block", (index, int), (at_ms, int), (entry, bytes), (happened, bytes))
         check_types("block", (chain, bytes))
     except TypeError as error:
-        raise ValueError(f"a damaged block: {error}") from error
+        raise ValueError(f"corrupt block: {error}") from error
     if index < 0 or len(chain) != len(CHAIN_START):
-        raise ValueError(f"a damaged block: index {index}, {len(chain)} bytes of chain")
+        raise ValueError(f"corrupt block: index {index}, chain hash of {len(chain)} bytes")
     return Block(index, at_ms, entry, happened, chain)
 
 

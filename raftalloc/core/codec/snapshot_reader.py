@@ -55,7 +55,7 @@ def decode_state(data: bytes) -> State:
         check_list("texts", strings, str)
         return _decode(strings, body)
     except (AssertionError, *DAMAGE) as error:
-        raise ValueError(f"a damaged state snapshot: {error!r}") from error
+        raise ValueError(f"corrupt state snapshot: {error!r}") from error
 
 
 def _decode(strings: list[str], body: dict[str, Any]) -> State:
@@ -64,11 +64,12 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
     state.index, state.now_ms, state.rules_version, state.token, state.next_id = body["counters"]
     if state.rules_version > RULES_VERSION:
         raise ValueError(
-            f"the state decides by rules {state.rules_version}; this build knows {RULES_VERSION}"
+            f"the snapshot uses rules version {state.rules_version}; "
+            f"this build supports up to {RULES_VERSION}"
         )
     check_list("kinds", body["kinds"], str)
     if not all(map(is_kind, body["kinds"])) or len(body["kinds"]) > KINDS_MAX:
-        raise ValueError(f"a damaged state snapshot: kinds {body['kinds']!r:.80}")
+        raise ValueError(f"corrupt state snapshot: invalid kinds {body['kinds']!r:.80}")
     state.kinds = Kinds(body["kinds"])
     _unpack_fleet(state, body["fleet"], strings)
     _unpack_quotas(state, body["quotas"])
@@ -96,7 +97,7 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
         hold_adjusted(state, row)
     if "drains" in body:
         for tried in _unpack_records(DrainTried, body["drains"], strings):
-            assert state.fleet.row(tried.node_id) >= 0, "what is drained is there"
+            assert state.fleet.row(tried.node_id) >= 0, "drain refers to an unknown node"
             state.fleet.drains[state.fleet.row(tried.node_id)] = tried
     if "delegations" in body:
         packed, parts = body["delegations"]
@@ -188,7 +189,7 @@ def _check_tree(parents: list[int], order: list[int]) -> None:
         while row >= 0:
             row, steps = parents[row], steps + 1
             if steps > len(order):
-                raise ValueError("a damaged state snapshot: quotas stand in a circle")
+                raise ValueError("corrupt state snapshot: the quota tree has a cycle")
 
 
 # Queue, reservations and sessions
@@ -304,7 +305,7 @@ def _devices_in_use(state: State) -> int:
         in_use += [int(device) for device, _ in reservation.made.devices]
     highest = max(in_use, default=0)
     if not 0 <= highest < DEVICES_PER_NODE_MAX:
-        raise ValueError(f"a damaged state snapshot: device {highest}")
+        raise ValueError(f"corrupt state snapshot: invalid device index {highest}")
     return 1 + highest
 
 

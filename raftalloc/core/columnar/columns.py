@@ -80,7 +80,7 @@ def pack_numbers(numbers: Numbers) -> Any:
 def _pack_few(numbers: Any) -> Any:
     low, high = min(numbers), max(numbers)
     if low < LEAST or high > MOST:
-        raise OverflowError(f"{low}..{high} does not fit int64")
+        raise OverflowError(f"values {low}..{high} do not fit in int64")
     if low == high:
         return int(low)
     first, step = int(numbers[0]), numbers[1] - numbers[0]
@@ -184,11 +184,11 @@ def unpack_numbers(packed: Any, count: int) -> list[int]:
         return [_checked(packed)] * count
     if type(packed) is bytes:
         if len(packed) != 8 * count:
-            raise ValueError(f"{len(packed)} bytes for a column of {count}")
+            raise ValueError(f"invalid size for a column of {count} values: {len(packed)} bytes")
         return array("q", packed).tolist()
     first, rest = packed
     if type(first) is not int:
-        raise TypeError(f"{first!r:.40} is no int")
+        raise TypeError(f"expected int, got {first!r:.40}")
     if type(rest) is int:
         _evenly(first, rest, count)
         return list(range(first, first + rest * count, rest))
@@ -203,12 +203,12 @@ def unpack_column(packed: Any, count: int) -> Column:
         return repeated(_checked(packed), count)
     if type(packed) is bytes:
         if len(packed) != 8 * count:
-            raise ValueError(f"{len(packed)} bytes for a column of {count}")
+            raise ValueError(f"invalid size for a column of {count} values: {len(packed)} bytes")
         return np.frombuffer(packed, np.int64)
     if type(packed) is list and len(packed) == 2:
         low, rest = packed
         if type(low) is not int:
-            raise TypeError(f"{low!r:.40} is no int")
+            raise TypeError(f"expected int, got {low!r:.40}")
         if type(rest) is int:
             _evenly(low, _checked(rest), count)
             evenly: Column = np.arange(count) * rest + low
@@ -226,21 +226,21 @@ def unpack_column(packed: Any, count: int) -> Column:
 def _evenly(first: int, step: int, count: int) -> None:
     """Raise ValueError if an arithmetic progression is degenerate or overflows int64."""
     if not step or not count:
-        raise ValueError("a column that rises by nothing, or to nowhere")
+        raise ValueError("a progression column needs a non-zero step and length")
     _checked(first), _checked(first + step * (count - 1))
 
 
 def _width_of(data: Any, count: int) -> int:
     """Return the bytes per value of an offset-encoded column, validating its size."""
     if type(data) is not bytes:
-        raise TypeError(f"{data!r:.40} is no column")
+        raise TypeError(f"expected column bytes, got {data!r:.40}")
     width = len(data) // count if count else 0
     if width not in _NARROW or width * count != len(data):
-        raise ValueError(f"{len(data)} bytes for a column of {count}")
+        raise ValueError(f"invalid size for a column of {count} values: {len(data)} bytes")
     return width
 
 
 def _checked(number: int) -> int:
     if not LEAST <= number <= MOST:
-        raise ValueError(f"{number} is no int64")
+        raise ValueError(f"{number} does not fit in int64")
     return number

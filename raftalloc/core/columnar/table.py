@@ -166,10 +166,10 @@ class Table:
         Columns that an older format lacks stay zero.
         """
         if not columns or not 0 <= high <= ROWS_MAX or not 0 <= free[0] <= high:
-            raise ValueError(f"a table of {high} rows")  # Before allocating.
+            raise ValueError(f"invalid header for a table of {high} rows")  # Before allocating.
         found = {name: [_unpacked(each, high) for each in rows] for name, rows in columns.items()}
         if any(len(rows) != self.widths[name] for name, rows in found.items()):
-            raise ValueError("columns of another width")
+            raise ValueError("column widths do not match the table schema")
         self._make_room(high)
         self.high, self.free_count = high, free[0]
         self.latest_free[: free[0]] = _checked(unpack_column(free[1], free[0]), 0, high)
@@ -191,7 +191,7 @@ def _unpacked(packed: Any, count: int) -> Column:
 def _checked(numbers: Column, first: int, end: int) -> Column:
     """Return `numbers`, or raise ValueError if any lies outside [first, end)."""
     if len(numbers) and not first <= numbers.min() <= numbers.max() < end:
-        raise ValueError(f"a table that speaks of {numbers.min()} .. {numbers.max()}")
+        raise ValueError(f"table values out of range: {numbers.min()}..{numbers.max()}")
     return numbers
 
 

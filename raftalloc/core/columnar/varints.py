@@ -24,7 +24,7 @@ def read(data: bytes) -> Column:
     numbers = np.empty(len(data), np.int64)
     count = read_into.run(data, numbers)
     if count < 0:
-        raise ValueError("a varint has no end")
+        raise ValueError("truncated or overlong varint")
     return numbers[:count]
 
 

@@ -200,7 +200,7 @@ def unpacked(layout: Layout, packed: Sequence[Any], texts: Sequence[str], count:
         streams[field.name] = found = _streams_of(field, column, count)
         for stream, is_text in zip(found, field.type.texts, strict=True):
             if is_text and not are_within(stream, 0, len(texts) - 1):
-                raise ValueError(f"{field.name} speaks of a text that is not there")
+                raise ValueError(f"{field.name}: string index out of range")
         if field.type.is_parsed:
             field.type.join([distinct(found[0])[0]], texts)
     return Columns(layout, count, texts, streams)
@@ -214,7 +214,7 @@ def _streams_of(field: Field, packed: Any, count: int) -> Streams:
     few = are_within(lengths, 0, ITEMS_MAX)
     items = int(lengths.sum()) if few else ITEMS_MAX + 1
     if len(packed) != 1 + len(widths) or items > ITEMS_MAX:
-        raise ValueError(f"a column of lists of {items} items")
+        raise ValueError(f"malformed list column with {items} items")
     rest = zip(packed[1:], widths, strict=True)
     return (lengths, *(unpack_column(stream, items * width) for stream, width in rest))
 
@@ -237,7 +237,7 @@ class Rows:
             for number, table in tables.items()
         }
         if sum(each.count for each in columns.values()) != len(numbers):
-            raise ValueError("records without columns")
+            raise ValueError("some records have no columns")
         return cls(family, bytes(numbers), columns)
 
     @classmethod
@@ -382,7 +382,7 @@ class Lazy(Sequence[Item], Generic[Item]):
         """All items, materialized and cached."""
         if self._items is None:
             self._items = tuple(self._make())
-            assert len(self._items) == self._count, "as many as were told"
+            assert len(self._items) == self._count, "item count differs from the declared length"
         return self._items
 
     def __len__(self) -> int:

@@ -109,7 +109,7 @@ class FieldType:
 def _texts_of(numbers: Sequence[int], texts: Sequence[str]) -> list[str]:
     """Look up strings, rejecting the negative indices that Python would wrap around."""
     if numbers and min(numbers) < 0:
-        raise ValueError(f"there is no text {min(numbers)}")
+        raise ValueError(f"negative string index {min(numbers)}")
     return [texts[number] for number in numbers]
 
 
@@ -193,7 +193,7 @@ def _constraints_of(text: str) -> tuple[Constraint, ...]:
             words.append(text[position : position + length])
             position += length
         if position > len(text) or len(words) < 2 or words[1] not in _OPERATORS:
-            raise ValueError(f"no constraint, or one that this build does not know: {words}")
+            raise ValueError(f"malformed or unsupported constraint: {words}")
         constraints.append(Constraint(words[0], int(words[1]), tuple(words[2:])))
     return tuple(constraints)
 
@@ -203,7 +203,7 @@ def _length_at(text: str, position: int) -> tuple[int, int]:
     colon = text.index(":", position)
     digits = text[position:colon]
     if len(digits) > 9 or not digits.isascii() or not digits.isdigit():
-        raise ValueError(f"no length: {digits[:20]!r}")
+        raise ValueError(f"invalid length prefix: {digits[:20]!r}")
     return int(digits), colon + 1
 
 

@@ -61,7 +61,7 @@ class Field:
         lengths = unpack_numbers(packed[0], count)
         items = sum(lengths)
         if len(packed) != 1 + len(widths) or min(lengths, default=0) < 0 or items > ITEMS_MAX:
-            raise ValueError(f"a column of lists of {items} items")
+            raise ValueError(f"malformed list column with {items} items")
         rest = [
             unpack_numbers(stream, items * width)
             for stream, width in zip(packed[1:], widths, strict=True)
@@ -160,9 +160,9 @@ class Layout:
         """Raise ValueError if the number of columns or records is invalid."""
         name = self.record_type.__name__
         if columns > len(self.fields):
-            raise ValueError(f"{name} has fields that this build does not know")
+            raise ValueError(f"{name} has fields that this build does not support")
         if not 0 <= count <= RECORDS_MAX:
-            raise ValueError(f"{count} records")
+            raise ValueError(f"invalid record count: {count}")
         if columns < self._needed:
             raise ValueError(f"{name}.{self.fields[columns].name} is missing and has no default")
 
@@ -215,10 +215,10 @@ class Family:
         """Raise ValueError if tables and type ids disagree. Call this before allocating."""
         for number, table in tables.items():
             if not 0 <= number < len(self.layouts):
-                raise ValueError(f"record type {number} is not known to this build")
+                raise ValueError(f"record type {number} is not supported by this build")
             if table[0] != numbers.count(number):
                 raise ValueError(
-                    f"{table[0]} records of type {number}, {numbers.count(number)} named"
+                    f"expected {numbers.count(number)} records of type {number}, got {table[0]}"
                 )
 
 
@@ -236,13 +236,13 @@ def unpack(data: bytes, length: int, what: str) -> list[Any]:
     try:
         fields = msgpack.unpackb(data, raw=False, strict_map_key=False)
     except (msgpack.UnpackException, ValueError, *DAMAGE) as error:
-        raise ValueError(f"this is no {what}: {error!r}") from error
+        raise ValueError(f"invalid {what}: {error!r}") from error
     if not isinstance(fields, list) or not fields or not isinstance(fields[0], int):
-        raise ValueError(f"this is no {what}")
+        raise ValueError(f"invalid {what}: missing format version")
     if not 0 <= fields[0] <= FORMAT:
-        raise ValueError(f"{what} of format {fields[0]}; this build reads up to {FORMAT}")
+        raise ValueError(f"{what} has format {fields[0]}; this build reads up to {FORMAT}")
     if len(fields) != length:
-        raise ValueError(f"a damaged {what}: {len(fields)} of {length} fields")
+        raise ValueError(f"corrupt {what}: expected {length} fields, got {len(fields)}")
     return fields
 
 
@@ -250,7 +250,7 @@ def check_types(what: str, *values: tuple[Any, type[Any]]) -> None:
     """Raise TypeError unless each value has exactly its paired type (bool is not int)."""
     for value, wanted in values:
         if type(value) is not wanted:
-            raise TypeError(f"{what}: {value!r:.40} is no {wanted.__name__}")
+            raise TypeError(f"{what}: expected {wanted.__name__}, got {value!r:.40}")
 
 
 def check_list(what: str, values: Any, wanted: type[Any]) -> None:

@@ -207,7 +207,7 @@ class Log:
         if not self._happened or isinstance(self._happened[-1], Happenings):
             self._happened.append([])
         last = self._happened[-1]
-        assert isinstance(last, list), "it was just made"
+        assert isinstance(last, list), "the last part must be a list"
         last.append(Happened(event, cause))
 
     def answer(self, outcome: Outcome) -> None:
@@ -215,7 +215,7 @@ class Log:
         if not self._outcomes or isinstance(self._outcomes[-1], Answers):
             self._outcomes.append([])
         last = self._outcomes[-1]
-        assert isinstance(last, list), "it was just made"
+        assert isinstance(last, list), "the last part must be a list"
         last.append(outcome)
 
     def tell(self, happened: Happenings) -> None:
