@@ -1,7 +1,7 @@
-"""What a run of grants and releases changes besides what the kernel does, and the events that tell of it.
+"""Finish a kernel run: update the state that is not held in arrays, and build events.
 
-Column by column what `allocations` does one by one. Where an order shows in the state (names and rows that are freed
-and used again, sessions by their last use) it is that of the commands.
+This is the columnar counterpart of `evolve.allocations`. Wherever order is visible in the state
+(reuse of freed strings and rows, session recency), it follows command order.
 """
 
 from __future__ import annotations
@@ -28,16 +28,19 @@ from raftalloc.core.state.sessions import Run as Attempts
 
 _GRANTED, _ENDED, _ANSWERED = (EVENTS.numbers[each] for each in (Granted, Ended, Answered))
 _NAMES = ("agent", "agent_type", "workflow", "principal")
-"""Columns of leases that hold a name, in the order in which they acquire it."""
+"""The allocation table's string columns, in interning order."""
 _NOTHING = np.zeros(0, np.int64)
 
 Numbered = NDArray[np.uint8]
-"""(events,): the type of each."""
+"""The type id of each event, shape (events,)."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Run:
-    """Commands of a batch from `row` on. grants, given: which of its requests and releases these are."""
+    """Consecutive eligible commands of a batch, starting at `row`.
+
+    `grant_slice` and `release_slice` locate them in the batch's Allocate and Release columns.
+    """
 
     batch: Batch
     row: int
@@ -48,12 +51,12 @@ class Run:
 
     @property
     def releases(self) -> Mask:
-        """(commands,): which of them give an allocation back."""
+        """Mask of the commands that are releases, shape (commands,)."""
         releases: Mask = self.asked.releases
         return releases
 
     def first(self, count: int) -> Run:
-        """So many of them."""
+        """Return a view of the first `count` commands."""
         if count == len(self.releases):
             return self
         back = int(self.releases[:count].sum())
@@ -72,7 +75,7 @@ class Run:
 
 
 def carry_on(state: State, run: Run, count: int) -> tuple[Happenings, Answers]:
-    """Change the state by the first `count` of a run, which the kernel has carried out; and what happened."""
+    """Finish the `count` commands that the kernel applied; return events and outcomes."""
     run = run.first(count)
     caused, events, answers = change(state, run)
     everyone = slice(run.row, run.row + count)
@@ -81,9 +84,9 @@ def carry_on(state: State, run: Run, count: int) -> tuple[Happenings, Answers]:
 
 
 def change(state: State, run: Run) -> tuple[Numbered, dict[int, Columns], Answers]:
-    """The same, but for the attempts that named themselves: the type of what each did, the events by type, outcomes."""
+    """Update all but the sessions; return event type ids, events by type, and outcomes."""
     told, releases, wording = run.told, run.releases, run.batch.wording
-    # All at once: most nodes that are left are taken too, and supply what stands on them.
+    # Resolve node ids in one call, because the three lists mostly name the same nodes.
     nodes = wording.add(np.concatenate([told.left, told.nodes, told.suppliers]), state.fleet.ids_of)
     back, events = len(told.left), {}
     if len(told.rows):
@@ -102,7 +105,7 @@ def change(state: State, run: Run) -> tuple[Numbered, dict[int, Columns], Answer
 def _columns(
     number: int, count: int, wording: Wording, **streams: Column | tuple[Column, ...]
 ) -> Columns:
-    """Events of one type; a stream alone is a tuple of one."""
+    """Build events of one type. A bare column stands for a one-stream field."""
     whole = {name: each if isinstance(each, tuple) else (each,) for name, each in streams.items()}
     return Columns(EVENTS.layouts[number], count, wording.texts, whole)
 
@@ -116,9 +119,9 @@ def ended(
     agents: Column,
     nodes: Column,
 ) -> Columns:
-    """Give back the names of what the kernel has ended, and remember why it did; what tells of it.
+    """Release the strings of ended allocations, add tombstones and return `Ended` events.
 
-    reasons, agents, nodes: (ids,), places in the wording.
+    `reasons`, `agents` and `nodes` hold one index into `strings` per id.
     """
     leases, names = state.leases, told.names
     workflows = wording.add(names[:, _NAMES.index("workflow")], state.names.texts)
@@ -138,7 +141,10 @@ def ended(
 
 
 def _granted(state: State, run: Run, nodes: Column, suppliers: Column) -> Columns:
-    """Give what the kernel has granted its names, and count it; what tells of it. nodes, suppliers: in the wording."""
+    """Intern the strings of new allocations, advance counters and return `Granted` events.
+
+    `nodes` and `suppliers` are indices into the batch's strings.
+    """
     batch, grants, asked, told = run.batch, run.grants, run.asked, run.told
     allocate, wording, count = batch.allocate, batch.wording, len(nodes)
     agents, types, workflows = (
@@ -181,14 +187,14 @@ def _granted(state: State, run: Run, nodes: Column, suppliers: Column) -> Column
 
 
 def _name(state: State, rows: Column, wording: Wording, named: Sequence[Column]) -> None:
-    """Acquire the names of new leases, row by row: in that order those that are new get their numbers."""
+    """Intern strings in row order, so that they get the same ids as on the slow path."""
     numbers = state.names.acquire_all(wording.texts, np.array(named).T.reshape(-1))
     for place, name in enumerate(_NAMES):
         state.leases.table.columns[name][rows] = numbers[place :: len(_NAMES)]
 
 
 def keep_answers(state: State, batch: Batch, among: slice, answers: Answers) -> Columns:
-    """Of attempts that named themselves: what tells of their outcomes, which their sessions keep."""
+    """Cache the outcomes of commands that have a session; return their `Answered` events."""
     sessions, sequences = (batch.origins.column(name)[among] for name in ("session", "sequence"))
     told = (answers.status, answers.subject, answers.count, answers.token)
     kept = [sequences, batch.digests()[among], *told]
@@ -197,7 +203,7 @@ def keep_answers(state: State, batch: Batch, among: slice, answers: Answers) -> 
         idents.remove(0)
         named = sessions != 0
         sessions, kept = sessions[named], [column[named] for column in kept]
-    for ident in reversed(idents):  # that of the last attempt last
+    for ident in reversed(idents):  # The most recently used session goes last.
         its: list[Any] = kept
         if len(idents) > 1:
             (rows,) = (sessions == ident).nonzero()
@@ -224,9 +230,9 @@ def keep_answers(state: State, batch: Batch, among: slice, answers: Answers) -> 
 def tell(
     batch: Batch, among: slice, caused: Numbered, events: Mapping[int, Columns], answered: Columns
 ) -> Happenings:
-    """The events in order: of each command what it did, and then its outcome where that is kept.
+    """Order the events: each command's own event, then its `Answered` event if it has one.
 
-    caused: (commands,), the type of the event of each, of which `events` has the columns.
+    `type_ids` gives each command's event type, and `events` the columns of each type.
     """
     numbers = np.full(2 * len(caused), _ANSWERED, np.uint8)
     numbers[::2] = caused

@@ -1,8 +1,9 @@
-"""What a batch does not do: everything that is not named here takes the general path, one command after the other.
+"""Decide which commands and states are eligible for the fast path.
 
-A command is plain where every field but these few is at its default: a field that is added tomorrow is not among them.
-A state is plain where none of its features has a say in a plain command; tests/core/fastpath/test_batches.py lists the parts of
-the state that were thought of, and fails for a new one until somebody has decided here.
+A command is eligible if every field outside an allowlist has its default value, so a new field
+takes the slow path automatically. A state is eligible if no feature that the fast path lacks could
+affect such a command. The fast-path tests list the reviewed parts of the state and fail when a new
+one appears.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ ALLOCATE: Final = (
     "lease_ttl_ms",
     "wait_ms",
 )
-"""Fields of an Allocate that a batch minds: of those that do not fit, the general path lets wait who may."""
+"""Allocate fields that the fast path supports. `wait_ms` is safe because a request that does not
+fit falls back to the slow path, which queues it.
+"""
 LEASE: Final = (
     "devices",
     "reservation_id",
@@ -51,28 +54,32 @@ LEASE: Final = (
     "replacement",
     "replaces",
 )
-"""Columns of a live allocation that are 0 where it can be given back in a batch: the kernel looks at them."""
+"""Allocation columns that must all be 0 for the kernel to release the row."""
 
 
 PAUSE_MAX: Final = 256
 LOOK_MIN: Final = 32
 _ANYBODY: Final = -1
 _NOBODY: Final = -2
-"""Owners: of attempts that name no session, and of a session that is not there."""
+"""Owner sentinels for commands with no session and with an unknown session."""
 
 
 class Batch:
-    """The commands of one entry. grants_before, releases_before: (commands + 1,), how many of them come earlier.
+    """The commands of one log entry, classified for the fast path.
 
-    until: (commands,), where the run ends that each is of: of plain requests and releases, or of plain renewals. Of any
-    other command, its own row.
-    sizes: (commands,), how many allocations each wants where it is plain; None where that is one each.
-    most: so many are looked at together. alone: up to this row the general path goes on. pause: for how many rows.
-    started: (row, members): so many of the array there run already, and the general path goes on with it.
+    Attributes:
+        grants_before: Prefix counts of Allocate commands, shape (commands + 1,).
+        releases_before: Prefix counts of Release commands, same shape.
+        run_end: For each command, the exclusive end of its run, or its own row if ineligible. A run
+            holds either requests and releases, or renewals.
+        sizes: Allocations requested by each eligible command; None if always one.
+        window: Maximum number of commands to prepare at once.
+        slow_until: Rows before this one take the slow path.
+        backoff: Length of the current slow-path stretch, in rows.
+        partial_array: (row, members started) of a job array that the slow path must finish.
     """
 
     def __init__(self, asks: Asks) -> None:
-        """Find the plain ones."""
         columns = asks.commands.columns
         numbers = np.frombuffer(asks.commands.numbers, np.uint8)
         self.grants, self.releases = numbers == _ALLOCATE, numbers == _RELEASE
@@ -106,10 +113,10 @@ class Batch:
         self._digests: Column | None = None
 
     def go_alone(self, row: int, least: int, done: int = 0) -> None:
-        """What stands there takes the general path, and perhaps what follows: what is looked at in vain is bounded.
+        """Send at least `min_rows` commands from `row` on to the slow path.
 
-        As of a batch that is asked again, or where no room is left: twice as many each time, until some go together.
-        done: so many have just done so.
+        Exponential backoff bounds the preparation wasted on, say, a retried batch or a full fleet.
+        It resets when `done`, the length of the run just applied, reaches `WINDOW_MIN`.
         """
         if done < LOOK_MIN:
             self.pause, self.most = 2 * self.pause, self.most // 2
@@ -119,20 +126,20 @@ class Batch:
         self.alone = row + self.pause
 
     def started_at(self, row: int) -> int:
-        """Members of the array there that run already."""
+        """Return how many members of the job array at `row` have already started."""
         return self.started[1] if self.started[0] == row else 0
 
     def parts(self, grants: slice) -> slice:
-        """Those of these requests, in the streams of `demand`."""
+        """Return the slice of the `demand` item streams that belongs to these requests."""
         return slice(self.parts_before[grants.start], self.parts_before[grants.stop])
 
     def translate_kinds(self, grants: slice, of: Callable[[str], int]) -> Column:
-        """(parts,): what `of` says of the kind of each part of these requests."""
+        """Map the resource kind of each demand part of these requests through `lookup`."""
         _, kinds, _ = self.allocate.streams["demand"]
         return translated(kinds[self.parts(grants)], self.allocate.texts, of)
 
     def digests(self) -> Column:
-        """(commands,): what `dedupe.digest_of` says of each that is plain."""
+        """Return the idempotency fingerprints of eligible commands, shape (commands,)."""
         if self._digests is None:
             self._digests = np.zeros(len(self.grants), np.int64)
             texts: Sequence[str] | None = None
@@ -142,7 +149,7 @@ class Batch:
                 (self.renew, self.renewals),
             ):
                 if columns.count:
-                    if columns.texts is not texts:  # most have those of the entry in common
+                    if columns.texts is not texts:  # Usually all share the entry's table.
                         texts, hashes = columns.texts, hashes_of(columns.texts)
                     self._digests[rows] = fingerprints(columns, hashes).view(np.int64)
         return self._digests
@@ -157,7 +164,10 @@ def sort_out(
     releases_before: Room,
     until: Room,
 ) -> None:
-    """Write the last three, as `Batch` has them. What is plain and neither of the two is a renewal."""
+    """Fill in the prefix counts and run ends of a `Batch`.
+
+    An eligible command that is neither a grant nor a release is a renewal.
+    """
     for row in range(len(plain)):
         grants_before[row + 1] = grants_before[row] + grants[row]
         releases_before[row + 1] = releases_before[row] + releases[row]
@@ -179,10 +189,10 @@ def _none_of(number: int) -> Columns:
 
 
 def is_plain(state: State) -> bool:
-    """Whether nothing but capacity, `limits`, `metered` and `onlookers` has a say in what is plainly asked for.
+    """Return whether only capacity, `quota_guard` and `queue_guard` can affect a command.
 
-    `settle` has run. Not done in batches: what is beside soft taints, soft rules of borrowing, a burst that a release
-    may end, or anything that is still due.
+    Call this after `settle`. Soft taints, soft borrowing rules, bursts that a release could end and
+    any work that is still due require the slow path.
     """
     return ends_plainly(state) and not (
         state.promises.unchecked
@@ -197,22 +207,22 @@ def is_plain(state: State) -> bool:
 
 
 def ends_plainly(state: State) -> bool:
-    """Whether an allocation that ends is only taken off its suppliers and quotas.
+    """Return whether ending an allocation affects only its suppliers and quota usage.
 
-    Not beside victims, migrations, budgets that are handed on, or quotas that are overrun.
+    This is false while there are victims, migrations, delegated budgets or quota overruns.
     """
     return not (
         state.leases.victims
         or state.leases.bereft
         or state.delegations.by_id
         or state.quotas.overruns
-        # Over, since nothing was used in it: what is used first begins a new period.
+        # The usage period expired while idle; the next charge starts a new one.
         or 0 < state.quotas.past.ends_ms <= state.now_ms
     )
 
 
 def is_settled(state: State) -> bool:
-    """Whether the `settle` that has just run left nothing to the next one: each does only so much."""
+    """Return whether the last `settle`, which does bounded work, left nothing to do."""
     return not (
         state.deadlines.due(state.now_ms) is not None
         or state.freed.any()
@@ -222,7 +232,7 @@ def is_settled(state: State) -> bool:
 
 
 def plain_requests(allocates: Columns) -> Mask:
-    """(count,): which of them ask for nothing special, and no GPUs."""
+    """Return a mask of the requests that use only supported fields and no GPUs."""
     plain = allocates.column("count") > 0
     for name in allocates.streams:
         if name not in ALLOCATE and not allocates.says_nothing(name):
@@ -236,7 +246,7 @@ def plain_requests(allocates: Columns) -> Mask:
 
 
 def new_attempts(state: State, batch: Batch, row: int, stop: int) -> int:
-    """How many from `row` on come without a name, or in a session of their own that has not heard of them."""
+    """Count the leading commands that have no session, or are new to their sender's session."""
     origins, among = batch.origins, slice(row, stop)
     idents, places = distinct(origins.column("session")[among])
     if not any(idents):
@@ -252,9 +262,7 @@ def new_attempts(state: State, batch: Batch, row: int, stop: int) -> int:
     sequences, firsts = origins.column("sequence")[among], np.zeros(len(idents), np.int64)
     count = count_rising.run(places, sequences, principals, np.array(owners), floors, firsts)
     for place, (session, first) in enumerate(zip(sessions, firsts.tolist(), strict=True)):
-        if (
-            session is not None and 0 < first <= session.outcomes.latest
-        ):  # it was overtaken, or is asked again
+        if session is not None and 0 < first <= session.outcomes.latest:  # Reordered or retried.
             (its,) = (places == place).nonzero()
             count = int(its[session.outcomes.knows(sequences[its])].min(initial=count))
     return count
@@ -269,9 +277,11 @@ def count_rising(
     floors: Room,
     firsts: Room,
 ) -> int:
-    """How many attempts are of their session's owner, with sequences that rise: so none expires by one before it.
+    """Count the leading commands sent by their session's owner in increasing sequence.
 
-    owners, floors, firsts: by session. Floors rise meanwhile; firsts get the first sequence of each.
+    Increasing order ensures that no command is expired by an earlier one in the run. The last three
+    arguments are indexed by session: `floors` is advanced in place, and `first_sequences` is an
+    output.
     """
     for row in range(len(sessions)):
         session = sessions[row]

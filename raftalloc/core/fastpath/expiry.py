@@ -1,7 +1,7 @@
-"""Allocations whose lease or duration is over, ended together: the same state and events as `settle` gives one by one.
+"""End expired allocations in bulk, with the same state and events as `settle`.
 
-Where a rack of agents dies, thousands of leases run out within the same moment. The kernel takes them back as it does
-releases; whom that lets start is found afterwards, as ever.
+When a rack fails, thousands of leases expire at once. The kernel treats them as releases; pending
+requests are admitted afterwards as usual.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ _ENDED: Final = EVENTS.numbers[Ended]
 
 
 def carry_out(state: State, log: Log, most: int) -> int:
-    """End up to `most` of what is due first, up to one that is not plain; how many. 0: the next goes by itself."""
+    """End up to `limit` due allocations in order, stopping at the first ineligible one.
+
+    Return the number ended. 0 means that the next one needs the slow path.
+    """
     if KERNEL.run is None or not ends_plainly(state):
         return 0
     rows, columns = state.deadlines.allocations_due(state.now_ms)[:most], state.leases.table.columns
@@ -58,7 +61,7 @@ def carry_out(state: State, log: Log, most: int) -> int:
 
 
 def _note_freed(state: State, rows: Column) -> None:
-    """What `allocations.ended` tells those who wait, of each of these."""
+    """Flag the freed suppliers and quotas for the scheduler, as an `Ended` event would."""
     columns = state.leases.table.columns
     if not columns["ends_ms"][rows].all():
         state.hopeless.clear()

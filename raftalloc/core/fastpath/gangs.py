@@ -1,7 +1,7 @@
-"""Whether there is room for all members of a plain gang at once, counted and not tried.
+"""Check that a whole gang fits by counting capacity, without trial placement.
 
-Members are equal, so what a node holds does not depend on which of them came first: as long as there is room for one
-more somewhere, the next one finds it. The kernel that starts them one by one therefore never stops half way.
+Members are identical, so the number that fit on a node does not depend on placement order. If the
+total suffices, the kernel can start them one by one and never stops partway.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from raftalloc.core.state.lending import NO_LIMIT
 from raftalloc.core.state.root import State
 
 Demand = list[tuple[int, int]]
-"""Kind and amount of each part."""
+"""(kind, amount) pairs."""
 
 
 def all_fit(state: State, run: Run) -> bool:
-    """Whether every member of a run, all of which ask for the same, may start now. No kind is asked for twice."""
+    """Return whether all members can start now. They share one demand with distinct kinds."""
     asked, members = run.asked, len(run.releases)
     if (
         state.quotas.lending.active
@@ -29,9 +29,9 @@ def all_fit(state: State, run: Run) -> bool:
         or quota_guard.is_on(state)
         or state.reservations.any_booked()
     ):
-        return False  # these may stop the kernel too, and are not counted here
+        return False  # These could stop the kernel and are not modelled here.
     if asked.duration_ms[0] and state.queue.requests and backfill.has_nothing_to_go_by(state):
-        return False  # the first to have an end lets starts be promised
+        return False  # The first allocation with an end time enables backfill planning.
     parts = slice(asked.starts.item(0), asked.starts.item(1))
     demand = list(zip(asked.kinds[parts].tolist(), asked.amounts[parts].tolist(), strict=True))
     return (
@@ -42,7 +42,7 @@ def all_fit(state: State, run: Run) -> bool:
 
 
 def _is_beside_promises(state: State, run: Run, demand: Demand) -> bool:
-    """Whether no promise can stop the kernel, as there is room without those nodes: where it is sure who is behind."""
+    """Return whether the kernel can skip nodes with planned starts instead of stopping."""
     on_nodes = [scope_of(state.kinds.names[kind]) == NODE for kind, _ in demand]
     return all(on_nodes) and bool(behind(state, run).all())
 
@@ -57,7 +57,7 @@ def _may_be_charged(state: State, quota: int, demand: Demand, members: int) -> b
 
 
 def _is_there(state: State, demand: Demand, members: int) -> bool:
-    """On nodes without promises, which hold whole members; and of each kind for itself where providers serve it."""
+    """Check whole members against unreserved nodes, and each other kind against providers."""
     fleet, free = state.fleet, state.fleet.matrix.free
     on_nodes = np.where(standing(state), members, 0)
     is_on_nodes = False

@@ -1,11 +1,8 @@
-"""Job arrays among plain commands: each member is decided as if it were a request of its own.
+"""Run job arrays on the fast path by expanding each member into its own request.
 
-    wanted       how many allocations commands ask for
-    members_of   commands of a batch as so many requests for one allocation each, and the releases between them
-    carry_on     what the kernel did of those, told of the arrays as such
-
-The kernel stops at the first member that does not fit: an array may have begun by then. The general path goes on with
-it, from that member on (`requests.allocate`): it knows what is to wait, and what is to be said.
+The kernel stops at the first member that does not fit, possibly in the middle of an array. The slow
+path (`decide.allocations`) resumes at that member, decides whether the rest is queued, and produces
+the outcome.
 """
 
 from __future__ import annotations
@@ -32,9 +29,12 @@ _ANSWERED: Final = EVENTS.numbers[Answered]
 
 
 class Members(NamedTuple):
-    """Of the commands of a batch from `row` on; `apart` has each as a command that names no attempt.
+    """The commands of `batch` from `row` on, with job arrays expanded.
 
-    sizes: (commands,), so many of each; a release has one. before: so many more of the first run already.
+    Attributes:
+        sizes: Members per command; 1 for a release.
+        already_started: Members of the first command that started earlier, not in `sizes`.
+        expanded: One sessionless command per member.
     """
 
     batch: Batch
@@ -45,7 +45,7 @@ class Members(NamedTuple):
 
 
 def wanted(asked: Sequence[Asked]) -> int:
-    """Members of all requests."""
+    """Return the total number of allocations that the commands request."""
     if isinstance(asked, Asks):
         requests = asked.commands.columns.get(_ALLOCATE)
         return int(requests.column("count").sum()) if requests is not None else 0
@@ -54,7 +54,7 @@ def wanted(asked: Sequence[Asked]) -> int:
 
 
 def members_of(batch: Batch, row: int, sizes: Column, before: int = 0) -> Members:
-    """Those of so many commands."""
+    """Expand `len(sizes)` commands into single-allocation requests and releases."""
     stop = row + len(sizes)
     grants, releases = (
         np.arange(earlier[row], earlier[stop])
@@ -71,7 +71,7 @@ def members_of(batch: Batch, row: int, sizes: Column, before: int = 0) -> Member
 
 
 def _without(columns: Columns, *names: str) -> Columns:
-    """With these fields at their defaults."""
+    """Return a copy with the named fields reset to their defaults."""
     streams = {name: each for name, each in columns.streams.items() if name not in names}
     return replace(columns, streams=streams)
 
@@ -79,9 +79,9 @@ def _without(columns: Columns, *names: str) -> Columns:
 def carry_on(
     state: State, members: Members, run: commit.Run, started: int
 ) -> tuple[Happenings, Answers]:
-    """Change the state by the first `started` members, which the kernel has carried out.
+    """Finish the first `started` members, which the kernel has applied.
 
-    Answers what happened, and the outcomes of the commands that are done whole.
+    Return their events, and outcomes for the commands that completed in full.
     """
     batch, row, sizes = members.batch, members.row, members.sizes
     run = run.first(started)
@@ -110,7 +110,7 @@ def carry_on(
 
 
 def _of_requests(state: State, run: commit.Run, granted: Columns, requests: Column) -> Columns:
-    """The grants as members of their requests, and so they are written down. requests: (members,), the ids."""
+    """Set each member's request id, in both the allocation table and its `Granted` event."""
     grants = ~run.releases
     state.leases.table.columns["request_id"][run.told.rows] = requests[grants]
     return replace(granted, streams={**granted.streams, "request_id": (requests[grants],)})

@@ -1,11 +1,12 @@
-"""The hot loop: plain requests decided and carried out over arrays, one after the other (`batches` prepares them).
+"""The compiled loop that places, charges and releases allocations in command order.
 
-Written in the part of Python that numba compiles; uncompiled it does the same, some hundred times slower, which is how
-it is tested where there is no compiler. A request goes where the general path would put it, to the last bit: quotas
-from the leaf up, then of all nodes that have the room the one with the least score, and of equals the one registered
-first (`placement`). It stops at the first request that does not fit: why not is told by the general path.
+Decisions match the slow path exactly: check quotas from leaf to root, then pick the feasible node
+with the lowest score, breaking ties by registration order. The loop updates the allocation table
+and its indexes in place. It stops at the first request that does not fit and leaves the rejection
+to the slow path.
 
-What it carries out it writes down as well: the table of leases, where their ids stand, and what supplies them.
+The code must stay within numba's subset of Python. It also runs interpreted, far more slowly, so
+that it can be tested without numba. `runner` prepares its inputs.
 """
 
 from __future__ import annotations
@@ -64,11 +65,11 @@ LOOPS: Final[Sequence[Loop[..., Any]]] = (
     varints.read_into,
     varints.write_into,
 )
-"""The short ones, which are compiled with it."""
+"""Helper loops that are compiled together with the kernel."""
 
 
 class Run(Protocol):
-    """The loop below, compiled or not."""
+    """Signature of the kernel, compiled or interpreted."""
 
     def __call__(
         self,
@@ -94,9 +95,9 @@ def run(
     leaves: Ranked,
     onlookers: Onlookers,
 ) -> tuple[int, int, int]:
-    """Carry out commands 0, 1, ... until one does not fit, or concerns an onlooker.
+    """Apply commands in order until one fails or could affect a pending request.
 
-    Answers how many, and `free_count` and `high` after them.
+    Return the number applied and the table's new free count and high-water mark.
     """
     free, high, grant, back = live.free_count, live.high, 0, 0
     refill(live.outgrown, live.ids, live.slots)
@@ -104,8 +105,8 @@ def run(
         spread_anew(supply.serial, leaves)
     done, until = 0, len(asked.releases)
     while True:
-        # Not between releases: most are of the same few nodes. And once in the source: the compiler writes it out
-        # wherever it stands, and it is the longest part of all.
+        # Skip reindexing between releases, which mostly hit the same few nodes. Keep a single call
+        # site: this is the largest function, and the compiler inlines it.
         if done == until or not asked.releases[done]:
             put_right(supply.score, supply.serial, supply.free, leaves)
         if done == until:
@@ -139,7 +140,7 @@ def run(
 
 
 def given_back(back: int, asked: Asked, live: Live) -> int:
-    """The row of a plain live allocation that is given back by who holds it; or -1."""
+    """Return the row to release, or -1 if unknown, ineligible or not held by the caller."""
     row = find(asked.idents[back], live.ids, live.slots)
     if row < 0 or live.token[row] != asked.tokens[back]:
         return -1
@@ -160,7 +161,7 @@ def placed(
     leaves: Ranked,
     promised: Promised,
 ) -> bool:
-    """Choose the suppliers of all parts; False where one has none, or what is promised may have a say."""
+    """Choose a supplier for each part. Return False if none fits or a plan may conflict."""
     begins, ends = asked.starts[grant], asked.starts[grant + 1]
     needs_node = False
     for p in range(begins, ends):
@@ -188,7 +189,7 @@ def placed(
 
 
 def provider_for(kind: int, amount: int, supply: Supply) -> int:
-    """The provider with the least left that suffices, or -1."""
+    """Return the provider with the least free capacity that suffices, or -1."""
     best = -1
     for row in supply.providers:
         left = supply.free[row, kind]
@@ -198,7 +199,7 @@ def provider_for(kind: int, amount: int, supply: Supply) -> int:
 
 
 def node_for(begins: int, ends: int, asked: Asked, supply: Supply) -> int:
-    """The node with the least score of those that have room for all parts that need one, or -1."""
+    """Return the lowest-scoring node that fits all node-scoped parts, or -1."""
     best, least, first = -1, 0, 0
     for row in range(supply.nodes):
         score = supply.score[row]
@@ -215,7 +216,7 @@ def node_for(begins: int, ends: int, asked: Asked, supply: Supply) -> int:
 
 
 def begin(grant: int, row: int, asked: Asked, told: Told, live: Live, following: Next) -> None:
-    """Write a new allocation down, but for its names: which texts come and go is known when all is decided."""
+    """Write and index a new allocation. `commit` interns its strings after the run."""
     ident, now_ms = following.ident + grant, following.now_ms
     duration_ms, ttl_ms = asked.duration_ms[grant], asked.lease_ttl_ms[grant]
     ends_ms = now_ms + duration_ms if duration_ms > 0 else 0
@@ -240,12 +241,12 @@ def begin(grant: int, row: int, asked: Asked, told: Told, live: Live, following:
         live.suppliers[row, place] = told.suppliers[begins + place]
     put(row, ident, live.slots)
     if ends_ms > 0 or expires_ms > 0:
-        due_ms = expires_ms if expires_ms > 0 else ends_ms  # which is no earlier
+        due_ms = expires_ms if expires_ms > 0 else ends_ms  # A lease never outlasts the duration.
         note(row, due_ms, live.times_ms, live.firsts, live.least_ms)
 
 
 def end(back: int, row: int, live: Live, told: Told) -> None:
-    """Forget an allocation, all but what is told of it."""
+    """Unindex and zero a row, first copying the fields that its event needs to `outputs`."""
     take(row, live.ids, live.slots)
     forget(row, live.ids[row], live.firsts)
     told.left[back], told.was_to_end_ms[back] = live.node[row], live.ends_ms[row]
@@ -262,7 +263,7 @@ def end(back: int, row: int, live: Live, told: Told) -> None:
 
 
 def charge(row: int, sign: int, live: Live, supply: Supply, limits: Limits, leaves: Ranked) -> None:
-    """Put an allocation on its suppliers and quotas, or take it off."""
+    """Add (`sign` 1) or remove (-1) an allocation's usage on its suppliers and quotas."""
     for place in range(live.kind_count[row]):
         kind, supplier = live.kinds[row, place], live.suppliers[row, place]
         amount = sign * live.amounts[row, place]
@@ -283,7 +284,7 @@ def charge(row: int, sign: int, live: Live, supply: Supply, limits: Limits, leav
 
 
 def is_first(row: int, place: int, live: Live) -> bool:
-    """Whether no earlier part has the same supplier."""
+    """Return whether no earlier part of the allocation has the same supplier."""
     for earlier in range(place):  # noqa: SIM110 - the compiler knows no `all`
         if live.suppliers[row, earlier] == live.suppliers[row, place]:
             return False
@@ -291,7 +292,7 @@ def is_first(row: int, place: int, live: Live) -> bool:
 
 
 def list_under(row: int, place: int, sign: int, live: Live, supply: Supply) -> None:
-    """Put an allocation on the list of a supplier, or take it off."""
+    """Link an allocation into its supplier's list, or unlink it if `sign` is negative."""
     supplier = live.suppliers[row, place]
     if sign > 0:
         hang(row, place, supplier, live.first, live.after, live.before)
@@ -302,7 +303,7 @@ def list_under(row: int, place: int, sign: int, live: Live, supply: Supply) -> N
 
 
 def _try_out(loop: Run) -> None:
-    """Nothing to do, with arrays laid out as `batches` has them."""
+    """Trigger compilation with an empty run that has the same array types as a real one."""
     none, state = np.zeros(0, np.int64), State()
     by_column, mask = np.zeros((2, 2), np.int64, order="F"), np.zeros(0, np.bool_)
     standing = np.zeros(2, np.bool_)
@@ -321,7 +322,7 @@ def _try_out(loop: Run) -> None:
 
 
 def mark_of(parts: Sequence[Callable[..., Any]]) -> str:
-    """What tells these functions, with the numbers of their modules that they read, from any other version of them."""
+    """Hash the functions' bytecode and the integer globals that they read."""
     digest = blake2b(digest_size=16)
     for part in parts:
         code = part.__code__
@@ -334,7 +335,10 @@ def mark_of(parts: Sequence[Callable[..., Any]]) -> str:
 
 
 def _marked(mark: str) -> Run:
-    """`run` with a name of its version: numba's cache looks at one file, and at what a closure holds."""
+    """Wrap `run` in a closure over `version`, so that edits invalidate numba's cache.
+
+    The cache tracks one source file and closure contents, but the kernel spans several files.
+    """
 
     def marked(
         asked: Asked,
@@ -353,16 +357,16 @@ def _marked(mark: str) -> Run:
 
 
 class Kernel:
-    """Whether batches are decided in one go, and by what."""
+    """Holds the loaded kernel. While `run` is None, all commands take the slow path."""
 
     def __init__(self) -> None:
-        """Not yet: all takes the general path."""
         self.run: Run | None = None
 
     def load(self) -> bool:
-        """Compile the loop, or take it from numba's cache on the disk; False where there is no numba.
+        """Compile the kernel or load it from the disk cache. Return False without numba.
 
-        No answer changes by it. It costs half a second and 60 MB or so: only a process that decides should do it.
+        Loading changes no decisions. It costs about half a second and 60 MB, so only processes that
+        apply commands should do it.
         """
         if self.run is None:
             try:
@@ -376,13 +380,12 @@ class Kernel:
             of_onlookers = (helps, makes_room, passes, beside_promises, reckon)
             of_supply = (allowed, placed, provider_for, node_for, charge, charge_quotas, passed_on)
             parts = (run, *of_supply, *of_onlookers, *of_leases, *node_index.COMPILED, *of_demands)
-            # Nothing in there makes an array: without counting references to all of them at each call it is three times
-            # as fast.
+            # The kernel allocates no arrays, so disable numba's costly per-call reference counting.
             bare: dict[str, Any] = {"_nrt": False, "forceinline": True}
             for part in parts:
                 register_jitable(**bare)(part)
             compiled = numba.njit(cache=True, **bare)(_marked(mark_of(parts)))
-            _try_out(compiled)  # now it is compiled: not when the first batch waits for it
+            _try_out(compiled)  # Compile now, not during the first batch.
             for each in LOOPS:
                 each.compile(numba)
             self.run = compiled
@@ -390,4 +393,4 @@ class Kernel:
 
 
 KERNEL = Kernel()
-"""Of this process."""
+"""The process-wide kernel."""

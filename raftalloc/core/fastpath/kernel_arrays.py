@@ -1,6 +1,7 @@
-"""What the kernel reads and writes, in arrays of always the same types: it is compiled once.
+"""The kernel's arguments. Their array types never vary, so it is compiled only once.
 
-Most are those of the state itself. Of what belongs to one batch, all may be written to.
+Most arrays alias the state. All per-batch arrays must be writable. A "part" is one (kind, amount)
+pair of a demand; its "supplier" is the node or provider that serves it.
 """
 
 from __future__ import annotations
@@ -16,14 +17,15 @@ from raftalloc.core.fastpath.eligibility import LEASE
 from raftalloc.core.state.allocations import Leases
 
 Mask = Any
-"""(n,) bool; plain `Any`, since a mask that is not to be written to is of another type to the compiler."""
+"""Boolean, shape (n,). Typed `Any` because numba distinguishes read-only from writable masks."""
 
 
 class Asked(NamedTuple):
-    """What is asked, in order. releases: whether it gives an allocation back; all others want one.
+    """The commands of a run, in order. `is_release` separates releases from grants.
 
-    Of releases: idents, tokens, agents, principals, the last two as their numbers. Of grants: quotas, priority,
-    duration_ms, lease_ttl_ms; and grant i has the parts starts[i] .. starts[i + 1] of kinds and amounts.
+    Per release: `allocation_ids`, `tokens`, and the interned `agents` and `principals`.
+    Per grant: `quotas`, `priority`, `duration_ms` and `lease_ttl_ms`.
+    Grant i owns the parts `starts[i]:starts[i + 1]` of `kinds` and `amounts`.
     """
 
     releases: Mask
@@ -41,17 +43,18 @@ class Asked(NamedTuple):
 
 
 def giving_back(holders: Sequence[Column]) -> Asked:
-    """Releases and nothing else. holders: idents, tokens, agents and principals."""
+    """Build a release-only input from columns of ids, tokens, agents and principals."""
     releases, starts = np.ones(len(holders[0]), np.bool_), np.zeros(1, np.int64)
     return Asked._make([releases, *holders, *[_NONE] * 4, starts, _NONE, _NONE])
 
 
 class Told(NamedTuple):
-    """What becomes of it. A node is -1 where an allocation has none.
+    """The results of a run. A node is -1 for an allocation without one.
 
-    Of commands: subjects, the allocation; tokens, 0 of a release. Of grants: rows in the table of leases, nodes,
-    expires_ms, ends_ms. Of their parts: suppliers. Of releases: the node that is left, was_to_end_ms, and names,
-    (releases, 4).
+    Per command: `subjects` (allocation ids) and `tokens` (0 for a release).
+    Per grant: `rows` in the allocation table, `nodes`, `expires_ms` and `ends_ms`.
+    Per part: `suppliers`.
+    Per release: `released_nodes`, `released_ends_ms` and `names`, shape (releases, 4).
     """
 
     subjects: Column
@@ -67,16 +70,18 @@ class Told(NamedTuple):
 
 
 def nothing_told(grants: int, parts: int, releases: int) -> Told:
-    """Room for so many."""
+    """Allocate zeroed output arrays."""
     shapes = (*[grants + releases] * 2, *[grants] * 4, parts, releases, releases, (releases, 4))
     return Told._make([np.zeros(shape, np.int64) for shape in shapes])
 
 
 class Live(NamedTuple):
-    """The table of leases and what leads to its rows, as in `Leases`. unusual: columns that are 0 in a plain one.
+    """The columns and indexes of the `AllocationTable`.
 
-    free[:free_count] are free, and the last of them is taken first; then come those from `high` on. outgrown: slots of
-    which all are to be moved first.
+    Attributes:
+        free: Stack of `free_count` free rows, used before the rows from `high_water` on.
+        old_slots: Hash index slots that must be rehashed into `slots` before the run.
+        slow_path_columns: A row that is non-zero in any of these cannot be released here.
     """
 
     free: Column
@@ -114,7 +119,7 @@ class Live(NamedTuple):
 
 
 class Next(NamedTuple):
-    """Of the first grant: its id and token, which rise by one; of all: index and time."""
+    """The first grant's id and token (each rises by one), and the entry's index and time."""
 
     ident: int
     token: int
@@ -123,9 +128,12 @@ class Next(NamedTuple):
 
 
 class Supply(NamedTuple):
-    """The fleet's columns, by row; providers in the order of their registration, those that are ready.
+    """The fleet's columns, indexed by fleet row.
 
-    on_node: by kind, whether nodes have it. changed: rows that change get the number `changes`.
+    Attributes:
+        providers: Rows of the ready providers, in registration order.
+        on_node: For each kind, whether it is node-scoped.
+        changed: Per-row version, set to `changes` when a row is modified.
     """
 
     nodes: int
@@ -143,10 +151,12 @@ class Supply(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """The quotas' columns, by row. What is charged to one is charged to its parent as well, up to -1.
+    """The quota tree's columns. Charges propagate through `parents` until it gives -1.
 
-    booked: what all windows ahead take; most: allocations that it may have; both empty where there is no such thing.
-    lends: whether the rest counts, which is that of `Lending`.
+    Attributes:
+        booked: Total demand of all future reservations; empty if there are none.
+        allocations_max: Allocation count limits; empty if there are none.
+        lending_active: Whether the remaining fields, the lending state, apply.
     """
 
     parents: Column
@@ -165,11 +175,13 @@ class Limits(NamedTuple):
 
 
 class Promised(NamedTuple):
-    """Nodes on which starts are promised, or windows booked; they are not among those that stand.
+    """Nodes with planned starts or reservations, excluded from `FleetArrays.schedulable`.
 
-    behind: (grants,), see `overtaking`.
-    places: (moments,), which of the nodes. starts: when something is promised there. left: (moments, kinds), what is
-    free then beside all promises.
+    Attributes:
+        behind: Per grant, whether it certainly ranks behind all requests with planned starts.
+        node_indices: Per start time, an index into `nodes`.
+        starts: The start times, in ms.
+        spare: Capacity left after all plans at each start time, shape (starts, kinds).
     """
 
     nodes: Column
@@ -180,12 +192,16 @@ class Promised(NamedTuple):
 
 
 class Onlookers(NamedTuple):
-    """What a run stops before, since it concerns those who wait; `onlookers` says why. Of nobody all is empty.
+    """Conditions that stop a run because a pending request may be affected.
 
-    closed, helpful: (rows,), providers of which nothing may be taken, and to which nothing may be given back. refusing:
-    (quotas,), likewise. needs: (lines, kinds), what those that are short of room ask of a node, of each of `kinds`.
-    unknown: nothing may be given back, since of somebody nothing is known yet. lasting: no grant may have an end.
-    hopeless: no allocation without an end may be given back.
+    Attributes:
+        no_grant: Mask over fleet rows of providers that a grant must not use.
+        no_release: Mask over fleet rows of providers that a release must not free.
+        blocking_quotas: Mask of quotas that a release must not free.
+        needs: Node demand of each bucket blocked on capacity, shape (buckets, len(kinds)).
+        stop_all_releases: Set if some bucket's blocking reason is still unknown.
+        stop_timed_grants: Stop at any grant with an end time.
+        stop_untimed_releases: Stop at any release of an allocation without an end time.
     """
 
     closed: Mask
@@ -214,7 +230,7 @@ NOBODY: Final = Onlookers(
     hopeless=False,
     promised=NOTHING_PROMISED,
 )
-"""Where nobody waits."""
+"""The guard for an empty queue."""
 
 _LIVE = itemgetter(
     "id",
@@ -238,12 +254,12 @@ _LIVE = itemgetter(
     "index",
     "protected",
 )
-"""Of the table: those of `Live`, in its order."""
+"""Selects table columns in the field order of `AllocationArrays`."""
 _UNUSUAL = itemgetter(*LEASE)
 
 
 def live_of(leases: Leases, outgrown: Column) -> Live:
-    """The arrays as they are now: the table may replace them when it grows."""
+    """Collect the table's current arrays. They become stale when the table grows."""
     table, lookup, served, due = leases.table, leases.lookup, leases.served, leases.due
     found = (
         table.latest_free,

@@ -1,6 +1,6 @@
-"""What the kernel asks about those who wait, before it carries a command out. `onlookers` says what it goes by.
+"""The kernel's per-command checks against pending requests.
 
-Written, as the kernel is, in the part of Python that numba compiles.
+`queue_guard` builds their inputs. The code must stay within numba's subset of Python.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftalloc.core.fastpath.kernel_arrays import (
 
 
 def helps(row: int, live: Live, supply: Supply, limits: Limits, onlookers: Onlookers) -> bool:
-    """Whether the end of an allocation might let somebody start who waits, or a start be promised."""
+    """Return whether a release might let a pending request start or get a planned start."""
     if len(onlookers.helpful) == 0:
         return False
     if onlookers.unknown or (onlookers.hopeless and live.ends_ms[row] == 0):
@@ -38,7 +38,7 @@ def helps(row: int, live: Live, supply: Supply, limits: Limits, onlookers: Onloo
 
 
 def makes_room(row: int, line: int, live: Live, supply: Supply, onlookers: Onlookers) -> bool:
-    """Whether the node of an allocation has what a line needs, once that is over."""
+    """Return whether a bucket's demand would fit on the node after this release."""
     node = live.node[row]
     for at in range(len(onlookers.kinds)):
         kind, need = onlookers.kinds[at], onlookers.needs[line, at]
@@ -54,7 +54,7 @@ def makes_room(row: int, line: int, live: Live, supply: Supply, onlookers: Onloo
 
 
 def passes(grant: int, asked: Asked, told: Told, onlookers: Onlookers) -> bool:
-    """Whether a grant might take what is promised to somebody who waits, or let a start be promised."""
+    """Return whether a grant might take planned capacity or enable a new planned start."""
     if len(onlookers.closed) == 0:
         return False
     if onlookers.lasting and asked.duration_ms[grant] > 0:
@@ -68,10 +68,11 @@ def passes(grant: int, asked: Asked, told: Told, onlookers: Onlookers) -> bool:
 def beside_promises(
     best: int, grant: int, asked: Asked, now_ms: int, supply: Supply, promised: Promised
 ) -> int:
-    """The best of all nodes, where `best` is that of those on which nothing is promised; -1: none, or it is not known.
+    """Return the best node overall, given `best` among the nodes without planned starts.
 
-    It goes where something is promised if that is free then beside it, or if it has ended. If it is not, it depends on
-    who stands before whom; where that is sure to be the other, it goes elsewhere.
+    A node with plans qualifies if the grant ends before they start or fits alongside them. On a
+    conflict, queue order decides: the node is skipped if the grant certainly ranks behind. Return
+    -1 if that order is uncertain or no node fits.
     """
     duration_ms = asked.duration_ms[grant]
     for place in range(len(promised.nodes)):
@@ -101,10 +102,10 @@ def beside_promises(
 
 
 def reckon(row: int, sign: int, live: Live, promised: Promised) -> None:
-    """What will be left at the start of promises, with an allocation that has begun or is given back."""
+    """Update the spare capacity at each planned start after a grant or release."""
     for at in range(len(promised.places)):
         if 0 < live.ends_ms[row] <= promised.starts[at]:
-            continue  # it is over by then
+            continue  # The allocation ends before this start.
         for part in range(live.kind_count[row]):
             if live.suppliers[row, part] == promised.nodes[promised.places[at]]:
                 kind = live.kinds[row, part]

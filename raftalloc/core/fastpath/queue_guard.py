@@ -1,21 +1,16 @@
-"""Those who wait, as plain commands meet them: whom a grant might pass over, and whom a release might help.
+"""Keep the fast path from overtaking pending requests or missing a chance to start them.
 
-Somebody waits in most fleets: a team that has used up its quota, or a job for which no node is large enough yet. What
-others ask for meanwhile is none of their business, mostly, and goes on in batches. The kernel stops before a command
-that is: the general path decides that one, and knows what follows for those who wait.
+The queue is rarely empty, but most commands do not affect it. The kernel stops only before those
+that might, and the slow path decides them. A future reservation is treated as a planned start that
+outranks every request.
 
-    may_look_on   whether what waits leaves plain commands alone at all
-    onlookers     what the kernel is to stop before
+    queue_allows_fast_path    whether a run may start at all
+    count_before_overtaking   how many commands can run before backfill must plan a start
+    build_queue_guard         the conditions that the kernel checks per command
 
-A window that is booked looks on in the same way: as a start that is promised to somebody who stands before all.
-
-Whom a start must be promised before others pass is the matter of `overtaking`.
-
-Who of a batch may pass those that wait: who stands before them, or has nothing to promise them (`promising`).
-
-Where shares count in the order, each grant changes it. But a share only rises with what its side is granted, and only
-falls with what that gives back, on every level of the tree (`rescaling`). So who would have less than another after all
-grants of a run, and the other even after all that is given back, has less at every moment of it.
+Under fair sharing every grant changes the queue order. However, shares are monotonic in usage at
+every level of the quota tree. If A's share after all of a run's grants is below B's after all of
+its releases, then A ranks ahead of B throughout the run.
 """
 
 from __future__ import annotations
@@ -42,16 +37,17 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.shares import Shares, compare
 
 LINES_MAX: Final = 512
-"""Lines that are short of room: every release is compared with each of them."""
+"""Maximum queue buckets blocked on capacity. Every release is checked against each."""
 PROMISED_MAX: Final = 64
-"""Nodes on which starts are promised, or windows booked: every grant looks at each of them."""
+"""Maximum nodes with planned starts or reservations. Every grant checks each."""
 
 
 def may_look_on(state: State) -> bool:
-    """Whether plain commands may go together beside what waits. `settle` has run.
+    """Return whether the queue permits a fast-path run. Call this after `settle`.
 
-    Not where what was freed may yet start somebody, or where who waits minds where others live or has a claim by
-    victims; nor where a release might let somebody past a promise.
+    It does not if freed capacity may still admit a request, if a pending request depends on the
+    placement of others or holds capacity freed by its victims, or if a release might let one
+    request overtake another's planned start.
     """
     queue, promises = state.queue, state.promises
     if len(_spoken_for(state)) > PROMISED_MAX:
@@ -68,16 +64,17 @@ def may_look_on(state: State) -> bool:
 
 
 def _let_others_past(state: State) -> bool:
-    """Whether somebody would fit where something is promised to another: who that is changes with every share.
+    """Return whether a pending request would fit on capacity planned for another.
 
-    Who has just come did not fit elsewhere, and does not as long as nothing is given back.
+    Any change in shares could then reorder the two. A newly queued request did not fit elsewhere,
+    and cannot until something is released.
     """
     if not state.promises.by_id:
         return False
     table, fleet, requests = state.queue.lines, state.fleet, state.queue.requests
     for slot in np.flatnonzero(table.unknown()).tolist():
         if not requests[table.at(slot).first].queued.terms.is_plain:
-            return True  # it may fit in another way
+            return True  # Its placement spec may let it fit in another way.
     for row in _promised_rows(state):
         if not fleet.is_node[row]:
             found = table.helped_by_provider(fleet.matrix.capacity[row]) | table.unknown()
@@ -91,13 +88,13 @@ def _let_others_past(state: State) -> bool:
 
 
 def _promised_rows(state: State) -> list[int]:
-    """Nodes and providers on which a start is promised."""
+    """Return the rows of nodes and providers with a planned start."""
     names = {name: None for each in state.promises.by_id.values() for name in each.takes}
     return [state.fleet.row(name) for name in names]
 
 
 def _spoken_for(state: State) -> list[int]:
-    """The same, and those on which a window is booked."""
+    """Return the rows of nodes and providers with a planned start or future reservation."""
     if not state.promises.by_id and not state.reservations.any_booked():
         return []
     booked = map(state.fleet.row, state.reservations.booked_rows())
@@ -105,9 +102,10 @@ def _spoken_for(state: State) -> list[int]:
 
 
 def standing(state: State) -> Mask:
-    """(rows,): the nodes that the kernel may take without a question: those that stand, and are not spoken for.
+    """Return a mask of the schedulable nodes that have no planned start or reservation.
 
-    The same array as long as neither changes: the order of the nodes is kept by it (`ranked`).
+    The same array is returned until its inputs change, because the node index is cached by its
+    identity.
     """
     mask, promises = state.fleet.standing_mask((), ()), state.promises
     rows = _spoken_for(state)
@@ -123,7 +121,7 @@ def standing(state: State) -> Mask:
 
 
 def onlookers(state: State, run: Run) -> Onlookers:
-    """What a run is to stop before, in a state that it may begin in."""
+    """Build the kernel's stop conditions. Requires `queue_allows_fast_path`."""
     if not state.queue.requests:
         if not state.reservations.any_booked():
             return NOBODY
@@ -149,7 +147,10 @@ def onlookers(state: State, run: Run) -> Onlookers:
 
 
 def _closed(state: State) -> Mask:
-    """(rows,): providers that are spoken for, and those with a kind of theirs: which fits best depends on the time."""
+    """Return a mask of reserved providers and of providers that share a kind with them.
+
+    The best fit among those depends on time, which the kernel does not model.
+    """
     fleet, capacity = state.fleet, state.fleet.matrix.capacity
     closed, providers = np.zeros(len(fleet.ids), np.bool_), list(fleet.providers())
     rows = [row for row in _spoken_for(state) if not fleet.is_node[row]]
@@ -160,7 +161,7 @@ def _closed(state: State) -> Mask:
 
 
 def _promised(state: State, run: Run) -> Promised:
-    """What is left on nodes beside what is promised and booked there, whenever something of it starts."""
+    """Compute each reserved node's spare capacity at every planned or reserved start time."""
     fleet, stands = state.fleet, state.fleet.standing_mask((), ())
     nodes = [row for row in _spoken_for(state) if stands[row]]
     if not nodes:
@@ -184,7 +185,7 @@ def _promised(state: State, run: Run) -> Promised:
 
 
 def overtaking(state: State, run: Run) -> int:
-    """How many commands of a run there are before one that would have to promise somebody a start first, or might."""
+    """Count the commands before the first that might overtake a request owed a planned start."""
     owed = backfill.owed(state) if state.queue.requests else []
     grants = np.flatnonzero(~run.releases)
     if not owed or not len(grants):
@@ -197,7 +198,7 @@ def overtaking(state: State, run: Run) -> int:
 
 
 def behind(state: State, run: Run) -> Mask:
-    """(grants,): which of a run are sure to stand behind everybody to whom a start is promised."""
+    """Return a mask of grants that certainly rank behind all requests with planned starts."""
     if not state.promises.by_id:
         return np.ones(len(run.asked.quotas), np.bool_)
     order, requests = _Order(state, run), state.queue.requests
@@ -208,7 +209,7 @@ def behind(state: State, run: Run) -> Mask:
 
 
 def _of_each(run: Run, holds: Callable[[int, int], bool]) -> Mask:
-    """(grants,): what holds for the quota and the priority of each."""
+    """Return a mask over grants, evaluating `predicate` once per (quota, priority)."""
     keys = run.asked.quotas * OVERDUE + run.asked.priority
     distinct, places = np.unique(keys, return_inverse=True)
     found = [holds(key // OVERDUE, key % OVERDUE) for key in distinct.tolist()]
@@ -216,17 +217,16 @@ def _of_each(run: Run, holds: Callable[[int, int], bool]) -> Mask:
 
 
 class _Order:
-    """Who stands before whom at every moment of a run: those who ask, and those who wait."""
+    """Conservative queue order comparisons that hold throughout a run."""
 
     def __init__(self, state: State, run: Run) -> None:
-        """Nothing is looked up yet."""
         self._state, self._run = state, run
         self._kinds = [drf.ANY_KIND]
         if drf.minds_kinds(state):
             self._kinds = np.unique(run.asked.kinds).tolist()
 
     def is_ahead(self, quota: int, priority: int, waits: Queued) -> bool:
-        """Whether a request of that quota and priority is sure to stand before one that waits, whatever it asks for."""
+        """Return whether any request with this quota and priority certainly outranks `pending`."""
         mine, theirs = self._classes(priority, waits)
         if waits.behind or mine != theirs:
             return not waits.behind and mine > theirs
@@ -235,7 +235,7 @@ class _Order:
         return all(each < 0 for each in self._compared(quota, self._most, waits, self._least))
 
     def is_behind(self, quota: int, priority: int, waits: Queued) -> bool:
-        """Whether it is sure to stand behind. Of equals who waits came first."""
+        """Return whether it certainly ranks behind `pending`, which wins ties by arrival."""
         mine, theirs = self._classes(priority, waits)
         if waits.behind or mine != theirs:
             return not waits.behind and mine < theirs
@@ -254,16 +254,16 @@ class _Order:
 
     @cached_property
     def _tells_by_share(self) -> bool:
-        """Whether shares decide that only rise with what is granted: not those of past use."""
+        """Whether the order uses shares that are monotonic in usage, unlike historical ones."""
         if sum(self._run.asked.amounts.tolist()) > FLEET_AMOUNT_MAX:
-            return False  # not checked against anything yet: charged all at once, it might not fit int64
+            return False  # The amounts are still unchecked, and their sum could overflow int64.
         queue = self._state.queue
         return queue.by_share() and not queue.by_tree() and not self._state.quotas.past.on
 
     def _compared(
         self, quota: int, state: State, waits: Queued, other_state: State
     ) -> Iterator[int]:
-        """How shares compare in these states, for each kind that may be asked for; below 0: who asks has less."""
+        """Compare shares for each requested kind; negative if the new request's is lower."""
         theirs = drf.levels_of(other_state, ordering.asker_of(self._state, waits))
         name = self._state.quotas.names[quota]
         for kind in self._kinds:
@@ -271,7 +271,7 @@ class _Order:
 
     @cached_property
     def _most(self) -> State:
-        """With all that is asked for."""
+        """The state with all of the run's grants charged."""
         asked = self._run.asked
         quotas = np.repeat(asked.quotas, np.diff(asked.starts)).tolist()
         return _as_if(
@@ -280,9 +280,9 @@ class _Order:
 
     @cached_property
     def _least(self) -> State:
-        """Without all that is given back."""
+        """The state with all of the run's releases applied."""
         leases = self._state.leases
-        # Whatever callers say, none goes twice.
+        # Clients may send the same release twice.
         once = dict.fromkeys(self._run.asked.idents.tolist())
         rows = [row for row in map(leases.row, once) if row >= 0]
         given = (
@@ -294,7 +294,10 @@ class _Order:
 
 
 def _as_if(state: State, parts: Iterable[tuple[int, int, int]], sign: int) -> State:
-    """The state with these parts, (quota, kind, amount), charged as well or given back; for questions about shares."""
+    """Return a shallow copy with (quota, kind, amount) parts added or subtracted.
+
+    The copy is valid only for computing shares.
+    """
     used: Column = state.quotas.used.copy()
     own: dict[tuple[int, int], int] = {}
     for quota, kind, amount in parts:

@@ -1,14 +1,13 @@
-"""Quotas as the kernel meets them: limits, numbers of allocations, and what is lent and borrowed.
+"""Quota checks for the fast path.
 
-To the kernel every rule is hard, and every window that is booked counts in full, whenever it opens. So it allows only
-what `charging` would; what it does not allow, the general path may yet: by a burst, a soft limit, or a closer look.
+The kernel checks limits, allocation counts and borrowing with `fits_quotas` and `charge_quotas`,
+which must stay within numba's subset of Python. It treats every limit as hard and counts every
+future reservation in full, so it admits a subset of what `quota.checks` admits. The slow path may
+still grant the rest, for example through a burst or soft limit.
 
-`allowed` and `charge_quotas` are written, as the kernel is, in the part of Python that numba compiles.
-
-Limits per agent and budgets in a batch: asked before the kernel, which knows neither, and told after it.
-
-Their books are no arrays (`holders`, `budgets`), so each command costs a turn of the interpreter, and the rules
-are those of `charging` themselves. What is left of a budget is the same throughout a run, which is all one moment.
+Per-agent limits and budgets are not stored in arrays. `admit` checks them in Python before the
+kernel runs, using `quota.checks`, and `reconcile` follows it. A run has a single timestamp, so
+remaining budgets are constant within it.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ _NO_TABLE: Final = np.zeros((0, 0), np.int64)
 
 
 def limits_of(state: State) -> Limits:
-    """The arrays as they are now. O(windows + quotas that count their allocations)."""
+    """Collect the current quota arrays in O(reservations + quotas with count limits)."""
     quotas, lending, most = state.quotas, state.quotas.lending, _NONE
     if quotas.allocations_max:
         most = np.full(len(quotas.parents), ANY_NUMBER)
@@ -69,7 +68,7 @@ def _booked(state: State) -> Column:
 
 
 def allowed(grant: int, asked: Asked, limits: Limits) -> bool:
-    """Whether every quota on the way up has room for one more allocation, and for all of its parts."""
+    """Return whether the grant fits the count and resource limits from its quota to the root."""
     for p in range(asked.starts[grant], asked.starts[grant + 1]):
         quota, kind, spare = asked.quotas[grant], asked.kinds[p], 0
         while quota >= 0:
@@ -82,9 +81,7 @@ def allowed(grant: int, asked: Asked, limits: Limits) -> bool:
                 return False
             if len(limits.most) > 0 and limits.allocations[quota] >= limits.most[quota]:
                 return False
-            if (
-                limits.lends
-            ):  # as `Lending.bounds`; spare: private quota below, for which no rule is asked
+            if limits.lends:  # Mirrors `state.lending`. `spare` is unused private quota below, exempt from limits.
                 load, beyond = limits.load[quota, kind], limits.borrowing[quota, kind]
                 if limits.parents[quota] < 0:
                     beyond = NO_LIMIT if limits.nominal[quota, kind] == UNSET else 0
@@ -99,7 +96,7 @@ def allowed(grant: int, asked: Asked, limits: Limits) -> bool:
 
 
 def charge_quotas(quota: int, kind: int, amount: int, limits: Limits) -> None:
-    """So much more, or less, is used at a quota and all above it; as `Quotas.change`."""
+    """Add a signed amount to the usage of a quota and its ancestors, as the slow path does."""
     passed = amount if limits.lends else 0
     while quota >= 0:
         limits.used[quota, kind] += amount
@@ -112,7 +109,7 @@ def charge_quotas(quota: int, kind: int, amount: int, limits: Limits) -> None:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Use:
-    """What one command adds to what an agent holds under a quota: amounts by column; below 0 for a release."""
+    """One command's change to an agent's usage, by kind column; negative for a release."""
 
     agent_id: str
     quota: int
@@ -122,7 +119,7 @@ class Use:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Wanted:
-    """A request. chain: the quotas that limit its agent, from the leaf up."""
+    """A request to check. `chain` lists the quotas with per-agent limits, leaf first."""
 
     use: Use
     charge: checks.Charge
@@ -130,12 +127,15 @@ class _Wanted:
 
 
 def is_on(state: State) -> bool:
-    """Whether any quota has such rules."""
+    """Return whether any quota has per-agent limits or budgets."""
     return state.quotas.holders.active or bool(state.budgets.by_row)
 
 
 def admit(state: State, run: Run) -> list[Use]:
-    """Of each command, up to the first in which such a rule has a say. Agents hold them now: `conclude` follows."""
+    """Tentatively charge agents, stopping at the first command that a rule affects.
+
+    The caller must pass the returned deltas to `reconcile`.
+    """
     wanted, given = _requests(state, run), given_back(state, state.leases.rows_of(run.asked.idents))
     admitted: list[Use] = []
     for is_release in run.releases.tolist():
@@ -148,7 +148,7 @@ def admit(state: State, run: Run) -> list[Use]:
 
 
 def conclude(state: State, admitted: Sequence[Use], done: int) -> None:
-    """The kernel has carried out the first so many; nothing came of the others."""
+    """Roll back all but the first `done` deltas, and update budgets for those applied."""
     for use in admitted[done:]:
         back = {column: -amount for column, amount in use.amounts.items()}
         hold(state, Use(use.agent_id, use.quota, back, -use.allocations))
@@ -158,14 +158,14 @@ def conclude(state: State, admitted: Sequence[Use], done: int) -> None:
 
 
 def hold(state: State, use: Use) -> None:
-    """Note it of its agent, where agents are told apart."""
+    """Update the agent's usage, if per-agent usage is tracked."""
     holders = state.quotas.holders
     if holders.active:
         holders.change(use.agent_id, use.quota, use.amounts, allocations=use.allocations)
 
 
 def given_back(state: State, rows: Column) -> Iterator[Use]:
-    """Of each of these rows of `leases`, up to one that is none."""
+    """Yield the delta for releasing each allocation row, stopping at the first -1."""
     columns = state.leases.table.columns
     found = [columns[name][rows].tolist() for name in ("agent", "quota", "kind_count", "kinds")]
     for row, agent, quota, count, kinds, amounts in zip(
@@ -179,7 +179,7 @@ def given_back(state: State, rows: Column) -> Iterator[Use]:
 
 
 def _requests(state: State, run: Run) -> Iterator[_Wanted | None]:
-    """Those of a run; equal ones are looked at once."""
+    """Build a candidate for each request of a run, evaluating identical requests once."""
     asked, allocate = run.asked, run.batch.allocate
     parts = tuple(zip(asked.kinds.tolist(), asked.amounts.tolist(), strict=True))
     return map(
@@ -194,7 +194,7 @@ def _requests(state: State, run: Run) -> Iterator[_Wanted | None]:
 def _wanted(
     state: State, agent_id: str, quota: int, parts: tuple[tuple[int, int], ...], duration_ms: int
 ) -> _Wanted | None:
-    """None where a budget refuses it, or a rule is soft: to pass that is an event."""
+    """Return None if a budget rejects the request or a soft rule may emit an event."""
     quotas, holders, until_ms = (
         state.quotas,
         state.quotas.holders,

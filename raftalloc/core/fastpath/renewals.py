@@ -1,7 +1,7 @@
-"""Runs of plain renewals as columns: the same state, events and outcomes as one by one.
+"""Renew leases in bulk, with the same state, events and outcomes as the slow path.
 
-None has a say in what becomes of another, and nothing is given out or back: so they go together in every state, also
-where requests wait.
+Renewals are independent of each other and move no capacity, so they can be batched even while
+requests are pending.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _RENEWED: Final = EVENTS.numbers[Renewed]
 
 
 def carry_out(state: State, batch: Batch, row: int, stop: int, log: Log) -> int:
-    """Carry out the renewals from `row` to `stop`, up to the first that is refused; how many."""
+    """Apply renewals [row, stop) up to the first invalid one; return the number applied."""
     first = int(np.count_nonzero(batch.renewals[:row]))
     its = slice(first, first + stop - row)
     rows = _held(state, batch, slice(row, stop), its)
@@ -50,7 +50,7 @@ def carry_out(state: State, batch: Batch, row: int, stop: int, log: Log) -> int:
 
 
 def _held(state: State, batch: Batch, among: slice, its: slice) -> Column:
-    """(commands,): the row of the lease that each renews, -1 where the general path has to say why not."""
+    """Return each renewal's allocation row, or -1 if the slow path must decide it."""
     renew, find, columns = batch.renew, state.names.finding, state.leases.table.columns
     rows = state.leases.rows_of(renew.column("allocation_id")[its])
     fine = rows >= 0

@@ -1,14 +1,13 @@
-"""Runs of plain commands, decided and carried out as columns: the same state, events and outcomes as one by one.
+"""Drive the fast path over runs of consecutive eligible commands.
 
-plain       which commands may go together
-carry_out   as many of them as do, from a row on; 0: the next takes the general path
-Run         the commands of one such run, by the rows and columns of the state
-members     runs among which there are job arrays
-renewals    runs of renewals, which need no kernel
-expiring    runs of allocations whose time is over
-metered     limits per agent and budgets, around the kernel
-kernel      places and charges them and writes leases down, and stops at the first that does not fit
-bulk        changes what the kernel does not touch, and tells what happened
+`apply_run` is the entry point. For each run:
+
+1. `eligibility` and `queue_guard` decide how many commands can be batched.
+2. `prepare_run` converts them to arrays, after `job_arrays` has expanded any job arrays.
+3. `kernel` places and charges them, within the limits checked by `quota_guard`.
+4. `commit` updates the rest of the state and builds the events and outcomes.
+
+Renewals need no kernel and go to `renewals`.
 """
 
 from __future__ import annotations
@@ -36,30 +35,33 @@ from raftalloc.core.state.quotas import Quotas
 from raftalloc.core.state.root import State
 
 RUN_MIN: Final = 8
-"""Fewer commands together are not worth it."""
+"""Shorter runs do not repay the setup cost."""
 RANKED_MIN: Final = 64
-"""So many requests, and nodes, are decided with the nodes in order (`ranked`)."""
+"""Minimum number of both requests and nodes for which the sorted node index pays off."""
 
 
 def is_batch(asked: Sequence[Asked]) -> bool:
-    """Whether an entry came as columns, or asks for as much by an array or a gang."""
+    """Return whether an entry is columnar or contains a large job array or gang."""
     return isinstance(asked, Asks) or any(has_many(one.command) for one in asked)
 
 
 def has_many(command: Command) -> bool:
-    """Whether it has so many members that they may go together."""
+    """Return whether a request has enough members to be batched on its own."""
     if not isinstance(command, Allocate) or command.reservation_id:
         return False
     return command.count > RUN_MIN
 
 
 def batch_of(asked: Sequence[Asked]) -> Batch | None:
-    """What an entry asks, if that is a batch and there is something to decide it by."""
+    """Classify an entry's commands; return None if it is too small or no kernel is loaded."""
     return Batch(Asks.of(asked)) if KERNEL.run is not None and is_batch(asked) else None
 
 
 def carry_out(state: State, batch: Batch, row: int, log: Log) -> int:
-    """Decide and carry out commands from `row` on; how many. `settle` has run, and would do nothing in between."""
+    """Apply commands from `row` on and return the count; 0 means take the slow path.
+
+    Call this after `settle`. A run includes only commands between which `settle` would do nothing.
+    """
     if row < batch.alone:
         return 0
     if batch.renewals[row]:
@@ -89,7 +91,7 @@ def carry_out(state: State, batch: Batch, row: int, log: Log) -> int:
 
 
 def goes_together(state: State) -> bool:
-    """Whether plain requests and releases do, as this state is."""
+    """Return whether requests and releases can take the fast path in this state."""
     return is_plain(state) and may_look_on(state)
 
 
@@ -108,8 +110,11 @@ def _renew(state: State, batch: Batch, row: int, log: Log) -> int:
 
 
 def _carry_out_arrays(state: State, batch: Batch, row: int, sizes: Column, log: Log) -> int:
-    """The same of commands that want so many allocations each. Of the next one, some members may have started."""
-    # Each member has rows of its own in what is prepared: together as many as a single array may have.
+    """Apply a run with job arrays and return the number of completed commands.
+
+    The next command may be left partly started.
+    """
+    # Each member takes an input row, so cap the total at the size of the largest job array.
     sizes = sizes[: np.searchsorted(sizes.cumsum(), COUNT_MAX, "right")]
     if sizes.sum() < RUN_MIN or not goes_together(state):
         return 0
@@ -130,10 +135,10 @@ def _carry_out_arrays(state: State, batch: Batch, row: int, sizes: Column, log: 
 
 
 def start_others(state: State, asked: Asked, row: int, before: int, log: Log) -> int:
-    """Start the members of an array behind the first `before`, up to one that does not fit; how many.
+    """Start further members of a job array until one does not fit; return the count.
 
-    Those have just started, one by one: as of an array whose quota began with them, or of which no more may fit. row:
-    of the command in its entry.
+    The slow path has just started the first `already_started`, which may have created the quota or
+    used up the capacity. `row` is the command's index in its entry.
     """
     its = _members_behind(state, asked, before)
     if its is None:
@@ -146,7 +151,7 @@ def start_others(state: State, asked: Asked, row: int, before: int, log: Log) ->
 
 
 def start_gang(state: State, asked: Asked, row: int, log: Log) -> bool:
-    """Start all members of a gang, or none: whether they fit is known before."""
+    """Start all members of a gang or none, and return whether they started."""
     its = _members_behind(state, asked, 0)
     if its is None:
         return False
@@ -162,7 +167,7 @@ def start_gang(state: State, asked: Asked, row: int, log: Log) -> bool:
 
 
 def _members_behind(state: State, asked: Asked, before: int) -> job_arrays.Members | None:
-    """Those of one request, each as a request of its own; None where they cannot go together."""
+    """Expand a request's unstarted members, or return None if they are ineligible."""
     assert isinstance(asked.command, Allocate), "nothing else has members"
     if not goes_together(state):
         return None
@@ -174,14 +179,14 @@ def _members_behind(state: State, asked: Asked, before: int) -> job_arrays.Membe
 
 
 def _decided(state: State, its: job_arrays.Members) -> tuple[commit.Run, int]:
-    """Members as the kernel wants them, and how many of them it has carried out."""
+    """Run the kernel on expanded members; return the run and the number applied."""
     run = prepared(state, its.apart, 0, len(its.apart.grants))
     run = run.first(going_together(state, run))
     return run, decide(state, run) if len(run.releases) else 0
 
 
 def prepared(state: State, batch: Batch, row: int, stop: int) -> commit.Run:
-    """The commands from `row` to `stop` as the kernel wants them: in arrays that may be written to, all of them."""
+    """Convert commands [row, stop) to the writable arrays that the kernel requires."""
     grants = slice(batch.grants_before.item(row), batch.grants_before.item(stop))
     given = slice(batch.releases_before.item(row), batch.releases_before.item(stop))
     releases = batch.releases[row:stop].copy()
@@ -207,13 +212,13 @@ def prepared(state: State, batch: Batch, row: int, stop: int) -> commit.Run:
 
 
 def _quota_of(quotas: Quotas, agent_type: str) -> int:
-    """Its row; -1 where it has none yet, or is refused since nobody has set one."""
+    """Return the quota row, or -1 if it is missing, or is implicit where that is forbidden."""
     row = quotas.row(agent_type)
     return -1 if row >= 0 and quotas.implicit[row] and quotas.refuses_unknown() else row
 
 
 def going_together(state: State, run: commit.Run) -> int:
-    """How many of them this state may do in a batch, as far as can be told before any of them is done."""
+    """Count the leading commands that pass every check possible before the kernel runs."""
     together = new_attempts(state, run.batch, run.row, run.row + len(run.releases))
     quotas, kinds, starts = run.asked.quotas, run.asked.kinds, run.asked.starts
     if not (are_within(quotas, 0) and are_within(kinds, 0)):
@@ -224,7 +229,7 @@ def going_together(state: State, run: commit.Run) -> int:
 
 
 def decide(state: State, run: commit.Run) -> int:
-    """Place, charge and write them down; how many, up to the first that does not fit."""
+    """Run the kernel within per-agent limits and budgets; return the number applied."""
     waiting = onlookers(state, run)
     if not quota_guard.is_on(state):
         return run_kernel(state, run.asked, run.told, waiting)
@@ -241,10 +246,11 @@ def run_kernel(
     told: kernel_arrays.Told,
     waiting: kernel_arrays.Onlookers,
 ) -> int:
-    """Hand the arrays of the state to the kernel, and take over its counts; how many commands it has carried out."""
+    """Call the kernel and update counters and caches; return the number of commands applied."""
     assert KERNEL.run is not None, "there is something to decide by"
     leases, matrix, quotas = state.leases, state.fleet.matrix, state.quotas
-    # Before there is room made, which may leave the look-up empty for the kernel to fill.
+    # Save rows for open snapshots first: growing may leave the hash index empty until the kernel
+    # rehashes it.
     leases.keep_run(asked.idents)
     outgrown = leases.make_room(len(asked.quotas), len(state.fleet.ids))
     supply = _supply(state)
@@ -274,7 +280,7 @@ def run_kernel(
 
 
 def _leaves(state: State, supply: kernel_arrays.Supply, asked: kernel_arrays.Asked) -> Ranked:
-    """The nodes in order: sorted once requests have spent on looking at all of them about what that costs."""
+    """Return the node index, building it once linear scans have cost about as much as a sort."""
     fleet, ranking = state.fleet, state.fleet.ranking
     if fleet.node_count < RANKED_MIN:
         return NOT_RANKED
@@ -293,7 +299,7 @@ def _on_node(kinds: tuple[str, ...]) -> kernel_arrays.Mask:
 
 
 def _remember(quotas: Quotas, before: Column) -> None:
-    """Tell past use what each quota is charged with more from now on: a sum for each kind, as it is all one moment."""
+    """Add the run's net change per quota and kind to historical usage, at one timestamp."""
     for row, kind in np.argwhere(quotas.used != before).tolist():
         more = quotas.used.item(row, kind) - before.item(row, kind)
         quotas.past.charge((row,), kind, more)

@@ -1,4 +1,4 @@
-"""The texts that the events of a batch speak of: those of its commands, and names and nodes that the state knows."""
+"""The string table for a batch's events: command strings plus names from the state."""
 
 from __future__ import annotations
 
@@ -12,31 +12,31 @@ from raftalloc.core.encoding.fields import picked
 
 
 class Wording:
-    """`texts` only grows, and may have a text twice."""
+    """An append-only string table that may contain duplicates."""
 
     def __init__(self, base: Sequence[str]) -> None:
-        """Begin with the texts of the commands."""
+        """Start from the string table of the commands."""
         self._base = base
         self.texts = list(base)
 
     def add(self, numbers: Column, of: Callable[[list[int]], Sequence[str]]) -> Column:
-        """Numbers of some sort as places of their texts. `of` is asked for them, with each number once."""
+        """Append the strings that `resolve` gives for the distinct ids; return each id's index."""
         used, places = distinct(numbers)
         first = len(self.texts)
         self.texts += of(used)
         return repeated(first, len(numbers)) if len(used) == 1 else places + first
 
     def same(self, text: str, count: int) -> Column:
-        """(count,): the place of one text."""
+        """Append one string and return its index, broadcast to `count` rows."""
         self.texts.append(text)
         return repeated(len(self.texts) - 1, count)
 
     def keep(self, numbers: Column, texts: Sequence[str]) -> Column:
-        """Places in the texts of commands as places here."""
+        """Translate indices from a command string table into this one."""
         return numbers if texts is self._base else self.add(numbers, partial(picked, texts))
 
     def field(self, columns: Columns, name: str, among: slice) -> Column:
-        """The texts of a field of some commands."""
+        """Return this table's indices for a string field of the selected commands."""
         found = columns.streams.get(name)
         if found is None:
             return self.same(columns.layout.field(name).default, among.stop - among.start)
