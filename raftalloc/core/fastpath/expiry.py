@@ -46,7 +46,7 @@ def carry_out(state: State, log: Log, most: int) -> int:
     for use in uses:
         quota_guard.hold(state, use)
     done = runner.run_kernel(state, asked, told, kernel_arrays.NOBODY)
-    assert done == len(rows), "what is plain can be given back"
+    assert done == len(rows), "the kernel rejected an eligible release"
     quota_guard.conclude(state, uses, done)
     wording = Wording((LEASE_EXPIRED, DURATION_ENDED))
     has_run_out = (told.was_to_end_ms > 0) & (told.was_to_end_ms <= state.now_ms)

@@ -350,7 +350,7 @@ def _marked(mark: str) -> Run:
         leaves: Ranked,
         onlookers: Onlookers,
     ) -> tuple[int, int, int]:
-        assert len(mark) > 0, "or it would not be held"
+        assert len(mark) > 0, "the closure must capture the version"
         return run(asked, told, live, following, supply, limits, leaves, onlookers)
 
     return marked

@@ -160,7 +160,7 @@ def start_gang(state: State, asked: Asked, row: int, log: Log) -> bool:
     if going_together(state, run) < count or not all_fit(state, run):
         return False
     started = decide(state, run)
-    assert started == count, "a gang started in part"
+    assert started == count, "the kernel started only part of a gang"
     happened, _ = job_arrays.carry_on(state, its, run, started)
     log.tell(Happenings(happened.rows, happened.causes + row))
     return True
@@ -168,7 +168,7 @@ def start_gang(state: State, asked: Asked, row: int, log: Log) -> bool:
 
 def _members_behind(state: State, asked: Asked, before: int) -> job_arrays.Members | None:
     """Expand a request's unstarted members, or return None if they are ineligible."""
-    assert isinstance(asked.command, Allocate), "nothing else has members"
+    assert isinstance(asked.command, Allocate), "only Allocate has members"
     if not goes_together(state):
         return None
     alone = replace(asked.command, gang=False)
@@ -247,7 +247,7 @@ def run_kernel(
     waiting: kernel_arrays.Onlookers,
 ) -> int:
     """Call the kernel and update counters and caches; return the number of commands applied."""
-    assert KERNEL.run is not None, "there is something to decide by"
+    assert KERNEL.run is not None, "the kernel is not loaded"
     leases, matrix, quotas = state.leases, state.fleet.matrix, state.quotas
     # Save rows for open snapshots first: growing may leave the hash index empty until the kernel
     # rehashes it.
