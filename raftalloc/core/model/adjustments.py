@@ -1,11 +1,11 @@
-"""Adjustments: rules of a quota node that change its amounts by themselves, for a while, and take it back.
+"""Rules that automatically and temporarily adjust a quota.
 
-An ADJUSTMENT says when (conditions, all of which must hold), what (a target, and by how much), for how long, never past
-which bounds, and how soon again (its cooldown). When it fires, it is IN FORCE until its time is over or the rule goes;
-each time that it fires meanwhile it takes one more step and begins its time anew. What was set is never overwritten:
-steps are laid over whatever is set at the moment, and are gone without a trace when they end. `adjusting` decides.
+A rule has conditions (all must hold), a target, a step size, a duration, bounds and a cooldown.
+Once fired, it is active until its duration ends or it is removed. Firing again while active adds a
+step and restarts the duration. Steps are applied on top of the current configuration and never
+overwrite it. `quota.adjustment` decides when rules fire.
 
-Storage formats (`formats`, `snapshot`): append fields with defaults, never rename or reorder.
+Storage format: append fields with defaults; never rename or reorder them.
 """
 
 from __future__ import annotations
@@ -17,13 +17,15 @@ from typing import Final
 from raftalloc.core.model.quantities import AMOUNT_MAX, Vector
 
 WAITS: Final = 1
-"""How long the oldest request waits that is charged at or below the node, in ms."""
+"""Metric: wait time of the oldest pending request in the quota's subtree, in ms."""
 WAITING: Final = 2
-"""How many requests wait there."""
+"""Metric: number of pending requests in the quota's subtree."""
 FLEET: Final = 3
-"""What of the whole fleet is in use, in thousandths."""
+"""Metric: fleet utilization, in thousandths."""
 LIMIT: Final = 4
-"""What of the node's limit is in use, in thousandths; as a target, the limit itself. NOMINAL likewise."""
+"""As a metric, utilization of the limit in thousandths; as a target, the limit itself. `NOMINAL`
+works the same way.
+"""
 NOMINAL: Final = 5
 BORROWING: Final = 6
 WEIGHT: Final = 7
@@ -41,16 +43,16 @@ TARGET_NAMES: Final = {
     WEIGHT: "weight",
 }
 OF_WEIGHT: Final = "weight"
-"""Under this name bounds and changes have a weight, where other targets have kinds."""
+"""Used in place of a resource kind when the target is the weight."""
 
 ONE: Final = 1000
 BY_MAX: Final = 10 * ONE
-"""A step changes what is set by ten times of it at most."""
+"""Largest relative step: ten times the configured value."""
 STEPS_MAX: Final = 100
 COOLDOWN_MS_MIN: Final = 10_000
-"""So that rules that push each other do so no more often than this."""
+"""Limits how fast rules that trigger each other can oscillate."""
 RULES_MAX: Final = 256
-"""In the whole tree: so many are looked at after each entry."""
+"""Limit for the whole quota tree, because every rule is evaluated after each entry."""
 RULES_PER_QUOTA_MAX: Final = 16
 CONDITIONS_MAX: Final = 8
 
@@ -60,7 +62,10 @@ REPLACED: Final = "REPLACED"
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """A measure is at `amount` or above, or below it. kind: of shares; empty: whichever is fullest."""
+    """A threshold test: the metric is at least `amount`, or less than it if `below` is set.
+
+    For utilization metrics, `kind` selects the resource; empty selects the most utilized one.
+    """
 
     measure: int
     amount: int
@@ -70,10 +75,15 @@ class Condition:
 
 @dataclass(frozen=True, slots=True)
 class Adjustment:
-    """One rule. by: in canonical units or, with `share`, in thousandths of what is set; below 0: it lowers.
+    """An automatic quota adjustment rule.
 
-    kind: which one; empty: each that is set. lasts_ms: 0: as long as the rule stands. bounds: by kind (or OF_WEIGHT),
-    how far it raises, or lowers. expires_ms: from then on it does nothing, and nothing of it is left; 0: never.
+    Attributes:
+        by: Step size in canonical units, or in thousandths of the configured value if `share` is
+            set. Negative steps lower the target.
+        kind: Resource to adjust; empty means every configured kind.
+        lasts_ms: Duration of the adjustment; 0 means as long as the rule exists.
+        bounds: Ceiling when raising or floor when lowering, by kind or `WEIGHT_KEY`.
+        expires_ms: Time when the rule is disabled and its steps are reverted; 0 means never.
     """
 
     name: str
@@ -90,7 +100,7 @@ class Adjustment:
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """A condition that held, and what was measured; kind: which was fullest."""
+    """A satisfied condition with its observed value. `kind` is the most utilized resource."""
 
     condition: Condition
     measured: int
@@ -99,9 +109,17 @@ class Reason:
 
 @dataclass(frozen=True, slots=True)
 class QuotaAdjusted:
-    """A rule fired: so many of its steps are in force until until_ms (0: as long as it stands).
+    """An adjustment rule fired and changed a quota.
 
-    before, after: the amounts of its target that hold, by kind (or OF_WEIGHT), where they change.
+    Attributes:
+        quota: Quota name.
+        rule: Rule name.
+        steps: Number of steps now in effect.
+        until_ms: Time when the steps are reverted; 0 means they last as long as the rule.
+        target: Adjusted setting: limit, nominal quota, borrowing limit or weight.
+        before: Previous effective values, for the kinds (or `weight`) that changed.
+        after: New effective values.
+        reasons: Satisfied conditions with their observed values.
     """
 
     quota: str
@@ -116,7 +134,16 @@ class QuotaAdjusted:
 
 @dataclass(frozen=True, slots=True)
 class AdjustmentEnded:
-    """What a rule had changed is taken back: its time is OVER, or the rule was REPLACED or removed."""
+    """An automatic quota adjustment was reverted.
+
+    Attributes:
+        quota: Quota name.
+        rule: Rule name.
+        reason: `OVER` if it expired, `REPLACED` if the rule was changed or removed.
+        target: Adjusted setting: limit, nominal quota, borrowing limit or weight.
+        before: Previous effective values, for the kinds (or `weight`) that changed.
+        after: New effective values.
+    """
 
     quota: str
     rule: str
@@ -128,7 +155,7 @@ class AdjustmentEnded:
 
 @dataclass(frozen=True, slots=True)
 class Force:
-    """What a rule has done: steps in force (0: none) until until_ms, and when it fired last."""
+    """A rule's active steps (0 if inactive), their expiry, and the time it last fired."""
 
     steps: int
     until_ms: int
@@ -137,23 +164,22 @@ class Force:
 
 @dataclass(frozen=True, slots=True)
 class AsSet:
-    """What was set of a node that is adjusted: limits by column, and its weight."""
+    """A quota's limits (by kind column) and weight, before adjustments."""
 
     limits: Mapping[int, int]
     weight: int
 
 
 class Adjustments:
-    """By row of the quota tree: the rules, what they have done, and what was set beneath what they changed.
+    """Adjustment rules, their activations and the unadjusted values, by quota row.
 
-    `rules` and `as_set` are derived, and so is `waits`: by row since when somebody waits, and how many, as of a version
-    of the queue.
+    Only `activations` is stored. `wait_stats` caches (oldest enqueue time, pending count) per row
+    for one version of the queue.
     """
 
     __slots__ = ("as_set", "forces", "rules", "waits", "waits_version")
 
     def __init__(self) -> None:
-        """Start without rules."""
         self.rules: dict[int, tuple[Adjustment, ...]] = {}
         self.forces: dict[int, dict[str, Force]] = {}
         self.as_set: dict[int, AsSet] = {}
@@ -161,26 +187,26 @@ class Adjustments:
         self.waits_version = -1
 
     def count(self) -> int:
-        """Rules in the whole tree."""
+        """Return the number of rules in the whole tree."""
         return sum(map(len, self.rules.values()))
 
     def in_order(self) -> Iterator[tuple[int, Adjustment]]:
-        """Every rule and its row: by row, as they stand there."""
-        for row in sorted(self.rules):  # a state that was read back has them in another order
+        """Yield (row, rule), ordered by row and then by declaration."""
+        for row in sorted(self.rules):  # Insertion order differs after a restore.
             for rule in self.rules[row]:
                 yield row, rule
 
     def force(self, row: int, name: str) -> Force | None:
-        """What a rule has done; None: it has never fired."""
+        """Return a rule's activation, or None if it has never fired."""
         return self.forces.get(row, {}).get(name)
 
     def deadline_ms(self, row: int) -> int:
-        """When the next of what is in force at a node ends; 0: never."""
+        """Return the earliest expiry of a quota's active adjustments, or 0 if none."""
         forces = self.forces.get(row, {}).values()
         return min((one.until_ms for one in forces if one.steps and one.until_ms), default=0)
 
     def replace(self, row: int, rules: tuple[Adjustment, ...]) -> None:
-        """New rules for a node. What was done by others than these is forgotten."""
+        """Replace a quota's rules, keeping the activations of unchanged rules."""
         kept = [rule.name for rule in rules if rule in self.rules.get(row, ())]
         forces = {name: one for name, one in self.forces.pop(row, {}).items() if name in kept}
         self.rules.pop(row, None)
@@ -190,7 +216,7 @@ class Adjustments:
             self.forces[row] = forces
 
     def parts(self) -> list[list[object]]:
-        """What rules have done, for a snapshot."""
+        """Serialize the activations."""
         return [
             [row, name, force.steps, force.until_ms, force.fired_ms]
             for row, forces in sorted(self.forces.items())
@@ -198,19 +224,21 @@ class Adjustments:
         ]
 
     def keep(self, row: int, as_set: AsSet) -> None:
-        """Remember what was set of a node while anything is in force there."""
+        """Keep a quota's configured values while it has an active adjustment."""
         self.as_set.pop(row, None)
         if any(force.steps for force in self.forces.get(row, {}).values()):
             self.as_set[row] = as_set
 
     def note(self, row: int, name: str, force: Force) -> None:
-        """What a rule has done from here on."""
         self.forces.setdefault(row, {})[name] = force
 
     def in_force(
         self, row: int, target: int, other: Mapping[str, int]
     ) -> list[tuple[Adjustment, int]]:
-        """The rules that change a target of a node now, each with its steps; other: of some, what they would be."""
+        """Return (rule, steps) for the active rules on a target.
+
+        `step_overrides` substitutes hypothetical step counts, by rule name.
+        """
         forces = self.forces.get(row, {}).items()
         steps = {**{name: force.steps for name, force in forces}, **other}
         rules = (rule for rule in self.rules.get(row, ()) if rule.target == target)
@@ -220,7 +248,7 @@ class Adjustments:
 def adjusted(
     amounts: Mapping[str, int], rules: Iterable[tuple[Adjustment, int]], most: int = AMOUNT_MAX
 ) -> dict[str, int]:
-    """Amounts as they hold where they are set so: with the steps of rules laid over them in order, up to `most`."""
+    """Apply the rules' steps in order. `maximum` caps rules that have no bound."""
     found = dict(amounts)
     for rule, steps in rules:
         bounds = dict(rule.bounds)
@@ -232,7 +260,7 @@ def adjusted(
 
 
 def _change(rule: Adjustment, amount: int) -> int:
-    """Of one step; a share is rounded towards nothing."""
+    """Return the size of one step, rounding relative steps toward zero."""
     if not rule.share:
         return rule.by
     whole = amount * abs(rule.by) // ONE
@@ -240,14 +268,14 @@ def _change(rule: Adjustment, amount: int) -> int:
 
 
 def _moved(now: int, change: int, bound: int | None, most: int) -> int:
-    """Up to the bound and no further. What stands beyond it already stays."""
+    """Add `change`, stopping at the bound. A value already past the bound is unchanged."""
     if change > 0:
         return max(now, min(now + change, most if bound is None else bound))
     return min(now, max(now + change, 0 if bound is None else bound))
 
 
 def differing(before: Mapping[str, int], after: Mapping[str, int]) -> tuple[Vector, Vector]:
-    """Of both only what is not the same."""
+    """Return `before` and `after`, restricted to the kinds that differ."""
     kinds: Sequence[str] = sorted(kind for kind in after if before[kind] != after[kind])
     return tuple((kind, before[kind]) for kind in kinds), tuple(
         (kind, after[kind]) for kind in kinds

@@ -1,4 +1,4 @@
-"""Days, weeks and months of the group's clock: where the next begins. UTC; weeks begin on Monday."""
+"""Calendar period boundaries in integer arithmetic. Times are UTC; weeks start on Monday."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ MONTHLY: Final = 3
 PERIOD_NAMES: Final = {DAILY: "daily", WEEKLY: "weekly", MONTHLY: "monthly"}
 DAY_MS: Final = 86_400_000
 _MONDAY: Final = 3
-"""Day 0 of the clock, 1970-01-01, was a Thursday: three days after a Monday."""
+"""The Unix epoch was a Thursday, three days after a Monday."""
 _MARCH_0000: Final = 719_468
 """Days from 0000-03-01 to 1970-01-01."""
 _DAYS_IN_400_YEARS: Final = 146_097
 
 
 def next_start(period: int, at_ms: int) -> int:
-    """When the period after the one that a time lies in begins, in ms."""
+    """Return the start of the period after the one containing `at_ms`, in epoch ms."""
     day = at_ms // DAY_MS
     match period:
         case 1:
@@ -31,7 +31,10 @@ def next_start(period: int, at_ms: int) -> int:
 
 
 def _month_of(day: int) -> tuple[int, int]:
-    """Year and month (1..12) of a day of the clock. Years are counted from March, so that leap days come last."""
+    """Convert days since the epoch to (year, month), with months numbered from 1.
+
+    The calculation starts years in March so that leap days come last.
+    """
     era, of_era = divmod(day + _MARCH_0000, _DAYS_IN_400_YEARS)
     year = (of_era - of_era // 1460 + of_era // 36_524 - of_era // 146_096) // 365
     of_year = of_era - (365 * year + year // 4 - year // 100)
@@ -40,7 +43,7 @@ def _month_of(day: int) -> tuple[int, int]:
 
 
 def _first_day(year: int, month: int) -> int:
-    """The day of the clock that a month begins with."""
+    """Return the first day of a month, in days since the epoch."""
     year -= month <= 2
     days = 365 * year + year // 4 - year // 100 + year // 400
     return days + (153 * ((month + 9) % 12) + 2) // 5 - _MARCH_0000

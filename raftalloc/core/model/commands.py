@@ -1,10 +1,11 @@
-"""What may be asked of the machine: one frozen record per command, and the entry that carries a block of them.
+"""State machine commands, and the log entry that carries a batch of them.
 
-Commands are a storage format (the Raft log holds them): append fields with defaults, never rename, reorder or reuse.
-They speak in names, never in rows or columns, so that an entry means the same against any state.
+Commands are stored in the Raft log, and their class and field names are hashed into idempotency
+fingerprints. Append fields with defaults; never rename, reorder or reuse them.
 
-Field types are limited to what `codec.py` can lay out as columns: int, bool, str, Vector, tuple[str, ...],
-tuple[tuple[str, str], ...], tuple[Constraint, ...] and Terms.
+Commands use names and IDs rather than row or column numbers, so their meaning does not depend on
+the state. Field types are limited to those that `encoding.fields` supports: int, bool, str,
+`Vector`, tuples of strings, string pairs or constraints, and nested records.
 """
 
 from __future__ import annotations
@@ -80,9 +81,9 @@ FAIR: Final = 3
 RECLAIMS: Final = (NO_RECLAIM, OWN, FAIR)
 RECLAIM_NAMES: Final = {NO_RECLAIM: "none", OWN: "own", FAIR: "fair"}
 LEAVE: Final = -1
-"""In SetQueue: this setting stays as it is."""
+"""Leaves a `SetQueue` setting unchanged."""
 WEIGHT_ONE: Final = 1000
-"""The weight of a quota that nobody gave one, in thousandths."""
+"""The default quota weight, in thousandths."""
 WEIGHT_MAX: Final = 1_000_000_000
 
 IN: Final = 1
@@ -93,12 +94,16 @@ LT: Final = 5
 OPERATOR_NAMES: Final = {IN: "In", NOT_IN: "NotIn", EXISTS: "Exists", GT: "Gt", LT: "Lt"}
 
 COUNT_MAX: Final = 10_000
-"""Members of one array request."""
+"""Maximum members in one job array."""
 
 
 @dataclass(frozen=True, slots=True)
 class Constraint:
-    """A condition on a node's attribute. IN and NOT_IN take values, GT and LT one integer in values[0], EXISTS none."""
+    """A condition on a node attribute.
+
+    `IN` and `NOT_IN` take a list of values, `GT` and `LT` take one integer, and `EXISTS` takes
+    none.
+    """
 
     key: str
     operator: int
@@ -107,9 +112,10 @@ class Constraint:
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Who asks, and which attempt of theirs this is.
+    """The caller's identity and idempotency information.
 
-    (session, sequence), or the hash of a free-form key, or neither.
+    Retries are recognized by (`session`, `sequence`) or by `key`, the hash of an idempotency key.
+    Both are optional.
     """
 
     principal: str = "local"
@@ -120,9 +126,12 @@ class Origin:
 
 @dataclass(frozen=True, slots=True)
 class Allocate:
-    """Resources for `count` equal members.
+    """Request resources for `count` identical members.
 
-    wait_ms 0: granted or refused now. protected: never preempted. requeue: who is preempted waits again.
+    Attributes:
+        wait_ms: Maximum time in the queue; 0 grants or rejects immediately.
+        protected: Exempt the allocations from preemption.
+        requeue: Queue a member again if it is preempted.
     """
 
     agent_id: str
@@ -146,7 +155,7 @@ class Allocate:
 
 @dataclass(frozen=True, slots=True)
 class Renew:
-    """Extend a lease; extension_ms asks for more duration."""
+    """Renew a lease, and lengthen the allocation's duration by `extension_ms`."""
 
     allocation_id: int
     token: int
@@ -156,7 +165,7 @@ class Renew:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """Give an allocation back."""
+    """End an allocation and free its resources."""
 
     allocation_id: int
     token: int
@@ -165,7 +174,7 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """Withdraw what still waits of a request."""
+    """Cancel the members of a request that are still pending."""
 
     request_id: int
     agent_id: str
@@ -173,7 +182,7 @@ class Cancel:
 
 @dataclass(frozen=True, slots=True)
 class Reserve:
-    """Book one guaranteed window [start_ms, start_ms + duration_ms)."""
+    """Reserve capacity for the window [start_ms, start_ms + duration_ms)."""
 
     agent_id: str
     agent_type: str
@@ -188,16 +197,19 @@ class Reserve:
 
 @dataclass(frozen=True, slots=True)
 class CancelReservation:
-    """End a reservation and what was drawn from it."""
+    """End a reservation and all allocations made from it."""
 
     reservation_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class RegisterNode:
-    """Add or bring up to date a node, or a provider. devices: one model name per GPU.
+    """Add or update a node or provider.
 
-    taints: (key, value) pairs that keep away who does not tolerate them; from a soft one they stay away while they can.
+    Attributes:
+        devices: One model name per GPU.
+        taints: (key, value) pairs that exclude requests without a matching toleration.
+        soft_taints: Taints that make the node a last resort instead of excluding it.
     """
 
     node_id: str
@@ -212,23 +224,23 @@ class RegisterNode:
 
 @dataclass(frozen=True, slots=True)
 class Cordon:
-    """No new grants there."""
+    """Stop placing new allocations on a node."""
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Uncordon:
-    """Grants again; also ends a drain."""
+    """Make a node schedulable again, cancelling any drain."""
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """Cordon, and end what is left there at deadline_ms (0: never).
+    """Cordon a node and end its remaining allocations at `deadline_ms` (0 means never).
 
-    moves: what can stand elsewhere migrates at once.
+    If `moves` is set, allocations that fit elsewhere start migrating immediately.
     """
 
     node_id: str
@@ -238,7 +250,7 @@ class Drain:
 
 @dataclass(frozen=True, slots=True)
 class RemoveNode:
-    """Forget a node; force ends what is there."""
+    """Remove a node. With `force`, end its allocations first."""
 
     node_id: str
     force: bool = False
@@ -246,23 +258,24 @@ class RemoveNode:
 
 @dataclass(frozen=True, slots=True)
 class MarkLost:
-    """The leader has not heard of the node for too long."""
+    """Mark a node as lost after its heartbeats time out."""
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class MarkReturned:
-    """A lost node has been heard of again."""
+    """Record that a lost node has resumed its heartbeats."""
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class SetQuota:
-    """Replace the limits of one quota node; a kind that is absent is not limited. Empty parent: root.
+    """Replace a quota's limits. Omitted kinds are unlimited.
 
-    weight: of its share, in thousandths; 0: stays as it is.
+    An empty `parent` means the root. `weight` is the fair-share weight in thousandths; 0 leaves it
+    unchanged.
     """
 
     name: str
@@ -273,26 +286,26 @@ class SetQuota:
 
 @dataclass(frozen=True, slots=True)
 class DeleteQuota:
-    """Forget a quota node that nothing is charged to."""
+    """Delete an unused quota."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class OpenSession:
-    """Give the caller an idempotency session."""
+    """Open an idempotency session for the caller."""
 
 
 @dataclass(frozen=True, slots=True)
 class SwitchRules:
-    """From this entry on decide by these rules (state.rules_version)."""
+    """Switch to another version of the decision rules, starting with this entry."""
 
     version: int
 
 
 @dataclass(frozen=True, slots=True)
 class TakeLead:
-    """A new leader's first command: leases get back the gap without a leader (design 9.21)."""
+    """Extend leases by `gap_ms`, the time without a leader. A new leader proposes this first."""
 
     replica_id: str
     gap_ms: int
@@ -300,19 +313,15 @@ class TakeLead:
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Nothing but the entry's time: fires what is due."""
+    """Advance the cluster clock so that due timers fire."""
 
 
 @dataclass(frozen=True, slots=True)
 class SetQueue:
-    """How the queue is served from now on; what is LEAVE stays. initial: only if nobody has set anything before.
+    """Update the scheduler settings. Fields set to `UNCHANGED` keep their values.
 
-    order: one of ORDERS. ageing_ms: a request rises by one priority class for each that it waits; 0: never.
-    backfill: one of BACKFILLS; depth: lines that conservative backfill protects. preemption: one of PREEMPTIONS;
-    grace_ms: how long victims have; min_run_ms: for how long nobody is preempted; per_hour: victims per agent type
-    and hour, 0: any number. half_life_ms, reset: how past use fades (`past`), 0: not so; one puts the other off.
-    past_weight: how much past use counts beside what is held where dominant shares decide, in thousandths.
-    reclaim: one of RECLAIMS.
+    With `initial`, the command applies only if the settings have never been set. `events.QueueSet`
+    documents the other fields. Setting either `half_life_ms` or `reset` disables the other.
     """
 
     initial: bool = False
@@ -332,7 +341,7 @@ class SetQueue:
 
 @dataclass(frozen=True, slots=True)
 class Resize:
-    """Another demand for a live allocation, where it is: all of it or nothing."""
+    """Atomically change an active allocation's demand without moving it."""
 
     allocation_id: int
     token: int
@@ -342,9 +351,11 @@ class Resize:
 
 @dataclass(frozen=True, slots=True)
 class Migrate:
-    """Another place for a live allocation: a replacement now, and the old one ends grace_ms later (0: when given back).
+    """Grant a replacement allocation on another node, then end the original.
 
-    to: the node to go to; empty: wherever the policy has it.
+    Attributes:
+        to: Target node; empty lets the placement policy choose.
+        grace_ms: Delay before the original ends; 0 keeps it until it is released.
     """
 
     allocation_id: int
@@ -354,9 +365,11 @@ class Migrate:
 
 @dataclass(frozen=True, slots=True)
 class ApplyQuotas:
-    """Change a number of quota nodes, all of them or none. deleted: (name, version it must be at).
+    """Create, update and delete several quotas atomically.
 
-    initial: only if nobody has set any quota before.
+    Attributes:
+        deleted: (name, expected version) pairs.
+        initial: Apply only if no quota has been configured before.
     """
 
     nodes: tuple[QuotaNode, ...] = ()
@@ -366,7 +379,10 @@ class ApplyQuotas:
 
 @dataclass(frozen=True, slots=True)
 class MeasureNode:
-    """A node's own report: kind -> thousandths of its capacity in use. Counts for valid_ms; empty: takes it back."""
+    """Report a node's measured load, valid for `valid_ms`.
+
+    `shares` is the utilization of each kind in thousandths. An empty vector clears the report.
+    """
 
     node_id: str
     shares: Vector
@@ -375,9 +391,13 @@ class MeasureNode:
 
 @dataclass(frozen=True, slots=True)
 class DelegateBudget:
-    """Hand on a part of a budget. token: digest of the new one. parent: digest of the one it is a part of, or empty.
+    """Delegate part of a budget to the bearer of a token.
 
-    quota: whose budget, where it has no parent: at or above the agent's type; empty: the nearest that has one.
+    Attributes:
+        token: Digest of the new token.
+        parent: Token digest of the delegation to subdivide, or empty.
+        quota: Source quota if there is no parent: the agent type's quota or an ancestor. Empty
+            selects the nearest one with a budget.
     """
 
     token: str
@@ -391,7 +411,7 @@ class DelegateBudget:
 
 @dataclass(frozen=True, slots=True)
 class ReturnBudget:
-    """End a delegation, and all that were made of it."""
+    """End a delegation and all of its descendants."""
 
     delegation_id: int
 
@@ -428,7 +448,7 @@ Command = (
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """One command and who asked it."""
+    """A command together with its origin."""
 
     command: Command
     origin: Origin = Origin()
@@ -436,7 +456,7 @@ class Asked:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """What one index of the Raft log holds: a block of commands, stamped by the leader that proposed it."""
+    """A Raft log entry: a batch of commands, timestamped by the proposing leader."""
 
     at_ms: int
     proposer: str

@@ -1,4 +1,4 @@
-"""What a request asks of a node's attributes: whether they satisfy it, and whether any could."""
+"""Evaluate node attribute constraints and detect contradictory ones."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftalloc.core.model.commands import EXISTS, GT, IN, LT, NOT_IN, Constraint
 
 
 def satisfies(attributes: dict[str, str], constraints: Sequence[Constraint]) -> bool:
-    """Whether all constraints hold. GT and LT are false where the attribute is absent or no integer."""
+    """Return whether all constraints hold. `GT` and `LT` fail on missing or non-integer values."""
     return all(_holds(attributes.get(constraint.key), constraint) for constraint in constraints)
 
 
@@ -32,7 +32,7 @@ def _holds(value: str | None, constraint: Constraint) -> bool:
 
 
 def contradictory(constraints: Sequence[Constraint]) -> str | None:
-    """The first key on which no value whatever would satisfy all constraints, or None."""
+    """Return the first key whose constraints no value can satisfy, or None."""
     for key in dict.fromkeys(constraint.key for constraint in constraints):
         on_key = [constraint for constraint in constraints if constraint.key == key]
         named = [each.values for each in on_key if each.operator == IN]
@@ -44,14 +44,17 @@ def contradictory(constraints: Sequence[Constraint]) -> str | None:
 
 
 def _leaves_no_integer(constraints: Sequence[Constraint]) -> bool:
-    """Whether none is above all that GT names and below all that LT does. NOT_IN excludes one way to write it only."""
+    """Return whether no integer lies between the `GT` and `LT` bounds.
+
+    `NOT_IN` is ignored because it excludes only one spelling of a number ("1" but not "01").
+    """
     low = [int(each.values[0]) for each in constraints if each.operator == GT]
     high = [int(each.values[0]) for each in constraints if each.operator == LT]
     return bool(low and high) and min(high) - max(low) < 2
 
 
 def integer_of(text: str | None) -> int | None:
-    """A decimal integer of at most 18 digits, or None."""
+    """Parse a decimal integer of at most 18 digits. Return None if invalid."""
     if text is None:
         return None
     digits = text[1:] if text[:1] == "-" else text

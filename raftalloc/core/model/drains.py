@@ -1,10 +1,10 @@
-"""Drains that try again: what stood in a drain's way when it was asked for may be gone later.
+"""Exponential backoff for drains that could not migrate every allocation.
 
-While anything stands on a node whose drain moves, the drain is tried again: after RETRY_MS, then after twice as long
-each time that nothing moved, RETRY_MS_MAX at most. The time stands in the state, and a tick fires it on every replica
-alike. A try is one event; a drain that finds no room costs eight entries an hour.
+A migrating drain is retried until the node is empty. The delay starts at `RETRY_MS` and doubles
+after each attempt without progress, up to `RETRY_MS_MAX`, so a stuck drain costs about eight log
+entries an hour. The retry time is replicated state and fires identically on every replica.
 
-Storage format: append fields with defaults, never rename or reorder.
+Storage format: append fields with defaults; never rename or reorder them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,13 @@ RETRY_MS_MAX: Final = 480_000
 
 @dataclass(frozen=True, slots=True)
 class DrainTried:
-    """A drain has moved what found room. retry_ms: when it tries again, wait_ms after this; 0: it does not."""
+    """A drain attempted to migrate a node's allocations.
+
+    Attributes:
+        node_id: The draining node.
+        retry_ms: Time of the next attempt, or 0 if there is none.
+        wait_ms: Backoff delay before the next attempt.
+    """
 
     node_id: str
     retry_ms: int = 0
@@ -26,7 +32,7 @@ class DrainTried:
 
 
 def next_try(node_id: str, now_ms: int, waited_ms: int, *, moved: int, left: int) -> DrainTried:
-    """When to try again. waited_ms: before this try, 0: it was asked for; left: allocations that stand there."""
+    """Schedule a retry if allocations remain. `waited_ms` is the previous delay, initially 0."""
     if not left:
         return DrainTried(node_id)
     wait_ms = RETRY_MS if moved or not waited_ms else min(2 * waited_ms, RETRY_MS_MAX)

@@ -1,11 +1,11 @@
-"""What happened: one frozen record per event. `evolve` over these is the only thing that changes the state.
+"""Events: the records that `evolve` applies to change the state.
 
-Events are a storage format (the event store keeps them for ever): append fields with defaults, never rename, reorder or
-reuse. Each is whole in itself: history and the fold need no other entry to read it. Field types as for commands.
+Each event is self-contained, so history queries and replay can decode it without other entries.
+Timestamps are epoch milliseconds on the cluster clock. Amounts are in canonical units (see
+`quantities`) unless stated otherwise. Field types are restricted as for commands.
 
-What happens to those that wait, and to those that must go for them: the events of order, promises and preemption.
-
-They are of the one family `events.Event`, and stand under its rules.
+Storage format: append fields with defaults; never rename, reorder or reuse them. The order of the
+`Event` union is also stored. The event reference is generated from the class docstrings.
 """
 
 from __future__ import annotations
@@ -39,7 +39,23 @@ HOUR_MS: Final = 3_600_000
 
 @dataclass(frozen=True, slots=True)
 class QueueSet:
-    """How the queue is served from here on."""
+    """The scheduler settings changed.
+
+    Attributes:
+        order: Queue ordering policy.
+        ageing_ms: Wait time that raises a request by one priority class; 0 disables ageing.
+        backfill: Backfill mode: greedy, easy or conservative.
+        depth: Number of queue buckets that conservative backfill protects.
+        preemption: Priority preemption mode.
+        grace_ms: Notice given to preemption victims.
+        min_run_ms: Minimum run time before an allocation can be preempted.
+        per_hour: Maximum victims per agent type per hour; 0 means unlimited.
+        half_life_ms: Half-life of historical usage; 0 disables decay.
+        reset: Calendar period after which historical usage resets; 0 means never.
+        past_weight: Weight of historical relative to current usage in dominant shares, in
+            thousandths.
+        reclaim: Mode for reclaiming borrowed quota.
+    """
 
     order: int = PRIORITY_WITH_FAIRSHARE
     ageing_ms: int = 3_600_000
@@ -57,14 +73,23 @@ class QueueSet:
 
 @dataclass(frozen=True, slots=True)
 class PastReset:
-    """The period of past use is over, and it is counted anew. reset: which sort of period (`calendars`)."""
+    """Historical usage was reset at the end of a calendar period.
+
+    Attributes:
+        reset: The period: daily, weekly or monthly.
+    """
 
     reset: int
 
 
 @dataclass(frozen=True, slots=True)
 class Aged:
-    """A request has waited so long that it stands `level` priority classes above its own."""
+    """A pending request's effective priority rose because of its wait time.
+
+    Attributes:
+        request_id: The pending request.
+        level: Number of priority classes gained so far.
+    """
 
     request_id: int
     level: int
@@ -72,11 +97,19 @@ class Aged:
 
 @dataclass(frozen=True, slots=True)
 class Promised:
-    """A waiting request will start at start_ms at the latest, as far as known ends tell.
+    """The scheduler planned a start time and placement for a pending request.
 
-    It then runs until end_ms (0: for ever).
-    Per member: its node ('' where only providers serve it), the supplier of each kind of `demand`, its devices; one
-    member after the other. held: nobody else may take it at any time before, either (a preemptor's claim).
+    Attributes:
+        request_id: The pending request.
+        start_ms: Latest start time, based on the known end times of allocations.
+        end_ms: Planned end time, or 0 if the duration is unlimited.
+        held: Whether this is a preemptor's claim, which also bars use of the capacity before the
+            start.
+        members: Number of members planned.
+        demand: Resources per member.
+        nodes: Node of each member; empty for a member that uses only providers.
+        suppliers: Node or provider for each kind in `demand`, concatenated by member.
+        devices: GPU numbers and amounts, concatenated by member.
     """
 
     request_id: int
@@ -92,16 +125,22 @@ class Promised:
 
 @dataclass(frozen=True, slots=True)
 class PromiseDropped:
-    """Nothing is promised to this request any more."""
+    """A pending request's planned start was cancelled.
+
+    Attributes:
+        request_id: The pending request.
+    """
 
     request_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class Unpromised:
-    """No start is known that could be promised to a waiting request: it may be passed.
+    """No start time could be planned for a pending request, so others may overtake it.
 
-    One is looked for again from next_ms on.
+    Attributes:
+        request_id: The pending request.
+        next_ms: Earliest time of the next planning attempt.
     """
 
     request_id: int
@@ -110,7 +149,12 @@ class Unpromised:
 
 @dataclass(frozen=True, slots=True)
 class Sought:
-    """A waiting request has looked for victims, and looks again at next_ms."""
+    """The scheduler searched for preemption victims on behalf of a pending request.
+
+    Attributes:
+        request_id: The pending request.
+        next_ms: Time of the next search.
+    """
 
     request_id: int
     next_ms: int
@@ -118,9 +162,17 @@ class Sought:
 
 @dataclass(frozen=True, slots=True)
 class Preempting:
-    """A victim: it ends at deadline_ms, unless its holder gives it back before or its preemptor goes away.
+    """An allocation was selected for preemption and its grace period began.
 
-    quota: where it is reclaimed: the one that has more than its own. Empty: it is of lower priority.
+    Attributes:
+        allocation_id: The victim.
+        preemptor: ID of the preempting request; 0 for an exceeded quota, negative for an exhausted
+            budget.
+        deadline_ms: Time when the victim ends, unless it is released or spared first.
+        agent_id: The victim's agent.
+        workflow_id: The victim's workflow.
+        node_id: The victim's node.
+        quota: Quota from which resources are reclaimed; empty for priority preemption.
     """
 
     allocation_id: int
@@ -134,7 +186,14 @@ class Preempting:
 
 @dataclass(frozen=True, slots=True)
 class Spared:
-    """It is not preempted after all."""
+    """An allocation's preemption was cancelled.
+
+    Attributes:
+        allocation_id: The former victim.
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
+        node_id: The allocation's node.
+    """
 
     allocation_id: int
     agent_id: str
@@ -171,21 +230,40 @@ BROKEN: Final = "BROKEN"
 
 @dataclass(frozen=True, slots=True)
 class KindDefined:
-    """A dotted kind got a column."""
+    """A resource subtype was registered for the first time.
+
+    Attributes:
+        kind: Dotted name, such as `disk.nvme`.
+    """
 
     kind: str
 
 
 @dataclass(frozen=True, slots=True)
 class WeightsSet:
-    """A new epoch of best_fit's weights: one integer per column, from the fleet's capacity (design 9.18)."""
+    """The `best_fit` scoring weights were recomputed after fleet capacity changed.
+
+    Attributes:
+        weights: Weight per kind, inversely proportional to the fleet's capacity.
+    """
 
     weights: Vector
 
 
 @dataclass(frozen=True, slots=True)
 class NodeRegistered:
-    """A node or provider is there, or has other capacity, devices or attributes than before."""
+    """A node or provider was added or updated.
+
+    Attributes:
+        node_id: The node or provider.
+        provider: Whether it is a cluster-wide provider.
+        capacity: Total resources offered.
+        devices: One model name per GPU.
+        attributes: Key-value pairs that placement constraints can match.
+        static: Whether it is exempt from heartbeat checks.
+        taints: Key-value pairs that exclude requests without a matching toleration.
+        soft_taints: Taints that make the node a last resort instead of excluding it.
+    """
 
     node_id: str
     provider: bool
@@ -199,7 +277,13 @@ class NodeRegistered:
 
 @dataclass(frozen=True, slots=True)
 class NodeStateChanged:
-    """deadline_ms: of a drain; 0: none."""
+    """A node became ready, cordoned, draining or lost.
+
+    Attributes:
+        node_id: The node or provider.
+        state: The new state.
+        deadline_ms: Drain deadline, or 0 if there is none.
+    """
 
     node_id: str
     state: int
@@ -208,14 +292,28 @@ class NodeStateChanged:
 
 @dataclass(frozen=True, slots=True)
 class NodeRemoved:
-    """The node is forgotten; nothing was on it any more."""
+    """An empty node or provider was removed.
+
+    Attributes:
+        node_id: The node or provider.
+    """
 
     node_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class QuotaSet:
-    """A quota node as it is from here on; implicit: nobody set it. version: this index, where the change has one."""
+    """A quota was created or updated.
+
+    Attributes:
+        name: Quota name.
+        parent: Name of the parent quota.
+        limits: Maximum concurrent usage; omitted kinds are unlimited.
+        implicit: Whether it was created automatically for an unconfigured agent type.
+        weight: Fair-share weight, in thousandths.
+        allowance: Other settings, such as nominal quota, per-agent limits, budgets and bursts.
+        version: Log index of the change, or 0 if unversioned.
+    """
 
     name: str
     parent: str
@@ -228,7 +326,12 @@ class QuotaSet:
 
 @dataclass(frozen=True, slots=True)
 class QuotaDeleted:
-    """The quota node is forgotten. version: of the tree from here on, where it has one."""
+    """A quota was deleted.
+
+    Attributes:
+        name: Quota name.
+        version: New version of the quota tree, or 0 if unversioned.
+    """
 
     name: str
     version: int = 0
@@ -236,10 +339,31 @@ class QuotaDeleted:
 
 @dataclass(frozen=True, slots=True)
 class Queued:
-    """A request waits (all of it, or the members of it that did not start).
+    """A request was queued because some or all of its members could not start.
 
-    requeue: its members, once they are victims, wait again. again_of: the victim that waits again here, never before
-    the request `behind`, which it was ended for.
+    Attributes:
+        request_id: The request.
+        count: Total number of members.
+        gang: Whether the members must start together.
+        agent_id: Owning agent.
+        agent_type: Agent type, which selects the quota.
+        workflow_id: Owning workflow.
+        principal: Authenticated caller.
+        priority: Requested priority class.
+        demand: Resources per member.
+        gpu_models: Acceptable GPU models; empty means any.
+        constraints: Conditions on node attributes.
+        duration_ms: Requested run time; 0 means unlimited.
+        lease_ttl_ms: Lease duration; 0 means no lease.
+        policy: Placement policy.
+        reservation_id: Reservation to allocate from, or 0.
+        deadline_ms: Time when the request times out.
+        started: Number of members already granted.
+        protected: Whether the allocations will be exempt from preemption.
+        terms: Additional placement requirements.
+        requeue: Whether preempted members are queued again.
+        again_of: Preempted allocation that this request resubmits, or 0.
+        behind: Preempting request that this request must not overtake, or 0.
     """
 
     request_id: int
@@ -268,10 +392,32 @@ class Queued:
 
 @dataclass(frozen=True, slots=True)
 class Granted:
-    """One allocation. suppliers: the node or provider of each kind of `demand`, in its order.
+    """An allocation was granted.
 
-    alternative: which of the request's alternatives `demand` is, from 1; 0: what it asked for first. replaces: the
-    allocation that migrates to this one; 0: none.
+    Attributes:
+        allocation_id: The new allocation.
+        request_id: The request it belongs to.
+        agent_id: Owning agent.
+        agent_type: Agent type, which selects the quota.
+        workflow_id: Owning workflow.
+        principal: Authenticated caller.
+        priority: Priority class.
+        demand: Resources granted.
+        node_id: Chosen node; empty if only providers are used.
+        suppliers: Node or provider for each kind in `demand`, in the same order.
+        devices: GPU numbers and the amount granted on each.
+        token: Fencing token.
+        expires_ms: Lease expiry time, or 0 if there is no lease.
+        ends_ms: End time, or 0 if the duration is unlimited.
+        lease_ttl_ms: Lease duration; 0 means no lease.
+        reservation_id: Reservation it was allocated from, or 0.
+        waited_ms: Time spent in the queue.
+        protected: Whether it is exempt from preemption.
+        labels: Key-value pairs for spread and affinity rules.
+        alternative: Number of the granted alternative, from 1; 0 for the primary demand.
+        again: Request to resubmit after preemption, if any.
+        wish: Placement requirements saved for later migration or resizing.
+        replaces: Allocation that is migrating to this one, or 0.
     """
 
     allocation_id: int
@@ -301,7 +447,13 @@ class Granted:
 
 @dataclass(frozen=True, slots=True)
 class Renewed:
-    """Lease and end as they are now."""
+    """An allocation's lease was renewed or its duration was extended.
+
+    Attributes:
+        allocation_id: The allocation.
+        expires_ms: New lease expiry time, or 0 if there is no lease.
+        ends_ms: New end time, or 0 if the duration is unlimited.
+    """
 
     allocation_id: int
     expires_ms: int
@@ -310,7 +462,15 @@ class Renewed:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """An allocation gave its resources back; reason is one of END_REASONS."""
+    """An allocation ended and its resources were freed.
+
+    Attributes:
+        allocation_id: The allocation.
+        reason: `RELEASED`, `LEASE_EXPIRED`, `DURATION_ENDED`, `PREEMPTED` or another end reason.
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
+        node_id: The allocation's node.
+    """
 
     allocation_id: int
     reason: str
@@ -321,7 +481,15 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Withdrawn:
-    """What waited of a request waits no more: CANCELLED, DEADLINE, RESERVATION_ENDED, GANG_REDUCED."""
+    """A request's pending members left the queue without being granted.
+
+    Attributes:
+        request_id: The request.
+        reason: `CANCELLED`, `DEADLINE`, `RESERVATION_ENDED` or `GANG_REDUCED`.
+        count: Number of members withdrawn.
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
+    """
 
     request_id: int
     reason: str
@@ -332,7 +500,16 @@ class Withdrawn:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """A command was answered with a Rejection."""
+    """A command was rejected.
+
+    Attributes:
+        code: Rejection code.
+        field: Request field that caused the rejection.
+        subject: ID, name or resource kind concerned.
+        numbers: Named values, such as the amount requested and the limit.
+        agent_id: The command's agent, if any.
+        workflow_id: The command's workflow, if any.
+    """
 
     code: str
     field: str
@@ -344,7 +521,24 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class ReservationMade:
-    """A window is booked, on these suppliers and devices."""
+    """Capacity was reserved for a time window.
+
+    Attributes:
+        reservation_id: The new reservation.
+        agent_id: Owning agent.
+        agent_type: Agent type, which selects the quota.
+        workflow_id: Owning workflow.
+        principal: Authenticated caller.
+        priority: Priority class.
+        demand: Resources reserved.
+        node_id: Chosen node; empty if only providers are used.
+        suppliers: Node or provider for each kind in `demand`, in the same order.
+        devices: GPU numbers and the amount reserved on each.
+        start_ms: Start of the window, inclusive.
+        end_ms: End of the window, exclusive.
+        gpu_models: Acceptable GPU models; empty means any.
+        constraints: Conditions on node attributes.
+    """
 
     reservation_id: int
     agent_id: str
@@ -364,7 +558,14 @@ class ReservationMade:
 
 @dataclass(frozen=True, slots=True)
 class ReservationMoved:
-    """Its node or provider can no longer serve it; another does from now on."""
+    """An upcoming reservation moved because its node or provider could no longer serve it.
+
+    Attributes:
+        reservation_id: The reservation.
+        node_id: New node; empty if only providers are used.
+        suppliers: New node or provider for each reserved kind.
+        devices: GPU numbers and the amount reserved on each.
+    """
 
     reservation_id: int
     node_id: str
@@ -374,14 +575,25 @@ class ReservationMoved:
 
 @dataclass(frozen=True, slots=True)
 class ReservationOpened:
-    """The window begins: what was booked is now held."""
+    """A reservation's window opened and its capacity is now held.
+
+    Attributes:
+        reservation_id: The reservation.
+    """
 
     reservation_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class ReservationEnded:
-    """COMPLETED, CANCELLED or BROKEN; nothing drawn from it is left."""
+    """A reservation ended, after all allocations made from it had ended.
+
+    Attributes:
+        reservation_id: The reservation.
+        reason: `COMPLETED`, `CANCELLED` or `BROKEN` (its capacity became unavailable).
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
+    """
 
     reservation_id: int
     reason: str
@@ -391,7 +603,12 @@ class ReservationEnded:
 
 @dataclass(frozen=True, slots=True)
 class LeaderTook:
-    """A new leader; every live lease is longer by gap_ms."""
+    """A new leader took over and extended all leases by the outage.
+
+    Attributes:
+        replica_id: The new leader.
+        gap_ms: Time without a leader.
+    """
 
     replica_id: str
     gap_ms: int
@@ -399,14 +616,23 @@ class LeaderTook:
 
 @dataclass(frozen=True, slots=True)
 class RulesSwitched:
-    """From here on these rules decide."""
+    """The cluster switched to another version of the decision rules.
+
+    Attributes:
+        version: The new rules version.
+    """
 
     version: int
 
 
 @dataclass(frozen=True, slots=True)
 class SessionOpened:
-    """An idempotency session of this principal."""
+    """A client opened an idempotency session.
+
+    Attributes:
+        session: Session ID.
+        principal: Authenticated caller that owns the session.
+    """
 
     session: int
     principal: str
@@ -414,16 +640,23 @@ class SessionOpened:
 
 @dataclass(frozen=True, slots=True)
 class SessionsExpired:
-    """Sessions and keys last used before before_ms are forgotten (keys leave a tombstone)."""
+    """Idle sessions and old idempotency keys expired.
+
+    Attributes:
+        before_ms: Cutoff for the time of last use. Expired keys leave a tombstone.
+    """
 
     before_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class WorkloadSet:
-    """What is typically asked for, by which fgd and least_waste tell what is left in useless pieces.
+    """The demand mix that `fgd` and `least_waste` use to estimate fragmentation was updated.
 
-    live: allocations that were live when it was counted. declared: said by someone, not counted, and so never stale.
+    Attributes:
+        live: Number of active allocations when the mix was sampled.
+        shapes: The most common demands and their counts.
+        declared: Whether the mix was supplied explicitly, in which case it is never resampled.
     """
 
     live: int
@@ -433,7 +666,22 @@ class WorkloadSet:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """The outcome of an attempt that carried an idempotency, kept for its retries. `digest` tells its command apart."""
+    """A command's outcome was recorded so that retries return the same result.
+
+    Attributes:
+        session: Session ID, or 0.
+        sequence: Sequence number within the session.
+        key: Hash of the idempotency key, or empty.
+        digest: Command fingerprint, which detects reuse of a key for a different command.
+        status: Outcome: granted, queued, rejected or done.
+        subject: ID that the command created or changed, or 0.
+        count: Number of allocations granted, or a command-specific count.
+        token: Fencing token of the first allocation.
+        rejection_code: Rejection code, if any.
+        rejection_field: Request field that caused the rejection.
+        rejection_subject: ID, name or resource kind that the rejection concerns.
+        rejection_numbers: The rejection's named values.
+    """
 
     session: int
     sequence: int
@@ -451,14 +699,28 @@ class Answered:
 
 @dataclass(frozen=True, slots=True)
 class EntrySkipped:
-    """An entry that no replica could apply was passed over (`raftalloc log skip`). digest: of its bytes, hex."""
+    """A log entry that could not be applied was skipped with `raftalloc log skip`.
+
+    Attributes:
+        digest: Hexadecimal digest of the entry's bytes.
+    """
 
     digest: str
 
 
 @dataclass(frozen=True, slots=True)
 class Resized:
-    """A live allocation holds this from now on; suppliers and devices as in Granted."""
+    """An allocation was resized in place.
+
+    Attributes:
+        allocation_id: The allocation.
+        demand: Resources after the resize.
+        suppliers: Node or provider for each kind in `demand`, in the same order.
+        devices: GPU numbers and the amount granted on each.
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
+        node_id: The allocation's node.
+    """
 
     allocation_id: int
     demand: Vector
@@ -471,7 +733,16 @@ class Resized:
 
 @dataclass(frozen=True, slots=True)
 class Migrating:
-    """An allocation ends at deadline_ms (0: when its holder gives it back); `replacement` is there already."""
+    """An allocation began migrating to a replacement that has already been granted.
+
+    Attributes:
+        allocation_id: The original allocation.
+        replacement: The new allocation.
+        deadline_ms: Time when the original ends; 0 keeps it until it is released.
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
+        node_id: The original allocation's node.
+    """
 
     allocation_id: int
     replacement: int
@@ -483,7 +754,14 @@ class Migrating:
 
 @dataclass(frozen=True, slots=True)
 class Stayed:
-    """It does not migrate after all: its replacement ended first, or its node was lost when the time had come."""
+    """A migration was cancelled because the replacement ended or its node was lost.
+
+    Attributes:
+        allocation_id: The original allocation, which remains active.
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
+        node_id: The original allocation's node.
+    """
 
     allocation_id: int
     agent_id: str
@@ -493,9 +771,13 @@ class Stayed:
 
 @dataclass(frozen=True, slots=True)
 class NodeMeasured:
-    """What counts from here on until until_ms; without shares: nothing does.
+    """A node's load report was recorded or cleared.
 
-    beyond: by kind, in canonical units, what was in use beyond what was granted there at this index.
+    Attributes:
+        node_id: The node.
+        shares: Utilization per kind, in thousandths; empty clears the report.
+        beyond: Measured usage in excess of the amounts allocated at the time.
+        until_ms: Time when the report expires.
     """
 
     node_id: str
@@ -506,9 +788,18 @@ class NodeMeasured:
 
 @dataclass(frozen=True, slots=True)
 class BudgetReached:
-    """So many thousandths of a budget are spent; ALL: nothing is left until the period ends at ends_ms.
+    """Spending reached a budget's warning threshold or exhausted the budget.
 
-    amount, spent: unit-seconds; spent_ms: what is spent beyond those, in unit-ms.
+    Attributes:
+        quota: Quota name.
+        kind: Budgeted resource kind.
+        period: Budget period: day, week, month or rolling.
+        length_ms: Duration of a rolling period.
+        thousandths: Threshold reached; 1000 means exhausted.
+        amount: Budget size, in unit-seconds.
+        spent: Amount spent, in whole unit-seconds.
+        spent_ms: Remainder of the amount spent, in unit-milliseconds.
+        ends_ms: End of the current period or rolling step.
     """
 
     quota: str
@@ -524,7 +815,17 @@ class BudgetReached:
 
 @dataclass(frozen=True, slots=True)
 class BudgetRenewed:
-    """A period (of a rolling one: a step) is over, with so much spent in it; the next one ends at ends_ms."""
+    """A budget began a new period, or its rolling window advanced by a step.
+
+    Attributes:
+        quota: Quota name.
+        kind: Budgeted resource kind.
+        period: Budget period: day, week, month or rolling.
+        length_ms: Duration of a rolling period.
+        spent: Amount spent in the finished period or step, in whole unit-seconds.
+        spent_ms: Remainder of the amount spent, in unit-milliseconds.
+        ends_ms: End of the new period or step.
+    """
 
     quota: str
     kind: str
@@ -537,9 +838,17 @@ class BudgetRenewed:
 
 @dataclass(frozen=True, slots=True)
 class BudgetDelegated:
-    """A part of a budget is handed on until expires_ms, and is the token's with this digest.
+    """Part of a budget was delegated to the bearer of a token.
 
-    parent: the delegation that it is a part of; 0: none.
+    Attributes:
+        delegation_id: The new delegation.
+        digest: Digest of the token.
+        parent: Delegation that was subdivided, or 0.
+        quota: Quota that owns the budget.
+        agent_id: Delegating agent.
+        principal: Authenticated caller.
+        amounts: Delegated amounts, in unit-seconds.
+        expires_ms: Time when the delegation expires.
     """
 
     delegation_id: int
@@ -554,7 +863,14 @@ class BudgetDelegated:
 
 @dataclass(frozen=True, slots=True)
 class DelegationEnded:
-    """It is over: RETURNED or EXPIRED. left: what goes back."""
+    """A budget delegation ended and its balance was refunded.
+
+    Attributes:
+        delegation_id: The delegation.
+        reason: `RETURNED` or `EXPIRED`.
+        agent_id: Delegating agent.
+        left: Refunded amounts, in unit-seconds.
+    """
 
     delegation_id: int
     reason: str
@@ -615,7 +931,7 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class Happened:
-    """One event, and the row of the entry's command that caused it (-1: `settle` did)."""
+    """An event and its cause: the command's position in the entry, or -1 for `settle`."""
 
     event: Event
     cause: int

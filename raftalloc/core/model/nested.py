@@ -1,6 +1,7 @@
-"""Records within records, as one text of the string table: few requests differ in them.
+"""Canonical JSON encoding of nested records.
 
-JSON, lists for records and tuples, fields by place, defaults at the end left out; equal records give equal texts.
+Records and tuples become lists, fields are positional, and trailing defaults are omitted. Equal
+records encode identically, so the many requests that share one also share a string table entry.
 """
 
 from __future__ import annotations
@@ -13,19 +14,19 @@ from functools import lru_cache
 from typing import Any
 
 _KEPT_MAX = 1024
-"""Records and texts that are kept: most requests of an agent are alike, and each of them is written several times."""
+"""Caching pays off because an agent's requests are mostly alike and each is encoded several times."""
 
 
 @lru_cache(_KEPT_MAX)
 def text_of_nested(value: Any) -> str:
-    """A record, or a tuple of records, as a text; one that is empty, or all defaults, is the empty text."""
+    """Encode a record or tuple. An empty or all-default value becomes the empty string."""
     plain = _plain(value)
     return json.dumps(plain, separators=(",", ":"), ensure_ascii=False) if plain else ""
 
 
 @lru_cache(_KEPT_MAX)
 def nested_of_text(hint: Any, text: str) -> Any:
-    """The inverse, for a value of the type `hint`. Raises ValueError for what is no such text."""
+    """Decode a value of type `hint`. Raise `ValueError` if the text is malformed."""
     try:
         return _build(hint, json.loads(text) if text else [])
     except RecursionError as error:

@@ -1,10 +1,12 @@
-"""The terms of a request: what it asks of its place beyond a demand, device models and constraints.
+"""Placement requirements other than demand, GPU models and attribute constraints.
 
-One nested record of Allocate and Queued (`formats`): append fields with defaults, never rename or reorder.
+Spread and affinity rules count the active allocations that carry a label (a key-value pair). Every
+allocation implicitly has the labels `agent`, `agent_type` and `workflow`. A topology domain is the
+set of nodes that share an attribute value, such as a rack or zone. With an empty attribute key,
+each node is its own domain.
 
-LABELS are an allocation's own key=value pairs; SPREAD and AFFINITY count the live allocations that carry one. The label
-keys `agent`, `agent_type` and `workflow` need not be given: every allocation has them. A DOMAIN is all nodes with the
-same value of an attribute (a rack, a zone); the empty key makes every node a domain of its own.
+Storage format, nested in `Allocate` and `Queued`: append fields with defaults; never rename or
+reorder them.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ GANG_LAYOUT_NAMES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Toleration:
-    """Taints that do not keep a request away: of this key (empty: of any) and, where given, one of these values."""
+    """Permission to use nodes with a matching taint. An empty `key` or `values` matches any."""
 
     key: str = ""
     values: tuple[str, ...] = ()
@@ -42,9 +44,10 @@ class Toleration:
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """Among the domains of attribute `key`, the counts of allocations with `label` may differ by at most max_skew.
+    """A topology spread constraint.
 
-    soft: nodes that would break it come last instead of not at all.
+    The number of allocations with `label` may differ by at most `max_skew` between the domains of
+    attribute `key`. If `soft` is set, violating nodes rank last instead of being excluded.
     """
 
     key: str
@@ -55,10 +58,11 @@ class Spread:
 
 @dataclass(frozen=True, slots=True)
 class Affinity:
-    """To stand in a domain of attribute `key` where an allocation with `label` lives; anti: where none does.
+    """A requirement to share a domain of attribute `key` with an allocation that has `label`.
 
-    The first of its own kind may stand anywhere: where no allocation has the label and the request itself does.
-    soft: as for Spread.
+    If no allocation has the label but the request does, any domain is allowed. `anti` requires a
+    domain without such an allocation. If `soft` is set, violating nodes rank last instead of being
+    excluded.
     """
 
     key: str
@@ -69,7 +73,7 @@ class Affinity:
 
 @dataclass(frozen=True, slots=True)
 class Alternative:
-    """Another demand that will do, with the device models it accepts."""
+    """A fallback demand and its acceptable GPU models."""
 
     demand: Vector
     gpu_models: tuple[str, ...] = ()
@@ -77,12 +81,18 @@ class Alternative:
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """pool: nodes whose attribute `pool` has this value; empty: any.
+    """A request's optional placement requirements.
 
-    scorers: (policy name, weight), which together stand in for the policy. labels: what the allocations will carry.
-    alternatives: tried in order when the demand itself cannot start. gang_min: a gang may start with so few of `count`
-    members; 0: with all. gang_layout: how its members stand on the domains of gang_key: on as few, or evenly on as many
-    as can be; the strict ones on one, or each on another, or not at all. budget: digest of the token of a delegation.
+    Attributes:
+        pool: Required value of the node attribute `pool`; empty means any.
+        scorers: (policy name, weight) pairs that replace the request's policy.
+        labels: Labels to attach to the allocations.
+        alternatives: Fallbacks tried in order if the primary demand cannot start.
+        gang_min: Minimum members needed to start a gang; 0 means all.
+        gang_layout: Distribution over the domains of `gang_key`. Pack prefers few domains and
+            spread balances over many. The strict variants require a single domain, or a separate
+            domain per member.
+        budget: Digest of a budget delegation token.
     """
 
     pool: str = ""
@@ -99,12 +109,12 @@ class Terms:
 
     @property
     def follows_others(self) -> bool:
-        """Whether where it may start depends on where others live, not only on what is free."""
+        """Whether placement depends on the locations of other allocations."""
         return bool(self.spread or self.affinity)
 
     @property
     def is_plain(self) -> bool:
-        """Whether a line knows all that can be in its way: room, or a quota, of one demand."""
+        """Whether only capacity or quota for a single demand can block the request."""
         return not (self.spread or self.affinity or self.alternatives)
 
 
@@ -113,7 +123,7 @@ NO_TERMS: Final = Terms()
 
 @dataclass(frozen=True, slots=True)
 class Typical:
-    """A demand that is often asked for, and how many live allocations have it."""
+    """A common demand and the number of active allocations that have it."""
 
     demand: Vector
     count: int

@@ -1,13 +1,13 @@
-"""Resource kinds, their columns, canonical units and bounds.
+"""Resource kinds, canonical units and numeric bounds.
 
-A KIND is one of nine base names, or a base name with a dotted type (`disk.nvme`). Every kind is a column of the matrix;
-a dotted kind is a column of its own and a plain kind never matches it (design 9.11).
+A kind is one of nine base names, optionally with a subtype (`disk.nvme`). Each kind has its own
+column in the capacity matrix, so a request for `disk` never matches `disk.nvme`.
 
-Quantities are int64 in canonical units: memory and disk 1024 per GB (MiB), all else 1000 per unit. Nothing here rounds:
-what cannot be represented exactly is refused where it enters.
+Quantities are int64 values in canonical units: 1024 per GB (MiB) for memory and disk, and 1000 per
+unit otherwise. The core never rounds them; input validation rejects inexact amounts.
 
-SCOPE: a kind lives on nodes or on cluster-wide providers. Base kinds have a fixed scope, which their dotted
-types share.
+A kind's scope says whether nodes or cluster-wide providers supply it. Subtypes inherit the scope of
+their base kind.
 """
 
 from __future__ import annotations
@@ -16,10 +16,7 @@ from functools import lru_cache
 from typing import Final
 
 Vector = tuple[tuple[str, int], ...]
-"""A sparse demand, capacity or limit.
-
-(kind, amount) pairs sorted by kind, each kind once, amounts in canonical units.
-"""
+"""A sparse demand, capacity or limit: (kind, canonical units) pairs, sorted and unique by kind."""
 
 NODE: Final = 0
 PROVIDER: Final = 1
@@ -55,25 +52,25 @@ DEVICE_UNITS: Final = 1000
 """Canonical units of one GPU device."""
 
 KINDS_MAX: Final = 64
-"""Columns of the matrix (design 9.11)."""
+"""Maximum columns in the capacity matrix."""
 KINDS_PER_REQUEST_MAX: Final = 8
 DEVICES_PER_NODE_MAX: Final = 64
 AMOUNT_MAX: Final = 1 << 50
-"""Of one kind on one row or in one demand: 10^15."""
+"""Largest amount of one kind on a node or provider or in a demand: about 10^15."""
 FLEET_AMOUNT_MAX: Final = 1 << 60
-"""Of one kind on all rows together, with what is in use of it: so that every sum over the fleet fits int64."""
+"""Largest fleet total of one kind, including usage. Keeps every fleet-wide sum within int64."""
 NAME_BYTES_MAX: Final = 256
 DURATION_MS_MAX: Final = 10 * 366 * 86_400_000
-"""Ten years: far from overflow wherever it is added to a time."""
+"""Ten years, which cannot overflow when added to a timestamp."""
 
 
 def base_of(kind: str) -> str:
-    """`disk.nvme` -> `disk`."""
+    """Strip the subtype: `disk.nvme` becomes `disk`."""
     return kind.partition(".")[0]
 
 
 def is_kind(kind: str) -> bool:
-    """Whether `kind` is well-formed: a base name, or base.type with type of [a-z0-9_-], 1..64 characters."""
+    """Check for a base name with an optional `.[a-z0-9_-]{1,64}`. GPUs have no subtypes."""
     base, dot, subtype = kind.partition(".")
     if base not in BASE_KINDS:
         return False
@@ -85,30 +82,30 @@ def is_kind(kind: str) -> bool:
 
 
 def scale_of(kind: str) -> int:
-    """Canonical units per whole unit: 1024 for memory and disk, else 1000."""
+    """Return canonical units per display unit: 1024 for memory and disk, otherwise 1000."""
     return _SCALE_OF_BASE.get(base_of(kind), 1000)
 
 
 def unit_of(kind: str) -> str:
-    """The name of a whole unit, for people: `GB`, `cores`."""
+    """Return the name of the display unit, such as `GB` or `cores`."""
     return UNIT_OF_BASE[base_of(kind)]
 
 
 @lru_cache(1024)
 def scope_of(kind: str) -> int:
-    """NODE or PROVIDER."""
+    """Return `NODE` or `PROVIDER`."""
     return PROVIDER if base_of(kind) in _PROVIDER_BASES else NODE
 
 
 def text_of(kind: str, amount: int) -> str:
-    """`amount` canonical units in whole units, exactly, for people: 1536 memory -> '1.5'."""
+    """Format canonical units exactly in display units: 1536 of memory is `1.5`."""
     scale = scale_of(kind)
     sign, magnitude = ("-", -amount) if amount < 0 else ("", amount)
     whole, rest = divmod(magnitude, scale)
     if not rest:
         return f"{sign}{whole}"
     digits = ""
-    while rest and len(digits) < 10:  # 1/1024 needs ten decimals and ends there
+    while rest and len(digits) < 10:  # Multiples of 1/1024 need at most ten decimals.
         digit, rest = divmod(rest * 10, scale)
         digits += str(digit)
     return f"{sign}{whole}.{digits}"

@@ -1,6 +1,6 @@
-"""What a quota node allows beyond plain limits, one change of the tree, and what a soft node let pass: records.
+"""Quota and budget settings, and the events for quotas that exceed them.
 
-Storage formats (`formats`): append fields with defaults, never rename or reorder.
+Storage format: append fields with defaults; never rename or reorder them.
 """
 
 from __future__ import annotations
@@ -13,31 +13,36 @@ from raftalloc.core.model.periods import MONTH, WARNINGS, longest_ms
 from raftalloc.core.model.quantities import Vector
 
 NO_COUNT: Final = -1
-"""Any number of allocations."""
+"""No limit on the number of allocations."""
 GRACE_UNSET: Final = -1
-"""As the node above has it; of root GRACE_MS."""
+"""Inherit the parent's grace period. The root defaults to `GRACE_MS`."""
 GRACE_MS: Final = 300_000
 ANY_VERSION: Final = -1
-"""A change that does not mind what the node is now."""
+"""Skip the version check."""
 SAME_WEIGHT: Final = -1
-"""A change that leaves the weight as it is."""
+"""Leave the weight unchanged."""
 ANY_NUMBER: Final = 1 << 50
-"""Of allocations: above any count."""
+"""Larger than any possible allocation count."""
 
 REFUSE: Final = 1
 PREEMPT: Final = 2
 AT_ZERO_NAMES: Final = {REFUSE: "refuse", PREEMPT: "preempt"}
 WARNINGS_MAX: Final = 8
 BUDGETS_MAX: Final = 16
-"""Of one quota node."""
+"""Maximum budgets per quota."""
 SECOND_MS: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """amount: unit-seconds in a period. length_ms: of a rolling one. warnings: thousandths at which an event says so.
+    """A limit on cumulative usage of one kind per period.
 
-    at_zero: REFUSE what is new, or PREEMPT what runs as well, after its grace.
+    Attributes:
+        amount: Unit-seconds per period.
+        length_ms: Duration of a rolling period.
+        at_zero: Action on exhaustion. `REFUSE` rejects new requests; `PREEMPT` also ends active
+            allocations after a grace period.
+        warnings: Thresholds, in thousandths, that emit `BudgetReached`.
     """
 
     kind: str
@@ -49,31 +54,39 @@ class Budget:
 
     @property
     def key(self) -> tuple[str, int, int]:
-        """What tells the budgets of a node apart: it has one for each kind and period."""
+        """The budget's identity: a quota has at most one budget per kind and period."""
         return self.kind, self.period, self.length_ms
 
     @property
     def total(self) -> int:
-        """In unit-ms."""
+        """The budget size in unit-milliseconds."""
         return self.amount * SECOND_MS
 
     @property
     def longest_ms(self) -> int:
-        """What runs longer than this is asked for no more at once."""
+        """The longest period, which caps the run time that admission checks against the budget."""
         return longest_ms(self.period, self.length_ms)
 
 
 @dataclass(frozen=True, slots=True)
 class Allowance:
-    """The rules of one quota node; a kind that is absent is unset.
+    """A quota's settings other than its limits and weight. Omitted kinds are unset.
 
-    nominal, borrowing, lending: see `lending`. agent_limits: what each agent may hold of what is charged at and below
-    the node; the nearest node above an agent type that names a kind decides. allocations_max, agent_allocations_max:
-    live allocations at and below it, and of each agent there. soft: what this node's rules and limits forbid is granted
-    and marked. refuse_unknown (of `default`): agent types that nobody set a quota for are refused.
-    budgets: see `Budget`. grace_ms: how long holders have where the node has more than its rules allow (`overruns`).
-    burst: how far its limits may be passed, in thousandths of them, 0: not at all; for burst_ms at a time, by requests
-    of burst_priority and above (`bursts`). adjustments: rules that change all this by themselves, each of another name.
+    Attributes:
+        nominal: Guaranteed amount; see `state.lending`.
+        borrowing: Maximum usage above the nominal quota.
+        lending: Maximum nominal quota that others may borrow.
+        agent_limits: Limits on each agent's usage in this subtree. For each kind, the nearest quota
+            that sets a limit applies.
+        allocations_max: Maximum active allocations in this subtree.
+        agent_allocations_max: Maximum active allocations per agent in this subtree.
+        soft: Record violations as `QuotaPassed` instead of rejecting requests.
+        refuse_unknown: Reject agent types without a configured quota. Read only from `default`.
+        grace_ms: Grace period before preemption when the quota is exceeded.
+        burst: Allowed temporary excess, in thousandths of the limits; 0 disables bursts.
+        burst_ms: Maximum duration of a burst.
+        burst_priority: Lowest priority allowed to burst.
+        adjustments: Automatic adjustment rules, with unique names.
     """
 
     nominal: Vector = ()
@@ -93,7 +106,7 @@ class Allowance:
 
     @property
     def kinds(self) -> tuple[str, ...]:
-        """Every kind that it names."""
+        """The distinct resource kinds in these amounts and budgets."""
         named = (*self.nominal, *self.borrowing, *self.lending, *self.agent_limits)
         budgets = (budget.kind for budget in self.budgets)
         return tuple(dict.fromkeys((*(kind for kind, _ in named), *budgets)))
@@ -104,10 +117,13 @@ NO_ALLOWANCE: Final = Allowance()
 
 @dataclass(frozen=True, slots=True)
 class QuotaNode:
-    """A quota node as it is to be: all of it, but for a weight of SAME_WEIGHT.
+    """The complete desired configuration of one quota.
 
-    weight: in thousandths; 0: it may use its own quota, and is the last to borrow and the first to give back.
-    version: what the node must be at, else the change is refused; 0: never changed; ANY_VERSION: whatever it is at.
+    Attributes:
+        weight: Fair-share weight in thousandths, or `SAME_WEIGHT`. With weight 0, a quota can use
+            its nominal amount but borrows last and is reclaimed from first.
+        version: Expected current version (0 if never changed), or `ANY_VERSION`. A mismatch rejects
+            the change.
     """
 
     name: str
@@ -120,9 +136,17 @@ class QuotaNode:
 
 @dataclass(frozen=True, slots=True)
 class QuotaPassed:
-    """A soft quota node granted what its rules forbid. `rule`: limit, borrowing, allocations, agent, agent_allocations.
+    """A grant exceeded a soft quota.
 
-    kind: '' where allocations are counted. limit, used: with this grant, in canonical units or allocations.
+    Attributes:
+        allocation_id: The allocation.
+        quota: Quota name.
+        rule: Exceeded setting: `limit`, `borrowing`, `allocations`, `agent` or `agent_allocations`.
+        kind: Resource kind; empty for a limit on the number of allocations.
+        limit: The limit, in canonical units or allocations.
+        used: Usage including this grant, in the same unit.
+        agent_id: Owning agent.
+        workflow_id: Owning workflow.
     """
 
     allocation_id: int
@@ -137,7 +161,12 @@ class QuotaPassed:
 
 @dataclass(frozen=True, slots=True)
 class QuotaOverrun:
-    """A quota node holds more than its rules allow; from deadline_ms on some of it is ended. 0: it does no longer."""
+    """A quota's usage started or stopped exceeding its allowed amount.
+
+    Attributes:
+        quota: Quota name.
+        deadline_ms: Time when the excess is preempted, or 0 if the overrun has ended.
+    """
 
     quota: str
     deadline_ms: int = 0
@@ -145,9 +174,13 @@ class QuotaOverrun:
 
 @dataclass(frozen=True, slots=True)
 class QuotaBurst:
-    """A quota node passes its limits until until_ms, by what its burst allows; 0: not now.
+    """A quota's burst started, ended or finished recharging.
 
-    spent: its time is up, and it holds more than its limits still. full_ms: when all of its time is there again.
+    Attributes:
+        quota: Quota name.
+        until_ms: Time until which the limits may be exceeded, or 0 if not bursting.
+        spent: Whether the burst time ran out while usage was still above the limits.
+        full_ms: Time when the full burst duration is available again.
     """
 
     quota: str

@@ -1,7 +1,7 @@
-"""What the core answers: outcomes of commands, and read-only views of what the state holds.
+"""Command outcomes and read-only views of the state.
 
-Views are made on request from the columns of the state and never change afterwards; the shell turns them into messages.
-All times are ms of the group's clock, all amounts canonical units, 0 means none.
+Views are immutable copies built on demand, which the server converts to API messages. Times are
+milliseconds on the cluster clock, amounts are canonical units, and 0 means unset.
 """
 
 from __future__ import annotations
@@ -22,12 +22,14 @@ DONE: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The answer to one command.
+    """The result of a command. Its fields depend on `status`.
 
-    GRANTED: allocations subject .. subject + count - 1, of which the first has `token`; members that did not
-    start wait. QUEUED: request `subject` waits, count 0, `rejection` is what stood in the way. REJECTED:
-    `rejection`. DONE: `subject` is the id that the command made or changed (0 where it has only a name), count
-    what it says there.
+    - `GRANTED`: `count` allocations have consecutive IDs from `subject`, and the first has fencing
+      token `token`. Any other members are pending.
+    - `QUEUED`: request `subject` is pending, `count` is 0, and `rejection` describes the blocker.
+    - `REJECTED`: `rejection` gives the reason.
+    - `DONE`: `subject` is the ID created or changed (0 for named objects), and `count` is
+      command-specific.
     """
 
     status: int
@@ -39,7 +41,7 @@ class Outcome:
     replayed: bool = False
 
     def at(self, index: int) -> Outcome:
-        """The same, given at an index of the log."""
+        """Return a copy with the given log index."""
         return Outcome(
             self.status, self.subject, self.count, self.token, self.rejection, index, self.replayed
         )
@@ -47,10 +49,14 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Allocation:
-    """A live allocation. devices: (device number as text, canonical units) pairs. preempt_ms: a victim's end.
+    """An active allocation. See `events.Granted` for the shared fields.
 
-    replacement: the allocation that it migrates to, 0 for none, and migrate_ms its end then. replaces: the one that
-    migrates to this.
+    Attributes:
+        devices: (device number as a string, canonical units) pairs.
+        preempt_ms: Preemption deadline.
+        replacement: Allocation that this one is migrating to.
+        migrate_ms: Time when the migration ends this allocation.
+        replaces: Allocation that is migrating to this one.
     """
 
     allocation_id: int
@@ -82,7 +88,7 @@ class Allocation:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """A request with members that have not started. position: 1 is next. index: at which it came."""
+    """A request with pending members, queued at log `index`. Position 1 is next."""
 
     request_id: int
     count: int
@@ -110,9 +116,13 @@ class Waiting:
 
 @dataclass(frozen=True, slots=True)
 class QueueRow:
-    """A waiting request in the order of the queue. standing: its class; share: of its agent type, weighted.
+    """One row of the ordered queue.
 
-    promised_ms: the start that nobody behind may delay; 0: none. claim: victims make room for it.
+    Attributes:
+        priority_class: Effective priority, including ageing.
+        share_millionths: Weighted share of the request's agent type.
+        planned_start_ms: Start time that later requests must not delay.
+        claim: Whether victims are being preempted for this request.
     """
 
     request: Waiting
@@ -124,7 +134,7 @@ class QueueRow:
 
 @dataclass(frozen=True, slots=True)
 class EndedRecord:
-    """One of the latest allocations or requests that ended. replacement: what took its place; 0: nothing."""
+    """Tombstone of a recently ended allocation or request, with its replacement if it migrated."""
 
     allocation_id: int
     reason: str
@@ -134,7 +144,11 @@ class EndedRecord:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node or provider. devices: (model, used units) per device. measured: what it reports, thousandths by kind."""
+    """A node or provider.
+
+    `devices` has (model, used units) per GPU. `measured` is the reported utilization per kind, in
+    thousandths.
+    """
 
     node_id: str
     provider: bool
@@ -155,7 +169,10 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class BudgetUse:
-    """A budget and what is spent of it, in unit-seconds. ends_ms: of its period, or step; zero_ms: see `Account`."""
+    """A budget's balance, in unit-seconds.
+
+    `ends_ms` is the end of the period or rolling step. `zero_ms` is the projected exhaustion time.
+    """
 
     budget: Budget
     spent: int
@@ -166,7 +183,7 @@ class BudgetUse:
 
 @dataclass(frozen=True, slots=True)
 class DelegationUse:
-    """What is handed on of a budget. kinds: (kind, unit-seconds handed on, those that are left)."""
+    """A delegation's balance. `kinds` has (kind, delegated, remaining) in unit-seconds."""
 
     delegation_id: int
     parent: int
@@ -179,7 +196,7 @@ class DelegationUse:
 
 @dataclass(frozen=True, slots=True)
 class AdjustmentUse:
-    """What a rule that adjusts a quota has done. due_ms: when it fires if nothing else happens; 0: not so."""
+    """An adjustment rule's status. `due_ms` is its next firing time if nothing else changes."""
 
     name: str
     steps: int
@@ -190,12 +207,19 @@ class AdjustmentUse:
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """A quota node: `limits` has only the kinds that are limited. weight: in thousandths; share: dominant, weighted.
+    """A quota's configuration and usage.
 
-    own: its nominal, with what children share of theirs. available: of each kind that a quota from here up to root
-    bounds, what may still be taken. entitlement: where it was asked for (`entitlement`), of each kind that is wanted.
-    limits_now, weight_now: what holds of limits and weight, by what adjustments have made of them.
-    past: used on average (`past`). factor_millionths: where it was asked for, the fair-share factor; -1: there is none.
+    Attributes:
+        limits: Configured limits; unlimited kinds are omitted.
+        weight: Configured weight, in thousandths.
+        share_millionths: Weighted dominant share.
+        own: Nominal quota, including the amounts that children make available for lending.
+        available: Headroom for each kind bounded by this quota or an ancestor.
+        entitlement: Fair share of each kind in demand. Computed only on request.
+        past: Average historical usage.
+        factor_millionths: Fair-share factor, or -1 if not requested or not applicable.
+        effective_limits: Limits after adjustments.
+        effective_weight: Weight after adjustments.
     """
 
     name: str
@@ -227,7 +251,7 @@ class Quota:
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """A booked or open window."""
+    """An upcoming or open reservation."""
 
     reservation_id: int
     open: bool
@@ -248,9 +272,10 @@ class Reservation:
 
 @dataclass(frozen=True, slots=True)
 class KindUse:
-    """The fleet's figures for one kind. available: over rows that are ready.
+    """Fleet totals for one kind.
 
-    measured: in use by the reports of nodes that report it, which have measured_capacity of it.
+    `available` counts only ready nodes and providers. `measured` and `measured_capacity` are the
+    usage and capacity of the nodes that report load for this kind.
     """
 
     kind: str
@@ -264,7 +289,7 @@ class KindUse:
 
 @dataclass(frozen=True, slots=True)
 class Utilization:
-    """The whole fleet."""
+    """Fleet-wide usage and object counts."""
 
     kinds: tuple[KindUse, ...]
     allocations_live: int
@@ -281,12 +306,13 @@ NEVER_FITS: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class Blocker:
-    """One thing that stands in the way; amounts in canonical units of `kind`, or counts where kind is empty.
+    """One condition that prevents a request from starting.
 
-    Of a budget they are unit-seconds.
+    Amounts are canonical units of `kind`, unit-seconds for a budget, or counts if `kind` is empty.
 
-    alternative: which of the request's it is in the way of, from 1; 0: of what it asks for first. rule: which one of a
-    quota, as `charging` names them.
+    Attributes:
+        alternative: Number of the blocked alternative, from 1; 0 for the primary demand.
+        rule: The violated quota rule, as named in `quota.checks`.
     """
 
     code: str
@@ -300,12 +326,17 @@ class Blocker:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """Why a request is granted, waits or never could be. filtered: (filter, nodes that fell to it) in filter order.
+    """The reasons a request fits now, must wait or can never fit.
 
-    filtered, feasible: of what it asks for first. alternative: as which it fits now; 0: as that. levels: where shares
-    count in the order, (quota node, its share in millionths) by which it stands among its class, from the top down.
-    bursts: (quota node, until when at most) whose limits it passes for a while. rules: (quota node, rule) of those that
-    it is charged to, where a rule adjusts them now or is to. never: why it could not start even if nothing else ran.
+    Attributes:
+        filtered: (filter, nodes eliminated) for the primary demand, in filter order.
+        feasible: Number of nodes that fit the primary demand.
+        alternative: Number of the alternative that fits now; 0 for the primary demand.
+        levels: (quota, share in millionths) from the top of the tree down. Under fair-share
+            ordering, these rank the request within its priority class.
+        bursts: (quota, latest end time) for each burst that the request would use.
+        rules: (quota, rule) for active or scheduled adjustments of the request's quotas.
+        never: The reason the request would be rejected even by an idle cluster.
     """
 
     verdict: int
@@ -335,12 +366,18 @@ ATTRIBUTE: Final = "ATTRIBUTE"
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One thing that would have to be otherwise. amount in canonical units of `kind`, a count, or ms.
+    """A change needed to let a request start. `what` is one of the following.
 
-    RAISE_QUOTA of `subject` by, RAISE_BUDGET by unit-seconds, FREE so much on it, GROW its capacity by, make it READY;
-    ADD a row with so much (of each kind one Change) that satisfies the constraints; ask for so many FEWER members, or
-    for ms at most (SHORTER); give nodes the ATTRIBUTE `subject`, one value to all.
-    rule: of a quota or budget the one to raise, as `charging` names them.
+    - `RAISE_QUOTA`, `RAISE_BUDGET`: raise `rule` (see `quota.checks`) of quota `subject` by
+      `amount`.
+    - `FREE`, `GROW`: free or add `amount` of capacity on `subject`.
+    - `READY`: make `subject` schedulable.
+    - `ADD`: add a matching node or provider with `amount` (one change per kind).
+    - `FEWER`: request `amount` fewer members.
+    - `SHORTER`: request a duration of at most `amount` ms.
+    - `ATTRIBUTE`: give all nodes the same value for attribute `subject`.
+
+    Resource amounts are canonical units of `kind`, or unit-seconds for a budget.
     """
 
     what: str
@@ -353,11 +390,13 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """Proof that a request cannot start now, that needs no trust in whoever gives it.
+    """Independently verifiable evidence that a request cannot start now.
 
-    sets: each alone keeps it from starting, and none of its blockers could be left out of it; of a request with
-    alternatives each keeps the one from starting that its blockers name, and there is one at least for every one.
-    changes: the least that would let it start (as the alternative they name), all together; empty where nothing could.
+    Attributes:
+        sets: Minimal blocker sets. Each is sufficient to block the alternative it names, and every
+            alternative has at least one.
+        changes: Minimal changes that together let the alternative they name start; empty if none
+            exist.
     """
 
     sets: tuple[tuple[Blocker, ...], ...]

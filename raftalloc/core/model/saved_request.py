@@ -1,6 +1,6 @@
-"""What a live allocation was asked under, so that it can be placed anew: kept with it, and empty for most.
+"""Request parameters saved with an allocation so that it can be placed or queued again.
 
-One nested record of Granted (`formats`): append fields with defaults, never rename or reorder.
+Storage format, nested in `Granted`: append fields with defaults; never rename or reorder them.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from raftalloc.core.model.quantities import Vector
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """Device models of the demand that was granted, conditions on the node, policy, and terms.
+    """The placement requirements of a granted demand. Most allocations have none.
 
-    Labels are not in these terms, since the allocation carries them; nor are alternatives, since one was chosen.
+    `terms` omits labels, which the allocation stores itself, and alternatives, since one has been
+    chosen.
     """
 
     gpu_models: tuple[str, ...] = ()
@@ -32,10 +33,7 @@ NO_WISH: Final = Wish()
 
 @dataclass(frozen=True, slots=True)
 class Again:
-    """What is kept of a request that is to be made again if it is preempted (`again`). wait_ms 0: it is not.
-
-    One nested record of Granted (`formats`): append fields with defaults, never rename or reorder.
-    """
+    """The request to resubmit after preemption. A `wait_ms` of 0 disables requeueing."""
 
     wait_ms: int = 0
     demand: Vector = ()
@@ -52,7 +50,7 @@ NOT_AGAIN: Final = Again()
 def wish_of(
     gpu_models: tuple[str, ...], constraints: tuple[Constraint, ...], policy: int, terms: Terms
 ) -> Wish:
-    """The wish to keep with a grant."""
+    """Build the record to save with a grant, reusing `NO_SAVED_REQUEST` for the defaults."""
     if terms is not NO_TERMS and terms != NO_TERMS:
         terms = replace(terms, labels=(), alternatives=())
     elif not gpu_models and not constraints and policy == BEST_FIT:
@@ -61,5 +59,5 @@ def wish_of(
 
 
 def wish_of_text(text: str) -> Wish:
-    """A wish as the table of leases keeps it: one interned text."""
+    """Decode the interned string stored in the allocation table."""
     return cast("Wish", nested_of_text(Wish, text))
