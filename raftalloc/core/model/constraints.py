@@ -24,10 +24,10 @@ def _holds(value: str | None, constraint: Constraint) -> bool:
     if number is None:
         return False
     bound = integer_of(constraint.values[0])
-    assert bound is not None, "Gt and Lt are checked to have an integer where they enter"
+    assert bound is not None, "Gt and Lt operands must be validated as integers"
     if operator == GT:
         return number > bound
-    assert operator == LT, "operators are checked where they enter"
+    assert operator == LT, "unknown constraint operator"
     return number < bound
 
 

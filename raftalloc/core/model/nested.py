@@ -30,7 +30,7 @@ def nested_of_text(hint: Any, text: str) -> Any:
     try:
         return _build(hint, json.loads(text) if text else [])
     except RecursionError as error:
-        raise ValueError("a nested record is too deep") from error
+        raise ValueError("record is nested too deeply") from error
 
 
 def _plain(value: Any) -> Any:
@@ -47,18 +47,18 @@ def _plain(value: Any) -> Any:
 def _build(hint: Any, value: Any) -> Any:
     if hint in (int, str, bool):
         if type(value) is not hint:
-            raise ValueError(f"{value!r:.40} is no {hint.__name__}")
+            raise ValueError(f"expected {hint.__name__}, got {value!r:.40}")
         return value
     if type(value) is not list:
-        raise ValueError(f"{value!r:.40} is no list")
+        raise ValueError(f"expected a list, got {value!r:.40}")
     if dataclasses.is_dataclass(hint):
         return _build_record(hint, value)
     inner = typing.get_args(hint)
-    assert isinstance(hint, types.GenericAlias), "nested fields are int, str, bool, records, tuples"
+    assert isinstance(hint, types.GenericAlias), "unsupported nested field type"
     if len(inner) == 2 and inner[1] is Ellipsis:
         return tuple(_build(inner[0], item) for item in value)
     if len(inner) != len(value):
-        raise ValueError(f"{len(value)} items for {len(inner)}")
+        raise ValueError(f"expected {len(inner)} items, got {len(value)}")
     return tuple(map(_build, inner, value))
 
 
@@ -66,7 +66,7 @@ def _build_record(record_type: Any, values: list[Any]) -> Any:
     hints = typing.get_type_hints(record_type)
     fields = dataclasses.fields(record_type)
     if len(values) > len(fields):
-        raise ValueError(f"{record_type.__name__} has fields that this build does not know")
+        raise ValueError(f"{record_type.__name__} has more fields than this build supports")
     built = [_build(hints[field.name], item) for field, item in zip(fields, values, strict=False)]
     for field in fields[len(values) :]:
         if field.default is dataclasses.MISSING:
