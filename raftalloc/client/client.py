@@ -1,10 +1,9 @@
-"""Client: everything the service can do, from one object.
+"""The low-level client, which exposes every gRPC service.
 
-    async with Client(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]) as client:
-        answer = await client.allocator.allocate(AllocateRequest(agent_id="a", resources={"cpu": 4000}))
-        nodes = [node async for node in client.fleet.list_all_nodes()]
-
-It speaks in messages of raftalloc.api.v1 with canonical units; ResourceManager is the face with whole units.
+async with Client(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]) as client:
+    request = AllocateRequest(agent_id="a", resources={"cpu": 4000})
+    response = await client.allocator.allocate(request)
+    nodes = [node async for node in client.fleet.list_all_nodes()]
 """
 
 from __future__ import annotations
@@ -40,7 +39,33 @@ ATTEMPT_TIMEOUT_S: Final = 5.0
 
 
 class Client:
-    """A client of one group. Belongs to the event loop of its first call; any number of tasks may share it."""
+    """A cluster client with leader discovery, idempotent retries and automatic batching.
+
+    Methods take and return `raftalloc.api.v1` messages, in milliseconds and canonical units (1/1024
+    GB for memory and disk, otherwise 1/1000). Use `ResourceManager` for whole units. A client is
+    bound to the event loop of its first call and may be shared by any number of tasks.
+
+    Service methods have these keyword arguments in common:
+
+    - `timeout`: seconds for the call, including retries. Defaults to the client's timeout, or 60
+      for reads of a past state and simulations.
+    - `stale`: let any replica serve a read from its local state, which may lag the leader.
+
+    Calls raise `InvalidRequest` for a malformed request, `Unauthenticated` or `Forbidden` if access
+    is denied, `Unavailable` if they time out without effect, `OutcomeUnknown` if they may have been
+    applied, and `ReplicaFailed` for an internal server error.
+
+    Attributes:
+        allocator: Allocate, renew, release and inspect resources.
+        usage: Utilization and cost reports.
+        reservations: Advance reservations.
+        fleet: Nodes and providers.
+        quotas: Quotas and budgets.
+        queue: Pending requests and scheduling settings.
+        events: The event log and watches.
+        admin: Replica status and cluster membership.
+        simulation: What-if evaluation.
+    """
 
     def __init__(
         self,
@@ -51,12 +76,19 @@ class Client:
         timeout: float = TIMEOUT_S,
         attempt_timeout: float = ATTEMPT_TIMEOUT_S,
     ) -> None:
-        """Either `endpoints`, host:port of each replica or some, or a `transport` to the only one.
+        """Create a client. Connections are opened on first use.
 
-        `timeout`: seconds for a call, over all its attempts, where the call gives none. `attempt_timeout`: seconds
-        after which a replica that does not answer is left for the next. `tls`: the CA, and this client's certificate
-        and key, or the directory that has them as ca.pem, client.pem and client-key.pem; without, the group must have
-        TLS off. Nothing is opened yet.
+        Args:
+            endpoints: The host:port addresses of some or all replicas.
+            transport: A transport to a single replica, instead of `endpoints`.
+            tls: TLS files, or a directory containing ca.pem, client.pem and client-key.pem. If
+                None, the cluster must have TLS disabled.
+            timeout: Default seconds per call, including retries.
+            attempt_timeout: Seconds to wait for one replica before trying the next.
+
+        Raises:
+            InvalidRequest: An address or timeout is invalid, or both or neither of `endpoints` and
+                `transport` were given.
         """
         if isinstance(endpoints, str) or bool(endpoints) == (transport is not None):
             raise InvalidRequest(
@@ -77,7 +109,7 @@ class Client:
         self._router = router
         self._caller = caller
         self._gathering = Gathering(caller)
-        # Within a process a call costs little, and nothing is gained by waiting for others.
+        # In-process calls are too cheap to benefit from batching.
         self.allocator = AllocatorService(caller, None if transport else self._gathering)
         self.usage = UsageService(caller)
         self.reservations = ReservationsService(caller)
@@ -90,21 +122,21 @@ class Client:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The addresses that were given; `("in-process",)` over a transport."""
+        """The configured addresses, or `("in-process",)` with a custom transport."""
         return self._router.endpoints
 
     @property
     def leader(self) -> str:
-        """The address of the leader as of the last answer, or empty."""
+        """The last known leader address; empty if unknown."""
         return self._router.leader
 
     @property
     def faults(self) -> int:
-        """Attempts that met a fault since this was made (no answer, no leader, shed): each was repeated, or raised."""
+        """Total failed attempts (no response, no leader, overload), retried or not."""
         return self._caller.faults
 
     async def close(self) -> None:
-        """Close the connections; calls under way end."""
+        """Close all connections and abort calls in flight."""
         await self._gathering.close()
         await self.events.close()
         await self._router.close()

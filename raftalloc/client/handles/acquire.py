@@ -1,8 +1,9 @@
-"""From an AllocateRequest to a decision: sends it, awaits a queued grant, leaves nothing behind when it is given up.
+"""Submit an allocation request and wait for its outcome, cleaning up on cancellation.
 
-The replica answers `Queued` at once; the grant is awaited by Events.Watch. The events only wake us: what was granted is
-read by List in the end, so an event missed or seen twice makes no difference. When the wait is over what still waits is
-cancelled; when the caller is cancelled, so is all of the request, and what was granted meanwhile is given back.
+The server returns `Queued` immediately, and the client watches for the grant. Events serve only as
+wake-ups: the result comes from a final List call, so missed or duplicate events are harmless. On
+timeout, pending members are cancelled. If the calling task is cancelled, granted members are also
+released.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 ABANDON_S: Final = 5.0
-"""How long a cancelled caller is held up by taking its request back."""
+"""Longest time that cleanup may delay a cancelled caller."""
 GRANTED: Final = "Granted"
 WITHDRAWN: Final = "Withdrawn"
 _GONE: Final = ("NOT_WAITING", "ALREADY_ENDED", "UNKNOWN_ALLOCATION", "LEASE_EXPIRED")
@@ -33,7 +34,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What became of a request. Not granted: `allocations` is empty. `refusal`: why not, or why not all of it."""
+    """The outcome of a request: any granted members, and why the rest were not granted."""
 
     allocations: tuple[types_pb2.Allocation, ...]
     refusal: Refusal | None
@@ -42,15 +43,17 @@ class Decision:
 
 
 class Asking:
-    """Makes requests for one client."""
+    """Submits allocation requests and waits for queued grants."""
 
     def __init__(self, client: Client) -> None:
-        """Uses the client's calls and their timeouts."""
         self._client = client
         self._abandoning: set[asyncio.Task[None]] = set()
 
     async def decide(self, request: allocator_pb2.AllocateRequest) -> Decision:
-        """The decision, after `request.wait_ms` at the latest. Raises what Client raises; a Rejection is a decision."""
+        """Return the outcome, queueing for at most `request.wait_ms`.
+
+        Rejections are returned in the decision. Client errors propagate.
+        """
         call = asyncio.ensure_future(self._client.allocator.allocate(request))
         try:
             response = await asyncio.shield(call)
@@ -70,7 +73,7 @@ class Asking:
         response: allocator_pb2.AllocateResponse,
         queued: allocator_pb2.Queued,
     ) -> Decision:
-        """What came of a queued request by the end of its wait."""
+        """Wait until a queued request is granted, withdrawn or timed out."""
         began = loop_time()
         withdrawn = 0
         try:
@@ -92,7 +95,7 @@ class Asking:
         queued: allocator_pb2.Queued,
         response: allocator_pb2.AllocateResponse,
     ) -> None:
-        """Return when nothing of the request waits any more."""
+        """Watch events until no member of the request is pending."""
         wanted = events_pb2.EventFilter(types=[GRANTED, WITHDRAWN], agent_id=agent_id)
         request = events_pb2.WatchRequest(from_index=response.index, filter=wanted)
         started = {allocation.id for allocation in response.granted.allocations}
@@ -116,7 +119,7 @@ class Asking:
                 _log.warning("still waiting for request %d: %s", queued.request_id, error)
 
     async def _withdraw(self, request_id: int, agent_id: str) -> int:
-        """Cancel what still waits; the index, or 0 where nothing did."""
+        """Cancel pending members. Return the log index, or 0 if none were pending."""
         cancel = allocator_pb2.CancelRequest(request_id=request_id, agent_id=agent_id)
         try:
             return (await self._client.allocator.cancel(cancel)).index
@@ -128,14 +131,14 @@ class Asking:
     async def _live_members(
         self, request_id: int, agent_id: str
     ) -> tuple[types_pb2.Allocation, ...]:
-        """Members of the request that hold something now, in order of id."""
+        """List the request's live allocations in ID order."""
         request = allocator_pb2.ListRequest(
             request_id=request_id, agent_id=agent_id, state=types_pb2.Allocation.STATE_LIVE
         )
         return tuple([each async for each in self._client.allocator.list_all(request)])
 
     async def _already_ended(self, request_id: int) -> Refusal | None:
-        """Says so where it was granted, and ended before anybody could use it."""
+        """Return a rejection if the allocation was granted but has already ended."""
         try:
             answer = await self._client.allocator.get(allocator_pb2.GetRequest(id=request_id))
         except Rejected:
@@ -149,7 +152,7 @@ class Asking:
     async def _abandon(
         self, call: asyncio.Future[allocator_pb2.AllocateResponse], agent_id: str
     ) -> None:
-        """Take the request back, whatever has become of it; goes on by itself if cancelled again."""
+        """Roll back the request in a shielded task that survives a second cancellation."""
         task = asyncio.ensure_future(self._take_back(call, agent_id))
         self._abandoning.add(task)
         task.add_done_callback(self._abandoning.discard)
@@ -158,7 +161,7 @@ class Asking:
     async def _take_back(
         self, call: asyncio.Future[allocator_pb2.AllocateResponse], agent_id: str
     ) -> None:
-        """Cancel what waits and release what was granted, within ABANDON_S."""
+        """Cancel pending members and release granted ones, within `CLEANUP_TIMEOUT_S`."""
         try:
             async with asyncio.timeout(ABANDON_S):
                 response = await call
@@ -178,7 +181,7 @@ class Asking:
             )
 
     async def _release(self, allocation: types_pb2.Allocation) -> None:
-        """Give back; it may have ended meanwhile."""
+        """Release an allocation, unless it has already ended."""
         try:
             await self._client.allocator.release(release_message(allocation))
         except Rejected as error:
@@ -187,7 +190,6 @@ class Asking:
 
 
 def release_message(allocation: types_pb2.Allocation) -> allocator_pb2.ReleaseRequest:
-    """What its holder says to give it back."""
     return allocator_pb2.ReleaseRequest(
         allocation_id=allocation.id,
         fencing_token=allocation.fencing_token,
@@ -196,7 +198,7 @@ def release_message(allocation: types_pb2.Allocation) -> allocator_pb2.ReleaseRe
 
 
 def _queued_of(response: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued | None:
-    """What waits: all of the request, or the members that did not start at once."""
+    """Return the pending part of a fully or partly queued request, or None."""
     if response.WhichOneof("outcome") == "queued":
         return response.queued
     if response.granted.HasField("queued"):
@@ -205,7 +207,7 @@ def _queued_of(response: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued
 
 
 def _is_about(event: events_pb2.Event, request_id: int) -> bool:
-    """Whether the event tells of this request. A grant's subject is the allocation; its request is in the detail."""
+    """Match an event to a request. Grants carry the request ID in their detail."""
     if event.subject == request_id:
         return True
     try:
@@ -216,7 +218,7 @@ def _is_about(event: events_pb2.Event, request_id: int) -> bool:
 
 
 def _not_granted(queued: allocator_pb2.Queued, waited: float, granted: int, count: int) -> Refusal:
-    """Why not, or why not all: what stood in the way when it was queued, and how long it waited since."""
+    """Build a rejection from the original reason for queueing and the time waited."""
     why = Refusal.of(queued.why)
     part = f"{granted} of {count} granted, " if granted else ""
     place = f"from position {queued.position}" if queued.position else "in the queue"

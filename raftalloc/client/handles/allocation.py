@@ -1,4 +1,4 @@
-"""What ResourceManager gives to a caller that asked: an Allocation to use, renew and release."""
+"""The `Allocation` handle returned by `ResourceManager`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 def check_end(held: types_pb2.Allocation, *, field: str) -> None:
-    """Whether there is an end that could be extended. The group would say yes, and change nothing."""
+    """Reject extending an open-ended allocation, which the server would silently ignore."""
     over = held.state in (types_pb2.Allocation.STATE_WAITING, types_pb2.Allocation.STATE_ENDED)
     if not held.ends_ms and not over:
         problem = f"allocation {held.id} has no end to extend"
@@ -36,17 +36,24 @@ def check_end(held: types_pb2.Allocation, *, field: str) -> None:
 
 
 class Allocation:
-    """The answer to a request: what was granted, or why nothing was.
+    """The result of a resource request, and a handle to the granted resources.
 
-    It follows its grant: where the group migrates it, id, node, devices and token are those of the replacement from the
-    next renewal of its lease on, or while `wait_moved` waits (see `moves`).
+    Check `success` first: after a rejection the properties are 0, empty or None. With `count` above
+    1, properties describe the first member and methods act on all members. `async with` releases
+    the allocation on exit. The handle is usable while its manager is open.
 
-    success: whether there is a grant. reason: empty, or why not (or not all of it), with numbers; `refusal` has them
-    apart. id, node_id, allocated_resources ...: of the grant; 0, empty or None where there is none. With `count` above
-    1 they are of the first member, and `members` are all of them. lost: why the group took one back (its `code` is the
-    reason of the event `Ended`), or None; without a lease that is heard by `wait_lost` and `release`.
+    After a migration, the ID, node, devices and fencing token switch to the replacement at the next
+    lease renewal or during `wait_moved`.
 
-    As `async with` it is released at the end. It belongs to the manager that gave it.
+    Attributes:
+        success: Whether at least one member was granted.
+        reason: Why the request was not granted in full; otherwise empty.
+        refusal: The structured form of `reason`, or None.
+        waited: Seconds spent in the queue.
+        members: One handle per granted member.
+        lost: Why the cluster ended a member, or None. Its `code` is the reason in the `Ended`
+            event. Without a lease, a loss is detected only while waiting (`wait_lost`) or by
+            `release`.
     """
 
     def __init__(
@@ -58,7 +65,7 @@ class Allocation:
         refusal: Refusal | None = None,
         waited: float = 0.0,
     ) -> None:
-        """Made by ResourceManager. `messages`: the live members. `waited`: seconds in the queue."""
+        """Wrap the live members in `messages`. Called by `ResourceManager`."""
         self._client = client
         self._news = asyncio.Event()
         self._moves: deque[Move] = deque()
@@ -87,7 +94,7 @@ class Allocation:
 
     @property
     def _message(self) -> types_pb2.Allocation:
-        """What it holds now; of several the first."""
+        """The latest known state of the first member."""
         if not self.members:
             return types_pb2.Allocation()
         holding = self.members[0]._holding
@@ -96,83 +103,86 @@ class Allocation:
 
     @property
     def id(self) -> int:
-        """0 where nothing was granted."""
+        """The allocation ID, or 0 if nothing was granted."""
         return self._message.id
 
     @property
     def request_id(self) -> int:
-        """What its members have in common."""
+        """The request ID shared by all members."""
         return self._message.request_id
 
     @property
     def agent_id(self) -> str:
-        """The holder."""
+        """The agent that holds the resources."""
         return self._message.agent_id
 
     @property
     def agent_type(self) -> str:
-        """The quota it is charged to."""
+        """The quota charged for the resources."""
         return self._message.agent_type
 
     @property
     def workflow_id(self) -> str:
-        """What it is for."""
+        """The workflow that the usage is attributed to."""
         return self._message.workflow_id
 
     @property
     def priority(self) -> Priority:
-        """As asked."""
+        """The requested priority."""
         return Priority(self._message.priority or Priority.MEDIUM)
 
     @property
     def allocated_resources(self) -> dict[str, int | float]:
-        """Whole units by kind; empty where nothing was granted."""
+        """Granted amounts in whole units (cores, GB), by resource kind."""
         return amounts_of(self._message.resources)
 
     @property
     def node_id(self) -> str:
-        """The node that gives what lives on nodes; empty where only providers serve it."""
+        """The assigned node; empty if all resources come from providers."""
         return self._message.node_id
 
     @property
     def suppliers(self) -> Mapping[str, str]:
-        """By kind the node or provider that gives it."""
+        """The node or provider that supplies each resource kind."""
         return dict(self._message.suppliers)
 
     @property
     def devices(self) -> tuple[int, ...]:
-        """Numbers of the GPUs on the node."""
+        """Indexes of the assigned GPUs on the node."""
         return tuple(self._message.devices)
 
     @property
     def fencing_token(self) -> int:
-        """Rises with every grant of the group: hand it to what you write to, which refuses lower ones."""
+        """A token that increases with every grant in the cluster.
+
+        Send it with writes to external systems, so they can reject lower tokens from stale holders.
+        """
         return self._message.fencing_token
 
     @property
     def granted_at(self) -> datetime | None:
-        """In the group's clock."""
+        """The time of the grant, by the cluster clock."""
         return moment_of(self._message.granted_ms)
 
     @property
     def expires_at(self) -> datetime | None:
-        """When the lease ends unless renewed; None: no lease."""
+        """When the lease expires unless renewed; None if there is no lease."""
         return moment_of(self._message.expires_ms)
 
     @property
     def ends_at(self) -> datetime | None:
-        """When the duration ends; None: until released."""
+        """When the duration ends; None if the allocation runs until released."""
         return moment_of(self._message.ends_ms)
 
     @property
     def preempt_at(self) -> datetime | None:
-        """When it is ended to make room for another, of several the first; None: as far as is heard it is not."""
+        """The earliest known preemption deadline of any member, or None."""
         told = [each._message.preempt_ms for each in self.members if each.lost is None]
         return moment_of(min(filter(None, told), default=0))
 
     @property
     def index(self) -> int:
-        """Log index of the grant."""
+        """The log index of the grant."""
         return self._message.index
 
     def __repr__(self) -> str:
@@ -182,9 +192,14 @@ class Allocation:
         return f"Allocation(id={self.id}, on={where!r}, {self.allocated_resources})"
 
     async def renew(self, extension: Length | None = None) -> None:
-        """Extend the lease to now + lease_ttl, and the duration by `extension`; of every member.
+        """Renew every member's lease for another `lease_ttl` from now.
 
-        Raises Rejected; InvalidRequest for an extension of what was granted without a duration.
+        Args:
+            extension: Time to add to the duration: seconds, a `timedelta` or a string such as "1h".
+
+        Raises:
+            InvalidRequest: Nothing was granted, or there is no duration to extend.
+            Rejected: The cluster rejected the renewal, for example because the lease expired.
         """
         extension_ms = length_ms(extension, field="extension")
         if not self.success:
@@ -201,7 +216,17 @@ class Allocation:
             member._renewed((await self._client.allocator.renew(request)).allocation)
 
     async def resize(self, resources: Mapping[str, Amount]) -> None:
-        """Hold this instead, every member, where it is: a member all of it or nothing. Raises Rejected (why not)."""
+        """Resize every member in place.
+
+        Each member is resized atomically. A failure does not undo earlier members.
+
+        Args:
+            resources: The complete new demand per member, in whole units by resource kind.
+
+        Raises:
+            InvalidRequest: Nothing was granted, or the amounts are invalid.
+            Rejected: A member could not be resized.
+        """
         wanted = vector_of(resources)
         if not self.success:
             raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
@@ -215,17 +240,30 @@ class Allocation:
             member._renewed((await self._client.allocator.resize(request)).allocation)
 
     async def wait_moved(self) -> Move:
-        """Returns when the group has given it, or one of its members, another place, which it then is.
+        """Wait for the next migration of any member.
 
-        The old place stays until `finish_move`, or until the move's deadline. Called again it waits for the next one.
+        The handle then refers to the replacement. The old allocation stays live until `finish_move`
+        or the migration deadline.
+
+        Returns:
+            The old and new allocation IDs and nodes, and the deadline.
+
+        Raises:
+            InvalidRequest: Nothing was granted.
         """
         await self._until(lambda: bool(self._moves))
         return self._moves.popleft()
 
     async def wait_preempting(self) -> datetime:
-        """Returns `preempt_at` when it, or one of its members, is to be ended for another; at once where it is known.
+        """Wait until any member has a preemption notice.
 
-        Raises `lost` where it ended otherwise, or without a grace.
+        Returns:
+            The deadline, `preempt_at`; immediately if it is already known.
+
+        Raises:
+            InvalidRequest: Nothing was granted.
+            RaftallocError: The error in `lost`, if all members ended for another reason or without
+                a grace period.
         """
         await self._until(lambda: bool(self.preempt_at or all(each.lost for each in self.members)))
         if self.preempt_at is None:
@@ -234,15 +272,21 @@ class Allocation:
         return self.preempt_at
 
     async def finish_move(self) -> None:
-        """Give the old place back, of every member that moved: the work is at the new one. Raises Unavailable."""
+        """Release the old allocation of every migrated member, once its work has moved.
+
+        Raises:
+            Unavailable: The cluster could not be reached.
+        """
         for member in self.members:
             if member._holding is not None:
                 await member._holding.finish_move()
 
     async def release(self) -> None:
-        """Give it back, every member; nothing to do where there is no grant, or it was released.
+        """Release every member. Does nothing if not granted or already released.
 
-        Raises Rejected where the group ended it before (LEASE_EXPIRED, ALREADY_ENDED): it was no longer ours to use.
+        Raises:
+            Rejected: The cluster had already ended a member (LEASE_EXPIRED, ALREADY_ENDED). The
+                other members are still released.
         """
         failed: Rejected | None = None
         for member in self.members:
@@ -255,13 +299,20 @@ class Allocation:
             raise failed
 
     async def wait_lost(self) -> RaftallocError:
-        """Returns `lost` when the group ended it, or one of its members; never for what its holder gave back."""
+        """Wait until the cluster ends any member. Calling `release` does not count as a loss.
+
+        Returns:
+            The error in `lost`.
+
+        Raises:
+            InvalidRequest: Nothing was granted.
+        """
         await self._until(lambda: self.lost is not None)
         assert self.lost is not None
         return self.lost
 
     def keep(self) -> None:
-        """Renew the leases of all members from now on. The manager calls it."""
+        """Start renewing all members' leases in the background. Called by the manager."""
         for member in self.members:
             if member._holding is not None:
                 member._holding.keep()
@@ -283,7 +334,7 @@ class Allocation:
             _log.warning("allocation %d had ended before its holder: %s", self.id, rejected)
 
     async def _until(self, has_come: Callable[[], bool]) -> None:
-        """Follow what becomes of it until that has come."""
+        """Track the members' events until `condition` is true."""
         if not self.success:
             raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
         if has_come():
@@ -294,32 +345,29 @@ class Allocation:
         try:
             while not has_come():
                 if following.done():
-                    await following  # it ends by an error only
+                    await following  # The task only ends by raising.
                 self._news.clear()
                 await self._news.wait()
         finally:
             following.cancel()
 
     def _renewed(self, message: types_pb2.Allocation) -> None:
-        """As it is now."""
         if self._holding is not None:
             self._holding.heard(message)
 
     def _has_news(self) -> None:
-        """Whoever waits for something looks whether it has come."""
+        """Wake the tasks waiting on this member or its parent handle."""
         for each in (self, self._array):
             if each is not None:
                 each._news.set()
 
     def _has_moved(self, move: Move) -> None:
-        """It was followed."""
         for each in (self, self._array):
             if each is not None:
                 each._moves.append(move)
         self._has_news()
 
     def _was_lost(self, error: RaftallocError) -> None:
-        """The group took it back."""
         for each in (self, self._array):
             if each is not None:
                 each.lost = each.lost or error

@@ -1,7 +1,8 @@
-"""Keeping leases alive: each is renewed three times within its ttl, until its holder lets go or it is lost.
+"""Renew leases in the background, three times per TTL.
 
-A fault is no loss: while no leader answers no lease expires (the next leader gives the gap back), so renewing goes on.
-Only a definite "no" ends it: the lease expired, the allocation ended, another holds it.
+Renewal continues through transient errors: leases do not expire without a leader, because the next
+leader extends them by the outage. Only a definite error (expired, ended, wrong owner) counts as a
+loss.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ _log = logging.getLogger(__name__)
 
 
 class KeepAlive:
-    """A task per lease."""
+    """Runs one renewal task per lease."""
 
     def __init__(self, renew: Renewal) -> None:
-        """`renew`: a call with its timeout in seconds, tried again by itself."""
+        """Use `renew(request, timeout_s)`, which must do its own retries."""
         self._renew = renew
         self._tasks: dict[int, asyncio.Task[None]] = {}
 
@@ -39,7 +40,10 @@ class KeepAlive:
         renewed: Callable[[types_pb2.Allocation], None],
         lost: Callable[[RaftallocError], None],
     ) -> None:
-        """Renew from now on, if it has a lease. `renewed` with each answer, `lost` once and at the end."""
+        """Start renewing the allocation's lease, if it has one.
+
+        `on_renewal` receives each result. `on_loss` is called once if the lease is lost.
+        """
         if not allocation.lease_ttl_ms or allocation.id in self._tasks:
             return
         task = asyncio.get_running_loop().create_task(
@@ -49,18 +53,18 @@ class KeepAlive:
         task.add_done_callback(lambda _: self._tasks.pop(allocation.id, None))
 
     def drop(self, allocation_id: int) -> None:
-        """Renew it no more."""
+        """Stop renewing one lease."""
         task = self._tasks.pop(allocation_id, None)
         if task is not None:
             task.cancel()
 
     @property
     def kept(self) -> frozenset[int]:
-        """Ids of the allocations that are being renewed."""
+        """IDs of the allocations being renewed."""
         return frozenset(self._tasks)
 
     async def close(self) -> None:
-        """Renew nothing any more; leases run out by themselves."""
+        """Stop all renewals and let the leases expire."""
         tasks, self._tasks = list(self._tasks.values()), {}
         for task in tasks:
             task.cancel()
@@ -73,7 +77,7 @@ class KeepAlive:
         renewed: Callable[[types_pb2.Allocation], None],
         lost: Callable[[RaftallocError], None],
     ) -> None:
-        """One lease, until it is lost or dropped."""
+        """Renew one lease until it is lost or the task is cancelled."""
         ttl_s = allocation.lease_ttl_ms / 1000
         request = allocator_pb2.RenewRequest(
             allocation_id=allocation.id,

@@ -1,13 +1,13 @@
-"""A proposed plan of moves that would even out how full the nodes are. Nothing is moved but by `apply`.
+"""Plan and apply migrations that even out node utilization.
 
-What is measured is the IMBALANCE: the mean over all ready nodes of the square of the greatest share in use of a kind.
-It is least where all are equally full, and a move off a very full node counts for more than one between middling ones.
-The cost of a move is that its holder has to move, and that what it holds is held twice until then: so there are few
-moves (`max_moves`), each the one that gains most at its turn, and none that gains less than GAIN_MIN of the whole.
+Imbalance is the mean squared dominant utilization of the ready nodes. It is lowest when nodes are
+equally full, and squaring favors moves off the fullest nodes. A move disrupts its holder and
+temporarily doubles its resources, so the greedy planner makes at most `max_moves` and skips gains
+below `GAIN_MIN_PPM`.
 
-A plan is made of the state at one index, and then tried on a copy of that state (`Simulation.WhatIf`): what
-constraints, devices, quotas or booked windows forbid is refused there, and another move is looked for. What may not be
-disturbed stays: allocations that are non_preemptible, drawn from reservations, victims, or in a move already.
+A plan is computed at one log index and validated with `Simulation.WhatIf`. Moves rejected by
+constraints, devices, quotas or reservations are excluded and the plan is recomputed. Allocations
+that are non-preemptible, drawn from a reservation, being preempted or already migrating never move.
 """
 
 from __future__ import annotations
@@ -25,20 +25,26 @@ if TYPE_CHECKING:
 
 MILLION: Final = 1_000_000
 GAIN_MIN: Final = 1_000
-"""A move must lower the imbalance by a thousandth of what it is."""
+"""Minimum gain of a move, in parts per million of the initial imbalance."""
 MOVES_MAX: Final = 100
 TRIES: Final = 4
-"""How often a plan is mended where the trial refuses a move."""
+"""Maximum rounds of planning and simulation."""
 LOOKED_AT: Final = 16
-"""Fullest nodes that a move is looked for on, and emptiest ones that it may go to."""
+"""Number of fullest nodes considered as sources, and of emptiest nodes as targets."""
 GRACE_MS: Final = 300_000
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One allocation to another node. gain: by how much the imbalance falls, in millionths of a full fleet's.
+    """A proposed migration.
 
-    resources: its cost: what is held twice until its holder has moved.
+    Attributes:
+        allocation_id: The allocation to move.
+        agent_id: Its holder.
+        from_node: Source node.
+        to_node: Target node.
+        gain: Reduction in imbalance, where a full fleet scores 1,000,000.
+        resources: Canonical units by kind, held twice until the move finishes.
     """
 
     allocation_id: int
@@ -51,7 +57,14 @@ class Move:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """Moves in their order, and the imbalance before and after all of them, in millionths; of the state at `index`."""
+    """A rebalancing plan.
+
+    Attributes:
+        index: Log index of the state used for planning.
+        before: Current imbalance, in millionths.
+        after: Imbalance after all moves, in millionths.
+        moves: Migrations in execution order.
+    """
 
     index: int
     before: int
@@ -61,7 +74,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """What became of one move: the replacement's id, or why not."""
+    """The result of one move: the replacement's ID, or the rejection text in `refused`."""
 
     move: Move
     replacement_id: int = 0
@@ -70,7 +83,7 @@ class Applied:
 
 @dataclass(slots=True)
 class _Fleet:
-    """The nodes as a plan sees them: what is in use once the moves are over, and what is taken while they last."""
+    """The planner's node model: `used` after all moves, and `peak_used` during them."""
 
     capacity: dict[str, dict[str, int]] = field(default_factory=dict)
     used: dict[str, dict[str, int]] = field(default_factory=dict)
@@ -82,7 +95,7 @@ class _Fleet:
         self.used[node.node_id], self.taken[node.node_id] = used, dict(used)
 
     def square(self, node_id: str, more: dict[str, int], sign: int = 1) -> int:
-        """The square of the greatest share in use, in millionths, were so much more (or less) in use."""
+        """Return squared dominant utilization in millionths, after adding `sign * delta`."""
         capacity, used = self.capacity[node_id], self.used[node_id]
         shares = (
             (used[kind] + sign * more.get(kind, 0)) * MILLION // capacity[kind]
@@ -96,7 +109,7 @@ class _Fleet:
         return all(taken.get(k, 0) + a <= capacity.get(k, 0) for k, a in amounts.items())
 
     def give_back(self, node_id: str, amounts: dict[str, int]) -> None:
-        """What moves from there, and is taken until it has."""
+        """Subtract departing resources from final usage, but not from peak usage."""
         for kind, amount in amounts.items():
             self.used[node_id][kind] -= amount
 
@@ -112,7 +125,7 @@ class _Fleet:
 
 
 async def plan(client: Client, *, max_moves: int = 10) -> Plan:
-    """The moves that gain most, one after the other, on the state as it is. Changes nothing."""
+    """Plan up to `max_moves` migrations without changing the cluster."""
     index = (await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(page_size=1))).index
     listed = fleet_pb2.ListNodesRequest(at_index=index)
     nodes = [
@@ -136,7 +149,7 @@ async def plan(client: Client, *, max_moves: int = 10) -> Plan:
 async def apply(
     client: Client, moves: Sequence[Move], *, grace_ms: int = GRACE_MS
 ) -> list[Applied]:
-    """Ask for each move as the state is by then; one that is refused changes nothing, and the others go on."""
+    """Request each migration in order, continuing past rejections."""
     done = []
     for move in moves:
         request = allocator_pb2.MigrateRequest(
@@ -162,7 +175,7 @@ def _best(
     refused: set[tuple[int, str]],
     max_moves: int,
 ) -> tuple[list[Move], int, int]:
-    """Greedily the moves, and the imbalance before and after them."""
+    """Return greedily chosen moves, and the imbalance before and after them."""
     fleet, moved = _Fleet(), set[int]()
     for node in nodes:
         fleet.add(node)
@@ -197,7 +210,7 @@ def _options(
     by_node: dict[str, list[types_pb2.Allocation]],
     refused: set[tuple[int, str]],
 ) -> Iterator[tuple[int, types_pb2.Allocation, str]]:
-    """(gain in sums of squares, allocation, node) from the fullest nodes to the emptiest."""
+    """Yield (reduction in the sum of squares, allocation, target node) for candidate moves."""
     order = sorted(fleet.capacity, key=lambda each: (fleet.square(each, {}), each))
     for source in (each for each in order[: -LOOKED_AT - 1 : -1] if each in by_node):
         for one in by_node[source]:
@@ -212,12 +225,12 @@ def _options(
 
 
 def _amounts(one: types_pb2.Allocation) -> dict[str, int]:
-    """What it takes of its node."""
+    """Return the resources supplied by the allocation's node."""
     return {k: a for k, a in one.resources.items() if one.suppliers.get(k) == one.node_id}
 
 
 async def _refused(client: Client, index: int, moves: Sequence[Move]) -> set[tuple[int, str]]:
-    """Which of the moves the state at that index refuses, tried one after the other on a copy of it."""
+    """Simulate the moves at `index` and return rejected (allocation ID, target) pairs."""
     if not moves:
         return set()
     request = simulation_pb2.WhatIfRequest(at_index=index)

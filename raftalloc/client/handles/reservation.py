@@ -1,4 +1,4 @@
-"""What ResourceManager gives to a caller that booked a window: a Reservation."""
+"""The `Reservation` handle returned by `ResourceManager`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,13 @@ if TYPE_CHECKING:
 
 
 class Reservation:
-    """The answer to a booking: `success`, and the window; or `reason`, with numbers, and `refusal`."""
+    """The result of reserving resources for a time window.
+
+    Attributes:
+        success: Whether the reservation was booked.
+        reason: Why it was rejected; otherwise empty.
+        refusal: The structured form of `reason`, or None.
+    """
 
     def __init__(
         self,
@@ -26,7 +32,6 @@ class Reservation:
         message: reservations_pb2.Reservation | None,
         refusal: Refusal | None = None,
     ) -> None:
-        """Made by ResourceManager."""
         self._client = client
         self._message = message or reservations_pb2.Reservation()
         self.success = message is not None
@@ -35,48 +40,48 @@ class Reservation:
 
     @property
     def id(self) -> int:
-        """What ResourceRequest.reservation_id takes; 0 where nothing was booked."""
+        """The ID to pass as `ResourceRequest.reservation_id`; 0 if rejected."""
         return self._message.id
 
     @property
     def state(self) -> str:
-        """BOOKED, OPEN, ENDED or BROKEN, as of the answer; empty where nothing was booked."""
+        """BOOKED, OPEN, ENDED or BROKEN when the handle was created; empty if rejected."""
         name = reservations_pb2.Reservation.State.Name(self._message.state)
         return name.removeprefix("STATE_") if self.success else ""
 
     @property
     def workflow_id(self) -> str:
-        """What it is for."""
+        """The workflow that the reservation is for."""
         return self._message.workflow_id
 
     @property
     def priority(self) -> Priority:
-        """As asked."""
+        """The requested priority."""
         return Priority(self._message.priority or Priority.MEDIUM)
 
     @property
     def resources(self) -> dict[str, int | float]:
-        """Whole units by kind."""
+        """Reserved amounts in whole units (cores, GB), by resource kind."""
         return amounts_of(self._message.resources)
 
     @property
     def node_id(self) -> str:
-        """The node of the window; empty where only providers serve it."""
+        """The assigned node; empty if all resources come from providers."""
         return self._message.node_id
 
     @property
     def suppliers(self) -> Mapping[str, str]:
-        """By kind the node or provider that will give it."""
+        """The node or provider that will supply each resource kind."""
         return dict(self._message.suppliers)
 
     @property
     def start_time(self) -> datetime | None:
-        """When the window opens."""
+        """When the window opens; None if rejected."""
         return moment_of(self._message.start_ms)
 
     @property
     def end_time(self) -> datetime | None:
-        """When it closes, and what was drawn from it ends."""
+        """When the window closes and its allocations end; None if rejected."""
         return moment_of(self._message.end_ms)
 
     def __repr__(self) -> str:
@@ -85,7 +90,11 @@ class Reservation:
         return f"Reservation(id={self.id}, {self.start_time} .. {self.end_time}, {self.resources})"
 
     async def cancel(self) -> None:
-        """End it, and what was drawn from it. Nothing to do where nothing was booked. Raises Rejected."""
+        """Cancel the reservation and end its allocations. Does nothing if it was rejected.
+
+        Raises:
+            Rejected: The cluster rejected the cancellation.
+        """
         if self.success:
             request = reservations_pb2.CancelReservationRequest(id=self.id)
             await self._client.reservations.cancel(request)

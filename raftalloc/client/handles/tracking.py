@@ -1,12 +1,12 @@
-"""What one handle holds, whatever the group does with it: moves it, is about to end it, takes it back.
+"""Track an allocation through migration, preemption and loss.
 
-A holder with a lease hears of that with the next renewal, one without while it waits for it (`follow`) or when it uses
-the handle. Of an end the event says all: to Get what has ended costs the group a search, and many may end at once.
+Changes arrive with lease renewals, other calls on the handle, or `watch_allocations`. An `Ended`
+event is used directly where possible, because looking up an ended allocation requires a server-side
+search and many may end at once.
 
-A migrated allocation is taken up where it is now. The group grants the replacement first, and ends the old allocation
-at a deadline, or when its holder gives it back. Once that is heard the handle is the replacement's: its id, node,
-devices and fencing token, its lease. The old one is kept beside it until it ends, so that work can be carried over; and
-if the replacement ends first, the handle goes back.
+Migration is make-before-break: the cluster grants a replacement, then ends the original on release
+or at a deadline. The tracker switches to the replacement and keeps the original alive so that work
+can be transferred. If the replacement ends first, the tracker reverts to the original.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ ENDED_CODES: Final = ("ALREADY_ENDED", "LEASE_EXPIRED", "UNKNOWN_ALLOCATION")
 _ENDED: Final = "Ended"
 _VICTIM: Final = ("Preempting", "Spared")
 _MOVES: Final = ("MIGRATED", "MIGRATION_UNDONE")
-"""Reasons of an end that something is held after."""
+"""End reasons after which the holder still has another allocation."""
 _LIVE: Final = (
     types_pb2.Allocation.STATE_LIVE,
     types_pb2.Allocation.STATE_PREEMPTING,
@@ -46,7 +46,15 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """From one allocation to another that replaces it. deadline: when the old one ends; None: when it is given back."""
+    """A migration from one allocation to its replacement.
+
+    Attributes:
+        old_id: ID of the replaced allocation.
+        old_node_id: Its node.
+        new_id: ID of the replacement.
+        new_node_id: Its node.
+        deadline: When the old allocation ends; None if it lasts until released.
+    """
 
     old_id: int
     old_node_id: str
@@ -56,7 +64,7 @@ class Move:
 
 
 class Holding:
-    """One member. message: what it holds now; former: what it held before, while that has not ended."""
+    """Tracks one member: its current allocation (`message`) and any live predecessor."""
 
     def __init__(
         self,
@@ -68,9 +76,9 @@ class Holding:
         moved: Callable[[Move], None],
         lost: Callable[[RaftallocError], None],
     ) -> None:
-        """`news` when `message` was heard anew, `moved` with each move that it has followed.
+        """Register callbacks for state updates, migrations and loss.
 
-        `lost` when the group took it back and gave nothing for it, perhaps more than once.
+        `on_loss` fires, possibly more than once, when the allocation ends without a replacement.
         """
         self._client = client
         self._keep_alive = keep_alive
@@ -82,17 +90,16 @@ class Holding:
         self.former: types_pb2.Allocation | None = None
         self.released = False
         self._is_given_back = False
-        """Its holder has said so, whether the group has heard it or not: that it ends is no loss."""
+        """Set once the holder calls `release`, even if the RPC fails. A later end is not a loss."""
 
     def keep(self) -> None:
-        """Renew its lease from now on."""
         ident = self.message.id
         self._keep_alive.keep(
             self.message, renewed=self.heard, lost=lambda error: self._ended(ident, error)
         )
 
     def heard(self, message: types_pb2.Allocation) -> None:
-        """What the group says of it, or of what it was: moves, and moves that come to nothing, are followed."""
+        """Record new state of the current or previous allocation, following any migration."""
         if self.former is not None and message.id == self.former.id:
             self.former = message
             if not message.replacement_id:
@@ -104,9 +111,10 @@ class Holding:
                 self._do(self._take_up(message.replacement_id))
 
     async def look(self, no: RaftallocError | None = None) -> None:
-        """Ask the group how it stands, and follow that. no: why its lease can be renewed no more.
+        """Fetch the allocation's state and follow any migration or loss.
 
-        Raises Unavailable, OutcomeUnknown.
+        `renewal_error` is the error that stopped lease renewal, if any. Raises `Unavailable` or
+        `OutcomeUnknown`.
         """
         held = self.message.id
         found = latest = await self._find(held)
@@ -121,13 +129,14 @@ class Holding:
             self._news()
         if latest.id != held and latest.state in _LIVE:
             self._hold(latest, has_ended=has_ended)
-        elif has_ended and has_former and self.former is not None:  # not given back meanwhile
+        # Recheck `previous`: it may have been released during the await.
+        elif has_ended and has_former and self.former is not None:
             self._go_back()
         elif has_ended:
             self._over(latest, no)
 
     async def told(self, event: events_pb2.Event) -> None:
-        """What has happened to what it holds. Raises Unavailable, OutcomeUnknown."""
+        """Apply an event for this allocation. Raises `Unavailable` or `OutcomeUnknown`."""
         detail = json.loads(event.detail_json)
         if event.type in _VICTIM:
             self.message.preempt_ms = detail.get("deadline_ms", 0)
@@ -141,14 +150,14 @@ class Holding:
             self._over(ended)
 
     async def finish_move(self) -> None:
-        """Give the old place back: the work has moved."""
+        """Release the previous allocation after a migration."""
         former, self.former = self.former, None
         if former is not None:
             self._keep_alive.drop(former.id)
             await self._release(former, gone_is_fine=True)
 
     async def release(self) -> None:
-        """Give back what it holds, wherever that is by now. Raises Rejected where the group ended it before."""
+        """Release the allocation and any replacement. Raises `Rejected` if already ended."""
         if self.released:
             return
         self._is_given_back = True
@@ -168,11 +177,11 @@ class Holding:
                 self._lost(_loss(found, error))
                 raise
         self.released = True
-        if replacement:  # it was moved a moment ago
+        if replacement:  # A migration raced with the release.
             await self._release(await self._get(replacement), gone_is_fine=True)
 
     async def _take_up(self, replacement_id: int) -> None:
-        """Hold the replacement from now on, if it is live. Faults are tried again later."""
+        """Switch to the replacement if it is live. After an error, the next update retries."""
         try:
             found = await self._get(replacement_id)
         except RaftallocError as error:
@@ -182,7 +191,7 @@ class Holding:
             self._hold(found, has_ended=False)
 
     def _hold(self, found: types_pb2.Allocation, *, has_ended: bool) -> None:
-        """This from now on. has_ended: what it held until now."""
+        """Make the replacement current, keeping the old allocation unless it `has_ended`."""
         old, self.message = self.message, found
         self.former = None if has_ended else old
         self.keep()
@@ -190,19 +199,18 @@ class Holding:
         self._moved(_move(old, found))
 
     def _over(self, ended: types_pb2.Allocation, no: RaftallocError | None = None) -> None:
-        """The group took it back, and gave nothing for it."""
+        """Stop renewing and report that the allocation ended without a replacement."""
         self._keep_alive.drop(self.message.id)
         self._lost(_loss(ended, no))
 
     def _ended(self, ident: int, error: RaftallocError) -> None:
-        """The keep-alive was told so."""
         if self.former is not None and ident == self.former.id:
             self.former = None
         elif ident == self.message.id and not self._is_given_back:
             self._do(self._another_or_lost(error))
 
     async def _another_or_lost(self, error: RaftallocError) -> None:
-        """It may have been moved, or be back where it was."""
+        """Check for a migration or rollback before reporting a failed renewal as a loss."""
         try:
             await self.look(error)
         except RaftallocError as fault:
@@ -210,7 +218,7 @@ class Holding:
             self._lost(error)
 
     def _go_back(self) -> None:
-        """The replacement came to nothing."""
+        """Return to the previous allocation after its replacement has ended."""
         assert self.former is not None
         gone, self.message, self.former = self.message, self.former, None
         self._keep_alive.drop(gone.id)
@@ -220,14 +228,14 @@ class Holding:
         return (await self._client.allocator.get(allocator_pb2.GetRequest(id=ident))).allocation
 
     async def _find(self, ident: int) -> types_pb2.Allocation:
-        """As `_get`; of one whose end has left the store only the id."""
+        """Get an allocation, or an ID-only placeholder if its history is no longer stored."""
         try:
             return await self._get(ident)
         except Rejected:
             return types_pb2.Allocation(id=ident)
 
     async def _release(self, message: types_pb2.Allocation, *, gone_is_fine: bool = False) -> int:
-        """Answers its replacement, where it was being moved."""
+        """Release an allocation and return the ID of its replacement, or 0."""
         try:
             return (await self._client.allocator.release(release_message(message))).replacement_id
         except Rejected as error:
@@ -246,7 +254,7 @@ def _move(old: types_pb2.Allocation, new: types_pb2.Allocation) -> Move:
 
 
 def _loss(ended: types_pb2.Allocation, no: RaftallocError | None) -> RaftallocError:
-    """Why it ended; where the group does not tell, what it said instead."""
+    """Build an error from the end reason, falling back to `fallback` if it is unknown."""
     reason = ended.end_reason
     if not reason:
         return no or Rejected("ALREADY_ENDED", f"allocation {ended.id} has already ended")
@@ -255,12 +263,12 @@ def _loss(ended: types_pb2.Allocation, no: RaftallocError | None) -> RaftallocEr
 
 
 async def follow(client: Client, holdings: Sequence[Holding]) -> None:
-    """Tell these, all of one agent, what happens to them, until cancelled."""
+    """Deliver events to trackers, which must share one agent, until cancelled."""
     types = ("Migrating", *_VICTIM, _ENDED)
     wanted = events_pb2.EventFilter(types=types, agent_id=holdings[0].message.agent_id)
     request = events_pb2.WatchRequest(filter=wanted)
     while True:
-        is_new = True  # what was before nobody tells
+        is_new = True  # A new watch misses earlier events, so refresh once it starts.
         try:
             async with contextlib.aclosing(client.events.watch(request)) as stream:
                 async for response in stream:

@@ -1,15 +1,27 @@
-"""Rules that adjust a quota by themselves, as people write them, and as messages.
+"""Parse and format automatic quota adjustment rules.
+
+A rule has the form `CONDITIONS: CHANGE, OPTIONS`. Whitespace is ignored.
 
     waits>5m, fleet<70%: nominal+20%, for=10m
     limit.gpu>95%, waiting>100: limit.gpu+2, for=1h, cooldown=15m, bound.gpu=16
     fleet.cpu>90%: weight-50%, until=2027-01-01T00:00:00Z
 
-Before the colon what must hold, all of it: `waits` (how long the oldest request waits that is charged to the quota or
-below), `waiting` (how many do), and in percent what is in use of the `fleet`, of the quota's `limit` and of its own
-`nominal`; of one kind (`fleet.gpu`), else of the fullest. Behind it what changes, in percent of what is set or by an
-amount: `nominal`, `limit`, `borrowing_limit`, `weight`; for one kind, else for each that is set. Then, if need be:
-`for` how long (else as long as the rule stands), the `cooldown`, `bound.KIND` that it does not pass, `until` when the
-rule is there. Spaces mean nothing.
+Conditions, all of which must hold:
+
+- `waits`: age of the oldest pending request in the quota's subtree.
+- `waiting`: number of pending requests in the subtree.
+- `fleet`, `limit`, `nominal`: percentage in use of the fleet, the quota's limit or its nominal
+  quota. Name a resource kind (`fleet.gpu`); the default is the most utilized kind.
+
+The change adjusts `nominal`, `limit`, `borrowing_limit` or `weight`, by an amount or by a
+percentage of the configured value. It applies to the named kind, or to every configured kind.
+
+Options:
+
+- `for`: how long the change lasts (default: as long as the rule exists).
+- `cooldown`: minimum time between firings.
+- `bound.KIND`: a value that the adjustment never passes.
+- `until`: when the rule expires.
 """
 
 from __future__ import annotations
@@ -50,17 +62,22 @@ _WEIGHT: Final = "weight"
 _SIGNED: Final = re.compile(r"([a-z_]+)(?:\.([a-z0-9_.-]*[a-z0-9_]))?([<>+-])([^<>]+)")
 _SHARE: Final = re.compile(r"([0-9]{1,5}(?:\.[0-9])?)%")
 COOLDOWN_MS: Final = 600_000
-"""Where none is given, and what the rule does lasts."""
+"""Default cooldown for a rule without a `for` option."""
 EXAMPLE: Final = "waits>5m, fleet<70%: nominal+20%, for=10m"
-"""What remedies show."""
+"""Sample rule for error messages."""
 
 
 @dataclass(frozen=True, slots=True)
 class AdjustmentFigures:
-    """A rule of a quota, as it is written, and what it has done.
+    """A quota adjustment rule and its current effect.
 
-    steps: in force, until a time; None: as long as the rule stands. fired_at: last. due_at: when it fires if nothing
-    else happens; None: not as things are.
+    Attributes:
+        name: Rule name.
+        rule: Rule text.
+        steps: Number of adjustment steps in effect.
+        until: When the steps are reverted; None if they last as long as the rule.
+        fired_at: When the rule last fired, or None.
+        due_at: When the rule will next fire if nothing changes; None if it will not.
     """
 
     name: str
@@ -72,7 +89,7 @@ class AdjustmentFigures:
 
 
 def figures_of(usage: quotas_pb2.QuotaUsage) -> tuple[AdjustmentFigures, ...]:
-    """The rules of a quota."""
+    """Return the status of each adjustment rule of a quota."""
     rules = by_name(usage.allowance.adjustments)
     return tuple(
         AdjustmentFigures(
@@ -88,19 +105,22 @@ def figures_of(usage: quotas_pb2.QuotaUsage) -> tuple[AdjustmentFigures, ...]:
 
 
 def limit_now(kind: quotas_pb2.QuotaUsage.Kind) -> int:
-    """The limit that holds, whether it is adjusted or not."""
+    """Return the limit after any active adjustments."""
     return kind.limit_now if kind.HasField("limit_now") else kind.limit
 
 
 def adjustments_of(given: Any, *, field: str) -> list[quotas_pb2.Adjustment]:
-    """`{"busy": "waits>5m: nominal+20%, for=10m"}`. Raises InvalidRequest that names `field`.busy."""
+    """Parse named rules, such as `{"busy": "waits>5m: nominal+20%, for=10m"}`.
+
+    Raises `InvalidRequest` for `<field>.<name>`.
+    """
     if not hasattr(given, "items"):
         raise InvalidRequest(field, "is no mapping of names", f'write {{busy = "{EXAMPLE}"}}')
     return [adjustment_of(name, text, field=f"{field}.{name}") for name, text in given.items()]
 
 
 def adjustment_of(name: str, text: Any, *, field: str) -> quotas_pb2.Adjustment:
-    """One rule. Raises InvalidRequest."""
+    """Parse one rule, or raise `InvalidRequest`."""
     conditions, colon, rest = (
         "".join(text.split()).partition(":") if isinstance(text, str) else ("",) * 3
     )
@@ -135,7 +155,7 @@ def _condition(text: str, field: str) -> quotas_pb2.Adjustment.Condition:
 
 
 def _set_change(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
-    """`nominal+20%`, `limit.gpu-1`, `weight+0.5`."""
+    """Parse a change such as `nominal+20%`, `limit.gpu-1` or `weight+0.5` into `rule`."""
     found = _SIGNED.fullmatch(text)
     if found is None or found[1] not in _TARGETS or found[3] not in "+-":
         remedy = f"there are {', '.join(_TARGETS)}, with + or -: nominal+20%, limit.gpu+2"
@@ -156,7 +176,7 @@ def _set_change(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
 
 
 def _set_option(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
-    """`for=10m`, `cooldown=1h`, `bound.gpu=16`, `until=2027-01-01T00:00:00Z`."""
+    """Parse a `for`, `cooldown`, `bound.KIND` or `until` option into `rule`."""
     word, _, value = text.partition("=")
     if word == "for":
         rule.lasts_ms = length_ms(value, field=field)
@@ -189,7 +209,7 @@ def _whole(text: str, amount: str, field: str) -> int:
 
 
 def _share(text: str, amount: str, field: str) -> int:
-    """Thousandths of `70%` or `99.5%`."""
+    """Convert a percentage such as `70%` or `99.5%` to thousandths."""
     found = _SHARE.fullmatch(amount)
     if found is None:
         raise InvalidRequest(field, f"{text!r:.40} has no percentage", "write 70%, or 99.5%")
@@ -197,7 +217,7 @@ def _share(text: str, amount: str, field: str) -> int:
 
 
 def told(rule: quotas_pb2.Adjustment) -> str:
-    """As `adjustment_of` reads it; what goes without saying is left out."""
+    """Format a rule in the syntax of `parse_adjustment`, omitting defaults."""
     conditions = ", ".join(map(condition_told, rule.conditions))
     word = _word(_TARGETS, rule.target) + (f".{rule.kind}" if rule.kind else "")
     by = f"{abs(rule.by) / 10:g}%" if rule.share else _text(rule.kind or _WEIGHT, abs(rule.by))
@@ -214,14 +234,14 @@ def told(rule: quotas_pb2.Adjustment) -> str:
 
 
 def condition_told(condition: quotas_pb2.Adjustment.Condition) -> str:
-    """`fleet.gpu<70%`."""
+    """Format a condition, such as `fleet.gpu<70%`."""
     word = _word(_MEASURES, condition.measure) + (f".{condition.kind}" if condition.kind else "")
     amount = _measured(condition.measure, condition.amount)
     return f"{word}{'<' if condition.below else '>'}{amount}"
 
 
 def change_told(detail: Mapping[str, Any]) -> str:
-    """What the event of a firing, or of its end, changed: `limit cpu 4 -> 5`. detail: its fields."""
+    """Format the change in the detail of a firing or revert event: `limit cpu 4 -> 5`."""
     before, after = detail["before"], detail["after"]
     names = {kind: "" if kind == _WEIGHT else f"{kind} " for kind in after}
     changes = [
@@ -231,7 +251,7 @@ def change_told(detail: Mapping[str, Any]) -> str:
 
 
 def reasons_told(detail: Mapping[str, Any]) -> str:
-    """What was measured when a rule fired: `waits 5m, fleet.cpu 64%`."""
+    """Format the measurements that triggered a rule: `waits 5m, fleet.cpu 64%`."""
     words = []
     for reason in detail.get("reasons", ()):
         measure, measured = reason["condition"]["measure"], reason["measured"]
@@ -260,5 +280,5 @@ def _word(words: dict[str, Any], number: int) -> str:
 
 
 def by_name(rules: Iterable[quotas_pb2.Adjustment]) -> dict[str, str]:
-    """What each says."""
+    """Return the text of each rule, keyed by name."""
     return {rule.name: told(rule) for rule in rules}

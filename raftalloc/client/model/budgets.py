@@ -1,12 +1,12 @@
-"""Budgets over time as people write them, and as messages.
+"""Parse and format budgets, which limit consumption per period.
 
-    100h/month                       a hundred hours of one unit: of a gpu, of a core, of a GB
-    1000000/day                      of api_quota and query_capacity: requests, queries
-    10h/5h                           in any five hours
-    100h/month,preempt,warn=50%      when it is spent, what runs ends too; an event says when half of it is
+    100h/month                    100 unit-hours (GPU-, core- or GB-hours) per month
+    1000000/day                   requests or queries, for api_quota and query_capacity
+    10h/5h                        10 unit-hours in any rolling five-hour window
+    100h/month,preempt,warn=50%   end allocations when exhausted; emit an event at 50%
 
-Hours are those of a whole unit; 600m and 2d will do as well. Several budgets of a kind, each of another period, are a
-list.
+Amounts may use other time units, such as 600m or 2d. A resource kind may have a list of budgets,
+each with a different period.
 """
 
 from __future__ import annotations
@@ -49,10 +49,18 @@ _WARN: Final = "warn="
 
 @dataclass(frozen=True, slots=True)
 class BudgetFigures:
-    """A budget and what is spent of it: hours of a whole unit, or requests and queries where a kind is a rate.
+    """A budget and its consumption.
 
-    budget: as it is written. renews_at: the next period begins, or something comes back. spent_by: when nothing is left
-    if use stays as it is; None: not in this period.
+    Amounts are unit-hours (such as GPU-hours), or requests or queries for rate resources.
+
+    Attributes:
+        kind: Resource kind.
+        budget: Budget text, such as "100h/month".
+        amount: Amount allowed per period.
+        spent: Amount consumed.
+        left: Amount remaining.
+        renews_at: When the next period starts or a rolling window next frees budget.
+        spent_by: When the budget runs out at the current rate; None if not in this period.
     """
 
     kind: str
@@ -65,7 +73,7 @@ class BudgetFigures:
 
     @classmethod
     def of(cls, use: quotas_pb2.BudgetUsage) -> BudgetFigures:
-        """From the message."""
+        """Convert from the protobuf message."""
         one, _ = measure_of(use.budget.kind)
         return cls(
             kind=use.budget.kind,
@@ -80,10 +88,17 @@ class BudgetFigures:
 
 @dataclass(frozen=True, slots=True)
 class DelegationFigures:
-    """What is handed on of a budget, by kind, in the same units.
+    """The state of a budget delegation, in the units of `BudgetStatus`.
 
-    parent_id: the one that it is a part of; 0: none. left: neither spent, nor taken off for what runs, nor handed on
-    further. ended: it is over, and what runs under it ends in its own time.
+    Attributes:
+        id: Delegation ID.
+        parent_id: The delegation this one was taken from, or 0.
+        agent_id: The agent recorded for the delegation.
+        given: Delegated amount by resource kind.
+        left: Amount by kind that is not spent, committed to live allocations or sub-delegated.
+        allocations_count: Number of live allocations charged to the delegation.
+        expires_at: Expiry time, or None.
+        ended: Whether the delegation has ended. Its allocations still run to completion.
     """
 
     id: int
@@ -97,7 +112,7 @@ class DelegationFigures:
 
     @classmethod
     def of(cls, use: quotas_pb2.DelegationUsage) -> DelegationFigures:
-        """From the message."""
+        """Convert from the protobuf message."""
         units = {each.kind: measure_of(each.kind)[0] for each in use.kinds}
         return cls(
             id=use.delegation_id,
@@ -112,7 +127,10 @@ class DelegationFigures:
 
 
 def budgets_of(given: Any, *, field: str) -> list[quotas_pb2.Budget]:
-    """`{"gpu": "100h/month"}`, or with a list for each kind. Raises InvalidRequest that names `field`.gpu."""
+    """Parse a budget or list of budgets per kind, such as `{"gpu": "100h/month"}`.
+
+    Raises `InvalidRequest` for `<field>.<kind>`.
+    """
     if not hasattr(given, "items"):
         raise InvalidRequest(field, "is no mapping of kinds", 'write {gpu = "100h/month"}')
     found = []
@@ -124,7 +142,7 @@ def budgets_of(given: Any, *, field: str) -> list[quotas_pb2.Budget]:
 
 
 def budget_of(kind: str, text: Any, *, field: str) -> quotas_pb2.Budget:
-    """One budget of a kind. Raises InvalidRequest."""
+    """Parse one budget, or raise `InvalidRequest`."""
     head, *words = text.split(",") if isinstance(text, str) else [""]
     amount, slash, period = head.partition("/")
     if not slash:
@@ -149,7 +167,7 @@ def _length_of(period: str, field: str) -> int:
 
 
 def unit_s(kind: str, text: str, field: str) -> int:
-    """Unit-seconds of `2h`, or of a number of requests; nothing is rounded. Raises InvalidRequest."""
+    """Convert `2h` or a request count to exact unit-seconds, or raise `InvalidRequest`."""
     found, (one, counted) = _AMOUNT.fullmatch(text), measure_of(kind)
     if found is None or bool(found[2]) == bool(counted):
         remedy = f"write a number of {counted}" if counted else "write hours: 100h (or 600m, 2d)"
@@ -163,7 +181,7 @@ def unit_s(kind: str, text: str, field: str) -> int:
 
 
 def _add(budget: quotas_pb2.Budget, word: str, field: str) -> None:
-    """`preempt`, `refuse`, `warn=50%`, `warn=none`."""
+    """Parse `preempt`, `refuse`, `warn=50%` or `warn=none` into `budget`."""
     share = word.removeprefix(_WARN).removesuffix("%")
     if word in _AT_ZERO:
         budget.at_zero = _AT_ZERO[word]
@@ -178,19 +196,24 @@ def _add(budget: quotas_pb2.Budget, word: str, field: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Delegation:
-    """A part of a budget that was handed on: who has the token may spend it, with `Terms(budget_token=...)`."""
+    """A delegated part of a budget.
+
+    Attributes:
+        id: Delegation ID.
+        token: Bearer secret. Pass it as `Terms(budget_token=...)` to spend the budget.
+    """
 
     id: int
     token: str = field(repr=False)
 
 
 def new_token() -> str:
-    """A secret for a delegation: made by the client, so that a retry names the same one."""
+    """Generate a delegation token on the client, so that retries use the same token."""
     return os.urandom(32).hex()
 
 
 def told(budget: quotas_pb2.Budget) -> str:
-    """As `budget_of` reads it; what goes without saying is left out."""
+    """Format a budget in the syntax of `parse_budget`, omitting defaults."""
     words = [
         f"{text_of_time(budget.kind, budget.amount_unit_s)}/{name_of(budget.period, budget.length_ms)}"
     ]
@@ -205,7 +228,7 @@ def told(budget: quotas_pb2.Budget) -> str:
 
 
 def by_kind(budgets: Iterable[quotas_pb2.Budget]) -> Mapping[str, str]:
-    """What all of them say, those of a kind together."""
+    """Return the space-separated budgets of each resource kind."""
     found: dict[str, list[str]] = {}
     for budget in budgets:
         found.setdefault(budget.kind, []).append(told(budget))

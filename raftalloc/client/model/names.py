@@ -1,4 +1,4 @@
-"""Names that callers choose, checked before they cross the wire: 1..256 bytes of UTF-8 without control characters."""
+"""Validate user-supplied names: 1 to 256 bytes of UTF-8 without control characters."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _REMEDY: Final = f"use 1 to {NAME_BYTES_MAX} bytes of text without control chara
 
 
 def check_name(value: str, *, field: str, optional: bool = False) -> str:
-    """The name. Raises InvalidRequest; the message never repeats what is long or unprintable."""
+    """Return a valid name, or raise `InvalidRequest` without echoing the value."""
     if not isinstance(value, str):
         raise InvalidRequest(field, f"{type(value).__name__} is no text", _REMEDY)
     if not value:

@@ -1,7 +1,4 @@
-"""What a caller of ResourceManager asks of the place of a request: pools, taints, others, gangs, alternatives.
-
-In whole units, as ResourceRequest; `to_message` refuses what is wrong whatever the state is.
-"""
+"""Placement options: pools, tolerations, spread, affinity, gangs and alternatives."""
 
 from __future__ import annotations
 
@@ -16,7 +13,15 @@ from raftalloc.errors import InvalidRequest
 
 
 class GangLayout(IntEnum):
-    """How the members of a gang stand on the domains of an attribute."""
+    """How gang members are distributed over the topology domains of `Terms.gang_key`.
+
+    Attributes:
+        ANY: No preference.
+        PACK: Prefer as few domains as possible.
+        SPREAD: Prefer separate domains.
+        STRICT_PACK: Require a single domain.
+        STRICT_SPREAD: Require a separate domain for each member.
+    """
 
     ANY = types_pb2.Terms.GANG_LAYOUT_UNSPECIFIED
     PACK = types_pb2.Terms.GANG_LAYOUT_PACK
@@ -27,7 +32,12 @@ class GangLayout(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Toleration:
-    """Taints that do not keep a request away: of this key (empty: of any) and one of these values (none: of any)."""
+    """Permission to run on nodes with a matching taint.
+
+    Attributes:
+        key: Taint key; empty matches any key.
+        values: Tolerated values; empty matches any value.
+    """
 
     key: str = ""
     values: Sequence[str] = ()
@@ -35,9 +45,13 @@ class Toleration:
 
 @dataclass(frozen=True, slots=True)
 class Spread:
-    """`Spread("zone", ("app", "web"))`: counts of allocations with the label differ by at most max_skew between zones.
+    """A topology spread constraint, such as `Spread("zone", ("app", "web"))`.
 
-    An empty attribute makes each node a domain. soft: nodes that would break it come last instead of not at all.
+    Attributes:
+        key: Node attribute that defines the domains; empty makes each node a domain.
+        label: The (key, value) label of the allocations to count.
+        max_skew: Largest allowed difference between the counts of two domains.
+        soft: Rank violating nodes last instead of excluding them.
     """
 
     key: str
@@ -48,7 +62,14 @@ class Spread:
 
 @dataclass(frozen=True, slots=True)
 class Affinity:
-    """`Affinity("rack", ("app", "db"))`: in a rack where an allocation with the label lives; anti: where none does."""
+    """Co-location with labelled allocations, such as `Affinity("rack", ("app", "db"))`.
+
+    Attributes:
+        key: Node attribute that defines the domains.
+        label: The (key, value) label that a live allocation in the domain must have.
+        anti: Require a domain with no such allocation instead.
+        soft: Treat the rule as a preference.
+    """
 
     key: str
     label: tuple[str, str]
@@ -58,7 +79,12 @@ class Affinity:
 
 @dataclass(frozen=True, slots=True)
 class Alternative:
-    """Resources that will do as well: `Alternative({"gpu": 2}, ["T4"])`."""
+    """A fallback set of resources, such as `Alternative({"gpu": 2}, ["T4"])`.
+
+    Attributes:
+        resources: Amounts in whole units, by resource kind.
+        gpu_models: Acceptable GPU models.
+    """
 
     resources: Mapping[str, Amount]
     gpu_models: Sequence[str] = ()
@@ -66,11 +92,21 @@ class Alternative:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Terms:
-    """pool: of nodes, by their attribute `pool`. scorers: policy name -> weight, instead of one policy.
+    """Placement options of a `ResourceRequest`.
 
-    labels: carried by the allocations, for `spread` and `affinity` of this and other requests; `agent`, `agent_type`
-    and `workflow` are carried anyway. alternatives: tried in order. gang_min: a gang may start with so few of `count`.
-    budget_token: of a part of a budget that was handed on (`delegate_budget`); wants a duration.
+    Attributes:
+        pool: Node pool, matched against the node attribute `pool`.
+        scorers: Weights by policy name, used instead of a single policy.
+        tolerations: Node taints that the request tolerates.
+        labels: Allocation labels, matched by the `spread` and `affinity` of any request. The labels
+            `agent`, `agent_type` and `workflow` are always present.
+        spread: Topology spread constraints.
+        affinity: Affinity and anti-affinity rules.
+        alternatives: Fallback resources, tried in order.
+        gang_min: Fewest members with which a gang may start; 0 requires all `count`.
+        gang_layout: Distribution of gang members over domains.
+        gang_key: Node attribute that defines the domains for `gang_layout`.
+        budget_token: Token from `delegate_budget`. The request must have a duration.
     """
 
     pool: str = ""
@@ -86,7 +122,11 @@ class Terms:
     budget_token: str = field(default="", repr=False)
 
     def to_message(self) -> types_pb2.Terms:
-        """The message. Raises InvalidRequest."""
+        """Convert to the protobuf message.
+
+        Raises:
+            InvalidRequest: The pool name, a label pair or an alternative is malformed.
+        """
         return types_pb2.Terms(
             pool=check_name(self.pool, field="terms.pool", optional=True),
             scorers=dict(self.scorers),

@@ -1,7 +1,8 @@
-"""Amounts in whole units, as people write them, to canonical units and back, exactly or not at all (design 9.10).
+"""Convert exactly between whole units (cores, GB) and canonical integer units.
 
-A float means the decimal that it prints as: 0.1 is one tenth. What is no whole number of canonical units (1/1024 for
-memory and disk, else 1/1000) is refused, and the error names the nearest amounts that are one.
+A canonical unit is 1/1024 of a whole unit for memory and disk, and 1/1000 otherwise. A float is
+read as the decimal it prints as, so 0.1 is one tenth. Amounts are never rounded: an inexact amount
+is rejected, and the error suggests the nearest valid ones.
 """
 
 from __future__ import annotations
@@ -27,18 +28,18 @@ from raftalloc.core.model.quantities import (
 from raftalloc.errors import InvalidRequest
 
 Amount = int | float | Decimal | Fraction | str
-"""A number of whole units: cores, GB, Mbps ... A str is a decimal such as "0.5"."""
+"""An amount in whole units (cores, GB, Mbps). Strings are decimals, such as "0.5"."""
 
 _DECIMAL: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
 _DIGITS_MAX: Final = 40
-"""Of a decimal, before and behind the point: no amount in bounds needs more, and no text may cost us more."""
+"""Limit on a decimal's exponent. Covers all valid amounts and bounds the cost of parsing."""
 _SHOWN_MAX: Final = 60
 
 
 def units_of(kind: str, amount: Amount, *, field: str, zero: bool = False) -> int:
-    """Canonical units of `amount` whole units of `kind`. Raises InvalidRequest that names `field`.
+    """Convert whole units to canonical units, or raise `InvalidRequest` for `field`.
 
-    Above 0, or from 0 on where `zero` is allowed; at most AMOUNT_MAX.
+    The result is positive (or 0 with `allow_zero`) and at most `AMOUNT_MAX`.
     """
     check_kind(kind, field)
     exact = _exact(amount, field, unit_of(kind))
@@ -51,7 +52,8 @@ def units_of(kind: str, amount: Amount, *, field: str, zero: bool = False) -> in
         raise InvalidRequest(field, f"{_shown(amount)} is too much", f"the most is {most}")
     units = exact * scale
     if units.denominator != 1 and isinstance(amount, float):
-        # Amounts that we gave out may print as a shorter decimal than they are: 1/1024 steps of large amounts.
+        # Try the exact binary value: a large multiple of 1/1024 returned by `to_whole_units` may
+        # print as a shorter decimal.
         units = Fraction(amount) * scale
     if units.denominator != 1:
         low = units.numerator // units.denominator
@@ -71,7 +73,10 @@ def vector_of(
     zero: bool = False,
     kinds_max: int = KINDS_PER_REQUEST_MAX,
 ) -> dict[str, int]:
-    """Canonical units by kind, of 1 to `kinds_max` kinds. Raises InvalidRequest that names `resources.cpu`."""
+    """Convert the amounts of 1 to `kinds_max` resource kinds to canonical units.
+
+    Raises `InvalidRequest` with a field path such as `resources.cpu`.
+    """
     if not isinstance(resources, Mapping):
         raise InvalidRequest(field, "is no mapping of kinds to amounts", 'write {"cpu": 4}')
     if len(resources) > kinds_max:
@@ -87,26 +92,26 @@ def vector_of(
 
 
 def limits_of(resources: Mapping[str, Amount], *, field: str = "resources") -> dict[str, int]:
-    """As `vector_of`, for limits and capacities: 0 is allowed, no kind at all too, and every kind there can be."""
+    """Convert limits or capacities, allowing zero amounts and 0 to `KINDS_MAX` kinds."""
     if isinstance(resources, Mapping) and not resources:
         return {}
     return vector_of(resources, field=field, zero=True, kinds_max=KINDS_MAX)
 
 
 def amount_of(kind: str, units: int) -> int | float:
-    """Whole units: an int where it is one, else the float that `units_of` takes back exactly."""
+    """Return whole units as an int if integral, otherwise as a float that round-trips."""
     scale = scale_of(kind)
     whole, rest = divmod(units, scale)
     return whole if not rest else units / scale
 
 
 def amounts_of(vector: Mapping[str, int]) -> dict[str, int | float]:
-    """Whole units by kind, in the order of the kinds."""
+    """Convert a resource vector to whole units, in the standard order of kinds."""
     return {kind: amount_of(kind, vector[kind]) for kind in sorted(vector, key=_order)}
 
 
 def check_kind(kind: str, field: str) -> str:
-    """The kind, if there can be one of that name. Raises InvalidRequest."""
+    """Return a valid resource kind name, or raise `InvalidRequest`."""
     if not isinstance(kind, str) or not is_kind(kind):
         known = ", ".join(BASE_KINDS)
         raise InvalidRequest(
@@ -118,13 +123,13 @@ def check_kind(kind: str, field: str) -> str:
 
 
 def _order(kind: str) -> tuple[int, str]:
-    """Kinds as they stand in BASE_KINDS, types behind their base."""
+    """Sort kinds in `BASE_KINDS` order, with subtypes after their base kind."""
     base = base_of(kind)
     return (BASE_KINDS.index(base) if base in BASE_KINDS else len(BASE_KINDS), kind)
 
 
 def _exact(amount: Amount, field: str, unit: str) -> Fraction:
-    """The number that is meant. NaN, infinity, bool and what is no number are refused."""
+    """Return the exact value, rejecting NaN, infinity, booleans and non-numbers."""
     remedy = f"write a number of {unit}, such as 4 or 0.5"
     if isinstance(amount, bool) or not isinstance(amount, (numbers.Real, Decimal, str)):
         raise InvalidRequest(field, f"{_shown(amount)} is no number", remedy)
@@ -141,7 +146,7 @@ def _exact(amount: Amount, field: str, unit: str) -> Fraction:
 
 
 def _shown(value: object) -> str:
-    """A value for an error message: never long, never with control characters."""
+    """Format a value for an error message, truncated and without control characters."""
     if isinstance(value, int) and abs(value) > 10**_DIGITS_MAX:
         return f"an integer of {value.bit_length()} bits"
     text = value if isinstance(value, str) else repr(value)

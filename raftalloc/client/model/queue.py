@@ -1,4 +1,4 @@
-"""How the queue is served: what callers of ResourceManager say and see in names and seconds."""
+"""Queue settings of the Python API and their protobuf conversions."""
 
 from __future__ import annotations
 
@@ -49,7 +49,23 @@ WEIGHT_MAX: Final = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class QueueSettings:
-    """How requests that wait are served (docs/queue.md). Lengths of time in seconds; ageing, half_life 0: never."""
+    """Scheduling settings for pending requests. See docs/concepts/scheduling.md.
+
+    Attributes:
+        order: "fifo", "priority", "fair_share", "priority_with_fairshare", "fair_tree" or
+            "priority_with_fair_tree".
+        ageing: Seconds of waiting that raise a request by one priority level; 0 disables ageing.
+        backfill: "greedy", "easy" or "conservative".
+        backfill_depth: Number of pending requests given a planned start by conservative backfill.
+        preemption: "none" or "lower_priority".
+        grace: Seconds between a preemption notice and the end of the allocation.
+        min_run: Seconds an allocation must run before it can be preempted.
+        preemptions_per_hour: Limit on the preemption rate.
+        half_life: Half-life of historical usage, in seconds; 0 disables decay.
+        reset: When historical usage is cleared: "none", "daily", "weekly" or "monthly".
+        past_weight: Weight of historical usage in fair-share ordering.
+        reclaim: Policy for reclaiming borrowed quota: "none", "own" or "fair".
+    """
 
     order: str
     ageing: float
@@ -66,7 +82,7 @@ class QueueSettings:
 
     @classmethod
     def of(cls, message: queue_pb2.QueueSettings) -> Self:
-        """From the message."""
+        """Convert from the protobuf message."""
         return cls(
             order=_named(_ORDERS, message.order),
             ageing=message.ageing_ms / 1000,
@@ -98,7 +114,7 @@ def queue_message(
     past_weight: Amount | None = None,
     reclaim: str = "",
 ) -> queue_pb2.SetQueueRequest:
-    """What is to change; the rest stays. Raises InvalidRequest."""
+    """Build a request that changes only the given settings, or raise `InvalidRequest`."""
     request = queue_pb2.SetQueueRequest(
         order=_number("order", order, _ORDERS),
         backfill=_number("backfill", backfill, _BACKFILLS),
@@ -121,7 +137,7 @@ def queue_message(
 
 
 def _number(field: str, name: str, numbers: Mapping[str, Any]) -> Any:
-    """The enum's value of a name; None where nothing is named."""
+    """Return the enum value for a name, or None for an empty name."""
     if not name:
         return None
     if name not in numbers:
@@ -134,7 +150,10 @@ def _named(numbers: Mapping[str, int], value: int) -> str:
 
 
 def weight_of(weight: Amount, *, field: str = "weight") -> int:
-    """A weight in thousandths; 0 leaves it as it is. Raises InvalidRequest."""
+    """Convert a weight to thousandths, or raise `InvalidRequest`.
+
+    A quota weight of 0 means "leave unchanged".
+    """
     remedy = "write 0 or more with at most three decimals, such as 2 or 0.5"
     try:
         thousandths = Decimal(str(weight)) * 1000

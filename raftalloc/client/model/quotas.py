@@ -23,9 +23,9 @@ ENFORCEMENTS: Final = ("strict", "soft")
 
 
 def node_of(name: str, section: Mapping[str, Any], *, at: str) -> quotas_pb2.QuotaNode:
-    """A whole node: what the section leaves out is unset, but for the weight, which stays.
+    """Parse a complete quota. Omitted settings are unset, except that the weight is kept.
 
-    Raises InvalidRequest that names `at`.key.
+    Raises `InvalidRequest` for `<path>.<key>`.
     """
     node = quotas_pb2.QuotaNode(name=name)
     change(node, section, at=at)
@@ -33,7 +33,7 @@ def node_of(name: str, section: Mapping[str, Any], *, at: str) -> quotas_pb2.Quo
 
 
 def change(node: quotas_pb2.QuotaNode, given: Mapping[str, Any], *, at: str = "") -> None:
-    """Change what is given of a node, each rule as a whole; what is not given stays. Raises InvalidRequest."""
+    """Replace each given setting in full and keep the others, or raise `InvalidRequest`."""
     prefix = f"{at}." if at else ""
     for key, value in given.items():
         field = f"{prefix}{key}"
@@ -55,12 +55,12 @@ def change(node: quotas_pb2.QuotaNode, given: Mapping[str, Any], *, at: str = ""
 
 
 def api_name(key: str) -> str:
-    """How the API calls what a key of KEYS sets, of a QuotaNode or its Allowance."""
+    """Return the `QuotaNode` or `Allowance` protobuf field for a key in `KEYS`."""
     return _BY_KEY[key].name if key in _BY_KEY else key
 
 
 def node_as_it_is(usage: quotas_pb2.QuotaUsage | None, name: str) -> quotas_pb2.QuotaNode:
-    """The node as it is told, for its version; of one that is not there, an empty one under root."""
+    """Return a quota's current settings and version, or an empty child of root if absent."""
     if usage is None:
         return quotas_pb2.QuotaNode(name=name, version=0)
     limits = {kind.kind: kind.limit for kind in usage.kinds if kind.limited}

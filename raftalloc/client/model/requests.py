@@ -1,7 +1,7 @@
-"""What a caller of ResourceManager asks, in whole units and seconds, and the message it becomes.
+"""Resource requests in whole units and seconds, and their protobuf conversions.
 
-Everything that is wrong with a request whatever the state is said here, before anything is sent, as InvalidRequest with
-the path of the field. The replica checks the same again: it serves other clients too.
+Stateless validation runs here before a request is sent, raising `InvalidRequest` with the field
+path. The server repeats the checks because it also serves other clients.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ CONSTRAINTS_MAX: Final = 16
 
 
 class Priority(IntEnum):
-    """How urgent a request is; higher goes first."""
+    """Request priority. Higher values are scheduled first."""
 
     LOW = types_pb2.PRIORITY_LOW
     MEDIUM = types_pb2.PRIORITY_MEDIUM
@@ -44,7 +44,10 @@ class Priority(IntEnum):
 
 
 class Policy(IntEnum):
-    """Which of the feasible nodes is taken. DEFAULT: what the group is configured for."""
+    """Placement policy for choosing among feasible nodes.
+
+    `DEFAULT` uses the cluster's configured policy. See docs/concepts/placement.md for the others.
+    """
 
     DEFAULT = types_pb2.POLICY_UNSPECIFIED
     BEST_FIT = types_pb2.POLICY_BEST_FIT
@@ -57,7 +60,7 @@ class Policy(IntEnum):
 
 
 class Operator(IntEnum):
-    """How a Constraint compares."""
+    """Comparison operator of a `Constraint`."""
 
     IN = types_pb2.Constraint.OPERATOR_IN
     NOT_IN = types_pb2.Constraint.OPERATOR_NOT_IN
@@ -68,14 +71,27 @@ class Operator(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Constraint:
-    """A condition on a node's attribute: `Constraint("zone", Operator.IN, ("a", "b"))`. GT and LT take one integer."""
+    """A node attribute requirement, such as `Constraint("zone", Operator.IN, ("a", "b"))`.
+
+    Attributes:
+        key: Node attribute name.
+        operator: Comparison to apply.
+        values: 1 to 64 values for IN and NOT_IN, one integer for GT and LT, none for EXISTS.
+    """
 
     key: str
     operator: Operator
     values: Sequence[str | int] = ()
 
     def to_message(self, path: str) -> types_pb2.Constraint:
-        """The message. Raises InvalidRequest."""
+        """Convert to the protobuf message.
+
+        Args:
+            path: Field path of this constraint, for error messages.
+
+        Raises:
+            InvalidRequest: The key, operator or values are invalid.
+        """
         operator = member_of(Operator, self.operator, field=f"{path}.operator")
         texts = [str(value) for value in _items(self.values, f"{path}.values")]
         wanted = {Operator.EXISTS: (0, 0), Operator.GT: (1, 1), Operator.LT: (1, 1)}
@@ -93,19 +109,31 @@ class Constraint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResourceRequest:
-    """Resources for one agent, granted whole or not at all.
+    """An atomic request for resources: an allocation receives every kind or none.
 
-    resources: whole units by kind, `{"cpu": 4, "memory": 8, "api_quota.openai": 1000}`, at most 8 kinds.
-    duration: seconds (or a timedelta, or "1h") after which it ends at the latest; 0: until released.
-    wait: how long it may wait in the queue; 0: granted or refused now.
-    lease_ttl: liveness; the manager renews the lease three times within it. 0: no lease.
-    agent_type: the quota it is charged to; absent: agent_id without a trailing `_<digits>`.
-    count, gang: that many equal allocations, each of which may start alone; a gang starts whole or not.
-    reservation_id: draw from this reservation while its window is open.
-    non_preemptible: never a victim of preemption.
-    on_preempt: `end`, or `requeue`: what is preempted waits again, behind what it was ended for; it takes a wait.
-    terms: pools, taints, labels, spread, affinity, gang layouts, alternatives.
-    idempotency_key: a name of your own for this attempt; the same again is answered as the first time.
+    Durations are seconds, a `timedelta` or a string such as "1h".
+
+    Attributes:
+        agent_id: The agent that will hold the resources.
+        resources: Whole units (cores, GB, requests per minute) of 1 to 8 resource kinds, such as
+            `{"cpu": 4, "memory": 8, "api_quota.openai": 1000}`.
+        workflow_id: Workflow to attribute the usage to.
+        priority: Scheduling priority.
+        duration: Maximum lifetime of the allocation; 0 means until released.
+        wait: Maximum time in the queue; 0 means grant or reject immediately.
+        lease_ttl: Lease lifetime, at least 0.1 s; 0 means no lease. The manager renews the lease
+            three times per TTL.
+        agent_type: Quota to charge. Defaults to `agent_id` without a trailing `_<digits>`.
+        gpu_models: Acceptable GPU models; empty accepts any.
+        constraints: Up to 16 node attribute requirements.
+        count: Number of identical allocations, 1 to 10,000.
+        gang: Start all `count` members together or not at all, instead of independently.
+        policy: Placement policy.
+        reservation_id: Reservation to draw from while its window is open, or 0.
+        terms: Further placement options.
+        idempotency_key: Caller-chosen key. Repeating the request returns the first outcome.
+        non_preemptible: Exempt the allocation from preemption.
+        on_preempt: "end", or "requeue" to queue again behind the preemptor (requires `wait`).
     """
 
     agent_id: str
@@ -128,7 +156,11 @@ class ResourceRequest:
     on_preempt: str = "end"
 
     def to_message(self) -> AllocateRequest:
-        """The message, in canonical units. Raises InvalidRequest."""
+        """Convert to the protobuf message, in canonical units and milliseconds.
+
+        Raises:
+            InvalidRequest: A field is invalid.
+        """
         ttl_ms = length_ms(self.lease_ttl, field="lease_ttl")
         if 0 < ttl_ms < LEASE_TTL_MS_MIN:
             raise InvalidRequest("lease_ttl", f"{ttl_ms} ms is too short", "0.1 s is the least")
@@ -167,7 +199,7 @@ def reserve_message(
     gpu_models: Sequence[str],
     constraints: Sequence[Constraint],
 ) -> reservations_pb2.ReserveRequest:
-    """The message that books one window. Raises InvalidRequest."""
+    """Build a request for one reservation window, or raise `InvalidRequest`."""
     duration_ms = length_ms(duration, field="duration")
     if not duration_ms:
         raise InvalidRequest("duration", "is 0", "a window has a length: write seconds")
@@ -185,7 +217,7 @@ def reserve_message(
 
 
 def member_of(kind: type[Member], value: object, *, field: str) -> Member:
-    """A member of an enum, by itself, its number or its name. Raises InvalidRequest that lists them."""
+    """Resolve an enum member, value or name, or raise `InvalidRequest` listing the choices."""
     try:
         if isinstance(value, str):
             return kind[value.upper()]
@@ -197,7 +229,7 @@ def member_of(kind: type[Member], value: object, *, field: str) -> Member:
 
 
 def _demand(resources: Mapping[str, Amount]) -> dict[str, int]:
-    """What is asked of each kind; GPUs are a share of one device or whole devices."""
+    """Convert a demand. GPUs must be a fraction of one device or a whole number."""
     demand = vector_of(resources)
     gpu = demand.get(GPU, 0)
     if gpu > DEVICE_UNITS and gpu % DEVICE_UNITS:
@@ -210,17 +242,15 @@ def _demand(resources: Mapping[str, Amount]) -> dict[str, int]:
 
 
 def _priority(value: object) -> types_pb2.Priority.ValueType:
-    """The message's own enum."""
     return types_pb2.Priority.ValueType(member_of(Priority, value, field="priority"))
 
 
 def names_of(values: Sequence[str], path: str) -> list[str]:
-    """A list of names. Raises InvalidRequest."""
+    """Validate a list of names, or raise `InvalidRequest`."""
     return [check_name(value, field=path) for value in _items(values, path)]
 
 
 def _constraints(values: Sequence[Constraint]) -> list[types_pb2.Constraint]:
-    """At most CONSTRAINTS_MAX of them."""
     found = _items(values, "constraints")
     if len(found) > CONSTRAINTS_MAX:
         raise InvalidRequest("constraints", f"has {len(found)}", f"at most {CONSTRAINTS_MAX}")
@@ -235,7 +265,7 @@ def _constraints(values: Sequence[Constraint]) -> list[types_pb2.Constraint]:
 
 
 def _items(values: Sequence[Item], path: str) -> Sequence[Item]:
-    """A list, and not the one string that is so easily written instead."""
+    """Require a list or tuple. A bare string is a common mistake."""
     if not isinstance(values, (list, tuple)):
         remedy = f"write [{values[:40]!r}]" if isinstance(values, str) else 'write ["a", "b"]'
         raise InvalidRequest(path, f"{type(values).__name__} is no list", remedy)
@@ -243,14 +273,13 @@ def _items(values: Sequence[Item], path: str) -> Sequence[Item]:
 
 
 def _whole(value: int, path: str, low: int, high: int) -> int:
-    """An integer within bounds."""
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
         raise InvalidRequest(path, "is no whole number in bounds", f"write {low} to {high}")
     return value
 
 
 def _on_preempt(name: str) -> AllocateRequest.OnPreempt.ValueType:
-    """Left out, so to say, where it is what it is anyway."""
+    """Map the option to its enum value. The default, "end", leaves the field unset."""
     found = _ON_PREEMPT.get(name)
     if found is None:
         raise InvalidRequest("on_preempt", f"{name!r} is no choice", "give end or requeue")
@@ -258,7 +287,6 @@ def _on_preempt(name: str) -> AllocateRequest.OnPreempt.ValueType:
 
 
 def _flag(value: bool, path: str) -> bool:
-    """True or False, nothing that only looks so."""
     if not isinstance(value, bool):
         raise InvalidRequest(path, f"{type(value).__name__} is no bool", "write True or False")
     return value

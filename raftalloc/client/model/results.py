@@ -1,7 +1,7 @@
-"""What ResourceManager answers, in whole units and datetimes.
+"""Results returned by `ResourceManager`, in whole units and UTC datetimes.
 
-Figures by kind are reached by attribute (`usage.cpu.used`) or by item, which dotted kinds need
-(`usage["api_quota.openai"].used`). A kind that the answer does not speak of reads as nothing used and nothing there.
+Per-kind statistics are available by attribute (`usage.cpu.used`) or by key, which dotted kinds
+require (`usage["api_quota.openai"].used`). A valid kind absent from the response reads as unused.
 """
 
 from __future__ import annotations
@@ -29,7 +29,15 @@ Figures = TypeVar("Figures")
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Why not: a Rejection of the service. numbers are canonical units or counts, as `code` has them."""
+    """The reason a request was rejected.
+
+    Attributes:
+        code: Machine-readable rejection code.
+        message: Description of the problem.
+        field: Path of the request field concerned, if any.
+        remedy: Suggested fix, if any.
+        numbers: Details in canonical units or counts. The keys depend on `code`.
+    """
 
     code: str
     message: str
@@ -42,7 +50,7 @@ class Refusal:
 
     @classmethod
     def of(cls, message: types_pb2.Rejection) -> Refusal:
-        """From the message."""
+        """Convert from the protobuf message."""
         return cls(
             message.code,
             message.message or message.code,
@@ -53,15 +61,14 @@ class Refusal:
 
     @classmethod
     def of_error(cls, error: Rejected) -> Refusal:
-        """From the exception that carried it."""
+        """Convert from a `Rejected` exception."""
         return cls(error.code, error.message, error.field, error.remedy, error.numbers)
 
 
 class ByKind(Mapping[str, Figures], Generic[Figures]):
-    """Figures of some sort for every kind; iterates over those that the answer speaks of."""
+    """Statistics by resource kind. Iteration covers only the kinds in the response."""
 
     def __init__(self, figures: Mapping[str, Figures]) -> None:
-        """`figures`: by kind."""
         self._figures = dict(figures)
 
     def __getitem__(self, kind: str) -> Figures:
@@ -88,18 +95,25 @@ class ByKind(Mapping[str, Figures], Generic[Figures]):
         return f"{type(self).__name__}({self._figures!r})"
 
     def _nothing(self, kind: str) -> Figures:
-        """Figures of a kind that the answer does not speak of."""
+        """Return the statistics for a kind that is absent from the response."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True, slots=True)
 class KindQuota:
-    """Of one kind. limit, available: None where nothing limits it; available is below 0 where the limit was lowered.
+    """Quota usage of one resource kind, in whole units. See docs/concepts/quotas.md.
 
-    nominal: own quota, with what is shared from below. borrowed: used beyond that. lent: of it, idle, what others use.
-    left: what may still be taken, by every rule from here up to root; None where no rule bounds it.
-    entitlement: of what is wanted now its fair part (docs/quotas.md), of get_quota_tree alone; `used` is received.
-    past: what was used on average, where past use is remembered (docs/queue.md).
+    Attributes:
+        used: Amount currently allocated.
+        limit: The limit, or None if unlimited.
+        available: `limit - used`, or None if unlimited. May be negative after a limit is lowered.
+        unit: Unit name, such as "cores".
+        nominal: Nominal quota, including the amount shared by descendants.
+        borrowed: Usage above the nominal quota.
+        lent: Idle nominal quota in use by other quotas.
+        left: Amount still allocatable under every rule up to the root; None if unbounded.
+        entitlement: Fair share given current demand. Set only by `get_quota_tree`.
+        past: Average historical usage, if tracked.
     """
 
     used: int | float
@@ -115,14 +129,27 @@ class KindQuota:
 
 
 class QuotaUsage(ByKind[KindQuota]):
-    """What a node of the tree of quotas may hold, and holds. share: its weighted dominant share of the fleet, from 0.0.
+    """Limits and usage of one quota, as a mapping from resource kind to `KindQuota`.
 
-    allocations_max: None where any number may live. soft: what its rules forbid is granted, and marked.
-    version: the index at which it was last changed; 0: never, as versions count. agents: by id, those that hold
-    something of what is charged to this very node, where that was asked for. budgets, delegations: see
-    `client.budgets`; adjustments: `client.adjustments`. Limits and weight are those that hold, adjusted as they are.
-    burst_left: for how long it may pass its limits from now on; burst_until: it does, until then at most; overrun_at:
-    it holds more than its rules allow, and from then on some of that is ended. None: it is not so.
+    Limits and weight include any active adjustments.
+
+    Attributes:
+        agent_type: Quota name.
+        parent: Name of the parent quota.
+        allocations_count: Number of live allocations.
+        allocations_max: Limit on live allocations, or None if unlimited.
+        implicit: Whether the quota was created automatically rather than configured.
+        weight: Fair-share weight.
+        share: Weighted dominant share of the fleet, from 0.0.
+        version: Log index of the last change, or 0 if none is recorded.
+        soft: Whether over-quota requests are granted and flagged instead of rejected.
+        agents: Usage charged directly to this quota, by agent ID, if requested.
+        adjustments: An `AdjustmentStatus` for each adjustment rule.
+        budgets: A `BudgetStatus` for each budget.
+        delegations: A `DelegationStatus` for each budget delegation.
+        burst_left: Remaining time for which the quota may exceed its limits.
+        burst_until: Latest end of the current burst, or None if not bursting.
+        overrun_at: When over-quota allocations start being ended, or None if within quota.
     """
 
     def __init__(
@@ -130,7 +157,6 @@ class QuotaUsage(ByKind[KindQuota]):
         message: quotas_pb2.QuotaUsage,
         agents: Iterable[quotas_pb2.AgentUsage] = (),
     ) -> None:
-        """From the messages."""
         super().__init__({kind.kind: _quota_figures(kind) for kind in message.kinds})
         self.agent_type = message.agent_type
         self.parent = message.parent
@@ -156,14 +182,19 @@ class QuotaUsage(ByKind[KindQuota]):
 
 
 class AgentUsage(ByKind[KindQuota]):
-    """What an agent holds of what is charged to one quota. limit: of all that it holds below the quota that says so.
+    """One agent's usage charged to one quota, by resource kind.
 
-    So what is available to it is not told: it may hold more elsewhere below that quota. allocations_max: likewise a
-    limit of all; None where any number may live.
+    Per-agent limits cover the whole subtree of the quota that sets them. The agent may hold more
+    elsewhere in that subtree, so `available` is always None.
+
+    Attributes:
+        agent_id: The agent.
+        quota: Name of the charged quota.
+        allocations_count: Number of live allocations.
+        allocations_max: Subtree-wide limit on the agent's allocations, or None if unlimited.
     """
 
     def __init__(self, message: quotas_pb2.AgentUsage) -> None:
-        """From the message."""
         super().__init__({kind.kind: _agent_figures(kind) for kind in message.kinds})
         self.agent_id = message.agent_id
         self.quota = message.quota
@@ -176,7 +207,7 @@ class AgentUsage(ByKind[KindQuota]):
 
 
 def parents_first(quotas: Iterable[quotas_pb2.QuotaUsage]) -> Iterator[quotas_pb2.QuotaUsage]:
-    """Nodes of a tree, each before those that stand below it; equals in the order in which they are given."""
+    """Yield quotas in depth-first pre-order, keeping siblings in their input order."""
     below: dict[str, list[quotas_pb2.QuotaUsage]] = {}
     for quota in quotas:
         below.setdefault(quota.parent, []).append(quota)
@@ -192,9 +223,17 @@ def parents_first(quotas: Iterable[quotas_pb2.QuotaUsage]) -> Iterator[quotas_pb
 
 @dataclass(frozen=True, slots=True)
 class KindUtilization:
-    """Of one kind, over the whole fleet. utilization: used / capacity, 0.0 to 1.0; 0.0 where there is none.
+    """Fleet-wide utilization of one resource kind, in whole units.
 
-    measured: the share in use of the nodes that report it, whoever uses it; None where none does.
+    Attributes:
+        capacity: Total capacity.
+        used: Amount allocated.
+        reserved: Amount held by reservations.
+        available: Free capacity.
+        utilization: `used / capacity` as a fraction; 0.0 if there is no capacity.
+        unit: Unit name, such as "cores".
+        measured: Fraction actually in use, by any process, on nodes that report their load; None if
+            no node does.
     """
 
     capacity: int | float
@@ -207,10 +246,19 @@ class KindUtilization:
 
 
 class UtilizationMetrics(ByKind[KindUtilization]):
-    """The fleet at one index of the log."""
+    """Fleet utilization, as a mapping from resource kind to `KindUtilization`.
+
+    Attributes:
+        active_allocations: Number of live allocations.
+        waiting_requests: Number of pending requests.
+        nodes_ready: Number of ready nodes.
+        nodes_total: Number of registered nodes.
+        providers_total: Number of registered providers.
+        index: Log index at which the state was read.
+        at: Cluster time of that state.
+    """
 
     def __init__(self, message: usage_pb2.UtilizationResponse) -> None:
-        """From the message."""
         super().__init__({kind.kind: _utilization_figures(kind) for kind in message.kinds})
         self.active_allocations = message.active_allocations
         self.waiting_requests = message.waiting_requests
@@ -226,7 +274,20 @@ class UtilizationMetrics(ByKind[KindUtilization]):
 
 @dataclass(frozen=True, slots=True)
 class HistoryRecord:
-    """One grant of the past or present. ended_at: None while it is live. waited: seconds in the queue."""
+    """A past or live allocation.
+
+    Attributes:
+        allocation_id: Allocation ID.
+        agent_id: The holder.
+        workflow_id: The workflow, if any.
+        node_id: The node; empty if only providers supplied resources.
+        resources: Whole units by resource kind.
+        granted_at: Time of the grant.
+        ended_at: End time, or None while live.
+        end_reason: Reason code; empty while live.
+        waited: Seconds spent in the queue.
+        index: Log index of the grant.
+    """
 
     allocation_id: int
     agent_id: str
@@ -241,7 +302,7 @@ class HistoryRecord:
 
     @classmethod
     def of(cls, row: events_pb2.HistoryResponse.Row) -> HistoryRecord:
-        """From the message."""
+        """Convert from the protobuf message."""
         return cls(
             allocation_id=row.allocation_id,
             agent_id=row.agent_id,
@@ -257,7 +318,6 @@ class HistoryRecord:
 
 
 def _quota_figures(kind: quotas_pb2.QuotaUsage.Kind) -> KindQuota:
-    """In whole units."""
     name, limit = kind.kind, limit_now(kind)
     return KindQuota(
         used=amount_of(name, kind.used),
@@ -274,7 +334,6 @@ def _quota_figures(kind: quotas_pb2.QuotaUsage.Kind) -> KindQuota:
 
 
 def _agent_figures(kind: quotas_pb2.AgentUsage.Kind) -> KindQuota:
-    """In whole units."""
     name = kind.kind
     return KindQuota(
         used=amount_of(name, kind.used),
@@ -285,7 +344,6 @@ def _agent_figures(kind: quotas_pb2.AgentUsage.Kind) -> KindQuota:
 
 
 def _utilization_figures(kind: usage_pb2.KindUtilization) -> KindUtilization:
-    """In whole units."""
     name = kind.kind
     return KindUtilization(
         capacity=amount_of(name, kind.capacity),

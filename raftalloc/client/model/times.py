@@ -1,7 +1,8 @@
-"""Lengths and moments as people write them, to milliseconds and back.
+"""Convert durations and timestamps to and from milliseconds.
 
-A LENGTH is a number of seconds, a timedelta, or text such as "90s", "30m", "24h", "7d". A MOMENT is a datetime with a
-time zone, or ISO 8601 text with one ("2026-12-01T09:00:00Z"). Milliseconds since the epoch are the group's clock.
+A duration is a number of seconds, a `timedelta` or a string such as "90s", "30m", "24h" or "7d". A
+timestamp is a timezone-aware `datetime` or ISO 8601 string ("2026-12-01T09:00:00Z"). The cluster
+clock counts milliseconds since the Unix epoch.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ _MS_OF: Final = {
 
 
 def length_ms(value: Length | None, *, field: str) -> int:
-    """Milliseconds from 0 to ten years; None is 0. Raises InvalidRequest where it is no whole number of them."""
+    """Convert a duration to milliseconds, treating None as 0.
+
+    Raises `InvalidRequest` unless it is a whole number of milliseconds from 0 to ten years.
+    """
     if value is None:
         return 0
     exact = _exact_ms(value, field)
@@ -50,7 +54,7 @@ def length_ms(value: Length | None, *, field: str) -> int:
 
 
 def moment_ms(value: Moment, *, field: str) -> int:
-    """Milliseconds since the epoch; what is finer is cut off. Raises InvalidRequest."""
+    """Truncate a timestamp to epoch milliseconds, or raise `InvalidRequest`."""
     remedy = 'write "2026-12-01T09:00:00Z", or a datetime with a time zone'
     if isinstance(value, str):
         try:
@@ -70,7 +74,7 @@ def moment_ms(value: Moment, *, field: str) -> int:
 
 
 def index_or_ms(at: int | Moment | None, *, field: str) -> tuple[int, int]:
-    """`at_index` and `at_time_ms` of a request: a whole number is an index of the log. Neither: now."""
+    """Return `(at_index, at_time_ms)` for a log index or timestamp; (0, 0) means now."""
     if at is None:
         return 0, 0
     if isinstance(at, int):
@@ -81,12 +85,12 @@ def index_or_ms(at: int | Moment | None, *, field: str) -> tuple[int, int]:
 
 
 def moment_of(ms: int) -> datetime | None:
-    """The moment, in UTC; None for 0, which means "none"."""
+    """Convert epoch milliseconds to a UTC datetime, or None for 0 (unset)."""
     return _EPOCH + timedelta(milliseconds=ms) if ms else None
 
 
 def _exact_ms(value: Length, field: str) -> Fraction:
-    """The number of milliseconds that is meant."""
+    """Return a duration in milliseconds, without rounding."""
     remedy = 'write seconds (3600), a timedelta, or "24h"'
     if isinstance(value, timedelta):
         return Fraction(value // timedelta(microseconds=1), 1000)

@@ -1,4 +1,4 @@
-"""What a usage report is asked with and answers: who had which part of the fleet, for how long, at what cost."""
+"""Requests and results for usage and cost reports."""
 
 from __future__ import annotations
 
@@ -26,10 +26,17 @@ SECOND_MS: Final = 1000
 
 @dataclass(frozen=True, slots=True)
 class UsageLine:
-    """What one group had of one kind. account: used, reserved, idle, out_of_service. group '': nobody's.
+    """One report group's usage of one resource kind.
 
-    unit_ms: canonical units x milliseconds, exactly. hours: whole units x hours, such as core-hours; of an API quota,
-    whose unit is a request a minute, 60 requests.
+    Attributes:
+        group: Value of the grouping field; empty for unattributed capacity.
+        account: "used", "reserved", "idle" or "out_of_service".
+        kind: Resource kind.
+        node_class: The `class` attribute of the supplying nodes.
+        unit_ms: Exact usage in canonical units x milliseconds.
+        hours: Usage in unit-hours, such as core-hours. API quota is measured in requests per
+            minute, so one unit-hour is 60 requests.
+        unit: Display unit of `hours`.
     """
 
     group: str
@@ -43,9 +50,19 @@ class UsageLine:
 
 @dataclass(frozen=True, slots=True)
 class UsageReport:
-    """Lines by group, account and kind; costs by (group, account), where rates were given.
+    """Usage and cost over a period.
 
-    capacity, overdrawn: kind -> whole units x hours. The lines of a kind together are exactly capacity + overdrawn.
+    The lines of each resource kind sum exactly to `capacity + overdrawn`.
+
+    Attributes:
+        by: Grouping field.
+        since: Start of the period.
+        until: End of the period.
+        lines: Usage by group, account and kind.
+        costs: Cost by (group, account), if rates were given.
+        capacity: Fleet capacity in unit-hours, by kind.
+        overdrawn: Unit-hours held in excess of a reduced node capacity, by kind.
+        index: Log index of the report.
     """
 
     by: str
@@ -59,7 +76,7 @@ class UsageReport:
 
     @classmethod
     def of(cls, by: str, answer: ledger_pb2.ReportResponse) -> UsageReport:
-        """From the message."""
+        """Convert from the protobuf response to a report grouped by `by`."""
         return cls(
             by,
             moment_of(answer.from_ms),
@@ -88,10 +105,11 @@ def report_message(
     rates: Mapping[str, Amount | Mapping[str, Amount]] | None = None,
     billing: str = "",
 ) -> ledger_pb2.ReportRequest:
-    """The request. since, until: a moment, or milliseconds; until None: now. Raises InvalidRequest.
+    """Build a usage report request, or raise `InvalidRequest`.
 
-    rates: what a whole unit costs in an hour, by kind, or by kind and class of node, where '' is every other class:
-    {"cpu": "0.04", "gpu": {"": 2, "a100": "3.5"}}.
+    `since` and `until` are timestamps or epoch milliseconds; `until` defaults to now. `rates` holds
+    prices per unit-hour, by kind or by kind and node class, with "" as the default class: `{"cpu":
+    "0.04", "gpu": {"": 2, "a100": "3.5"}}`.
     """
     return ledger_pb2.ReportRequest(
         by=by,
@@ -106,7 +124,7 @@ def report_message(
 def rate_messages(
     rates: Mapping[str, Amount | Mapping[str, Amount]],
 ) -> list[ledger_pb2.Rate]:
-    """Rates as they are written -> messages. Raises InvalidRequest."""
+    """Convert prices per unit-hour to messages, or raise `InvalidRequest`."""
     found = []
     for kind, given in rates.items():
         check_kind(kind, "rates")
@@ -119,7 +137,7 @@ def rate_messages(
 
 
 def _micros(amount: object, field: str) -> int:
-    """Millionths of a rate, exactly."""
+    """Convert a rate to millionths, without rounding."""
     remedy = "write a number from 0 on with six decimals at most, such as 0.04"
     try:
         micros = Decimal(str(amount)) * MICRO
