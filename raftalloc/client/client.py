@@ -93,7 +93,7 @@ class Client:
         if isinstance(endpoints, str) or bool(endpoints) == (transport is not None):
             raise InvalidRequest(
                 "endpoints",
-                "give a sequence of addresses, or a transport, and not both",
+                "specify either a list of addresses or a transport, not both",
                 '["127.0.0.1:7001"]',
             )
         if transport is not None:

@@ -146,7 +146,8 @@ class Asking:
         if not answer.allocation.granted_ms:
             return None
         return Refusal(
-            "ALREADY_ENDED", f"was granted and ended at once: {answer.allocation.end_reason}"
+            "ALREADY_ENDED",
+            f"the allocation ended before it could be used: {answer.allocation.end_reason}",
         )
 
     async def _abandon(
@@ -174,10 +175,10 @@ class Asking:
                     await self._release(allocation)
         except (RaftallocError, TimeoutError) as error:
             _log.warning(
-                "a request of agent %s was given up and could not be taken back: %s; what it holds "
-                "stays until its lease or duration ends",
+                "could not clean up a cancelled request of agent %s: %s; any granted resources "
+                "remain allocated until their lease or duration ends",
                 agent_id,
-                str(error) or "no answer in time",
+                str(error) or "timed out",
             )
 
     async def _release(self, allocation: types_pb2.Allocation) -> None:
@@ -224,7 +225,7 @@ def _not_granted(queued: allocator_pb2.Queued, waited: float, granted: int, coun
     place = f"from position {queued.position}" if queued.position else "in the queue"
     return Refusal(
         code=why.code or "DEADLINE",
-        message=f"{part}waited {waited:.3g} s {place}: {why.message or 'no capacity came free'}",
+        message=f"{part}waited {waited:.3g} s {place}: {why.message or 'no capacity became available'}",
         field=why.field,
         remedy=why.remedy,
         numbers=why.numbers,

@@ -31,8 +31,10 @@ def check_end(held: types_pb2.Allocation, *, field: str) -> None:
     """Reject extending an open-ended allocation, which the server would silently ignore."""
     over = held.state in (types_pb2.Allocation.STATE_WAITING, types_pb2.Allocation.STATE_ENDED)
     if not held.ends_ms and not over:
-        problem = f"allocation {held.id} has no end to extend"
-        raise InvalidRequest(field, problem, "leave it out: it runs until it is released")
+        problem = f"allocation {held.id} has no duration to extend"
+        raise InvalidRequest(
+            field, problem, "omit the extension; the allocation runs until released"
+        )
 
 
 class Allocation:
@@ -98,7 +100,7 @@ class Allocation:
         if not self.members:
             return types_pb2.Allocation()
         holding = self.members[0]._holding
-        assert holding is not None, "a member holds something"
+        assert holding is not None, "every member has a tracker"
         return holding.message
 
     @property
@@ -331,7 +333,7 @@ class Allocation:
         except Rejected as rejected:
             if rejected.code not in ENDED_CODES:
                 raise
-            _log.warning("allocation %d had ended before its holder: %s", self.id, rejected)
+            _log.warning("allocation %d ended before it was released: %s", self.id, rejected)
 
     async def _until(self, has_come: Callable[[], bool]) -> None:
         """Track the members' events until `condition` is true."""

@@ -89,7 +89,7 @@ class KeepAlive:
             try:
                 answer = await self._renew(request, max(ttl_s, TIMEOUT_S_MIN))
             except (Unavailable, OutcomeUnknown) as error:
-                _log.warning("allocation %d could not be renewed yet: %s", allocation.id, error)
+                _log.warning("could not renew allocation %d, will retry: %s", allocation.id, error)
             except RaftallocError as error:
                 _log.warning("allocation %d is lost: %s", allocation.id, error)
                 lost(error)

@@ -185,7 +185,11 @@ class Holding:
         try:
             found = await self._get(replacement_id)
         except RaftallocError as error:
-            _log.warning("allocation %d moves, and is not followed yet: %s", self.message.id, error)
+            _log.warning(
+                "could not follow the migration of allocation %d, will retry: %s",
+                self.message.id,
+                error,
+            )
             return
         if found.state in _LIVE and not self._is_given_back and self.message.id != found.id:
             self._hold(found, has_ended=False)
@@ -195,7 +199,7 @@ class Holding:
         old, self.message = self.message, found
         self.former = None if has_ended else old
         self.keep()
-        _log.info("allocation %d is now %d on node %s", old.id, found.id, found.node_id)
+        _log.info("allocation %d was replaced by %d on node %s", old.id, found.id, found.node_id)
         self._moved(_move(old, found))
 
     def _over(self, ended: types_pb2.Allocation, no: RaftallocError | None = None) -> None:
@@ -214,7 +218,9 @@ class Holding:
         try:
             await self.look(error)
         except RaftallocError as fault:
-            _log.warning("what became of allocation %d is not known: %s", self.message.id, fault)
+            _log.warning(
+                "could not determine the state of allocation %d: %s", self.message.id, fault
+            )
             self._lost(error)
 
     def _go_back(self) -> None:
@@ -281,4 +287,4 @@ async def follow(client: Client, holdings: Sequence[Holding]) -> None:
                                 await holding.told(event)
         except (Compacted, Unavailable, OutcomeUnknown) as error:
             ident = holdings[0].message.id
-            _log.warning("what becomes of allocation %d is not told yet: %s", ident, error)
+            _log.warning("watch for allocation %d failed, will retry: %s", ident, error)

@@ -115,7 +115,9 @@ def adjustments_of(given: Any, *, field: str) -> list[quotas_pb2.Adjustment]:
     Raises `InvalidRequest` for `<field>.<name>`.
     """
     if not hasattr(given, "items"):
-        raise InvalidRequest(field, "is no mapping of names", f'write {{busy = "{EXAMPLE}"}}')
+        raise InvalidRequest(
+            field, "must be a mapping of names to rules", f'for example, {{busy = "{EXAMPLE}"}}'
+        )
     return [adjustment_of(name, text, field=f"{field}.{name}") for name, text in given.items()]
 
 
@@ -125,7 +127,7 @@ def adjustment_of(name: str, text: Any, *, field: str) -> quotas_pb2.Adjustment:
         "".join(text.split()).partition(":") if isinstance(text, str) else ("",) * 3
     )
     if not colon:
-        raise InvalidRequest(field, f"{text!r:.60} is no rule", f"write {EXAMPLE}")
+        raise InvalidRequest(field, f"{text!r:.60} is not a valid rule", f"for example, {EXAMPLE}")
     change, *options = rest.split(",")
     rule = Adjustment(name=check_name(name, field=field))
     rule.conditions.extend(_condition(each, field) for each in conditions.split(","))
@@ -138,13 +140,15 @@ def adjustment_of(name: str, text: Any, *, field: str) -> quotas_pb2.Adjustment:
 def _condition(text: str, field: str) -> quotas_pb2.Adjustment.Condition:
     found = _SIGNED.fullmatch(text)
     if found is None or found[1] not in _MEASURES or found[3] not in "<>":
-        remedy = f"there are {', '.join(_MEASURES)}, with > or <: {EXAMPLE}"
-        raise InvalidRequest(field, f"{text!r:.40} is no condition", remedy)
+        remedy = f"use one of {', '.join(_MEASURES)} with > or <, as in {EXAMPLE}"
+        raise InvalidRequest(field, f"{text!r:.40} is not a valid condition", remedy)
     word, kind, sign, amount = found.groups()
     condition = Adjustment.Condition(measure=_MEASURES[word], below=sign == "<")
     if word in ("waits", "waiting"):
         if kind:
-            raise InvalidRequest(field, f"{text!r:.40} names a kind", f"write {word}{sign}{amount}")
+            raise InvalidRequest(
+                field, f"{text!r:.40} cannot take a resource kind", f"use {word}{sign}{amount}"
+            )
         condition.amount = (
             length_ms(amount, field=field) if word == "waits" else _whole(text, amount, field)
         )
@@ -158,11 +162,13 @@ def _set_change(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
     """Parse a change such as `nominal+20%`, `limit.gpu-1` or `weight+0.5` into `rule`."""
     found = _SIGNED.fullmatch(text)
     if found is None or found[1] not in _TARGETS or found[3] not in "+-":
-        remedy = f"there are {', '.join(_TARGETS)}, with + or -: nominal+20%, limit.gpu+2"
-        raise InvalidRequest(field, f"{text!r:.40} is no change", remedy)
+        remedy = f"use one of {', '.join(_TARGETS)} with + or -, as in nominal+20% or limit.gpu+2"
+        raise InvalidRequest(field, f"{text!r:.40} is not a valid change", remedy)
     word, kind, sign, amount = found.groups()
     if kind and word == _WEIGHT:
-        raise InvalidRequest(field, f"{text!r:.40} names a kind", f"write weight{sign}{amount}")
+        raise InvalidRequest(
+            field, f"{text!r:.40} cannot take a resource kind", f"use weight{sign}{amount}"
+        )
     rule.target, rule.kind = _TARGETS[word], check_kind(kind, field) if kind else ""
     rule.share = amount.endswith("%")
     if rule.share:
@@ -170,8 +176,8 @@ def _set_change(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
     elif kind or word == _WEIGHT:
         by = _amount(kind or _WEIGHT, amount, field)
     else:
-        remedy = f"name it, {word}.gpu{sign}{amount}, or write {word}{sign}20%"
-        raise InvalidRequest(field, f"{text!r:.40} says not of which kind", remedy)
+        remedy = f"name a kind ({word}.gpu{sign}{amount}) or use a percentage ({word}{sign}20%)"
+        raise InvalidRequest(field, f"{text!r:.40} needs a resource kind", remedy)
     rule.by = by if sign == "+" else -by
 
 
@@ -190,8 +196,8 @@ def _set_option(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
             kind, value, field
         )
     else:
-        remedy = "there are for=10m, cooldown=1h, bound.gpu=16 and until=2027-01-01T00:00:00Z"
-        raise InvalidRequest(field, f"{text!r:.40} is not known", remedy)
+        remedy = "use for=10m, cooldown=1h, bound.gpu=16 or until=2027-01-01T00:00:00Z"
+        raise InvalidRequest(field, f"unknown option {text!r:.40}", remedy)
 
 
 def _amount(kind: str, text: str, field: str) -> int:
@@ -204,7 +210,7 @@ def _amount(kind: str, text: str, field: str) -> int:
 
 def _whole(text: str, amount: str, field: str) -> int:
     if not (amount.isascii() and amount.isdigit() and len(amount) <= 9):
-        raise InvalidRequest(field, f"{text!r:.40} has no whole number", "write waiting>100")
+        raise InvalidRequest(field, f"{text!r:.40} needs an integer", "for example, waiting>100")
     return int(amount)
 
 
@@ -212,7 +218,7 @@ def _share(text: str, amount: str, field: str) -> int:
     """Convert a percentage such as `70%` or `99.5%` to thousandths."""
     found = _SHARE.fullmatch(amount)
     if found is None:
-        raise InvalidRequest(field, f"{text!r:.40} has no percentage", "write 70%, or 99.5%")
+        raise InvalidRequest(field, f"{text!r:.40} needs a percentage", "for example, 70% or 99.5%")
     return int(Fraction(found[1]) * 10)
 
 
@@ -247,7 +253,7 @@ def change_told(detail: Mapping[str, Any]) -> str:
     changes = [
         f"{names[kind]}{_text(kind, before[kind])} -> {_text(kind, after[kind])}" for kind in after
     ]
-    return f"{_word(_TARGETS, detail['target'])} {', '.join(changes) or 'stays so'}"
+    return f"{_word(_TARGETS, detail['target'])} {', '.join(changes) or 'unchanged'}"
 
 
 def reasons_told(detail: Mapping[str, Any]) -> str:

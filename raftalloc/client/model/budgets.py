@@ -132,7 +132,11 @@ def budgets_of(given: Any, *, field: str) -> list[quotas_pb2.Budget]:
     Raises `InvalidRequest` for `<field>.<kind>`.
     """
     if not hasattr(given, "items"):
-        raise InvalidRequest(field, "is no mapping of kinds", 'write {gpu = "100h/month"}')
+        raise InvalidRequest(
+            field,
+            "must be a mapping of resource kinds to budgets",
+            'for example, {gpu = "100h/month"}',
+        )
     found = []
     for kind, written in given.items():
         check_kind(kind, field)
@@ -147,7 +151,9 @@ def budget_of(kind: str, text: Any, *, field: str) -> quotas_pb2.Budget:
     amount, slash, period = head.partition("/")
     if not slash:
         example = "1000000/day" if measure_of(kind)[1] else "100h/month"
-        raise InvalidRequest(field, f"{text!r:.40} is no budget", f"write {example}")
+        raise InvalidRequest(
+            field, f"{text!r:.40} is not a valid budget", f"for example, {example}"
+        )
     budget = Budget(kind=kind, amount_unit_s=unit_s(kind, amount, field))
     if period in _PERIODS:
         budget.period = _PERIODS[period]
@@ -162,7 +168,7 @@ def _length_of(period: str, field: str) -> int:
     try:
         return length_ms(period, field=field)
     except InvalidRequest as error:
-        remedy = "write day, week, month, or a length such as 5h"
+        remedy = "use day, week, month or a duration such as 5h"
         raise InvalidRequest(field, error.problem, remedy) from error
 
 
@@ -170,13 +176,13 @@ def unit_s(kind: str, text: str, field: str) -> int:
     """Convert `2h` or a request count to exact unit-seconds, or raise `InvalidRequest`."""
     found, (one, counted) = _AMOUNT.fullmatch(text), measure_of(kind)
     if found is None or bool(found[2]) == bool(counted):
-        remedy = f"write a number of {counted}" if counted else "write hours: 100h (or 600m, 2d)"
-        raise InvalidRequest(field, f"{text!r:.40} is no amount of {kind} in time", remedy)
+        remedy = f"use a number of {counted}" if counted else "use a time such as 100h, 600m or 2d"
+        raise InvalidRequest(field, f"{text!r:.40} is not a valid budget amount for {kind}", remedy)
     scale = one if counted else one // HOUR_S * _SECONDS_OF[found[2]]
     exact = Fraction(found[1]) * scale
     if exact.denominator != 1 or not 0 < exact <= AMOUNT_S_MAX:
-        remedy = f"write more than 0, up to {text_of_time(kind, AMOUNT_S_MAX)}, in whole seconds"
-        raise InvalidRequest(field, f"{text!r:.40} cannot be counted", remedy)
+        remedy = f"use more than 0 and at most {text_of_time(kind, AMOUNT_S_MAX)}, in whole seconds"
+        raise InvalidRequest(field, f"{text!r:.40} is out of range or too precise", remedy)
     return exact.numerator
 
 
@@ -190,8 +196,8 @@ def _add(budget: quotas_pb2.Budget, word: str, field: str) -> None:
     elif word.startswith(_WARN) and share.isascii() and share.isdigit() and 0 < int(share) < 100:
         budget.warnings.append(int(share) * 10)
     else:
-        remedy = "there are preempt, refuse, warn=50% and warn=none"
-        raise InvalidRequest(field, f"{word!r:.40} is not known", remedy)
+        remedy = "use preempt, refuse, warn=50% or warn=none"
+        raise InvalidRequest(field, f"unknown option {word!r:.40}", remedy)
 
 
 @dataclass(frozen=True, slots=True)

@@ -170,5 +170,9 @@ class Terms:
 
 def _label(label: tuple[str, str], path: str) -> tuple[str, str]:
     if not isinstance(label, tuple) or len(label) != 2:
-        raise InvalidRequest(f"{path}.label", f"{label!r:.40} is no label", 'write ("app", "web")')
+        raise InvalidRequest(
+            f"{path}.label",
+            f"{label!r:.40} is not a valid label",
+            'use a (key, value) tuple such as ("app", "web")',
+        )
     return label

@@ -46,10 +46,10 @@ def units_of(kind: str, amount: Amount, *, field: str, zero: bool = False) -> in
     scale = scale_of(kind)
     if exact < 0 or (exact == 0 and not zero):
         least = "0 or more" if zero else "more than 0"
-        raise InvalidRequest(field, f"{_shown(amount)} is too little", f"ask for {least}")
+        raise InvalidRequest(field, f"{_shown(amount)} is too small", f"use {least}")
     if exact * scale > AMOUNT_MAX:
         most = text_of(kind, AMOUNT_MAX)
-        raise InvalidRequest(field, f"{_shown(amount)} is too much", f"the most is {most}")
+        raise InvalidRequest(field, f"{_shown(amount)} is too large", f"the maximum is {most}")
     units = exact * scale
     if units.denominator != 1 and isinstance(amount, float):
         # Try the exact binary value: a large multiple of 1/1024 returned by `to_whole_units` may
@@ -60,8 +60,8 @@ def units_of(kind: str, amount: Amount, *, field: str, zero: bool = False) -> in
         near = [text_of(kind, units) for units in (low, low + 1) if units or zero]
         raise InvalidRequest(
             field,
-            f"{_shown(amount)} {unit_of(kind)} is no multiple of 1/{scale}",
-            f"nothing is rounded: write {' or '.join(near)}",
+            f"{_shown(amount)} {unit_of(kind)} is not a multiple of 1/{scale}",
+            f"amounts are not rounded: use {' or '.join(near)}",
         )
     return units.numerator
 
@@ -78,13 +78,15 @@ def vector_of(
     Raises `InvalidRequest` with a field path such as `resources.cpu`.
     """
     if not isinstance(resources, Mapping):
-        raise InvalidRequest(field, "is no mapping of kinds to amounts", 'write {"cpu": 4}')
+        raise InvalidRequest(
+            field, "must be a mapping of resource kinds to amounts", 'for example, {"cpu": 4}'
+        )
     if len(resources) > kinds_max:
         raise InvalidRequest(
-            field, f"has {len(resources)} kinds", f"at most {kinds_max} go together"
+            field, f"has {len(resources)} resource kinds", f"use at most {kinds_max}"
         )
     if not resources:
-        raise InvalidRequest(field, "is empty", 'name one kind at least: {"cpu": 4}')
+        raise InvalidRequest(field, "is empty", 'specify at least one resource, such as {"cpu": 4}')
     return {
         check_kind(kind, field): units_of(kind, amount, field=f"{field}.{kind}", zero=zero)
         for kind, amount in resources.items()
@@ -116,8 +118,8 @@ def check_kind(kind: str, field: str) -> str:
         known = ", ".join(BASE_KINDS)
         raise InvalidRequest(
             f"{field}.{_shown(kind)}" if isinstance(kind, str) else field,
-            f"{_shown(kind)} is no resource kind",
-            f"kinds are {known}, or with a type: disk.nvme (gpu takes none: use gpu_models)",
+            f"{_shown(kind)} is not a valid resource kind",
+            f"use one of {known}, or a subtype such as disk.nvme (for GPU types, use gpu_models)",
         )
     return kind
 
@@ -130,18 +132,18 @@ def _order(kind: str) -> tuple[int, str]:
 
 def _exact(amount: Amount, field: str, unit: str) -> Fraction:
     """Return the exact value, rejecting NaN, infinity, booleans and non-numbers."""
-    remedy = f"write a number of {unit}, such as 4 or 0.5"
+    remedy = f"use a number of {unit}, such as 4 or 0.5"
     if isinstance(amount, bool) or not isinstance(amount, (numbers.Real, Decimal, str)):
-        raise InvalidRequest(field, f"{_shown(amount)} is no number", remedy)
+        raise InvalidRequest(field, f"{_shown(amount)} is not a number", remedy)
     if isinstance(amount, numbers.Rational):
         return Fraction(int(amount.numerator), int(amount.denominator))
     if isinstance(amount, str) and not (len(amount) <= _SHOWN_MAX and _DECIMAL.fullmatch(amount)):
-        raise InvalidRequest(field, f"{_shown(amount)} is no decimal number", remedy)
+        raise InvalidRequest(field, f"{_shown(amount)} is not a decimal number", remedy)
     number = Decimal(str(amount))
     if not number.is_finite():
         raise InvalidRequest(field, f"{_shown(amount)} is not finite", remedy)
     if number and not -_DIGITS_MAX <= number.adjusted() <= _DIGITS_MAX:
-        raise InvalidRequest(field, f"{_shown(amount)} is out of all bounds", remedy)
+        raise InvalidRequest(field, f"{_shown(amount)} is out of range", remedy)
     return Fraction(number)
 
 

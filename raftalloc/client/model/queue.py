@@ -141,7 +141,9 @@ def _number(field: str, name: str, numbers: Mapping[str, Any]) -> Any:
     if not name:
         return None
     if name not in numbers:
-        raise InvalidRequest(field, f"{name!r:.40} is not known", f"one of {', '.join(numbers)}")
+        raise InvalidRequest(
+            field, f"unknown value {name!r:.40}", f"use one of {', '.join(numbers)}"
+        )
     return numbers[name]
 
 
@@ -154,13 +156,13 @@ def weight_of(weight: Amount, *, field: str = "weight") -> int:
 
     A quota weight of 0 means "leave unchanged".
     """
-    remedy = "write 0 or more with at most three decimals, such as 2 or 0.5"
+    remedy = f"use 0 to {WEIGHT_MAX} with at most three decimal places, such as 2 or 0.5"
     try:
         thousandths = Decimal(str(weight)) * 1000
     except ArithmeticError:
-        raise InvalidRequest(field, f"{weight!r:.40} is no number", remedy) from None
+        raise InvalidRequest(field, f"{weight!r:.40} is not a number", remedy) from None
     if not thousandths.is_finite() or not 0 <= thousandths <= WEIGHT_MAX * 1000:
         raise InvalidRequest(field, f"{weight!r:.40} is out of range", remedy)
     if thousandths != int(thousandths):
-        raise InvalidRequest(field, f"{weight!r:.40} is too fine", remedy)
+        raise InvalidRequest(field, f"{weight!r:.40} has too many decimal places", remedy)
     return int(thousandths)

@@ -38,7 +38,7 @@ def change(node: quotas_pb2.QuotaNode, given: Mapping[str, Any], *, at: str = ""
     for key, value in given.items():
         field = f"{prefix}{key}"
         if key not in KEYS:
-            raise InvalidRequest(field, "is not known", f"there are {', '.join(KEYS)}")
+            raise InvalidRequest(field, "is not a quota setting", f"use one of {', '.join(KEYS)}")
         if key == "parent":
             node.parent = _name(field, value)
         elif key == "weight":
@@ -51,7 +51,11 @@ def change(node: quotas_pb2.QuotaNode, given: Mapping[str, Any], *, at: str = ""
             node.allowance.ClearField(spec.name)  # type: ignore[arg-type]  # the stub wants a literal
             node.allowance.MergeFrom(update)
     if node.allowance.burst and not node.allowance.burst_ms:
-        raise InvalidRequest(f"{prefix}burst_period", "is absent", "say for how long: 1h")
+        raise InvalidRequest(
+            f"{prefix}burst_period",
+            "is required when a burst is set",
+            "specify a duration such as 1h",
+        )
 
 
 def api_name(key: str) -> str:
@@ -80,14 +84,16 @@ def _replace(table: Any, amounts: Mapping[str, int]) -> None:
 
 def _name(field: str, value: Any) -> str:
     if not isinstance(value, str):
-        raise InvalidRequest(field, f"{value!r:.40} is no name", 'write "..."')
+        raise InvalidRequest(field, f"{value!r:.40} is not a valid name", "use a quoted string")
     return value
 
 
 def _parse_count(value: Any, *, field: str) -> int | None:
     if value is None or (type(value) is int and value >= 0):
         return value
-    raise InvalidRequest(field, f"{value!r:.40} is no number of allocations", "write 0 or more")
+    raise InvalidRequest(
+        field, f"{value!r:.40} is not a valid allocation count", "use an integer, 0 or more"
+    )
 
 
 def _parse_duration(value: Any, *, field: str) -> int | None:
@@ -99,8 +105,8 @@ def _parse_multiplier(value: Any, *, field: str) -> int | None:
         return None
     thousandths = weight_of(value, field=field)
     if 0 < thousandths < 1000:
-        remedy = "write 1.5 for half as much again, or none"
-        raise InvalidRequest(field, f"{value!s:.40} is less than the limits themselves", remedy)
+        remedy = "use a multiplier such as 1.5 (50% above the limits), or none"
+        raise InvalidRequest(field, f"{value!s:.40} is less than 1", remedy)
     return thousandths
 
 
@@ -109,20 +115,20 @@ def _parse_priority(value: Any, *, field: str) -> int | None:
         return None
     priority = dict(types_pb2.Priority.items()).get(f"PRIORITY_{str(value).upper()}")
     if priority is None:
-        remedy = "write low, medium, high or critical"
-        raise InvalidRequest(field, f"{value!r:.40} is no priority", remedy)
+        remedy = "use low, medium, high or critical"
+        raise InvalidRequest(field, f"{value!r:.40} is not a valid priority", remedy)
     return priority
 
 
 def _parse_enforcement(value: object, *, field: str) -> bool:
     if value not in ENFORCEMENTS:
-        raise InvalidRequest(field, f"{value!r:.40} is not known", "write strict or soft")
+        raise InvalidRequest(field, f"unknown value {value!r:.40}", "use strict or soft")
     return value == "soft"
 
 
 def _parse_boolean(value: object, *, field: str) -> bool:
     if not isinstance(value, bool):
-        raise InvalidRequest(field, f"{value!r:.40} is not known", "write true or false")
+        raise InvalidRequest(field, f"{value!r:.40} is not a boolean", "use true or false")
     return value
 
 

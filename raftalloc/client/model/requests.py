@@ -98,7 +98,9 @@ class Constraint:
         least, most = wanted.get(operator, (1, 64))
         if not least <= len(texts) <= most:
             raise InvalidRequest(
-                f"{path}.values", f"has {len(texts)}", f"{operator.name} takes {least} to {most}"
+                f"{path}.values",
+                f"has {len(texts)} values",
+                f"{operator.name} takes {least} to {most}",
             )
         return types_pb2.Constraint(
             key=check_name(self.key, field=f"{path}.key"),
@@ -163,7 +165,7 @@ class ResourceRequest:
         """
         ttl_ms = length_ms(self.lease_ttl, field="lease_ttl")
         if 0 < ttl_ms < LEASE_TTL_MS_MIN:
-            raise InvalidRequest("lease_ttl", f"{ttl_ms} ms is too short", "0.1 s is the least")
+            raise InvalidRequest("lease_ttl", f"{ttl_ms} ms is too short", "use at least 0.1 s")
         key = check_name(self.idempotency_key, field="idempotency_key", optional=True)
         return AllocateRequest(
             agent_id=check_name(self.agent_id, field="agent_id"),
@@ -202,7 +204,9 @@ def reserve_message(
     """Build a request for one reservation window, or raise `InvalidRequest`."""
     duration_ms = length_ms(duration, field="duration")
     if not duration_ms:
-        raise InvalidRequest("duration", "is 0", "a window has a length: write seconds")
+        raise InvalidRequest(
+            "duration", "must be greater than 0", "specify the length of the reservation in seconds"
+        )
     return reservations_pb2.ReserveRequest(
         workflow_id=check_name(workflow_id, field="workflow_id"),
         agent_id=check_name(agent_id, field="agent_id", optional=True),
@@ -225,7 +229,9 @@ def member_of(kind: type[Member], value: object, *, field: str) -> Member:
     except (KeyError, ValueError):
         known = ", ".join(member.name for member in kind)
         shown = f"{value!r:.40}"
-        raise InvalidRequest(field, f"{shown} is no {kind.__name__}", f"one of {known}") from None
+        raise InvalidRequest(
+            field, f"{shown} is not a valid {kind.__name__}", f"use one of {known}"
+        ) from None
 
 
 def _demand(resources: Mapping[str, Amount]) -> dict[str, int]:
@@ -235,8 +241,8 @@ def _demand(resources: Mapping[str, Amount]) -> dict[str, int]:
     if gpu > DEVICE_UNITS and gpu % DEVICE_UNITS:
         raise InvalidRequest(
             f"resources.{GPU}",
-            f"{text_of(GPU, gpu)} is neither a share of one device nor whole devices",
-            "ask for less than 1, or a whole number",
+            f"{text_of(GPU, gpu)} is neither a fraction of one GPU nor a whole number of GPUs",
+            "request less than 1, or a whole number",
         )
     return demand
 
@@ -253,13 +259,15 @@ def names_of(values: Sequence[str], path: str) -> list[str]:
 def _constraints(values: Sequence[Constraint]) -> list[types_pb2.Constraint]:
     found = _items(values, "constraints")
     if len(found) > CONSTRAINTS_MAX:
-        raise InvalidRequest("constraints", f"has {len(found)}", f"at most {CONSTRAINTS_MAX}")
+        raise InvalidRequest(
+            "constraints", f"has {len(found)} entries", f"use at most {CONSTRAINTS_MAX}"
+        )
     for position, value in enumerate(found):
         if not isinstance(value, Constraint):
             raise InvalidRequest(
                 f"constraints[{position}]",
-                "is no Constraint",
-                'Constraint("zone", Operator.IN, ("a",))',
+                "is not a Constraint",
+                'for example, Constraint("zone", Operator.IN, ("a",))',
             )
     return [value.to_message(f"constraints[{at}]") for at, value in enumerate(found)]
 
@@ -267,14 +275,14 @@ def _constraints(values: Sequence[Constraint]) -> list[types_pb2.Constraint]:
 def _items(values: Sequence[Item], path: str) -> Sequence[Item]:
     """Require a list or tuple. A bare string is a common mistake."""
     if not isinstance(values, (list, tuple)):
-        remedy = f"write [{values[:40]!r}]" if isinstance(values, str) else 'write ["a", "b"]'
-        raise InvalidRequest(path, f"{type(values).__name__} is no list", remedy)
+        remedy = f"use [{values[:40]!r}]" if isinstance(values, str) else 'for example, ["a", "b"]'
+        raise InvalidRequest(path, f"must be a list, not {type(values).__name__}", remedy)
     return values
 
 
 def _whole(value: int, path: str, low: int, high: int) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-        raise InvalidRequest(path, "is no whole number in bounds", f"write {low} to {high}")
+        raise InvalidRequest(path, "is not an integer in the allowed range", f"use {low} to {high}")
     return value
 
 
@@ -282,11 +290,13 @@ def _on_preempt(name: str) -> AllocateRequest.OnPreempt.ValueType:
     """Map the option to its enum value. The default, "end", leaves the field unset."""
     found = _ON_PREEMPT.get(name)
     if found is None:
-        raise InvalidRequest("on_preempt", f"{name!r} is no choice", "give end or requeue")
+        raise InvalidRequest("on_preempt", f"unknown value {name!r}", "use end or requeue")
     return found
 
 
 def _flag(value: bool, path: str) -> bool:
     if not isinstance(value, bool):
-        raise InvalidRequest(path, f"{type(value).__name__} is no bool", "write True or False")
+        raise InvalidRequest(
+            path, f"must be a bool, not {type(value).__name__}", "use True or False"
+        )
     return value

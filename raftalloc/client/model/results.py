@@ -79,7 +79,9 @@ class ByKind(Mapping[str, Figures], Generic[Figures]):
 
     def __getattr__(self, name: str) -> Figures:
         if name.startswith("_") or not is_kind(name):
-            raise AttributeError(f"{type(self).__name__} has no {name!r}, nor is it a kind")
+            raise AttributeError(
+                f"{type(self).__name__} has no attribute or resource kind {name!r}"
+            )
         return self[name]
 
     def __iter__(self) -> Iterator[str]:

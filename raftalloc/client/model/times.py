@@ -41,30 +41,32 @@ def length_ms(value: Length | None, *, field: str) -> int:
         return 0
     exact = _exact_ms(value, field)
     if exact < 0:
-        raise InvalidRequest(field, f"{value!s:.40} is below 0", "write a length of time from 0 on")
+        raise InvalidRequest(field, f"{value!s:.40} is negative", "use a duration of 0 or more")
     if exact > DURATION_MS_MAX:
-        raise InvalidRequest(field, f"{value!s:.40} is too long", "ten years are the most")
+        raise InvalidRequest(field, f"{value!s:.40} is too long", "the maximum is ten years")
     if exact.denominator != 1:
         raise InvalidRequest(
             field,
-            f"{value!s:.40} is no whole number of milliseconds",
-            "write three decimals at most",
+            f"{value!s:.40} is not a whole number of milliseconds",
+            "use seconds with at most three decimal places",
         )
     return exact.numerator
 
 
 def moment_ms(value: Moment, *, field: str) -> int:
     """Truncate a timestamp to epoch milliseconds, or raise `InvalidRequest`."""
-    remedy = 'write "2026-12-01T09:00:00Z", or a datetime with a time zone'
+    remedy = 'use a string such as "2026-12-01T09:00:00Z", or a datetime with a time zone'
     if isinstance(value, str):
         try:
             moment = datetime.fromisoformat(value)
         except ValueError:
-            raise InvalidRequest(field, f"{value[:40]!r} is no ISO 8601 time", remedy) from None
+            raise InvalidRequest(
+                field, f"{value[:40]!r} is not a valid ISO 8601 time", remedy
+            ) from None
     elif isinstance(value, datetime):
         moment = value
     else:
-        raise InvalidRequest(field, f"{type(value).__name__} is no moment", remedy)
+        raise InvalidRequest(field, f"{type(value).__name__} is not a valid timestamp", remedy)
     if moment.tzinfo is None:
         raise InvalidRequest(field, f"{moment.isoformat()} has no time zone", remedy)
     since = (moment - _EPOCH) // timedelta(milliseconds=1)
@@ -79,7 +81,9 @@ def index_or_ms(at: int | Moment | None, *, field: str) -> tuple[int, int]:
         return 0, 0
     if isinstance(at, int):
         if at <= 0 or isinstance(at, bool):
-            raise InvalidRequest(field, f"{at} is no index", "indices of the log are above 0")
+            raise InvalidRequest(
+                field, f"{at} is not a valid log index", "use an integer greater than 0"
+            )
         return at, 0
     return 0, moment_ms(at, field=field)
 
@@ -91,19 +95,19 @@ def moment_of(ms: int) -> datetime | None:
 
 def _exact_ms(value: Length, field: str) -> Fraction:
     """Return a duration in milliseconds, without rounding."""
-    remedy = 'write seconds (3600), a timedelta, or "24h"'
+    remedy = 'use seconds (3600), a timedelta or a string such as "24h"'
     if isinstance(value, timedelta):
         return Fraction(value // timedelta(microseconds=1), 1000)
     if isinstance(value, str):
         found = _TEXT.fullmatch(value)
         if found is None:
-            raise InvalidRequest(field, f"{value[:40]!r} is no length of time", remedy)
+            raise InvalidRequest(field, f"{value[:40]!r} is not a valid duration", remedy)
         return Fraction(found[1]) * _MS_OF[found[2]]
     if isinstance(value, bool) or not isinstance(value, (numbers.Real, Decimal)):
-        raise InvalidRequest(field, f"{type(value).__name__} is no length of time", remedy)
+        raise InvalidRequest(field, f"{type(value).__name__} is not a valid duration", remedy)
     if isinstance(value, numbers.Rational):
         return Fraction(int(value.numerator), int(value.denominator)) * 1000
     seconds = Decimal(str(value))
     if not seconds.is_finite() or (seconds and not -20 <= seconds.adjusted() <= 20):
-        raise InvalidRequest(field, f"{value!s:.40} is no length of time", remedy)
+        raise InvalidRequest(field, f"{value!s:.40} is not a valid duration", remedy)
     return Fraction(seconds) * 1000

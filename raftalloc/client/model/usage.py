@@ -138,15 +138,15 @@ def rate_messages(
 
 def _micros(amount: object, field: str) -> int:
     """Convert a rate to millionths, without rounding."""
-    remedy = "write a number from 0 on with six decimals at most, such as 0.04"
+    remedy = "use 0 to 1000000 with at most six decimal places, such as 0.04"
     try:
         micros = Decimal(str(amount)) * MICRO
     except ArithmeticError:
-        raise InvalidRequest(field, f"{amount!r:.40} is no number", remedy) from None
+        raise InvalidRequest(field, f"{amount!r:.40} is not a number", remedy) from None
     if isinstance(amount, bool) or not micros.is_finite() or micros < 0 or micros > 10**12:
-        raise InvalidRequest(field, f"{amount!r:.40} is no rate", remedy)
+        raise InvalidRequest(field, f"{amount!r:.40} is not a valid rate", remedy)
     if micros != int(micros):
-        raise InvalidRequest(field, f"{amount!s:.40} has more than six decimals", remedy)
+        raise InvalidRequest(field, f"{amount!s:.40} has more than six decimal places", remedy)
     return int(micros)
 
 
