@@ -1,1 +1,5 @@
-"""The batching package."""
+"""Combine concurrent calls into fewer RPCs, transparently to callers.
+
+Start with `writes`; `columns` holds its encoding. `reads` batches Get calls, `pipeline` drives
+AllocateStream, and `watch_mux` multiplexes watches.
+"""

@@ -1,8 +1,7 @@
-"""Operations of the Allocator as the columns of one ApplyRequest, and its answer as the answer to each of them.
+"""Encode Allocator operations as columnar batches and decode the responses.
 
-Whoever asked gets the very message that a call of its own would have brought.
-
-Allocations that came as columns, one by one as their own calls would have brought them.
+Each decoded response equals the one an individual call would return. A form is a serialized
+`AllocateRequest` without its idempotency field; identical requests in a batch share one form.
 """
 
 from __future__ import annotations
@@ -28,17 +27,17 @@ if TYPE_CHECKING:
     )
 
 ROWS_MAX: Final = 1_000
-"""Of a batch: a few milliseconds of a replica's time, and its answer is not long in coming."""
+"""Rows per batch, chosen to take a few milliseconds of server time."""
 FORM_BYTES_MAX: Final = 2_048
-"""Of what goes into a batch: large requests go alone, so that a batch stays far below what a replica takes in."""
+"""Larger requests are sent individually, keeping batches well below the message size limit."""
 _RELEASE: Final = 0
 _RENEW: Final = -1
 Row = tuple[bytes | int, str | None, int, int, int]
-"""The form, or what stands for a release or a renewal; and of these the holder, id, token and extension."""
+"""(form or release/renew marker, agent ID, allocation ID, fencing token, extension in ms)."""
 
 
 def fits(request: Message) -> bool:
-    """Whether it may share a batch: of one of the three kinds, of one member, small, and without a free-form key."""
+    """Check for a small release, renewal or one-member request with no idempotency key."""
     if isinstance(request, allocator_pb2.AllocateRequest):
         small = request.count <= 1 and request.ByteSize() <= FORM_BYTES_MAX
         return small and not _has_key(request)
@@ -52,17 +51,17 @@ def _has_key(operation: Operation) -> bool:
 
 
 def form_of(request: allocator_pb2.AllocateRequest) -> bytes:
-    """What it asks for, without which attempt it is."""
+    """Serialize a request without its idempotency field."""
     if not request.HasField("idempotency"):
         return request.SerializeToString()
-    bare = allocator_pb2.AllocateRequest()  # the request is the caller's, who may send it again
+    bare = allocator_pb2.AllocateRequest()  # Copy: the caller may reuse the request.
     bare.CopyFrom(request)
     bare.ClearField("idempotency")
     return bare.SerializeToString()
 
 
 def row_of(operation: Operation) -> Row:
-    """What it says now, but for its idempotency."""
+    """Capture an operation's current fields, except for idempotency."""
     if type(operation) is allocator_pb2.ReleaseRequest:
         return _RELEASE, operation.agent_id, operation.allocation_id, operation.fencing_token, 0
     if type(operation) is allocator_pb2.RenewRequest:
@@ -77,7 +76,7 @@ def row_of(operation: Operation) -> Row:
 
 
 def operation_of(row: Row) -> Operation:
-    """The inverse."""
+    """Invert `to_row`."""
     form, agent_id, allocation_id, fencing_token, extension_ms = row
     if isinstance(form, bytes):
         return allocator_pb2.AllocateRequest.FromString(form)
@@ -95,7 +94,7 @@ def operation_of(row: Row) -> Operation:
 
 
 def pack_rows(rows: Sequence[Row]) -> tuple[allocator_pb2.ApplyRequest, list[bytes]]:
-    """As columns, without idempotency; and the forms, each once."""
+    """Return a columnar request without idempotency, and its distinct forms."""
     asked, holders, *numbers = zip(*rows, strict=True) if rows else [()] * 5
     forms = [each for each in dict.fromkeys(asked) if type(each) is bytes]
     agents = [each for each in dict.fromkeys(holders) if each is not None]
@@ -114,7 +113,7 @@ def pack_rows(rows: Sequence[Row]) -> tuple[allocator_pb2.ApplyRequest, list[byt
 
 
 def pack(operations: Sequence[Operation]) -> allocator_pb2.ApplyRequest:
-    """Operations, each with its idempotency."""
+    """Pack operations into one request, preserving their sessions and sequence numbers."""
     packed, _ = pack_rows(list(map(row_of, operations)))
     if any(operation.HasField("idempotency") for operation in operations):
         attempts = [operation.idempotency for operation in operations]
@@ -127,7 +126,7 @@ def pack(operations: Sequence[Operation]) -> allocator_pb2.ApplyRequest:
 def unpack(
     packed: allocator_pb2.ApplyRequest, answer: allocator_pb2.ApplyResponse, address: str
 ) -> list[Message | RaftallocError]:
-    """For each operation that was packed its answer, or the exception that its own call would have raised."""
+    """Return the response or exception for each packed operation."""
     return answers(
         [each.SerializeToString() for each in packed.forms], packed.form[:], answer, address
     )
@@ -136,7 +135,7 @@ def unpack(
 def answers(
     forms: Sequence[bytes], form: Sequence[int], answer: allocator_pb2.ApplyResponse, address: str
 ) -> list[Message | RaftallocError]:
-    """The same, of the forms as bytes and the column that names them."""
+    """Decode like `unpack`, from serialized forms and the column that indexes them."""
     if len(answer.place) != len(form):
         raise OutcomeUnknown(f"{address}: {len(form)} operations, {len(answer.place)} answers")
     others = {other.row: other for other in answer.others}
@@ -154,7 +153,7 @@ def answers(
 
 
 def _other(other: allocator_pb2.RowOutcome | None, address: str) -> Message | RaftallocError:
-    """What came as a message."""
+    """Decode an outcome that was sent as a message rather than in columns."""
     name = other.WhichOneof("outcome") if other is not None else None
     if other is None or name is None:
         return OutcomeUnknown(f"{address}: an operation has no outcome that we know")
@@ -164,10 +163,10 @@ def _other(other: allocator_pb2.RowOutcome | None, address: str) -> Message | Ra
 
 
 class Grants:
-    """The columns of what was granted.
+    """Decodes the grants in a columnar response.
 
-    A message is put together from the bytes of its parts, since parsing them costs a fifth of setting the fields one by
-    one: what the request says, what all grants of the answer have in common, and the place.
+    Each message is parsed from concatenated fragments (request fields, batch-wide fields and
+    placement), which is cheaper than setting its fields individually.
     """
 
     def __init__(self, forms: Sequence[bytes], answer: allocator_pb2.ApplyResponse) -> None:
@@ -184,14 +183,15 @@ class Grants:
         ).SerializeToString()
 
     def shared(self, form: int, place: int) -> bytes:
-        """An Allocation without its ids, token and ends. form, place: from 0."""
+        """Serialize an allocation without IDs, token or deadlines. Indexes are zero-based."""
         sent = self._forms[form]
-        said = _asked if len(sent) <= FORM_BYTES_MAX else _asked.__wrapped__  # too long to keep
+        # Bypass the cache for large forms.
+        said = _asked if len(sent) <= FORM_BYTES_MAX else _asked.__wrapped__
         asked, kinds = said(sent, self._agent_types[form])
         return asked + self._common + _where(self._places[place], kinds)
 
     def answer(self, row: int, form: int, place: int) -> allocator_pb2.AllocateResponse:
-        """What a call of its own would have answered."""
+        """Build the response that an individual Allocate call would return."""
         answer = allocator_pb2.AllocateResponse.FromString(self._empty)
         allocation = answer.granted.allocations.add()
         allocation.MergeFromString(self.shared(form, place))
@@ -206,7 +206,7 @@ class Grants:
 
 @lru_cache(maxsize=4_096)
 def _where(place: bytes, kinds: tuple[str, ...]) -> bytes:
-    """What an allocation of these kinds says of its place."""
+    """Serialize an allocation's node, suppliers and devices."""
     where = allocator_pb2.ApplyResponse.Place.FromString(place)
     suppliers = dict(zip(kinds, where.suppliers, strict=True))
     return types_pb2.Allocation(
@@ -216,7 +216,7 @@ def _where(place: bytes, kinds: tuple[str, ...]) -> bytes:
 
 @lru_cache(maxsize=4_096)
 def _asked(form: bytes, agent_type: str) -> tuple[bytes, tuple[str, ...]]:
-    """What an allocation repeats of its request, as bytes; and the kinds in order of their names."""
+    """Return the serialized fields an allocation copies from its request, and sorted kinds."""
     request = allocator_pb2.AllocateRequest.FromString(form)
     allocation = types_pb2.Allocation(
         agent_id=request.agent_id,
@@ -248,7 +248,14 @@ _NUMBERS: Final = (
 def allocations_of(
     columns: allocator_pb2.AllocationColumns,
 ) -> Iterator[types_pb2.Allocation | None]:
-    """Each row; None for what neither lives nor waits. Who wants one column of many rows takes that."""
+    """Decode a columnar Get response. Use `expand_column` to read just one field.
+
+    Args:
+        columns: The `columns` field of a `GetResponse`.
+
+    Yields:
+        One allocation per row, or None if it is neither live nor pending.
+    """
     others = {other.row: other.allocation for other in columns.others}
     texts, rows = ("", *columns.texts), len(columns.id)
     holdings = [(each.resources, each.providers) for each in columns.holdings]
@@ -275,7 +282,7 @@ def allocations_of(
 
 
 def column_of(columns: allocator_pb2.AllocationColumns, name: str) -> Sequence[int]:
-    """A number for each row, also where all have the same or none has any."""
+    """Return one value per row, expanding constant and omitted (all-zero) columns."""
     found: list[int] = list(getattr(columns, name))
     rows = len(columns.id)
     return found if len(found) == rows else (found or [0]) * rows

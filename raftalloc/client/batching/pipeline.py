@@ -1,9 +1,8 @@
-"""AllocateStream: messages go out while others are under way, and go on with another replica where one is lost.
+"""Pipeline requests over AllocateStream, resuming after failover.
 
-What was not answered is sent again with the same idempotency, so that each operation is still carried out once. A
-stream gives up once it has been without an answer for its whole timeout, however often it broke meanwhile.
-
-Requests that are there together go as one message of columns; one that comes alone goes at once, as it is.
+Unacknowledged messages are resent with the same idempotency, so each operation is applied once. The
+stream fails after a full timeout without a response, regardless of the number of reconnects.
+Requests that are ready together share a columnar message; a lone request is sent immediately.
 """
 
 from __future__ import annotations
@@ -28,17 +27,17 @@ if TYPE_CHECKING:
     from raftalloc.client.rpc.sessions import Stamp
 
 MESSAGES_MAX: Final = 4
-"""Under way: one is decided, one synced, one on its way, one made."""
+"""Pipeline depth: one message each being built, transmitted, synced and applied."""
 UNDER_WAY_MAX: Final = MESSAGES_MAX * ROWS_MAX
-"""Requests that are taken ahead of their answers; an idempotency session has room for as many."""
+"""Maximum requests read ahead of their responses. Fits in one idempotency session's window."""
 _COLUMNS: Final = allocator_pb2.AllocateRequest.DESCRIPTOR.fields_by_name["columns"]
 _UNKNOWN: Final = f"field {_COLUMNS.number}"
-"""What a replica of an older version says it does not know."""
+"""The unknown field reported by older replicas that lack columnar streaming."""
 
 
 @dataclass(slots=True, eq=False)
 class _Message:
-    """One of the stream. requests: what it says, where somebody waits for the answer to each."""
+    """A stream message. `requests` holds the originals if each needs its own response."""
 
     sent: allocator_pb2.AllocateRequest
     stamps: list[Stamp]
@@ -52,10 +51,10 @@ async def allocate_stream(
     *,
     timeout: float | None = None,
 ) -> AsyncGenerator[allocator_pb2.AllocateResponse, None]:
-    """One response per request, in their order; at most UNDER_WAY_MAX requests are taken ahead of their answers.
+    """Yield one response per request, in order, with bounded read-ahead.
 
-    What is wrong with a request is raised in place of its answer, and ends the stream. Raises OutcomeUnknown where
-    requests that have no answer yet may have been carried out.
+    An error for one request is raised in place of its response and ends the stream. Raises
+    `OutcomeUnknown` if unacknowledged requests may have been applied.
     """
     under_way, taken = _UnderWay(caller), _Taken()
     pumps = (_pack(taken, under_way), taken.fill(requests))
@@ -82,7 +81,7 @@ async def apply_stream(
     *,
     timeout: float | None = None,
 ) -> AsyncGenerator[allocator_pb2.ApplyResponse, None]:
-    """The same for columns: one response per message, in their order; MESSAGES_MAX are under way."""
+    """Yield one response per columnar request, in order, with `MESSAGES_MAX` in flight."""
     under_way = _UnderWay(caller)
     pumps = (_fill(requests, under_way),)
     async with contextlib.aclosing(
@@ -99,7 +98,10 @@ async def _converse(
     pumps: Sequence[Coroutine[Any, Any, None]],
     timeout: float | None,
 ) -> AsyncGenerator[tuple[_Message, allocator_pb2.AllocateResponse, str], None]:
-    """Each message with its answer, and who gave it. pumps: they fill `under_way`; what they raise comes last."""
+    """Yield (message, response, replica address), reconnecting as needed.
+
+    `producers` fill `in_flight`. Their exceptions are raised after the last response.
+    """
     tasks = [asyncio.create_task(pump) for pump in pumps]
     patience = Patience(caller, timeout)
     try:
@@ -130,12 +132,12 @@ async def _converse(
 
 
 class _UnderWay:
-    """The messages that have no answer yet, oldest first; `_sent` of them have gone out on the present stream."""
+    """Unacknowledged messages, oldest first. The current stream has sent the first `_sent`."""
 
     def __init__(self, caller: Caller) -> None:
         self.caller = caller
         self.alone = False
-        """Whether each request goes by itself: the group does not know columns here."""
+        """Set when the server does not support columnar stream messages."""
         self._waiting: deque[_Message] = deque()
         self._changed = asyncio.Event()
         self._answered = asyncio.Event()
@@ -146,33 +148,33 @@ class _UnderWay:
 
     @property
     def finished(self) -> bool:
-        """Whether no message is left to answer or to come."""
+        """Whether the input has ended and every message has a response."""
         return self._complete and not self._waiting
 
     async def room(self) -> None:
-        """Wait until fewer than MESSAGES_MAX have no answer."""
+        """Wait until fewer than `MESSAGES_MAX` messages are unacknowledged."""
         while len(self._waiting) >= MESSAGES_MAX:
             self._answered.clear()
             await self._answered.wait()
 
     def add(self, message: _Message) -> None:
-        """The next to be sent."""
+        """Queue a message for sending."""
         self._waiting.append(message)
         self._changed.set()
 
     def end(self) -> None:
-        """No more will come."""
+        """Mark the end of the input."""
         self._complete = True
         self._changed.set()
 
     def maybe_done(self, error: RaftallocError) -> bool:
-        """After a break: whether one of those without an answer may have been carried out."""
+        """Record a stream failure and report whether a pending message may have been applied."""
         if isinstance(error, OutcomeUnknown):
             self._unknown.update(list(self._waiting)[: self._sent])
         return any(message in self._unknown for message in self._waiting)
 
     def take_apart(self) -> bool:
-        """After a replica that knows no columns, and did nothing with them: each request by itself, if it can be."""
+        """Split batches that an older replica rejected unapplied. Return False if impossible."""
         packed = [each for each in self._waiting if each.sent.HasField("columns")]
         if not packed or not all(each.requests for each in packed):
             return False
@@ -183,11 +185,11 @@ class _UnderWay:
         return True
 
     async def feed(self) -> AsyncIterator[allocator_pb2.AllocateRequest]:
-        """What a new stream must send: first what the last one left unanswered."""
+        """Yield the messages for a new stream, starting with unacknowledged ones."""
         self._sent = 0
         self._streams += 1
         mine = self._streams
-        while mine == self._streams:  # a stream that broke may still ask for a moment
+        while mine == self._streams:  # A failed stream may briefly keep polling its iterator.
             if self._sent < len(self._waiting):
                 self._sent += 1
                 yield self._waiting[self._sent - 1].sent
@@ -198,7 +200,7 @@ class _UnderWay:
                 await self._changed.wait()
 
     def answered(self, answer: allocator_pb2.AllocateResponse) -> _Message:
-        """The oldest has its answer."""
+        """Remove and return the oldest message, which this response acknowledges."""
         message = self._waiting.popleft()
         if is_expired(answer.columns if message.sent.HasField("columns") else answer):
             for stamp in message.stamps:
@@ -210,7 +212,7 @@ class _UnderWay:
         return message
 
     def close(self) -> None:
-        """Nobody waits for the rest."""
+        """Drop the remaining messages and release their sequence numbers."""
         for message in self._waiting:
             self._forget(message)
         self._waiting.clear()
@@ -221,7 +223,7 @@ class _UnderWay:
 
 
 class _Taken:
-    """Requests that were taken and are in no message yet."""
+    """Requests read from the caller but not yet packed into a message."""
 
     def __init__(self) -> None:
         self.room = asyncio.Semaphore(UNDER_WAY_MAX)
@@ -230,7 +232,7 @@ class _Taken:
         self._complete = False
 
     async def fill(self, requests: AsyncIterable[allocator_pb2.AllocateRequest]) -> None:
-        """Take requests while there is room. Apart from the messages, so that those that come meanwhile share one."""
+        """Read ahead in a separate task, so that requests accumulate into batches."""
         try:
             async for request in requests:
                 await self.room.acquire()
@@ -243,18 +245,17 @@ class _Taken:
             self._changed.set()
 
     async def some(self) -> bool:
-        """Wait for one; False: there will be none."""
+        """Wait for a request. Return False at the end of the input."""
         while not self._waiting and not self._complete:
             self._changed.clear()
             await self._changed.wait()
         return bool(self._waiting)
 
     def share(self) -> bool:
-        """Whether the next may go with others."""
         return fits(self._waiting[0])
 
     def next(self, most: int) -> list[allocator_pb2.AllocateRequest]:
-        """The next, and as many behind it as may go with it."""
+        """Pop the next request and the batchable ones after it, up to `limit` in total."""
         run = [self._waiting.popleft()]
         while self._waiting and len(run) < most and fits(self._waiting[0]):
             run.append(self._waiting.popleft())
@@ -262,13 +263,13 @@ class _Taken:
 
 
 async def _pack(taken: _Taken, under_way: _UnderWay) -> None:
-    """Make messages of what there is, whenever there is room for one."""
+    """Pack buffered requests whenever the pipeline has a free slot."""
     try:
         while await taken.some():
             if taken.share() and not under_way.alone:
                 await under_way.room()
                 run = taken.next(ROWS_MAX)
-            else:  # nothing would be gained by waiting
+            else:  # Waiting cannot produce a larger batch.
                 run = taken.next(1)
             named = (each.idempotency for each in run)
             stamps = await under_way.caller.stamp(
@@ -281,7 +282,7 @@ async def _pack(taken: _Taken, under_way: _UnderWay) -> None:
 
 
 async def _fill(requests: AsyncIterable[allocator_pb2.ApplyRequest], under_way: _UnderWay) -> None:
-    """Each message of columns as it is, but for its sequences."""
+    """Queue columnar requests, assigning sequence numbers where missing."""
     try:
         async for request in requests:
             await under_way.room()

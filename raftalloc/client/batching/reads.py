@@ -1,7 +1,7 @@
-"""Gets of one process that are made at the same time go as one, as `gathering` has it for what changes something.
+"""Coalesce concurrent Get calls into one RPC.
 
-A caller alone sends its own call at once. Who asks while UNDER_WAY_MAX are under way waits for the first of them, and
-goes with all who came meanwhile; so each answer is still of a moment after it was asked for.
+A lone call is sent individually. Calls made while `BATCHES_IN_FLIGHT_MAX` RPCs are outstanding form
+the next batch. A call never joins an RPC already sent, so its result is never older than the call.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ ROWS_MAX: Final = 1_000
 
 @dataclass(slots=True, eq=False)
 class _Reader:
-    """answered: with what was read, or None where it has to ask by itself. is_alone: its own call is under way."""
+    """A queued read. A None result tells the caller to send its own RPC.
+
+    `holds_slot` is set if that RPC counts against the in-flight limit.
+    """
 
     allocation_id: int
     answered: asyncio.Future[types_pb2.Allocation | None]
@@ -33,12 +36,11 @@ class _Reader:
 
 
 class Looking:
-    """Reads of one sort. Belongs to the event loop of its first call."""
+    """Batches reads of one consistency level. Bound to the event loop of its first call."""
 
     def __init__(
         self, ask: Callable[[allocator_pb2.GetRequest], Awaitable[allocator_pb2.GetResponse]]
     ) -> None:
-        """`ask`: a call of its own."""
         self._ask = ask
         self._waiting: list[_Reader] = []
         self._batches: dict[asyncio.Task[None], list[_Reader]] = {}
@@ -47,7 +49,7 @@ class Looking:
         self._apart_until = 0.0
 
     async def get(self, request: allocator_pb2.GetRequest) -> allocator_pb2.GetResponse:
-        """What `ask` would answer to a request of one id."""
+        """Get one allocation by ID, sharing an RPC with concurrent calls."""
         loop = asyncio.get_running_loop()
         if loop.time() < self._apart_until:
             return await self._ask(request)
@@ -58,7 +60,7 @@ class Looking:
             found = await reader.answered
             if found is not None:
                 return allocator_pb2.GetResponse(allocation=found)
-            # It is alone, or neither lives nor waits: how that ended a replica tells of one at a time.
+            # Either a lone read, or an ended allocation, which only a single-ID Get can describe.
             return await self._ask(request)
         except asyncio.CancelledError:
             self._forget_batches()
@@ -69,7 +71,7 @@ class Looking:
                 self._send_soon()
 
     def _send_soon(self) -> None:
-        """At the end of this turn of the loop, when all that is to come with it has come."""
+        """Defer the send so that calls from the same event-loop iteration can join."""
         if not self._due and self._waiting and self._alone + len(self._batches) < UNDER_WAY_MAX:
             self._due = True
             asyncio.get_running_loop().call_soon(self._send)
@@ -93,7 +95,7 @@ class Looking:
         self._send_soon()
 
     def _forget_batches(self) -> None:
-        """Calls that nobody waits for any more."""
+        """Cancel RPCs that have no remaining waiters."""
         for task, batch in self._batches.items():
             if all(reader.answered.done() for reader in batch):
                 task.cancel()
@@ -103,7 +105,7 @@ class Looking:
         found: list[types_pb2.Allocation | None] = [None] * len(batch)
         try:
             found = [*allocations_of((await self._ask(request)).columns)]
-        except InvalidRequest:  # an older replica
+        except InvalidRequest:  # Older replicas lack multi-ID Get.
             self._apart_until = asyncio.get_running_loop().time() + APART_S
         except Exception as error:  # noqa: BLE001 - each of them hears it
             for reader in batch:

@@ -1,16 +1,18 @@
-"""Watchers of one client share a stream to their replica: callers see watches, the wire sees one.
+"""Multiplex a client's watches over a shared WatchMany stream.
 
-A message costs a replica more than an event in it, and a stream of each watcher is a message for each. So whoever
-watches adds a filter to the stream there is; each event comes once, with the numbers of the filters that it passes.
-Where the stream breaks it goes on at another replica behind what came last, for all of them. Likewise it leaves the
-leader once many watch: what it spends on them, grants wait for.
+Messages cost the server more than the events in them. Each watcher therefore adds a filter to a
+shared stream, and each event arrives once with the IDs of its matching filters. A failed stream
+resumes on another replica after the last index received. With many watchers, the stream moves to a
+follower so that it does not delay grants.
 
-What a watcher wants from before its filter was heard it gets by a stream of its own, up to there. One that reads too
-slowly leaves the shared stream, so that nobody waits for it, and begins again like that behind what it was given last.
-A watcher goes alone where a "no" may be meant for it, which it then hears there; if it was not, it comes back, once. It
-stays alone where the replica is of an older version and has no such call.
+A watcher uses a dedicated stream in these cases:
 
-One watcher of a shared stream (sharing.py), between what comes for it and whoever reads it.
+- To catch up on events from before its filter was registered.
+- After falling too far behind. It is evicted so that it cannot block others, then rejoins and
+  catches up.
+- When a server error may concern its filter. If the dedicated stream works, it rejoins, but only
+  once.
+- Permanently, if the replica is too old to support WatchMany.
 """
 
 from __future__ import annotations
@@ -31,22 +33,22 @@ if TYPE_CHECKING:
     from raftalloc.client.rpc.retry import Caller
 
 WATCHERS_MAX: Final = 4_096
-"""As many filters as a replica takes on one stream; more have another."""
+"""The server's limit on filters per stream. Further watchers open another stream."""
 FEW: Final = 64
-"""So many may keep the leader busy: they hear of a grant a heartbeat earlier there."""
+"""Up to this many watchers stay on the leader, where events arrive one heartbeat sooner."""
 LIFE_S: Final = 5.0
-"""After which a watcher without events hears how far the stream is. A replica says it as often."""
+"""Interval between progress notifications to idle watchers. Matches the server's interval."""
 SILENCE_S: Final = 15.0
-"""After which a replica is left that says nothing: else all would hang with it."""
+"""Time after which a silent replica is abandoned, so that it cannot stall every watcher."""
 
 _log = logging.getLogger(__name__)
 
 
 class Sharing:
-    """Has a stream while anybody watches. Belongs to one event loop at a time."""
+    """Keeps shared streams open while they have watchers. Use from one event loop at a time."""
 
     def __init__(self, caller: Caller, *, alone: str, shared: str) -> None:
-        """The methods for one watcher and for many."""
+        """Take the full method paths of the Watch and WatchMany RPCs."""
         self._caller = caller
         self._alone = alone
         self._shared = shared
@@ -55,7 +57,7 @@ class Sharing:
     async def watch(
         self, request: events_pb2.WatchRequest, *, timeout: float | None = None
     ) -> AsyncGenerator[events_pb2.WatchResponse, None]:
-        """As streams.watch."""
+        """Yield responses with the same guarantees as `rpc.streams.watch`."""
         asked = events_pb2.WatchRequest()
         asked.CopyFrom(request)
         seconds = self._caller.timeout if timeout is None else check_timeout(timeout)
@@ -68,7 +70,7 @@ class Sharing:
                 refusals += begins is None
                 comes_back = refusals == 1 and not stream.is_unknown
                 if begins is None or 0 < asked.from_index <= begins:
-                    # The same replica is asked: another may be behind, and say nothing until something happens.
+                    # Use the same replica: another may lag and stay silent until the next event.
                     alone = watch(
                         self._caller, self._alone, asked, timeout=timeout, first=stream.address
                     )
@@ -85,12 +87,12 @@ class Sharing:
                 stream.leave(watcher)
 
     async def close(self) -> None:
-        """Whoever still watches is told."""
+        """Close all streams and fail their watchers."""
         for stream in self._streams:
             await stream.close()
 
     def _joined(self, watcher: Watcher) -> _Stream:
-        """A stream, with this watcher."""
+        """Add the watcher to a stream, opening one if needed."""
         self._streams = [each for each in self._streams if not each.is_over]
         stream = next((each for each in self._streams if each.takes_more), None)
         if stream is None:
@@ -101,21 +103,21 @@ class Sharing:
 
 
 class _Stream:
-    """One call, and another where it breaks, until nobody watches any more."""
+    """A WatchMany call that reconnects until its last watcher leaves."""
 
     def __init__(self, caller: Caller, method: str) -> None:
         self.watchers: dict[Watcher, None] = {}
         self.address = ""
-        """Of the replica that is asked."""
+        """Address of the current replica."""
         self.is_over = False
         self.is_unknown = False
-        """Whether the replica that was asked last has no such call."""
+        """Whether the last replica tried lacks WatchMany."""
         self._caller = caller
         self._method = method
         self._task: asyncio.Task[None] | None = None
         self._index = 0
         self._life_at = 0.0
-        # Of the present call: who has which number, who has none yet, and what the replica is still to be told.
+        # Per-call state: registered filters, and additions and removals not yet sent.
         self._numbered: dict[int, Watcher] = {}
         self._count = self._heard = 0
         self._coming: dict[Watcher, None] = {}
@@ -124,14 +126,14 @@ class _Stream:
 
     @property
     def takes_more(self) -> bool:
-        """Whether it has room; a few watchers are where the leader was, which may be a replica that hangs."""
+        """Whether a watcher may join. A small stream on a former leader may be hung."""
         if len(self.watchers) > FEW:
             return len(self.watchers) < WATCHERS_MAX
         leader = self._caller.router.leader
         return not (self.address and leader) or self.address == leader
 
     def join(self, watcher: Watcher) -> None:
-        """It hears of what happens once the replica knows its filter."""
+        """Add a watcher, which receives events once the replica registers its filter."""
         self.watchers[watcher] = self._coming[watcher] = None
         self._changed.set()
         if self._task is None:
@@ -139,13 +141,14 @@ class _Stream:
             self._task.add_done_callback(self._ended)
 
     def leave(self, watcher: Watcher, error: BaseException | None = None) -> None:
-        """It hears nothing more; the last one ends the stream. May be called twice."""
+        """Remove a watcher, closing the stream if it was the last. Idempotent."""
         watcher.end(error)
         if watcher not in self.watchers:
             return
         del self.watchers[watcher]
         self._coming.pop(watcher, None)
-        if self._numbered.get(watcher.number) is watcher:  # its number may be of an earlier call
+        # The filter ID may belong to an earlier call.
+        if self._numbered.get(watcher.number) is watcher:
             del self._numbered[watcher.number]
             self._dropped.append(watcher.number)
             self._changed.set()
@@ -154,13 +157,13 @@ class _Stream:
             self._task.cancel()
 
     async def close(self) -> None:
-        """End, whoever watches."""
+        """Close the stream even if watchers remain."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """Whatever happened, nobody is left waiting."""
+        """Fail the remaining watchers, however the task ended."""
         self.is_over = True
         error = None if task.cancelled() else task.exception()
         for watcher in self.watchers:
@@ -189,7 +192,7 @@ class _Stream:
                 await self._caller.pause(breaks)
                 breaks += 1
             except RaftallocError as error:
-                # Perhaps it is meant for a filter that was new: each of those is told by itself, and the others go on.
+                # A new filter may be the cause. Evict the new watchers to retry individually.
                 self.is_unknown = isinstance(error, UnknownMethod)
                 _log.debug("shared stream refused by %s: %s", self.address, error)
                 new = [each for each in self.watchers if each.begins is None]
@@ -197,7 +200,7 @@ class _Stream:
                     self.leave(watcher)
 
     def _broken(self, error: RaftallocError | TimeoutError, since: float) -> None:
-        """The call broke, and nothing was heard since then: whoever has waited for too long is told."""
+        """Record a failure and time out watchers. The outage began at `since`."""
         if isinstance(error, TimeoutError):
             error = Unavailable(f"{self.address} has said nothing for {SILENCE_S:g} s")
         _log.debug("shared stream from %s broke: %s", self.address, error)
@@ -207,13 +210,13 @@ class _Stream:
                 self.leave(watcher, error)
 
     def _beside_leader(self) -> str:
-        """Where many watch, a replica that follows, if one is known; else empty."""
+        """Return a random follower if there are many watchers and one is known; else empty."""
         followers = self._caller.router.followers if len(self.watchers) > FEW else ()
         return followers[int(jitter() * len(followers))] if followers else ""
 
     async def _requests(self) -> AsyncGenerator[events_pb2.WatchManyRequest, None]:
-        """What a call says: first who goes on from where the last one broke, then who comes and leaves."""
-        self._changed.set()  # a call that broke may still ask for a moment
+        """Yield the filters to resume, then later additions and removals."""
+        self._changed.set()  # Wake the previous call's iterator so that it exits.
         changed = self._changed = asyncio.Event()
         going_on = [each for each in self.watchers if each.begins is not None]
         self._coming = {each: None for each in self.watchers if each.begins is None}
@@ -235,7 +238,7 @@ class _Stream:
                 await changed.wait()
 
     def _number(self, watchers: Iterable[Watcher]) -> list[events_pb2.EventFilter]:
-        """Their filters, numbered as the replica does."""
+        """Assign filter IDs in the same order as the server, and return the filters."""
         for watcher in watchers:
             watcher.number = self._count
             self._numbered[self._count] = watcher
@@ -243,12 +246,12 @@ class _Stream:
         return [watcher.wanted for watcher in watchers]
 
     def _tell(self, answer: events_pb2.WatchManyResponse) -> None:
-        """To each its events."""
+        """Deliver events and progress notifications, evicting slow watchers."""
         told: dict[Watcher, list[events_pb2.Event]] = {}
         for passed in answer.events:
             for number in passed.filters:
                 watcher = self._numbered.get(number)
-                if watcher is not None:  # it may have left a moment ago
+                if watcher is not None:  # The watcher may have just left.
                     told.setdefault(watcher, []).append(passed.event)
         began: Iterable[int] = range(self._heard, answer.filters)
         if not (answer.events or began) or loop_time() >= self._life_at:
@@ -264,35 +267,34 @@ class _Stream:
 
 
 BEHIND_EVENTS_MAX: Final = 4_096
-"""A watcher that has as many unread is given no more."""
+"""Unread events at which a watcher is evicted from the shared stream."""
 
 
 class Watcher:
-    """What one has not read yet, and how it ends."""
+    """One subscriber's filter, unread events and terminal error."""
 
     def __init__(self, wanted: events_pb2.EventFilter, seconds: float) -> None:
-        """`seconds`: without an answer, after which it gives up."""
         self.wanted = wanted
         self.seconds = seconds
         self.since = loop_time()
         self.number = -1
-        """Of its filter on the present call; -1: the replica has not been told."""
+        """Filter ID in the current call, or -1 if not yet sent."""
         self.begins: int | None = None
-        """It hears all that happens behind this index; None: it is not heard yet."""
+        """Events after this log index are delivered. None until the filter is registered."""
         self._unread: events_pb2.WatchResponse | None = None
         self._is_over = False
         self._error: BaseException | None = None
         self._wake = asyncio.Event()
 
     async def begun(self) -> int | None:
-        """`begins`, as soon as it is known. None: it has to go alone."""
+        """Wait for `start_index`. Return None if a dedicated stream is required."""
         await self._woken()
         if self.begins is None and self._error is not None:
             raise self._error
         return self.begins
 
     async def next(self, from_index: int) -> events_pb2.WatchResponse | None:
-        """What came since the last time, of these indices. None: nothing more will."""
+        """Wait for unread events at or after `from_index`. Return None once ended."""
         await self._woken()
         unread, self._unread = self._unread, None
         if unread is None:
@@ -304,7 +306,7 @@ class Watcher:
         return response
 
     def hear(self, events: Sequence[events_pb2.Event], index: int) -> bool:
-        """All that it wants up to this index. False: it has too much to read already."""
+        """Buffer the matching events up to `index`. Return False if the buffer is full."""
         if self.begins is None:
             self.begins = index
         if self._unread is None:
@@ -317,7 +319,7 @@ class Watcher:
         return True
 
     def end(self, error: BaseException | None = None) -> None:
-        """It hears nothing more here."""
+        """Stop delivery. Any error is raised after the buffered events have been read."""
         if not self._is_over:
             self._is_over, self._error = True, error
             self._wake.set()

@@ -1,9 +1,9 @@
-"""Calls that are made at the same time go to the group as one: callers see calls, the wire sees batches.
+"""Coalesce concurrent allocate, renew and release calls into Apply RPCs.
 
-What is asked within one turn of the event loop makes a batch, and what comes while UNDER_WAY_MAX of them are under way
-makes the next; a caller alone sends its own call and waits for nobody. Idempotency, attempts and routing are the
-batch's (calls.py), since each of them costs more than what a call carries; answer, exception and deadline are those of
-each call.
+Calls made in one event-loop iteration form a batch. Calls made while `BATCHES_IN_FLIGHT_MAX`
+batches are outstanding form the next one. A lone call is sent individually without waiting.
+Idempotency, retries and routing are handled per batch to amortize their cost; each call keeps its
+own result, exception and deadline.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ if TYPE_CHECKING:
 Answer = TypeVar("Answer", bound=Message)
 
 UNDER_WAY_MAX: Final = 2
-"""One is decided while the next is on its way."""
+"""One batch is applied while the next is in transit."""
 APART_S: Final = 10.0
-"""So long each call goes by itself where a replica of an older version knew no batches."""
+"""How long batching stays off after reaching an older replica that does not support it."""
 _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
 _THE_GROUP: Final = "the group"
 
 
 @dataclass(slots=True, eq=False)
 class _Call:
-    """One caller's. `until`: the loop's time at which it has waited long enough."""
+    """A pending call. `deadline` is in event-loop time."""
 
     method: str
     row: Row
@@ -63,17 +63,16 @@ class _Call:
 
 @dataclass(slots=True, eq=False)
 class _Batch:
-    """Calls that were sent. `until`: when it ends by itself."""
+    """Calls in flight, and the latest of their deadlines."""
 
     calls: list[_Call]
     until: float
 
 
 class Gathering:
-    """Makes changes, as Caller does, for many at once. Belongs to the event loop of its first call."""
+    """A batching front end to `Caller.write`. Bound to the event loop of its first call."""
 
     def __init__(self, caller: Caller) -> None:
-        """`caller` makes the calls."""
         self._caller = caller
         self._waiting: deque[_Call] = deque()
         self._batches: dict[asyncio.Task[None], _Batch] = {}
@@ -89,7 +88,7 @@ class Gathering:
         *,
         timeout: float | None = None,
     ) -> Answer:
-        """As Caller.change."""
+        """Send a write like `Caller.write`, in a batch if it is eligible."""
         caller = self._caller
         loop = asyncio.get_running_loop()
         now = loop.time()
@@ -105,7 +104,7 @@ class Gathering:
         return cast("Answer", await answered)
 
     async def close(self) -> None:
-        """Calls under way end."""
+        """Fail queued calls and cancel batches in flight."""
         if self._timer is not None:
             self._timer.cancel()
         waiting, self._waiting = self._waiting, deque()
@@ -117,7 +116,7 @@ class Gathering:
         await asyncio.gather(*under_way, return_exceptions=True)
 
     def _send_soon(self) -> None:
-        """At the end of this turn of the loop, when all that is to come with it has come."""
+        """Defer the send so that calls from the same event-loop iteration can join."""
         if not self._due and self._waiting and len(self._batches) < UNDER_WAY_MAX:
             self._due = True
             asyncio.get_running_loop().call_soon(self._send)
@@ -130,7 +129,7 @@ class Gathering:
             if not call.answered.done():
                 calls.append(call)
         if calls:
-            # They were made at the same time, and have no order: renewals that stand together cost the group a tenth.
+            # Concurrent calls are unordered, and the server applies adjacent renewals much faster.
             calls.sort(key=lambda call: call.response_type is not allocator_pb2.RenewResponse)
             batch = _Batch(calls, max(call.until for call in calls))
             task = asyncio.create_task(self._ask(batch), name="batch")
@@ -139,7 +138,7 @@ class Gathering:
         self._send_soon()
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        """Make room for the next. Whatever happened, nobody is left without an answer."""
+        """Fail any unresolved calls and free the batch's slot."""
         for call in self._batches.pop(task).calls:
             if not call.answered.done():
                 _fail(call, OutcomeUnknown("the call ended without an answer"))
@@ -148,7 +147,7 @@ class Gathering:
             task.result()
 
     async def _ask(self, batch: _Batch) -> None:
-        """Answer each call of a batch."""
+        """Send a batch and resolve each call's future."""
         calls = batch.calls
         if len(calls) == 1:
             await self._ask_alone(calls[0])
@@ -160,7 +159,7 @@ class Gathering:
             )
             told = answers(forms, packed.form[:], answer, _THE_GROUP)
         except (UnknownMethod, InvalidRequest, Forbidden) as error:
-            # An older replica, or a "no" that may be meant for one of them only: each is told by itself.
+            # The replica lacks Apply, or the error may concern only one call. Retry individually.
             if isinstance(error, UnknownMethod):
                 self._apart_until = asyncio.get_running_loop().time() + APART_S
             await asyncio.gather(
@@ -177,7 +176,6 @@ class Gathering:
                     call.answered.set_result(found)
 
     async def _ask_alone(self, call: _Call) -> None:
-        """As if nothing were gathered."""
         try:
             found = await self._caller.change(
                 call.method, operation_of(call.row), call.response_type, timeout=_left(call.until)
@@ -189,16 +187,16 @@ class Gathering:
                 call.answered.set_result(found)
 
     def _watch_time(self, until: float) -> None:
-        """Look at the calls then, unless that is done earlier."""
+        """Schedule a deadline check, unless an earlier one is pending."""
         if self._timer is None or until < self._timer.when():
             if self._timer is not None:
                 self._timer.cancel()
             self._timer = asyncio.get_running_loop().call_at(until, self._look)
 
     def _look(self) -> None:
-        """Give up the calls whose time is over, and look again when the next one's is.
+        """Fail expired calls and arm the timer for the next deadline.
 
-        A batch that ends now does so by itself, and knows whether anything may have been done.
+        An expiring batch is left to its retry loop, which knows whether it may have been applied.
         """
         self._timer = None
         now = asyncio.get_running_loop().time()
@@ -218,7 +216,6 @@ class Gathering:
 
 
 def _left(until: float) -> float:
-    """Seconds."""
     return max(until - asyncio.get_running_loop().time(), 0.001)
 
 

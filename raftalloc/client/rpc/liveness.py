@@ -1,12 +1,11 @@
-"""Calls to a replica that says nothing: whether to go on waiting is asked of the others.
+"""Fail over early from an unresponsive replica.
 
-A process that was stopped, or a machine that was cut off, keeps its connections and answers nobody; a call would wait
-there for its whole attempt while another replica leads. So while calls are under way and nothing at all has been heard
-of their replica for SILENT_S, the other replicas are asked who leads. Where they name another, the calls are given up
-and made there again, with the same idempotency. Where they name the silent one, or nobody, the calls go on waiting:
-it may only be busy, and asking twice would make it busier.
+A paused or partitioned replica keeps its connections open, so calls would wait for the full attempt
+timeout. After `PROBE_AFTER_S` of silence with calls in flight, the client queries the other
+replicas. If they report a different leader, the calls are aborted and retried there with the same
+idempotency. Otherwise they keep waiting: the replica may just be busy, and retries would add load.
 
-Costs a few microseconds a call, and a look every LOOK_S while calls are under way.
+The periodic check runs only while calls are in flight.
 """
 
 from __future__ import annotations
@@ -34,10 +33,10 @@ _STATUS: Final = "/raftalloc.api.v1.Admin/Status"
 
 
 class Vigil:
-    """Makes transports that are watched over. Belongs to one event loop."""
+    """Creates transports and monitors their unary calls. Bound to one event loop."""
 
     def __init__(self, connect: Callable[[str], Transport], now: Callable[[], float]) -> None:
-        """`connect` makes the transports beneath; `now`: monotonic seconds."""
+        """Take a factory for the underlying transports and a monotonic clock in seconds."""
         self._connect = connect
         self._now = now
         self._router: Router | None = None
@@ -49,28 +48,28 @@ class Vigil:
         self._closed = False
 
     def attach(self, router: Router) -> None:
-        """Whose endpoints are asked, and who is told what they say."""
+        """Set the router that supplies endpoints and receives leader changes."""
         self._router = router
 
     def connect(self, address: str) -> Transport:
-        """A transport to this replica."""
+        """Create a monitored transport to a replica."""
         beneath = self._beneath[address] = self._connect(address)
         return _Watched(self, address, beneath)
 
     def began(self, address: str, scope: asyncio.Timeout) -> None:
-        """A call; where `scope` is made to expire, it is given up."""
+        """Register a call. Expiring `scope` aborts it."""
         self._under_way.setdefault(address, {})[scope] = self._now()
         if self._timer is None and not self._closed:
             self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
 
     def ended(self, address: str, scope: asyncio.Timeout) -> None:
-        """However it ended."""
+        """Unregister a call, whatever its outcome."""
         del self._under_way[address][scope]
         if not scope.expired():
             self._heard_at[address] = self._now()
 
     async def close(self) -> None:
-        """Ask nobody any more, whoever still calls."""
+        """Stop probing, even if calls are still in flight."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -78,7 +77,7 @@ class Vigil:
         await _end(list(self._asking.values()))
 
     def _look(self) -> None:
-        """At the oldest call of each replica."""
+        """Start a probe for each replica whose oldest call has stalled."""
         self._timer = None
         now = self._now()
         for address, calls in self._under_way.items():
@@ -92,7 +91,7 @@ class Vigil:
             self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
 
     async def _ask_others(self, silent: str) -> None:
-        """Who leads, if it is not the one that is silent."""
+        """Abort calls to the silent replica if a peer reports a different leader."""
         assert self._router is not None
         others = [address for address in self._router.endpoints if address != silent]
         asking = [asyncio.create_task(self._leader_by(address)) for address in others]
@@ -108,7 +107,7 @@ class Vigil:
             await _end(asking)
 
     async def _leader_by(self, address: str) -> str:
-        """The leader's address as this replica has it; empty where it knows none, or does not say."""
+        """Return the leader address known to a replica; empty if unknown or unreachable."""
         assert self._router is not None
         if address not in self._beneath:
             self._router.transport(address)
@@ -128,19 +127,18 @@ class Vigil:
 
 
 async def _end(tasks: Sequence[asyncio.Task[Any]]) -> None:
-    """Cancel them, and wait until they have ended, however they do."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def unwatched(transport: Transport) -> Transport:
-    """For a call that this replica is to answer itself, whoever leads: that another one does says nothing about it."""
+    """Bypass monitoring for a call to a specific replica, where leadership is irrelevant."""
     return transport.beneath if isinstance(transport, _Watched) else transport
 
 
 class _Watched:
-    """A Transport. Streams are not watched: silence is nothing unusual in them."""
+    """A `Transport` that monitors unary calls. Streams are exempt, as they are often idle."""
 
     def __init__(self, vigil: Vigil, address: str, beneath: Transport) -> None:
         self._vigil = vigil
@@ -156,7 +154,7 @@ class _Watched:
         timeout: float,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> tuple[Answer, Mapping[str, str | bytes]]:
-        """See Transport. Raises OutcomeUnknown where it was given up."""
+        """Send a unary call. Raises `OutcomeUnknown` if the probe aborts it."""
         scope = asyncio.timeout(None)
         try:
             async with scope:
@@ -181,7 +179,6 @@ class _Watched:
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncIterator[Answer]:
-        """See Transport."""
         return self.beneath.stream(
             method, request, response_type, timeout=timeout, metadata=metadata
         )
@@ -195,12 +192,10 @@ class _Watched:
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncIterator[Answer]:
-        """See Transport."""
         return self.beneath.duplex(
             method, requests, response_type, timeout=timeout, metadata=metadata
         )
 
     async def close(self) -> None:
-        """See Transport."""
         await self._vigil.close()
         await self.beneath.close()

@@ -1,13 +1,15 @@
-"""One call of the API, tried again until it is answered or the caller's deadline is over.
+"""Retry unary RPCs across replicas until they complete or the deadline passes.
 
-A "no" (InvalidRequest, Rejected, Forbidden ...) is an answer and ends the call. A fault (Unavailable, OutcomeUnknown)
-is none: the call goes to the next replica, with the same idempotency, so that it is carried out once however often it
-is sent. A replica that fails at it (ReplicaFailed) is left for the next, one round long: that one may know the outcome.
-What is raised in the end is true of the call, not of its last attempt: once an attempt may have been carried out, only
-an answer to the same attempt can say otherwise.
+Definite errors (`InvalidRequest`, `Rejected`, `Forbidden`) end the call. Transient errors
+(`Unavailable`, `OutcomeUnknown`) are retried with the same idempotency, so a write is applied at
+most once. `ReplicaFailed` is retried for one round of endpoints, because another replica may know
+the outcome.
 
-The first round over the endpoints goes without a pause, then pauses double from PAUSE_S to PAUSE_S_MAX, each shortened
-at random so that many clients do not come back at once.
+The final error describes the whole call, not its last attempt: once an attempt may have been
+applied, only a response for the same idempotency can settle the outcome.
+
+The first round of endpoints has no delay. Later attempts use exponential backoff with jitter, from
+`BACKOFF_S` to `BACKOFF_S_MAX`.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Effort:
-    """How far one call has come. `maybe_done`: an attempt may have changed something although nobody said so."""
+    """Progress of one call. `maybe_applied` is set after a write with an unknown outcome."""
 
     method: str
     deadline: float
@@ -64,31 +66,31 @@ class _Effort:
     attempts: int = 0
     maybe_done: bool = False
     wrong_names: int = 0
-    """Attempts in a row that met no certificate for the name that was asked for."""
+    """Consecutive attempts that failed TLS hostname verification."""
     last: RaftallocError | None = None
 
 
 class Caller:
-    """Makes the calls of one client. All times are seconds."""
+    """Sends a client's RPCs with routing, retries and idempotency. Times are in seconds."""
 
     def __init__(self, router: Router, *, timeout: float, attempt_timeout: float) -> None:
-        """`timeout`: of a call that gives none; `attempt_timeout`: after which a silent replica is left."""
+        """Set the default timeout for a whole call and the timeout for each attempt."""
         self._router = router
         self._timeout = check_timeout(timeout)
         self._attempt_timeout = check_timeout(attempt_timeout)
         self.sessions = Sessions(self._open_session, loop_time)
         self._opening: _Effort | None = None
         self.faults = 0
-        """Attempts that met a fault, since this was made; each was repeated, or its call raised."""
+        """Total failed attempts, retried or not."""
 
     @property
     def timeout(self) -> float:
-        """Seconds, of a call that gives none."""
+        """The default call timeout, in seconds."""
         return self._timeout
 
     @property
     def router(self) -> Router:
-        """Which replica is asked."""
+        """The router that selects replicas."""
         return self._router
 
     async def read(
@@ -100,7 +102,7 @@ class Caller:
         timeout: float | None = None,
         stale: bool = False,
     ) -> Answer:
-        """A call that changes nothing, or nothing more when repeated. `stale`: any replica may answer."""
+        """Send a read or naturally idempotent call. With `stale`, any replica may serve it."""
         effort = self._effort(method, timeout, changes=False)
         metadata = ((READ, "any"),) if stale else ()
         return await self._ask(effort, request, response_type, metadata, stale=stale)
@@ -113,7 +115,7 @@ class Caller:
         *,
         timeout: float | None = None,
     ) -> Answer:
-        """A call that must be carried out once. Idempotency that the caller gave is kept."""
+        """Send a write that is applied at most once, keeping any caller-supplied idempotency."""
         effort = self._effort(method, timeout, changes=True)
         while True:
             stamped = type(request)()
@@ -135,7 +137,7 @@ class Caller:
             finally:
                 for stamp in stamps:
                     self.sessions.done(stamp)
-            # The only attempt was refused since the group has forgotten our session: nothing was done.
+            # The session expired and nothing was applied, so retry with a new session.
             for stamp in stamps:
                 self.sessions.forget(stamp.session)
 
@@ -149,9 +151,9 @@ class Caller:
         timeout: float | None = None,
         changes: bool = True,
     ) -> Answer:
-        """One attempt at one replica, whoever leads. An empty address: the first one in turn that can be reached.
+        """Call one replica once. An empty address selects the first reachable replica.
 
-        changes: whether it may change anything; else a replica that goes away while it is asked was not reached.
+        Unless `is_write` is set, a connection lost mid-call counts as an unreachable replica.
         """
         seconds = self._timeout if timeout is None else check_timeout(timeout)
         deadline = loop_time() + seconds
@@ -178,7 +180,7 @@ class Caller:
             return answer
 
     async def _stamp_within(self, effort: _Effort, stamped: Message) -> list[Stamp]:
-        """Name the attempts; a session may have to be opened for that, which must not outlast the call's deadline."""
+        """Assign sequence numbers, opening a session within the call's deadline if needed."""
         rows = isinstance(stamped, allocator_pb2.ApplyRequest) and not stamped.session
         unstamped = [] if rows else _unstamped(stamped)
         stamp = self.sessions.take_now(len(unstamped)) if 0 < len(unstamped) <= WINDOW else None
@@ -194,19 +196,19 @@ class Caller:
             raise _given_up(self._opening or effort) from error
 
     async def stamp_rows(self, packed: allocator_pb2.ApplyRequest) -> list[Stamp]:
-        """The same for columns."""
+        """Assign a session and sequence number to each row, like `assign_sequences`."""
         stamps = []
         for first in range(0, len(packed.form), WINDOW):
             stamp = await self.sessions.take(min(WINDOW, len(packed.form) - first))
             stamps.append(stamp)
-            # The bytes of one, so many times: a tenth of what it takes to append each.
+            # Parsing repeated bytes is much faster than appending each value.
             one = allocator_pb2.ApplyRequest(session=[stamp.session]).SerializeToString()
             packed.MergeFromString(one * stamp.count)
             packed.sequence.extend(range(stamp.first, stamp.first + stamp.count))
         return stamps
 
     async def stamp(self, unstamped: Sequence[types_pb2.Idempotency]) -> list[Stamp]:
-        """Name each of these attempts; `sessions.done` must follow for every stamp."""
+        """Fill in each idempotency field. Pass every returned range to `sessions.release`."""
         stamps: list[Stamp] = []
         for start in range(0, len(unstamped), WINDOW):
             block = unstamped[start : start + WINDOW]
@@ -216,12 +218,12 @@ class Caller:
         return stamps
 
     async def pause(self, count: int) -> None:
-        """Before attempt `count` (from 0) after the first round."""
+        """Sleep before retry number `count` (zero-based), with exponential backoff and jitter."""
         full = min(PAUSE_S * (1 << min(count, 10)), PAUSE_S_MAX)
         await asyncio.sleep(full * (0.5 + 0.5 * jitter()))
 
     def failed(self, address: str, error: RaftallocError) -> None:
-        """Count a fault, and take note of what it says about where to go."""
+        """Count a failed attempt and update routing."""
         self.faults += 1
         if isinstance(error, NotLeader) and error.leader and error.leader != address:
             self._router.leader_is(error.leader)
@@ -237,7 +239,7 @@ class Caller:
         *,
         stale: bool = False,
     ) -> Answer:
-        """Attempt after attempt until there is an answer or no time left."""
+        """Retry until a response, a definite error or the deadline."""
         round_size = len(self._router.endpoints)
         while True:
             left = effort.deadline - loop_time()
@@ -275,12 +277,11 @@ class Caller:
             return answer
 
     def _effort(self, method: str, timeout: float | None, *, changes: bool) -> _Effort:
-        """A fresh one, with its deadline."""
         seconds = self._timeout if timeout is None else check_timeout(timeout)
         return _Effort(method, loop_time() + seconds, changes)
 
     async def _open_session(self) -> int:
-        """A session of the group; a lost answer is asked for again under the same key."""
+        """Open an idempotency session. A random key makes retries safe."""
         request = allocator_pb2.OpenSessionRequest(key=os.urandom(16).hex())
         path = "/raftalloc.api.v1.Allocator/OpenSession"
         effort = self._opening = self._effort(path, None, changes=False)
@@ -289,17 +290,17 @@ class Caller:
 
 
 def loop_time() -> float:
-    """Monotonic seconds of the running event loop."""
+    """Return the running event loop's monotonic time, in seconds."""
     return asyncio.get_running_loop().time()
 
 
 def jitter() -> float:
-    """In [0, 1), different in every client."""
+    """Return a random number in [0, 1), independent across clients."""
     return int.from_bytes(os.urandom(4)) / (1 << 32)
 
 
 def check_timeout(seconds: float) -> float:
-    """The timeout, if it is one. Raises InvalidRequest."""
+    """Return a positive, finite timeout, or raise `InvalidRequest`."""
     number = isinstance(seconds, (int, float)) and not isinstance(seconds, bool)
     if not number or not 0 < seconds < float("inf"):
         raise InvalidRequest("timeout", f"{seconds!r} is no number of seconds above 0", "e.g. 10.0")
@@ -307,7 +308,7 @@ def check_timeout(seconds: float) -> float:
 
 
 def _unstamped(message: Message) -> list[types_pb2.Idempotency]:
-    """The Idempotency of the message, or of each request of a batch, where the caller gave none."""
+    """Return the idempotency fields that the caller left empty in a request or batch."""
     if isinstance(message, allocator_pb2.AllocateBatchRequest):
         found = [request.idempotency for request in message.requests]
     else:
@@ -322,13 +323,13 @@ def _name(unstamped: Sequence[types_pb2.Idempotency], stamp: Stamp) -> None:
 
 
 def is_expired(answer: Message) -> bool:
-    """Whether the group says, for the whole of it, that it does not know our session."""
+    """Check whether the entire request was rejected because its session expired."""
     if isinstance(answer, allocator_pb2.AllocateBatchResponse):
         return bool(answer.responses) and all(is_expired(each) for each in answer.responses)
     if isinstance(answer, allocator_pb2.AllocateResponse):
         return answer.rejected.code == KEY_EXPIRED
     if isinstance(answer, allocator_pb2.ApplyResponse) and answer.others:
-        # A row that is malformed or forbidden is refused before anybody asks for its session.
+        # Malformed and forbidden rows are rejected before the session is checked.
         others = answer.others
         asked = [each for each in others if each.failure.error != "Forbidden"]
         codes = {each.allocate.rejected.code or each.failure.rejection.code for each in asked}
@@ -338,7 +339,7 @@ def is_expired(answer: Message) -> bool:
 
 
 def _given_up(effort: _Effort) -> RaftallocError:
-    """What to raise when the time is over."""
+    """Build the error for a call that has exhausted its retries."""
     name = effort.method.removeprefix("/raftalloc.api.v1.")
     tried = f"{name}: no answer in time after {effort.attempts} attempts"
     last = f"; the last: {effort.last}" if effort.last is not None else ""

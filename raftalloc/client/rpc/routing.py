@@ -1,8 +1,8 @@
-"""Which replica to ask: the leader where it is known, else one after the other.
+"""Route calls to the leader if known, otherwise to each endpoint in turn.
 
-Every answer names the leader in its trailing metadata, so a client that has been answered once goes to the leader
-directly and saves the hop. An address that failed is passed over for AVOID_S, also as a leader: a follower may go on
-naming a leader that is dead until the next election.
+Responses name the leader in their trailing metadata, which saves later calls a forwarding hop. A
+failed address is avoided for `AVOID_S` even if reported as leader, because followers keep reporting
+a dead leader until the next election.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 AVOID_S: Final = 0.5
 ADDRESSES_MAX: Final = 32
-"""Endpoints that were given, and leaders heard of beside them."""
+"""Number of transports at which hints naming new leader addresses are ignored."""
 
 
 class Router:
-    """The addresses of a group and a transport to each. Not for several event loops at once."""
+    """Tracks replica addresses and their transports. Use from one event loop at a time."""
 
     def __init__(
         self,
@@ -31,7 +31,7 @@ class Router:
         connect: Callable[[str], Transport],
         now: Callable[[], float],
     ) -> None:
-        """`endpoints`: host:port, asked in this order. `connect` makes a transport. `now`: monotonic seconds."""
+        """Take addresses in preference order, a transport factory and a monotonic clock."""
         if not endpoints:
             raise InvalidRequest("endpoints", "is empty", 'give one at least: "127.0.0.1:7001"')
         self._endpoints = list(dict.fromkeys(endpoints))
@@ -44,17 +44,17 @@ class Router:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The addresses that were given."""
+        """The configured addresses."""
         return tuple(self._endpoints)
 
     @property
     def followers(self) -> tuple[str, ...]:
-        """Endpoints that did not fail just now and do not lead; none while nobody is known to lead."""
+        """Non-leader endpoints with no recent failure; empty if the leader is unknown."""
         others = (each for each in self._endpoints if each != self.leader)
         return tuple(each for each in others if not self._avoided(each)) if self.leader else ()
 
     def pick(self) -> str:
-        """The address to ask next: the leader unless it just failed, else the current endpoint that did not."""
+        """Return the leader or else the current endpoint, avoiding recent failures."""
         if self.leader and not self._avoided(self.leader):
             return self.leader
         for offset in range(len(self._endpoints)):
@@ -64,7 +64,7 @@ class Router:
         return self._endpoints[self._next % len(self._endpoints)]
 
     def any(self) -> str:
-        """An address for a read that any replica may answer; they take turns."""
+        """Return an endpoint for a stale read, in round-robin order."""
         self._next = (self._next + 1) % len(self._endpoints)
         for offset in range(len(self._endpoints)):
             endpoint = self._endpoints[(self._next + offset) % len(self._endpoints)]
@@ -73,21 +73,21 @@ class Router:
         return self._endpoints[self._next]
 
     def transport(self, address: str) -> Transport:
-        """The transport to an address, made when first asked for."""
+        """Return the transport for an address, creating it on first use."""
         transport = self._transports.get(address)
         if transport is None:
             transport = self._transports[address] = self._connect(address)
         return transport
 
     def heard(self, address: str, trailing: Mapping[str, str | bytes]) -> None:
-        """An answer came from there, with these trailing metadata."""
+        """Mark the address healthy and apply the leader hint in the trailing metadata."""
         self._avoid_until.pop(address, None)
         leader = trailing.get(LEADER)
         if isinstance(leader, str) and leader:
             self.leader_is(leader)
 
     def leader_is(self, leader: str) -> None:
-        """A replica named this leader. Names that are no address, and too many of them, are not believed."""
+        """Accept a leader hint, unless it is malformed or would exceed `ADDRESSES_MAX`."""
         if leader == self.leader:
             return
         known = leader in self._transports or leader in self._endpoints
@@ -95,7 +95,7 @@ class Router:
             self.leader = leader
 
     def failed(self, address: str) -> None:
-        """Nobody answered there, or a replica that has no leader did: others first."""
+        """Temporarily avoid a replica that is unreachable or has no leader."""
         self._avoid_until[address] = self._now() + AVOID_S
         if self.leader == address:
             self.leader = ""
@@ -109,13 +109,12 @@ class Router:
             await transport.close()
 
     def _avoided(self, address: str) -> bool:
-        """Whether the address failed a moment ago."""
         until = self._avoid_until.get(address)
         return until is not None and self._now() < until
 
 
 def is_endpoint(text: str) -> bool:
-    """Whether `text` has the form host:port."""
+    """Check that `text` has the form host:port."""
     host, colon, port = text.rpartition(":")
     if not (host and colon and port.isascii() and port.isdigit() and len(port) <= 5):
         return False
@@ -123,7 +122,7 @@ def is_endpoint(text: str) -> bool:
 
 
 def check_endpoint(text: str) -> str:
-    """The address, if it has the form host:port. Raises InvalidRequest."""
+    """Return a valid host:port address, or raise `InvalidRequest`."""
     if not isinstance(text, str) or not is_endpoint(text):
         raise InvalidRequest("endpoints", f"{text!r} is no address", 'write "127.0.0.1:7001"')
     return text

@@ -1,8 +1,8 @@
-"""Idempotency sessions of this client: which (session, sequence) names the next attempt (design 9.17).
+"""Assign the (session, sequence) pairs that make writes idempotent.
 
-A session keeps the outcomes of its latest WINDOW sequences. So a sequence is only taken from a session whose oldest
-call under way lies within the window; where none has room, another session is opened. A session that was idle for so
-long that the group may have forgotten it is not used again.
+The cluster keeps the outcomes of a session's last `WINDOW` sequence numbers. A session issues new
+numbers only while its oldest in-flight call stays inside that window; otherwise another session is
+opened. Idle sessions are dropped before the cluster can expire them.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 
 WINDOW: Final = 4096
 IDLE_S_MAX: Final = 300.0
-"""Half of what the group gives an idle session: log time may run ahead of ours."""
+"""Half of the cluster's idle timeout, because log time may run ahead of the client's clock."""
 
 
 @dataclass(slots=True)
 class _Session:
-    """`under_way`: first sequences of calls that have no answer yet, in rising order."""
+    """An open session. `in_flight` holds each pending call's first sequence, ascending."""
 
     session: int
     next_sequence: int
@@ -31,7 +31,7 @@ class _Session:
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """Sequences `first` .. `first + count - 1` of a session, for one call."""
+    """The `count` consecutive sequence numbers, from `first`, assigned to one call."""
 
     session: int
     first: int
@@ -39,22 +39,22 @@ class Stamp:
 
 
 class Sessions:
-    """Opens sessions as needed and hands out sequences. Many calls may share it, within one event loop."""
+    """Opens sessions on demand and issues sequence numbers. Bound to one event loop."""
 
     def __init__(
         self, open_session: Callable[[], Awaitable[int]], now: Callable[[], float]
     ) -> None:
-        """`open_session` asks the group for one. `now`: monotonic seconds."""
+        """Take the OpenSession call and a monotonic clock in seconds."""
         self._open_session = open_session
         self._now = now
         self._sessions: dict[int, _Session] = {}
         self._opening = asyncio.Lock()
 
     async def take(self, count: int) -> Stamp:
-        """`count` (1..WINDOW) fresh sequences of one session. `done` must follow."""
+        """Reserve 1 to `WINDOW` sequence numbers in one session. Pair with `release`."""
         stamp = self.take_now(count)
         while stamp is None:
-            async with self._opening:  # callers that came meanwhile share what the first one opens
+            async with self._opening:  # Concurrent callers share the newly opened session.
                 stamp = self.take_now(count)
                 if stamp is None:
                     opened = await self._open_session()
@@ -63,7 +63,7 @@ class Sessions:
         return stamp
 
     def take_now(self, count: int) -> Stamp | None:
-        """The same, where a session has room for it; None: one must be opened."""
+        """Reserve sequence numbers, or return None if a new session is needed."""
         assert 1 <= count <= WINDOW
         session = self._with_room(count)
         if session is None:
@@ -75,17 +75,17 @@ class Sessions:
         return Stamp(session.session, first, count)
 
     def done(self, stamp: Stamp) -> None:
-        """The call was answered, or given up."""
+        """Release the range of a completed or abandoned call."""
         session = self._sessions.get(stamp.session)
         if session is not None:
             session.under_way.pop(stamp.first, None)
 
     def forget(self, session: int) -> None:
-        """The group no longer knows it."""
+        """Drop a session that the cluster has expired."""
         self._sessions.pop(session, None)
 
     def _with_room(self, count: int) -> _Session | None:
-        """A session that can take `count` more; those that idled too long are dropped on the way."""
+        """Find a session with space for `count` sequences, dropping idle sessions on the way."""
         now = self._now()
         for session in list(self._sessions.values()):
             if not session.under_way and now - session.used_at > IDLE_S_MAX:

@@ -1,16 +1,18 @@
-"""From a gRPC status to an exception of `raftalloc.errors`: the counterpart of `server/status.py`.
+"""Map gRPC statuses to `raftalloc.errors`; the inverse of `server/status.py`.
 
-A replica names the exception in the trailing metadata `raftalloc-error`, and puts fields and numbers beside it. What
-gRPC itself says, or something between us and the replica, has only a status:
+Replicas send the exception name in the `raftalloc-error` trailer, with structured details beside
+it. Errors from gRPC itself or from a proxy have only a status code:
 
     INVALID_ARGUMENT     InvalidRequest
     UNAUTHENTICATED      Unauthenticated
     PERMISSION_DENIED    Forbidden
-    RESOURCE_EXHAUSTED   Overloaded, or InvalidRequest where the message is too large: to repeat it would not help
-    UNAVAILABLE          Unavailable where it never reached the replica, else OutcomeUnknown: the connection broke
+    RESOURCE_EXHAUSTED   Overloaded; InvalidRequest for an oversized request (not retryable);
+                         OutcomeUnknown for an oversized response
+    UNAVAILABLE          Unavailable if never sent, otherwise OutcomeUnknown
     DEADLINE_EXCEEDED    OutcomeUnknown
-    CANCELLED, UNKNOWN   OutcomeUnknown, and INTERNAL: it is the connection's, since a replica names its exception
-    else                 ReplicaFailed
+    CANCELLED, UNKNOWN   OutcomeUnknown
+    INTERNAL             OutcomeUnknown (without the trailer, this is a connection error)
+    any other            ReplicaFailed
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ if TYPE_CHECKING:
 
 
 class UnknownMethod(ReplicaFailed):
-    """The replica is of an older version, which has no such call."""
+    """The replica runs an older version that does not implement this RPC."""
 
 
 LEADER: Final = "raftalloc-leader"
@@ -51,7 +53,7 @@ ERROR: Final = "raftalloc-error"
 REJECTION: Final = "raftalloc-rejection-bin"
 READ: Final = "raftalloc-read"
 
-# What gRPC itself says when it never reached the replica: then nothing was done there.
+# gRPC error text which shows that the request never reached the replica.
 _NEVER_SENT: Final = (
     "failed to connect",
     "connection refused",
@@ -59,10 +61,10 @@ _NEVER_SENT: Final = (
     "name resolution",
 )
 
-# What gRPC itself says when it turned a request away unread.
+# gRPC error text for a message that was rejected unread.
 _TOO_LARGE: Final = "received message larger than max"
 
-# Exceptions that are made of their text alone.
+# Exceptions constructed from a message alone.
 _PLAIN: Final[Mapping[str, type[RaftallocError]]] = {
     "Unauthenticated": Unauthenticated,
     "Forbidden": Forbidden,
@@ -84,12 +86,12 @@ _BY_STATUS: Final[Mapping[grpc.StatusCode, type[RaftallocError]]] = {
 
 
 def trailing_of(metadata: Iterable[tuple[str, str | bytes]] | None) -> dict[str, str | bytes]:
-    """Trailing metadata by key; of a key given twice the last."""
+    """Convert trailing metadata to a dict. The last value of a repeated key wins."""
     return {str(key): value for key, value in metadata or ()}
 
 
 def error_of(error: grpc.aio.AioRpcError, address: str) -> RaftallocError:
-    """The exception that says what `error`, from the replica at `address`, means for the caller."""
+    """Convert a gRPC error from the replica at `address` to a raftalloc exception."""
     code, text = error.code(), error.details() or ""
     trailing = trailing_of(error.trailing_metadata())
     where = f"{address}: {_plainly(text) or code.name}"
@@ -115,7 +117,7 @@ def error_of(error: grpc.aio.AioRpcError, address: str) -> RaftallocError:
 
 
 def failure_of(failure: allocator_pb2.Failure, address: str) -> RaftallocError:
-    """The exception of one operation of a batch, as its own call would have raised it."""
+    """Convert a failed batch row to the exception an individual call would raise."""
     trailing: Trailing = {ERROR: failure.error, REJECTION: failure.rejection.SerializeToString()}
     make = _MAKERS.get(failure.error)
     if make is not None:
@@ -124,26 +126,26 @@ def failure_of(failure: allocator_pb2.Failure, address: str) -> RaftallocError:
 
 
 def _plainly(text: str) -> str:
-    """What gRPC says of a connection that did not come about, without its layers and the address once more."""
+    """Shorten gRPC's verbose text for a refused connection."""
     if text.startswith("failed to connect to all addresses") and "Connection refused" in text:
         return "connection refused"
     return text
 
 
 def _is_answer_too_large(text: str, trailing: Trailing) -> bool:
-    """Whether our own gRPC refused the answer for its size."""
+    """Check whether the client's gRPC layer rejected an oversized response."""
     said = text.lower()
     return ERROR not in trailing and _TOO_LARGE in said and said.startswith("client:")
 
 
 def _is_too_large(text: str, trailing: Trailing) -> bool:
-    """Whether the replica's gRPC refused the request for its size. CLIENT: it is the answer that was too large."""
+    """Check whether the server's gRPC layer rejected an oversized request."""
     said = text.lower()
     return ERROR not in trailing and _TOO_LARGE in said and not said.startswith("client:")
 
 
 def _rejection(trailing: Trailing) -> types_pb2.Rejection:
-    """The Rejection in the trailing metadata; an empty one where there is none."""
+    """Decode the rejection trailer, or return an empty message if it is absent."""
     value = trailing.get(REJECTION)
     return types_pb2.Rejection.FromString(value if isinstance(value, bytes) else b"")
 
@@ -173,7 +175,7 @@ def _not_leader(_: str, trailing: Trailing) -> RaftallocError:
     return NotLeader(str(trailing.get(LEADER, "")))
 
 
-# Exceptions that are made of more than their text.
+# Exceptions that also need fields from the trailers.
 _MAKERS: Final[Mapping[str, Callable[[str, Trailing], RaftallocError]]] = {
     "Rejected": _rejected,
     "InvalidRequest": _invalid,

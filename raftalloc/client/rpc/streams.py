@@ -1,7 +1,7 @@
-"""Streams that survive the loss of a replica: each goes on where it was, at another one.
+"""Resumable watches, and retry helpers shared with `batching.pipeline`.
 
-`watch` resumes behind the last event that was handed out; pipeline.py has AllocateStream. Either gives up once it has
-been without an answer for its whole timeout, however often the stream broke meanwhile.
+A failed stream resumes on another replica. It gives up after a full timeout without a response,
+regardless of the number of reconnects.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ async def watch(
     timeout: float | None = None,
     first: str = "",
 ) -> AsyncGenerator[events_pb2.WatchResponse, None]:
-    """Every response with what is new in it. Ends only by an exception, or when the caller closes it.
+    """Yield deduplicated watch responses until closed or an error is raised.
 
-    `timeout`: seconds over which every stream broke before anything came; None: that of the client's calls.
-    first: the address to begin at, if not where the client's calls go.
+    `timeout` limits the seconds spent reconnecting and defaults to the client's timeout.
+    `first_address` overrides routing for the first attempt.
     """
     asked = events_pb2.WatchRequest()
     asked.CopyFrom(request)
@@ -52,7 +52,8 @@ async def watch(
                     new = fresh(response, seen)
                     if new.events:
                         seen = (new.events[-1].index, new.events[-1].sequence)
-                    # All up to response.index has come, so the next index is enough; else the last event's, once more.
+                    # Entries up to response.index are complete. A partly delivered later entry must
+                    # be requested again.
                     asked.from_index = max(asked.from_index, response.index + 1, seen[0])
                     yield new
                 raise Unavailable(f"{address} ended the stream")
@@ -61,7 +62,7 @@ async def watch(
 
 
 def fresh(response: events_pb2.WatchResponse, seen: tuple[int, int]) -> events_pb2.WatchResponse:
-    """The response without events that were handed out before."""
+    """Drop the events at or before the (index, sequence) position `seen`."""
     if not response.events or (response.events[0].index, response.events[0].sequence) > seen:
         return response
     new = [each for each in response.events if (each.index, each.sequence) > seen]
@@ -72,7 +73,7 @@ def fresh(response: events_pb2.WatchResponse, seen: tuple[int, int]) -> events_p
 async def closing(
     responses: AsyncIterator[Response],
 ) -> AsyncGenerator[AsyncIterator[Response], None]:
-    """End the call when the block is left, and not when the garbage is collected."""
+    """Close the stream when the block exits, rather than at garbage collection."""
     try:
         yield responses
     finally:
@@ -81,7 +82,7 @@ async def closing(
 
 
 class Patience:
-    """How long a stream has been without an answer, and the pauses between its attempts."""
+    """The reconnect deadline and backoff of one stream."""
 
     def __init__(self, caller: Caller, timeout: float | None) -> None:
         self._caller = caller
@@ -90,13 +91,16 @@ class Patience:
         self._breaks = 0
 
     def answered(self) -> None:
-        """Something came; it counts anew from the next break."""
+        """Record a response, so that the next failure starts a new deadline."""
         self._breaks = 0
 
     async def broken(
         self, address: str, error: RaftallocError, *, maybe_done: bool = False
     ) -> None:
-        """Look elsewhere after a pause. Raises once the time is over; OutcomeUnknown if something may be done."""
+        """Record a failure and back off, or raise once the deadline has passed.
+
+        With `maybe_applied`, the error raised is `OutcomeUnknown`.
+        """
         _log.debug("stream from %s broke: %s", address, error)
         if not self._breaks:
             self._heard_at = loop_time()

@@ -1,10 +1,8 @@
-"""How a call reaches one replica: the Transport seam, and its implementation over gRPC.
+"""The `Transport` interface to one replica, and its gRPC implementation.
 
-A Transport speaks to exactly one replica; choosing which is `routing`'s work, trying again is `calls`'. There are two:
-`GrpcTransport` here, and the one of `server.embedded`, which calls the servicers of this process. Both raise exceptions
-of `raftalloc.errors` and nothing else, but for CancelledError.
-
-gRPC channels with TLS whose files may be replaced: the next connection uses the new ones.
+Replica selection is in `routing` and retries are in `retry`. `server.embedded` provides an
+in-process implementation. Both implementations report RPC failures as `raftalloc.errors`
+exceptions. Rotated TLS files are picked up on reconnection.
 """
 
 from __future__ import annotations
@@ -29,14 +27,14 @@ if TYPE_CHECKING:
 Answer = TypeVar("Answer", bound=Message)
 
 RECEIVE_BYTES_MAX: Final = 64 << 20
-"""The answer to a batch of 10,000 is larger than the 4 MiB that a replica takes in."""
+"""The response to a batch of 10,000 can exceed the 4 MiB limit on requests."""
 
 _OPTIONS: Final = (
-    # A proxy of the environment must never come between replicas and clients of one machine.
+    # Ignore proxy environment variables, which would also capture local traffic.
     ("grpc.enable_http_proxy", 0),
-    # Retrying is ours: only we know the idempotency.
+    # Only the client's own retry loop knows whether a call is idempotent.
     ("grpc.enable_retries", 0),
-    # A replica that was killed is back within a second or so: look for it that often.
+    # A killed replica restarts in about a second, so keep the backoff short.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1000),
@@ -46,7 +44,11 @@ _OPTIONS: Final = (
 
 
 class Transport(Protocol):
-    """Calls to one replica. `method` is the full path, `/raftalloc.api.v1.Allocator/Allocate`; timeouts are seconds."""
+    """RPCs to one replica.
+
+    `method` is a full path, such as `/raftalloc.api.v1.Allocator/Allocate`. Timeouts are in
+    seconds.
+    """
 
     async def unary(
         self,
@@ -57,7 +59,7 @@ class Transport(Protocol):
         timeout: float,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> tuple[Answer, Mapping[str, str | bytes]]:
-        """One request, one answer, and the trailing metadata (values of keys ending in `-bin` are bytes)."""
+        """Return the response and trailing metadata. Keys ending in `-bin` hold bytes."""
 
     def stream(
         self,
@@ -68,7 +70,7 @@ class Transport(Protocol):
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncIterator[Answer]:
-        """One request, answers until the replica ends it, or the caller by `aclose` where it is a generator."""
+        """Stream responses until the replica ends the call or the generator is closed."""
 
     def duplex(
         self,
@@ -79,17 +81,17 @@ class Transport(Protocol):
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncIterator[Answer]:
-        """Requests as they come, answers as they come."""
+        """Open a bidirectional stream."""
 
     async def close(self) -> None:
-        """Let go; calls under way end."""
+        """Close the transport and abort calls in flight."""
 
 
 class GrpcTransport:
-    """A channel to one replica at `address` (host:port). Connects with the first call, in the loop that makes it."""
+    """A gRPC `Transport` that connects lazily, in the event loop of its first call."""
 
     def __init__(self, address: str, tls: TlsFiles | None = None) -> None:
-        """Nothing is opened yet. tls: without, the replica must be on loopback and want none."""
+        """Target `address` (host:port). Without `tls`, it must be a plaintext loopback replica."""
         self.address = address
         self._channels = SecureChannels(address, tls, _OPTIONS)
         self._unary: dict[str, Callable[..., grpc.aio.UnaryUnaryCall[Any, Any]]] = {}
@@ -104,7 +106,7 @@ class GrpcTransport:
         timeout: float,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> tuple[Answer, Mapping[str, str | bytes]]:
-        """See Transport."""
+        """Return the response and trailing metadata of a unary call."""
         if method not in self._unary:
             self._unary[method] = self._opened().unary_unary(
                 method,
@@ -128,7 +130,7 @@ class GrpcTransport:
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncGenerator[Answer, None]:
-        """See Transport."""
+        """Yield the responses of a server-streaming call."""
         send = self._opened().unary_stream(
             method,
             request_serializer=type(request).SerializeToString,
@@ -152,7 +154,7 @@ class GrpcTransport:
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncGenerator[Answer, None]:
-        """See Transport."""
+        """Yield the responses of a bidirectional call."""
         send = self._opened().stream_stream(
             method,
             request_serializer=_serialize,
@@ -168,19 +170,19 @@ class GrpcTransport:
             call.cancel()
 
     async def close(self) -> None:
-        """See Transport."""
+        """Close the channels and abort calls in flight."""
         self._closed = True
         self._unary.clear()
         await self._channels.close()
 
     def _opened(self) -> grpc.aio.Channel:
-        """The channel; opened here since it belongs to the running loop."""
+        """Return the channel, opening it lazily because it binds to the running loop."""
         if self._closed:
             raise RuntimeError(f"the transport to {self.address} is closed")
         return self._channels.current()
 
     def _error_of(self, error: grpc.aio.AioRpcError) -> RaftallocError:
-        """What it means; where nobody was reached, also why that may be, and whether new certificates are there."""
+        """Convert an RPC error. On connection failure, reload or diagnose the TLS setup."""
         meant = error_of(error, self.address)
         if error.code() is grpc.StatusCode.UNAVAILABLE:
             if self._channels.renew():
@@ -193,7 +195,6 @@ class GrpcTransport:
 
 
 def _serialize(message: Message) -> bytes:
-    """Bytes of any request."""
     return message.SerializeToString()
 
 
@@ -210,20 +211,19 @@ _REACHED_AT = re.compile(r"ipv[46]:(\S+:\d+): ")
 
 
 class WrongName(Unavailable):
-    """Whoever is there has no certificate for the name that was asked for: trying again does not help."""
+    """The server certificate does not match the requested host. Retrying will not help."""
 
 
 class Untrusted(Unavailable):
-    """Somebody is there, and the two do not take each other's certificates, or only one of them speaks TLS."""
+    """The server is reachable, but a certificate was rejected or only one side uses TLS."""
 
 
 class SecureChannels:
-    """The channel to one address, and those that it has taken the place of."""
+    """The current channel to an address, and those superseded by certificate rotation."""
 
     def __init__(
         self, address: str, tls: TlsFiles | None, options: Sequence[tuple[str, Any]]
     ) -> None:
-        """Nothing is read or opened yet. tls: None is without."""
         self._address = address
         self._tls = tls
         self._options = tuple(options)
@@ -231,15 +231,15 @@ class SecureChannels:
         self._channels: list[grpc.aio.Channel] = []
 
     def current(self) -> grpc.aio.Channel:
-        """The newest channel, opened if there is none. Raises ConfigError for files that cannot be used."""
+        """Return the newest channel, opening it if needed. Bad TLS files raise `ConfigError`."""
         if not self._channels:
             self._channels.append(self._open())
         return self._channels[-1]
 
     def renew(self) -> bool:
-        """Nobody was reached: if the files have changed since, open another channel; whether it was so.
+        """Open a new channel if the TLS files have changed, and return whether they had.
 
-        Calls under way on the older one go on there until `close`.
+        Calls in flight continue on the old channel until `close`.
         """
         if self._files is None or not self._files.changed():
             return False
@@ -247,7 +247,7 @@ class SecureChannels:
         return True
 
     def wrong_name(self, details: str) -> WrongName | None:
-        """Where gRPC's words are that the certificate there is not for this address: what would help."""
+        """Return an error with a remedy if gRPC reports a hostname mismatch."""
         if not any(sign in details.lower() for sign in _OTHER_NAME):
             return None
         found = _REACHED_AT.search(details)
@@ -260,7 +260,7 @@ class SecureChannels:
         return WrongName(f"{self._address}: {why}")
 
     def why_not(self, details: str) -> str:
-        """What gRPC's words for a connection that could not be made mean here; empty if they say enough."""
+        """Explain a connection failure caused by TLS; return an empty string for other causes."""
         said = details.lower()
         if self._tls is None:
             if "failed to connect" in said and "socket closed" in said:
@@ -280,7 +280,7 @@ class SecureChannels:
         return ""
 
     async def close(self) -> None:
-        """Close every channel; calls under way end."""
+        """Close every channel and abort calls in flight."""
         channels, self._channels = self._channels, []
         for channel in channels:
             await channel.close()

@@ -1,1 +1,4 @@
-"""The stubs package."""
+"""Typed stubs with one class per gRPC service and one method per RPC.
+
+Start with `allocator`; the other services are in `services`.
+"""

@@ -1,4 +1,4 @@
-"""The Allocator service of the API; see services.py."""
+"""Client stub for the Allocator service."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 
 class AllocatorService(Service):
-    """Asking for resources, keeping them, giving them back."""
+    """Allocates, renews and releases resources. See `Client` for common arguments and errors."""
 
     path = "Allocator"
 
     def __init__(self, caller: Caller, shared: Gathering | None = None) -> None:
-        """`shared`: makes the calls that are often made by many at the same time."""
+        """Route allocate, renew and release calls through the write batcher, if given."""
         super().__init__(caller)
         self._shared = shared or caller
         self._looking = {stale: Looking(partial(self._get, stale=stale)) for stale in (False, True)}
@@ -36,7 +36,7 @@ class AllocatorService(Service):
         *,
         timeout: float | None = None,
     ) -> allocator_pb2.OpenSessionResponse:
-        """An idempotency session; the client opens its own, this is for other uses."""
+        """Open an idempotency session for manual use. The client manages its own sessions."""
         return await self._caller.read(
             self._method("OpenSession"),
             request or allocator_pb2.OpenSessionRequest(),
@@ -47,7 +47,16 @@ class AllocatorService(Service):
     async def allocate(
         self, request: allocator_pb2.AllocateRequest, *, timeout: float | None = None
     ) -> allocator_pb2.AllocateResponse:
-        """Grant, queue or reject one request; a Rejection is in the answer."""
+        """Submit one allocation request.
+
+        Args:
+            request: The request, in canonical units and milliseconds.
+            timeout: Seconds for the call, including retries.
+
+        Returns:
+            A response with `granted`, `queued` or `rejected` set. A rejection is not raised, and a
+            queued request returns without waiting.
+        """
         return await self._shared.change(
             self._method("Allocate"), request, allocator_pb2.AllocateResponse, timeout=timeout
         )
@@ -55,7 +64,7 @@ class AllocatorService(Service):
     async def allocate_batch(
         self, request: allocator_pb2.AllocateBatchRequest, *, timeout: float | None = None
     ) -> allocator_pb2.AllocateBatchResponse:
-        """Many requests in one entry of the log, each with its own outcome."""
+        """Submit several requests in one log entry and return an outcome for each."""
         return await self._caller.change(
             self._method("AllocateBatch"),
             request,
@@ -69,9 +78,15 @@ class AllocatorService(Service):
         *,
         timeout: float | None = None,
     ) -> list[allocator_pb2.AllocateResponse | RaftallocError]:
-        """Many requests in one entry of the log, as columns; of one that fails alone, the exception is in its place.
+        """Submit several requests as one columnar log entry.
 
-        1 to 10,000, of together as many members. They bring no idempotency of their own.
+        Args:
+            requests: 1 to 10,000 requests with at most 10,000 members in total. Leave `idempotency`
+                unset.
+            timeout: Seconds for the call, including retries.
+
+        Returns:
+            A response or exception for each request, in order.
         """
         packed = pack(requests)
         answer = await self.apply(packed, timeout=timeout)
@@ -83,7 +98,15 @@ class AllocatorService(Service):
     async def release_many(
         self, requests: Sequence[allocator_pb2.ReleaseRequest], *, timeout: float | None = None
     ) -> list[allocator_pb2.ReleaseResponse | RaftallocError]:
-        """1 to 10,000 in one entry of the log; of one that fails alone, the exception is in its place."""
+        """Release several allocations in one log entry.
+
+        Args:
+            requests: 1 to 10,000 release requests.
+            timeout: Seconds for the call, including retries.
+
+        Returns:
+            A response or exception for each request, in order.
+        """
         packed = pack(requests)
         answer = await self.apply(packed, timeout=timeout)
         return cast(
@@ -94,7 +117,10 @@ class AllocatorService(Service):
     async def apply(
         self, request: allocator_pb2.ApplyRequest, *, timeout: float | None = None
     ) -> allocator_pb2.ApplyResponse:
-        """Allocations, releases and renewals as columns, each row with its own outcome; sequences are filled in."""
+        """Apply a columnar batch of allocations, releases and renewals.
+
+        Each row has its own outcome. Sessions and sequence numbers are assigned if absent.
+        """
         return await self._caller.change(
             self._method("Apply"), request, allocator_pb2.ApplyResponse, timeout=timeout
         )
@@ -102,7 +128,11 @@ class AllocatorService(Service):
     async def renew(
         self, request: allocator_pb2.RenewRequest, *, timeout: float | None = None
     ) -> allocator_pb2.RenewResponse:
-        """Extend a lease. Raises Rejected."""
+        """Renew a lease and optionally extend the allocation's duration.
+
+        Raises:
+            Rejected: The allocation cannot be renewed, for example because it has ended.
+        """
         return await self._shared.change(
             self._method("Renew"), request, allocator_pb2.RenewResponse, timeout=timeout
         )
@@ -110,7 +140,11 @@ class AllocatorService(Service):
     async def resize(
         self, request: allocator_pb2.ResizeRequest, *, timeout: float | None = None
     ) -> allocator_pb2.ResizeResponse:
-        """Another size, where it is. Raises Rejected."""
+        """Resize an allocation in place.
+
+        Raises:
+            Rejected: The new size cannot be granted.
+        """
         return await self._caller.change(
             self._method("Resize"), request, allocator_pb2.ResizeResponse, timeout=timeout
         )
@@ -118,7 +152,11 @@ class AllocatorService(Service):
     async def migrate(
         self, request: allocator_pb2.MigrateRequest, *, timeout: float | None = None
     ) -> allocator_pb2.MigrateResponse:
-        """Another place, before the one that it has is lost. Raises Rejected."""
+        """Grant a replacement on another node before the original allocation ends.
+
+        Raises:
+            Rejected: The allocation cannot be migrated.
+        """
         return await self._caller.change(
             self._method("Migrate"), request, allocator_pb2.MigrateResponse, timeout=timeout
         )
@@ -126,7 +164,11 @@ class AllocatorService(Service):
     async def release(
         self, request: allocator_pb2.ReleaseRequest, *, timeout: float | None = None
     ) -> allocator_pb2.ReleaseResponse:
-        """Give an allocation back. Raises Rejected."""
+        """Release an allocation.
+
+        Raises:
+            Rejected: The allocation is unknown or has ended, or the owner or token does not match.
+        """
         return await self._shared.change(
             self._method("Release"), request, allocator_pb2.ReleaseResponse, timeout=timeout
         )
@@ -134,7 +176,11 @@ class AllocatorService(Service):
     async def cancel(
         self, request: allocator_pb2.CancelRequest, *, timeout: float | None = None
     ) -> allocator_pb2.CancelResponse:
-        """Withdraw what still waits of a request. Raises Rejected."""
+        """Withdraw the pending members of a request.
+
+        Raises:
+            Rejected: The request is not pending or belongs to another agent.
+        """
         return await self._caller.change(
             self._method("Cancel"), request, allocator_pb2.CancelResponse, timeout=timeout
         )
@@ -146,9 +192,12 @@ class AllocatorService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> allocator_pb2.GetResponse:
-        """One allocation or waiting request by id. Raises Rejected (UNKNOWN_ALLOCATION).
+        """Get an allocation or pending request by ID.
 
-        Concurrent calls share a message, unless they have a timeout of their own.
+        Concurrent calls are batched unless they set `timeout`.
+
+        Raises:
+            Rejected: The ID is not known (UNKNOWN_ALLOCATION).
         """
         if request.id > 0 and not request.ids and timeout is None:
             return await self._looking[stale].get(request)
@@ -168,9 +217,18 @@ class AllocatorService(Service):
     async def get_many(
         self, ids: Sequence[int], *, timeout: float | None = None, stale: bool = False
     ) -> list[types_pb2.Allocation | None]:
-        """What lives or waits of up to 10,000 ids, in their order; None for the others: `get` tells how they ended.
+        """Get several live allocations or pending requests.
 
-        `get(GetRequest(ids=...))` brings the columns as they come, which is faster by far.
+        `get(GetRequest(ids=...))` returns the raw columns and avoids the cost of decoding.
+
+        Args:
+            ids: Up to 10,000 IDs.
+            timeout: Seconds for the call, including retries.
+            stale: Allow any replica to serve the read.
+
+        Returns:
+            One entry per ID, in order; None if it is neither live nor pending. Use `get` to learn
+            how an allocation ended.
         """
         answer = await self.get(allocator_pb2.GetRequest(ids=ids), timeout=timeout, stale=stale)
         return [*allocations_of(answer.columns)]
@@ -182,7 +240,7 @@ class AllocatorService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> allocator_pb2.ListResponse:
-        """A page of live allocations and waiting requests, in order of id."""
+        """Return one page of live allocations and pending requests, in ID order."""
         return await self._read(
             "List",
             request or allocator_pb2.ListRequest(),
@@ -194,7 +252,7 @@ class AllocatorService(Service):
     async def explain(
         self, request: allocator_pb2.ExplainRequest, *, timeout: float | None = None
     ) -> allocator_pb2.ExplainResponse:
-        """Why a request waits, or what would become of one. Changes nothing."""
+        """Explain why a request is pending, or evaluate one without submitting it."""
         return await self._read("Explain", request, allocator_pb2.ExplainResponse, timeout=timeout)
 
     def allocate_stream(
@@ -203,9 +261,17 @@ class AllocatorService(Service):
         *,
         timeout: float | None = None,
     ) -> AsyncGenerator[allocator_pb2.AllocateResponse, None]:
-        """Requests as they come, answers in their order; goes on with another replica where one is lost.
+        """Pipeline allocation requests over a stream that survives failover.
 
-        Those that come together share a message. `timeout`: seconds without any answer after which it gives up.
+        Args:
+            requests: Requests to send. Those that are ready together are batched.
+            timeout: Seconds to keep reconnecting without a response.
+
+        Yields:
+            One response per request, in order.
+
+        Raises:
+            OutcomeUnknown: The stream failed and outstanding requests may have been applied.
         """
         method = self._method("AllocateStream")
         return allocate_stream(self._caller, method, requests, timeout=timeout)
@@ -216,14 +282,20 @@ class AllocatorService(Service):
         *,
         timeout: float | None = None,
     ) -> AsyncGenerator[allocator_pb2.ApplyResponse, None]:
-        """`apply` as a stream, the fastest way there is: columns as they come, answers in their order."""
+        """Pipeline `apply` batches over a stream, for the highest throughput.
+
+        Yields one response per batch, in order. Timeouts and failover work as in `allocate_stream`.
+        """
         method = self._method("AllocateStream")
         return apply_stream(self._caller, method, requests, timeout=timeout)
 
     async def list_all(
         self, request: allocator_pb2.ListRequest, *, stale: bool = False
     ) -> AsyncGenerator[types_pb2.Allocation, None]:
-        """Every page of `list`, from `request.page_after` on. Pages are read one after the other, not at one index."""
+        """Yield the entries of every `list` page, starting after `request.page_after`.
+
+        Pages form a consistent snapshot only if the request sets `at_index` or `at_time_ms`.
+        """
         page = allocator_pb2.ListRequest()
         page.CopyFrom(request)
         page.page_size = request.page_size or PAGE_SIZE
@@ -234,6 +306,6 @@ class AllocatorService(Service):
             if not answer.next_page_after:
                 return
             page.page_after = answer.next_page_after
-            if page.at_time_ms:  # the other pages are of the same moment
+            if page.at_time_ms:  # Pin later pages to the same log index.
                 page.at_index = answer.index
                 page.ClearField("at_time_ms")

@@ -1,4 +1,4 @@
-"""What the clients of all services have in common: a path, and reads of now and of the past."""
+"""Base class of the service stubs."""
 
 from __future__ import annotations
 
@@ -13,20 +13,19 @@ Answer = TypeVar("Answer", bound=Message)
 
 PAGE_SIZE = 1000
 PAST_TIMEOUT_S = 60.0
-"""For a call about a moment of the past that gives no time: a replica may have to fold many entries first."""
+"""Default timeout for historical reads, which may need to replay many log entries."""
 
 
 class Service:
-    """A service's path and the calls of its client."""
+    """A stub for the gRPC service named by `path`."""
 
     path = ""
 
     def __init__(self, caller: Caller) -> None:
-        """Made by Client."""
         self._caller = caller
 
     def _method(self, name: str) -> str:
-        """`/raftalloc.api.v1.Allocator/Allocate`."""
+        """Return the full method path, such as `/raftalloc.api.v1.Allocator/Allocate`."""
         return f"/raftalloc.api.v1.{self.path}/{name}"
 
     async def _read(
@@ -38,9 +37,10 @@ class Service:
         timeout: float | None = None,
         stale: bool = False,
     ) -> Answer:
-        """A read of now; or, where the request names a moment of the past, of then, which any replica answers."""
+        """Read the current state, or a past state, which any replica can serve."""
         method = self._method(name)
-        if not (request.at_index or request.at_time_ms):  # type: ignore[attr-defined]  # what comes here may be dated
+        # all callers' requests have these fields
+        if not (request.at_index or request.at_time_ms):  # type: ignore[attr-defined]
             return await self._caller.read(
                 method, request, response_type, timeout=timeout, stale=stale
             )

@@ -17,9 +17,10 @@ if TYPE_CHECKING:
 async def set_rules(
     quotas: QuotasService, name: str, given: Mapping[str, Any]
 ) -> quotas_pb2.SetQuotaResponse:
-    """Change what is given of a node of the group, for the version that it has now, and tell what it is then.
+    """Update the given settings of a quota and return its new state.
 
-    Raises InvalidRequest; Rejected (QUOTA_CHANGED: somebody else changed it meanwhile; UNKNOWN_QUOTA, QUOTA_CYCLE).
+    Raises `InvalidRequest`, or `Rejected` with QUOTA_CHANGED (concurrent update), UNKNOWN_QUOTA or
+    QUOTA_CYCLE.
     """
     node, _ = await changed_node(quotas, name, given)
     done = await quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
@@ -29,9 +30,9 @@ async def set_rules(
 async def put_adjustment(
     quotas: QuotasService, name: str, rule: quotas_pb2.Adjustment
 ) -> quotas_pb2.SetQuotaResponse:
-    """Give a quota of the group a rule that adjusts it, in the place of one of its name if there is one.
+    """Add an adjustment rule, replacing any rule with the same name.
 
-    Raises InvalidRequest; Rejected (UNKNOWN_QUOTA, QUOTA_CHANGED, LIMIT_REACHED).
+    Raises `InvalidRequest`, or `Rejected` with UNKNOWN_QUOTA, QUOTA_CHANGED or LIMIT_REACHED.
     """
     node = await _known_node(quotas, name)
     kept = [each for each in node.allowance.adjustments if each.name != rule.name]
@@ -41,7 +42,10 @@ async def put_adjustment(
 async def remove_adjustment(
     quotas: QuotasService, name: str, rule: str
 ) -> quotas_pb2.SetQuotaResponse:
-    """Take a rule away; what it did is taken back. Raises as above, and InvalidRequest where there is none."""
+    """Remove an adjustment rule and revert its effect.
+
+    Raises `InvalidRequest` if the rule does not exist, or `Rejected` as `put_adjustment` does.
+    """
     node = await _known_node(quotas, name)
     kept = [each for each in node.allowance.adjustments if each.name != rule]
     if len(kept) == len(node.allowance.adjustments):
@@ -64,7 +68,7 @@ async def _readjusted(
     try:
         done = await quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
     except InvalidRequest as error:
-        # The caller gave one rule, and knows of no list that it stands in.
+        # The caller passed a single rule, so remove the list position from the field path.
         _, inside, term = error.field.partition("].allowance.adjustments[")
         field = f"rule.{term.partition('.')[2]}" if inside else error.field
         raise InvalidRequest(field, error.problem, error.remedy) from error
@@ -74,7 +78,7 @@ async def _readjusted(
 async def changed_node(
     quotas: QuotasService, name: str, given: Mapping[str, Any]
 ) -> tuple[quotas_pb2.QuotaNode, quotas_pb2.QuotaUsage | None]:
-    """A node of the group as it would be, for the version that it has now; and as it is, None where there is none."""
+    """Return the updated node, without applying it, and the current usage (None if new)."""
     known = await _usage(quotas, name)
     node = node_as_it_is(known, name)
     change(node, given)
@@ -82,7 +86,7 @@ async def changed_node(
 
 
 async def is_there(quotas: QuotasService, name: str) -> bool:
-    """Whether somebody has set this quota."""
+    """Check whether the quota has been explicitly configured."""
     known = await _usage(quotas, name)
     return known is not None and not known.implicit
 

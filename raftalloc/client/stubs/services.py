@@ -1,14 +1,8 @@
-"""The API by service: one class per gRPC service, one method per RPC, named as there; messages in, messages out.
+"""Client stubs for every gRPC service except Allocator.
 
-Every method takes `timeout` (seconds over all attempts; the client's own where absent) and raises exceptions of
-`raftalloc.errors`. Calls that change something are given an idempotency unless the message brings one. `stale=True`
-lets any replica answer from what it has applied, which may be a little behind.
-
-The part of the Admin service about members of the group; see services.py.
-
-The client of the Simulation service: what would happen if.
-
-The client of the Events service: the append-only allocation event log.
+Methods are named after their RPCs, and take and return protobuf messages. Writes are assigned an
+idempotency session and sequence unless the request has its own. `Client` documents the common
+arguments (`timeout`, `stale`) and errors.
 """
 
 from __future__ import annotations
@@ -37,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class ReplicasCalls(Service):
-    """Who is in the group, and changing it."""
+    """The cluster membership RPCs of the Admin service."""
 
     async def list_replicas(
         self,
@@ -45,7 +39,7 @@ class ReplicasCalls(Service):
         *,
         timeout: float | None = None,
     ) -> admin_pb2.ListReplicasResponse:
-        """The members of the group, and how far each is."""
+        """List the cluster's replicas and their replication progress."""
         return await self._caller.read(
             self._method("ListReplicas"),
             request or admin_pb2.ListReplicasRequest(),
@@ -60,7 +54,12 @@ class ReplicasCalls(Service):
         endpoint: str = "",
         timeout: float | None = None,
     ) -> admin_pb2.AddReplicaResponse:
-        """Take a replica into the group; it learns first. Never repeated by itself: look at `list_replicas`."""
+        """Add a replica to the cluster, initially as a learner.
+
+        Raises:
+            OutcomeUnknown: The change may have been applied. It is not retried automatically; check
+                `list_replicas`.
+        """
         return await self._caller.aimed(
             endpoint,
             self._method("AddReplica"),
@@ -76,7 +75,7 @@ class ReplicasCalls(Service):
         endpoint: str = "",
         timeout: float | None = None,
     ) -> admin_pb2.RemoveReplicaResponse:
-        """Let a replica go. As `add_replica`."""
+        """Remove a replica from the cluster. Not retried; see `add_replica`."""
         return await self._caller.aimed(
             endpoint,
             self._method("RemoveReplica"),
@@ -92,7 +91,7 @@ class ReplicasCalls(Service):
         endpoint: str = "",
         timeout: float | None = None,
     ) -> admin_pb2.ReplaceReplicaResponse:
-        """Give a replica's seat to the empty data directory it comes back with. As `add_replica`."""
+        """Let a replica rejoin with an empty data directory. Not retried; see `add_replica`."""
         return await self._caller.aimed(
             endpoint,
             self._method("ReplaceReplica"),
@@ -103,7 +102,7 @@ class ReplicasCalls(Service):
 
 
 class UsageService(Service):
-    """What is used, of what, by whom."""
+    """Utilization and cost reporting. See `Client` for common arguments and errors."""
 
     path = "Usage"
 
@@ -114,7 +113,7 @@ class UsageService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> usage_pb2.UtilizationResponse:
-        """The whole fleet, per kind."""
+        """Return fleet-wide capacity and usage for each resource kind."""
         return await self._read(
             "Utilization",
             request or usage_pb2.UtilizationRequest(),
@@ -130,7 +129,11 @@ class UsageService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> ledger_pb2.ReportResponse:
-        """Who had which part of the fleet over a stretch of time, and what it costs. Raises Compacted."""
+        """Report usage and cost over a period.
+
+        Raises:
+            Compacted: The history of the period is no longer retained.
+        """
         return await self._caller.read(
             self._method("Report"),
             request,
@@ -141,14 +144,19 @@ class UsageService(Service):
 
 
 class ReservationsService(Service):
-    """Capacity held for a window in the future."""
+    """Advance reservations. See `Client` for common arguments and errors."""
 
     path = "Reservations"
 
     async def reserve(
         self, request: reservations_pb2.ReserveRequest, *, timeout: float | None = None
     ) -> reservations_pb2.ReserveResponse:
-        """Book one window. Raises Rejected with the numbers of the fullest moment."""
+        """Reserve resources for one time window.
+
+        Raises:
+            Rejected: The reservation does not fit. `numbers` describes the busiest point in the
+                window.
+        """
         return await self._caller.change(
             self._method("Reserve"), request, reservations_pb2.ReserveResponse, timeout=timeout
         )
@@ -160,7 +168,11 @@ class ReservationsService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> reservations_pb2.GetReservationResponse:
-        """One reservation. Raises Rejected (UNKNOWN_RESERVATION)."""
+        """Get a reservation by ID.
+
+        Raises:
+            Rejected: The ID is not known (UNKNOWN_RESERVATION).
+        """
         return await self._caller.read(
             self._method("Get"),
             request,
@@ -176,7 +188,7 @@ class ReservationsService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> reservations_pb2.ListReservationsResponse:
-        """Booked and open reservations, in order of id."""
+        """List booked and open reservations in ID order."""
         return await self._read(
             "List",
             request or reservations_pb2.ListReservationsRequest(),
@@ -188,7 +200,7 @@ class ReservationsService(Service):
     async def cancel(
         self, request: reservations_pb2.CancelReservationRequest, *, timeout: float | None = None
     ) -> reservations_pb2.CancelReservationResponse:
-        """End a reservation, and what was drawn from it."""
+        """Cancel a reservation and end the allocations drawn from it."""
         return await self._caller.change(
             self._method("Cancel"),
             request,
@@ -198,14 +210,14 @@ class ReservationsService(Service):
 
 
 class FleetService(Service):
-    """The machines and providers that resources come from."""
+    """Node and provider management. See `Client` for common arguments and errors."""
 
     path = "Fleet"
 
     async def register_node(
         self, request: fleet_pb2.RegisterNodeRequest, *, timeout: float | None = None
     ) -> fleet_pb2.RegisterNodeResponse:
-        """Add a node or provider, or bring one up to date."""
+        """Register or update a node or provider."""
         return await self._caller.change(
             self._method("RegisterNode"), request, fleet_pb2.RegisterNodeResponse, timeout=timeout
         )
@@ -213,7 +225,7 @@ class FleetService(Service):
     async def heartbeat(
         self, request: fleet_pb2.HeartbeatRequest, *, timeout: float | None = None
     ) -> fleet_pb2.HeartbeatResponse:
-        """Say that nodes live; the answer names those to register again."""
+        """Report nodes as alive. The response lists nodes that must register again."""
         return await self._caller.read(
             self._method("Heartbeat"), request, fleet_pb2.HeartbeatResponse, timeout=timeout
         )
@@ -221,7 +233,7 @@ class FleetService(Service):
     async def cordon(
         self, request: fleet_pb2.CordonRequest, *, timeout: float | None = None
     ) -> fleet_pb2.NodeChangeResponse:
-        """No new grants on the node."""
+        """Stop placing new allocations on a node."""
         return await self._caller.change(
             self._method("Cordon"), request, fleet_pb2.NodeChangeResponse, timeout=timeout
         )
@@ -229,7 +241,7 @@ class FleetService(Service):
     async def uncordon(
         self, request: fleet_pb2.UncordonRequest, *, timeout: float | None = None
     ) -> fleet_pb2.NodeChangeResponse:
-        """Grants again."""
+        """Allow new allocations on a node again."""
         return await self._caller.change(
             self._method("Uncordon"), request, fleet_pb2.NodeChangeResponse, timeout=timeout
         )
@@ -237,7 +249,7 @@ class FleetService(Service):
     async def drain(
         self, request: fleet_pb2.DrainRequest, *, timeout: float | None = None
     ) -> fleet_pb2.NodeChangeResponse:
-        """Cordon, and at the deadline end what is left there."""
+        """Cordon a node and end its remaining allocations at the deadline."""
         return await self._caller.change(
             self._method("Drain"), request, fleet_pb2.NodeChangeResponse, timeout=timeout
         )
@@ -245,7 +257,11 @@ class FleetService(Service):
     async def remove_node(
         self, request: fleet_pb2.RemoveNodeRequest, *, timeout: float | None = None
     ) -> fleet_pb2.NodeChangeResponse:
-        """Forget a node. Raises Rejected (NODE_IN_USE) unless forced."""
+        """Remove a node from the fleet.
+
+        Raises:
+            Rejected: The node is in use and removal was not forced (NODE_IN_USE).
+        """
         return await self._caller.change(
             self._method("RemoveNode"), request, fleet_pb2.NodeChangeResponse, timeout=timeout
         )
@@ -257,7 +273,7 @@ class FleetService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> fleet_pb2.ListNodesResponse:
-        """A page of nodes and providers, in order of registration."""
+        """Return one page of nodes and providers, in registration order."""
         return await self._read(
             "ListNodes",
             request or fleet_pb2.ListNodesRequest(),
@@ -269,7 +285,7 @@ class FleetService(Service):
     async def list_all_nodes(
         self, request: fleet_pb2.ListNodesRequest | None = None, *, stale: bool = False
     ) -> AsyncGenerator[fleet_pb2.Node, None]:
-        """Every page of `list_nodes`, from `request.page_after` on."""
+        """Yield the nodes of every `list_nodes` page, starting after `request.page_after`."""
         page = fleet_pb2.ListNodesRequest()
         if request is not None:
             page.CopyFrom(request)
@@ -281,20 +297,20 @@ class FleetService(Service):
             if not answer.next_page_after:
                 return
             page.page_after = answer.next_page_after
-            if page.at_time_ms:  # the other pages are of the same moment
+            if page.at_time_ms:  # Pin later pages to the same log index.
                 page.at_index = answer.index
                 page.ClearField("at_time_ms")
 
 
 class QuotasService(Service):
-    """Limits on what an agent type may hold at once."""
+    """Quota and budget management. See `Client` for common arguments and errors."""
 
     path = "Quotas"
 
     async def set_quota(
         self, request: quotas_pb2.SetQuotaRequest, *, timeout: float | None = None
     ) -> quotas_pb2.SetQuotaResponse:
-        """Replace the limits of one quota node."""
+        """Replace the limits of one quota."""
         return await self._caller.change(
             self._method("SetQuota"), request, quotas_pb2.SetQuotaResponse, timeout=timeout
         )
@@ -306,7 +322,11 @@ class QuotasService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> quotas_pb2.GetQuotaUsageResponse:
-        """What is used and allowed. Raises Rejected (UNKNOWN_QUOTA)."""
+        """Return a quota's limits and usage.
+
+        Raises:
+            Rejected: The quota does not exist (UNKNOWN_QUOTA).
+        """
         return await self._read(
             "GetQuotaUsage",
             request,
@@ -322,7 +342,7 @@ class QuotasService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> quotas_pb2.ListQuotasResponse:
-        """Every quota node."""
+        """List quotas with their limits and usage."""
         return await self._read(
             "ListQuotas",
             request or quotas_pb2.ListQuotasRequest(),
@@ -334,7 +354,12 @@ class QuotasService(Service):
     async def apply_quotas(
         self, request: quotas_pb2.ApplyQuotasRequest, *, timeout: float | None = None
     ) -> quotas_pb2.ApplyQuotasResponse:
-        """Change many quota nodes, all or none. Raises Rejected (QUOTA_CHANGED, QUOTA_CYCLE ...)."""
+        """Update several quotas atomically.
+
+        Raises:
+            Rejected: Nothing was changed, for example because of a version conflict (QUOTA_CHANGED)
+                or a parent cycle (QUOTA_CYCLE).
+        """
         return await self._caller.change(
             self._method("ApplyQuotas"), request, quotas_pb2.ApplyQuotasResponse, timeout=timeout
         )
@@ -342,7 +367,11 @@ class QuotasService(Service):
     async def delete_quota(
         self, request: quotas_pb2.DeleteQuotaRequest, *, timeout: float | None = None
     ) -> quotas_pb2.DeleteQuotaResponse:
-        """Forget a quota node. Raises Rejected (QUOTA_IN_USE)."""
+        """Delete a quota.
+
+        Raises:
+            Rejected: The quota is still in use (QUOTA_IN_USE).
+        """
         return await self._caller.change(
             self._method("DeleteQuota"), request, quotas_pb2.DeleteQuotaResponse, timeout=timeout
         )
@@ -350,7 +379,12 @@ class QuotasService(Service):
     async def delegate_budget(
         self, request: quotas_pb2.DelegateBudgetRequest, *, timeout: float | None = None
     ) -> quotas_pb2.DelegateBudgetResponse:
-        """Hand on a part of a budget. Raises Rejected (BUDGET_EXCEEDED, UNKNOWN_DELEGATION)."""
+        """Delegate part of a budget.
+
+        Raises:
+            Rejected: Too little budget remains (BUDGET_EXCEEDED), or the parent delegation does not
+                exist (UNKNOWN_DELEGATION).
+        """
         return await self._caller.change(
             self._method("DelegateBudget"),
             request,
@@ -361,21 +395,26 @@ class QuotasService(Service):
     async def return_budget(
         self, request: quotas_pb2.ReturnBudgetRequest, *, timeout: float | None = None
     ) -> quotas_pb2.ReturnBudgetResponse:
-        """End a delegation. Raises Rejected (UNKNOWN_DELEGATION, WRONG_OWNER)."""
+        """End a budget delegation.
+
+        Raises:
+            Rejected: The delegation does not exist (UNKNOWN_DELEGATION) or has another owner
+                (WRONG_OWNER).
+        """
         return await self._caller.change(
             self._method("ReturnBudget"), request, quotas_pb2.ReturnBudgetResponse, timeout=timeout
         )
 
 
 class QueueService(Service):
-    """How requests that wait are served, and who waits."""
+    """Pending requests and queue settings. See `Client` for common arguments and errors."""
 
     path = "Queue"
 
     async def set_queue(
         self, request: queue_pb2.SetQueueRequest, *, timeout: float | None = None
     ) -> queue_pb2.SetQueueResponse:
-        """Serve the queue otherwise; absent fields stay as they are."""
+        """Update the queue settings. Unset fields keep their values."""
         return await self._caller.change(
             self._method("SetQueue"), request, queue_pb2.SetQueueResponse, timeout=timeout
         )
@@ -387,7 +426,7 @@ class QueueService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> queue_pb2.GetQueueResponse:
-        """The settings, and how many wait."""
+        """Return the queue settings and the number of pending requests."""
         return await self._read(
             "GetQueue",
             request or queue_pb2.GetQueueRequest(),
@@ -403,7 +442,7 @@ class QueueService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> queue_pb2.ListQueueResponse:
-        """A page of who waits, next first."""
+        """Return one page of pending requests, in scheduling order."""
         return await self._read(
             "ListQueue",
             request or queue_pb2.ListQueueRequest(),
@@ -414,7 +453,11 @@ class QueueService(Service):
 
 
 class AdminService(ReplicasCalls):
-    """The replicas themselves: a call goes to one replica, `endpoint` (empty: the leader if known, else any)."""
+    """Cluster administration. See `Client` for common arguments and errors.
+
+    The `endpoint` argument (host:port) selects the replica to call. It defaults to the leader if
+    known, otherwise any reachable replica.
+    """
 
     path = "Admin"
 
@@ -425,7 +468,7 @@ class AdminService(ReplicasCalls):
         endpoint: str = "",
         timeout: float | None = None,
     ) -> admin_pb2.StatusResponse:
-        """How this replica is, whoever leads."""
+        """Return one replica's own status, whether or not it is the leader."""
         return await self._caller.aimed(
             endpoint,
             self._method("Status"),
@@ -442,7 +485,7 @@ class AdminService(ReplicasCalls):
         endpoint: str = "",
         timeout: float | None = None,
     ) -> admin_pb2.TransferLeadershipResponse:
-        """Ask the leader to stand back."""
+        """Transfer leadership to another replica."""
         return await self._caller.aimed(
             endpoint,
             self._method("TransferLeadership"),
@@ -454,7 +497,11 @@ class AdminService(ReplicasCalls):
     async def read_state(
         self, request: admin_pb2.ReadStateRequest, *, timeout: float | None = None
     ) -> admin_pb2.ReadStateResponse:
-        """A part of the state at a moment, as bytes. Raises Compacted."""
+        """Read one chunk of the serialized state at a point in the log.
+
+        Raises:
+            Compacted: That state is no longer retained.
+        """
         return await self._read("ReadState", request, admin_pb2.ReadStateResponse, timeout=timeout)
 
     async def snapshot(
@@ -464,7 +511,7 @@ class AdminService(ReplicasCalls):
         endpoint: str = "",
         timeout: float | None = None,
     ) -> admin_pb2.SnapshotResponse:
-        """Write a state snapshot on this replica now."""
+        """Write a state snapshot on one replica now."""
         return await self._caller.aimed(
             endpoint,
             self._method("Snapshot"),
@@ -476,21 +523,30 @@ class AdminService(ReplicasCalls):
     async def raise_rules(
         self, request: admin_pb2.RaiseRulesRequest, *, timeout: float | None = None
     ) -> admin_pb2.RaiseRulesResponse:
-        """Have the group decide by newer rules; Rejected until every replica knows them. May be repeated."""
+        """Upgrade the cluster's rules version. Idempotent.
+
+        Raises:
+            Rejected: Not every replica supports the version yet.
+        """
         return await self._caller.read(
             self._method("RaiseRules"), request, admin_pb2.RaiseRulesResponse, timeout=timeout
         )
 
 
 class SimulationService(Service):
-    """Commands tried on a copy of the state. Changes nothing."""
+    """What-if evaluation. See `Client` for common arguments and errors."""
 
     path = "Simulation"
 
     async def what_if(
         self, request: simulation_pb2.WhatIfRequest, *, timeout: float | None = None
     ) -> simulation_pb2.WhatIfResponse:
-        """What would come of these steps. Raises InvalidRequest, which names the step; Compacted."""
+        """Run steps on a copy of the state and return their outcomes.
+
+        Raises:
+            InvalidRequest: A step is invalid; the error identifies it.
+            Compacted: The starting state is no longer retained.
+        """
         seconds = PAST_TIMEOUT_S if timeout is None else timeout
         return await self._caller.aimed(
             "",
@@ -503,12 +559,12 @@ class SimulationService(Service):
 
 
 class EventsService(Service):
-    """The append-only allocation event log."""
+    """The append-only event log. See `Client` for common arguments and errors."""
 
     path = "Events"
 
     def __init__(self, caller: Caller, *, shares: bool = True) -> None:
-        """`shares`: whether watchers share a stream; within a process each costs little."""
+        """Multiplex watches if `shares` is set. In-process watches do not need it."""
         super().__init__(caller)
         self._sharing: Sharing | None = None
         if shares:
@@ -517,14 +573,18 @@ class EventsService(Service):
             )
 
     async def close(self) -> None:
-        """End what is watched together."""
+        """Close the shared watch streams."""
         if self._sharing is not None:
             await self._sharing.close()
 
     async def read(
         self, request: events_pb2.ReadRequest, *, timeout: float | None = None, stale: bool = False
     ) -> events_pb2.ReadResponse:
-        """A page of events by index. Raises Compacted."""
+        """Return one page of events, in log order.
+
+        Raises:
+            Compacted: The requested index is no longer retained.
+        """
         return await self._caller.read(
             self._method("Read"), request, events_pb2.ReadResponse, timeout=timeout, stale=stale
         )
@@ -532,7 +592,11 @@ class EventsService(Service):
     async def read_blocks(
         self, request: events_pb2.ReadBlocksRequest, *, timeout: float | None = None
     ) -> events_pb2.ReadBlocksResponse:
-        """A page of blocks, as they are stored. Raises Compacted."""
+        """Return one page of event blocks in their storage encoding.
+
+        Raises:
+            Compacted: The requested index is no longer retained.
+        """
         return await self._caller.read(
             self._method("ReadBlocks"), request, events_pb2.ReadBlocksResponse, timeout=timeout
         )
@@ -544,7 +608,7 @@ class EventsService(Service):
         timeout: float | None = None,
         stale: bool = False,
     ) -> events_pb2.HistoryResponse:
-        """A page of an agent's or workflow's allocations, newest first."""
+        """Return one page of an agent's or workflow's allocations, newest first."""
         return await self._caller.read(
             self._method("History"),
             request,
@@ -556,10 +620,19 @@ class EventsService(Service):
     def watch(
         self, request: events_pb2.WatchRequest | None = None, *, timeout: float | None = None
     ) -> AsyncGenerator[events_pb2.WatchResponse, None]:
-        """Events from an index on, each once and in order; resumes where a replica is lost. Raises Compacted.
+        """Stream events in order and exactly once, resuming after failover.
 
-        `timeout`: seconds without any answer after which it gives up and raises. The watchers of a client share a
-        stream, whatever their filters are (sharing.py).
+        A client's watches share a stream, even if their filters differ.
+
+        Args:
+            request: Start index and filter. Defaults to all new events.
+            timeout: Seconds to keep reconnecting without a response.
+
+        Yields:
+            Batches of events. An empty batch reports progress through its `index`.
+
+        Raises:
+            Compacted: The start index is no longer retained.
         """
         wanted = request or events_pb2.WatchRequest()
         if self._sharing is not None:
@@ -569,7 +642,7 @@ class EventsService(Service):
     async def history_all(
         self, request: events_pb2.HistoryRequest, *, stale: bool = False
     ) -> AsyncGenerator[events_pb2.HistoryResponse.Row, None]:
-        """Every page of `history`, newest first."""
+        """Yield the rows of every `history` page, newest first."""
         page = events_pb2.HistoryRequest()
         page.CopyFrom(request)
         page.page_size = request.page_size or PAGE_SIZE
