@@ -137,7 +137,9 @@ def answers(
 ) -> list[Message | RaftallocError]:
     """Decode like `unpack`, from serialized forms and the column that indexes them."""
     if len(answer.place) != len(form):
-        raise OutcomeUnknown(f"{address}: {len(form)} operations, {len(answer.place)} answers")
+        raise OutcomeUnknown(
+            f"{address}: sent {len(form)} operations but received {len(answer.place)} results"
+        )
     others = {other.row: other for other in answer.others}
     grants = Grants(forms, answer)
     released = allocator_pb2.ReleaseResponse(index=answer.index).SerializeToString()
@@ -156,7 +158,7 @@ def _other(other: allocator_pb2.RowOutcome | None, address: str) -> Message | Ra
     """Decode an outcome that was sent as a message rather than in columns."""
     name = other.WhichOneof("outcome") if other is not None else None
     if other is None or name is None:
-        return OutcomeUnknown(f"{address}: an operation has no outcome that we know")
+        return OutcomeUnknown(f"{address}: the outcome of an operation is missing or unrecognized")
     if name == "failure":
         return failure_of(other.failure, address)
     return cast("Message", getattr(other, name))

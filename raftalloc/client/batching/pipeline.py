@@ -70,7 +70,9 @@ async def allocate_stream(
                 taken.room.release()
                 if isinstance(each, RaftallocError):
                     raise each
-                assert isinstance(each, allocator_pb2.AllocateResponse), "what Allocate answers"
+                assert isinstance(each, allocator_pb2.AllocateResponse), (
+                    "expected an Allocate response"
+                )
                 yield each
 
 

@@ -194,7 +194,7 @@ class _Stream:
             except RaftallocError as error:
                 # A new filter may be the cause. Evict the new watchers to retry individually.
                 self.is_unknown = isinstance(error, UnknownMethod)
-                _log.debug("shared stream refused by %s: %s", self.address, error)
+                _log.debug("shared stream rejected by %s: %s", self.address, error)
                 new = [each for each in self.watchers if each.begins is None]
                 for watcher in new or list(self.watchers):
                     self.leave(watcher)
@@ -202,8 +202,8 @@ class _Stream:
     def _broken(self, error: RaftallocError | TimeoutError, since: float) -> None:
         """Record a failure and time out watchers. The outage began at `since`."""
         if isinstance(error, TimeoutError):
-            error = Unavailable(f"{self.address} has said nothing for {SILENCE_S:g} s")
-        _log.debug("shared stream from %s broke: %s", self.address, error)
+            error = Unavailable(f"no response from {self.address} for {SILENCE_S:g} s")
+        _log.debug("shared stream from %s failed: %s", self.address, error)
         self._caller.failed(self.address, error)
         for watcher in list(self.watchers):
             if loop_time() - max(since, watcher.since) >= watcher.seconds:

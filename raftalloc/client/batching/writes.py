@@ -47,7 +47,7 @@ UNDER_WAY_MAX: Final = 2
 APART_S: Final = 10.0
 """How long batching stays off after reaching an older replica that does not support it."""
 _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
-_THE_GROUP: Final = "the group"
+_THE_GROUP: Final = "the cluster"
 
 
 @dataclass(slots=True, eq=False)
@@ -141,7 +141,7 @@ class Gathering:
         """Fail any unresolved calls and free the batch's slot."""
         for call in self._batches.pop(task).calls:
             if not call.answered.done():
-                _fail(call, OutcomeUnknown("the call ended without an answer"))
+                _fail(call, OutcomeUnknown("the call ended without a response"))
         self._send_soon()
         if not task.cancelled():
             task.result()
@@ -202,8 +202,8 @@ class Gathering:
         now = asyncio.get_running_loop().time()
         for batch in self._batches.values():
             if batch.until > now:
-                self._give_up(batch.calls, now, OutcomeUnknown("no answer in time"))
-        self._give_up(self._waiting, now, Unavailable("not sent in time"))
+                self._give_up(batch.calls, now, OutcomeUnknown("timed out waiting for a response"))
+        self._give_up(self._waiting, now, Unavailable("timed out before the request was sent"))
 
     def _give_up(self, calls: Iterable[_Call], now: float, error: RaftallocError) -> None:
         for call in calls:

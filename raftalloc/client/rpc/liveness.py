@@ -167,7 +167,7 @@ class _Watched:
                     self._vigil.ended(self._address, scope)
         except TimeoutError as error:
             raise OutcomeUnknown(
-                f"{self._address} is silent, and another replica leads by now"
+                f"{self._address} is not responding and another replica is now the leader"
             ) from error
 
     def stream(

@@ -131,7 +131,8 @@ class Caller:
             except (Forbidden, Unauthenticated, InvalidRequest) as error:
                 if effort.maybe_done:
                     raise OutcomeUnknown(
-                        f"{method}: refused now ({error}), and an earlier attempt may have been carried out"
+                        f"{method}: the retry was rejected ({error}), "
+                        "but an earlier attempt may have been applied"
                     ) from error
                 raise
             finally:
@@ -303,7 +304,9 @@ def check_timeout(seconds: float) -> float:
     """Return a positive, finite timeout, or raise `InvalidRequest`."""
     number = isinstance(seconds, (int, float)) and not isinstance(seconds, bool)
     if not number or not 0 < seconds < float("inf"):
-        raise InvalidRequest("timeout", f"{seconds!r} is no number of seconds above 0", "e.g. 10.0")
+        raise InvalidRequest(
+            "timeout", f"{seconds!r} is not a positive number of seconds", "e.g. 10.0"
+        )
     return float(seconds)
 
 
@@ -341,8 +344,8 @@ def is_expired(answer: Message) -> bool:
 def _given_up(effort: _Effort) -> RaftallocError:
     """Build the error for a call that has exhausted its retries."""
     name = effort.method.removeprefix("/raftalloc.api.v1.")
-    tried = f"{name}: no answer in time after {effort.attempts} attempts"
-    last = f"; the last: {effort.last}" if effort.last is not None else ""
+    tried = f"{name}: timed out after {effort.attempts} attempts"
+    last = f"; last error: {effort.last}" if effort.last is not None else ""
     if effort.maybe_done:
-        return OutcomeUnknown(f"{tried}, one of which may have been carried out{last}")
+        return OutcomeUnknown(f"{tried}, one of which may have been applied{last}")
     return Unavailable(tried + last)

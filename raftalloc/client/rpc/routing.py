@@ -33,7 +33,9 @@ class Router:
     ) -> None:
         """Take addresses in preference order, a transport factory and a monotonic clock."""
         if not endpoints:
-            raise InvalidRequest("endpoints", "is empty", 'give one at least: "127.0.0.1:7001"')
+            raise InvalidRequest(
+                "endpoints", "is empty", 'specify at least one address, such as "127.0.0.1:7001"'
+            )
         self._endpoints = list(dict.fromkeys(endpoints))
         self._connect = connect
         self._now = now
@@ -124,5 +126,9 @@ def is_endpoint(text: str) -> bool:
 def check_endpoint(text: str) -> str:
     """Return a valid host:port address, or raise `InvalidRequest`."""
     if not isinstance(text, str) or not is_endpoint(text):
-        raise InvalidRequest("endpoints", f"{text!r} is no address", 'write "127.0.0.1:7001"')
+        raise InvalidRequest(
+            "endpoints",
+            f"{text!r} is not a valid address",
+            'use host:port, such as "127.0.0.1:7001"',
+        )
     return text

@@ -101,7 +101,7 @@ class Patience:
 
         With `maybe_applied`, the error raised is `OutcomeUnknown`.
         """
-        _log.debug("stream from %s broke: %s", address, error)
+        _log.debug("stream from %s failed: %s", address, error)
         if not self._breaks:
             self._heard_at = loop_time()
         self._breaks += 1
@@ -109,7 +109,7 @@ class Patience:
         if loop_time() - self._heard_at >= self._seconds:
             if maybe_done and not isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(
-                    f"what was sent may have been carried out; now: {error}"
+                    f"requests already sent may have been applied; last error: {error}"
                 ) from error
             raise error
         await self._caller.pause(self._breaks - 1)

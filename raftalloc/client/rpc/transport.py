@@ -199,12 +199,12 @@ def _serialize(message: Message) -> bytes:
 
 
 _SAYS: tuple[tuple[str, str], ...] = (
-    ("unable to get local issuer certificate", "its certificate is not of the CA in {ca}; is this the right group?"),
-    ("self signed certificate", "its certificate is not of the CA in {ca}; is this the right group?"),
-    ("self-signed certificate", "its certificate is not of the CA in {ca}; is this the right group?"),
-    ("certificate has expired", "its certificate has expired; there: raftalloc certs issue --force"),
-    ("wrong_version_number", "it speaks no TLS, and this client does; if [tls] is off there: RAFTALLOC_TLS_MODE=off"),
-    ("unsupported certificate purpose", "its certificate is a client's, not a replica's"),
+    ("unable to get local issuer certificate", "the server certificate is not signed by the CA in {ca}; check that this is the right cluster"),
+    ("self signed certificate", "the server certificate is not signed by the CA in {ca}; check that this is the right cluster"),
+    ("self-signed certificate", "the server certificate is not signed by the CA in {ca}; check that this is the right cluster"),
+    ("certificate has expired", "the server certificate has expired; on the server, run: raftalloc certs issue --force"),
+    ("wrong_version_number", "this client uses TLS but the server does not; if that is intended, set RAFTALLOC_TLS_MODE=off"),
+    ("unsupported certificate purpose", "the server presented a client certificate instead of a replica certificate"),
 )  # fmt: skip
 _OTHER_NAME: tuple[str, ...] = ("hostname verification", "hostname mismatch", "peer name")
 _REACHED_AT = re.compile(r"ipv[46]:(\S+:\d+): ")
@@ -253,10 +253,13 @@ class SecureChannels:
         found = _REACHED_AT.search(details)
         reached = unquote(found[1]) if found else self._address
         if reached == self._address:
-            why = "its certificate is not for this address; there: raftalloc certs issue --force"
+            why = (
+                "the server certificate is not valid for this address; "
+                "on the server, run: raftalloc certs issue --force"
+            )
         else:
             host = self._address.rpartition(":")[0]
-            why = f"its certificate is not for the name {host}; use {reached}"
+            why = f"the server certificate is not valid for {host}; use {reached}"
         return WrongName(f"{self._address}: {why}")
 
     def why_not(self, details: str) -> str:
@@ -265,8 +268,8 @@ class SecureChannels:
         if self._tls is None:
             if "failed to connect" in said and "socket closed" in said:
                 return (
-                    "it closed the connection at once; it probably wants TLS: "
-                    "name the certificates with RAFTALLOC_TLS_DIRECTORY or tls="
+                    "the server closed the connection and probably requires TLS; "
+                    "set RAFTALLOC_TLS_DIRECTORY or pass tls="
                 )
             return ""
         for sign, meaning in _SAYS:
@@ -274,8 +277,8 @@ class SecureChannels:
                 return meaning.format(ca=self._tls.ca)
         if "failed to connect" in said and "socket closed" in said:
             return (
-                f"it closed the connection at once; it probably does not take {self._tls.certificate} "
-                "(expired, or of another CA): raftalloc certs show"
+                f"the server closed the connection and probably rejected {self._tls.certificate} "
+                "(expired, or signed by another CA); run: raftalloc certs show"
             )
         return ""
 
@@ -294,5 +297,7 @@ class SecureChannels:
         try:
             credentials = grpc.ssl_channel_credentials(pem.ca, pem.key, pem.certificate)
         except ValueError as error:
-            raise ConfigError(f"{self._tls.certificate}: cannot be used: {error}") from error
+            raise ConfigError(
+                f"{self._tls.certificate}: invalid TLS credentials: {error}"
+            ) from error
         return grpc.aio.secure_channel(self._address, credentials, options=self._options)

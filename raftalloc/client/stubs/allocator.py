@@ -92,7 +92,7 @@ class AllocatorService(Service):
         answer = await self.apply(packed, timeout=timeout)
         return cast(
             "list[allocator_pb2.AllocateResponse | RaftallocError]",
-            unpack(packed, answer, "the group"),
+            unpack(packed, answer, "the cluster"),
         )
 
     async def release_many(
@@ -111,7 +111,7 @@ class AllocatorService(Service):
         answer = await self.apply(packed, timeout=timeout)
         return cast(
             "list[allocator_pb2.ReleaseResponse | RaftallocError]",
-            unpack(packed, answer, "the group"),
+            unpack(packed, answer, "the cluster"),
         )
 
     async def apply(

@@ -50,8 +50,8 @@ async def remove_adjustment(
     kept = [each for each in node.allowance.adjustments if each.name != rule]
     if len(kept) == len(node.allowance.adjustments):
         known = ", ".join(each.name for each in kept)
-        remedy = f"there is {known}" if known else "it has none"
-        raise InvalidRequest("rule", f"{rule!r:.40} is no rule of {name}", remedy)
+        remedy = f"use one of {known}" if known else "the quota has no rules"
+        raise InvalidRequest("rule", f"quota {name} has no rule {rule!r:.40}", remedy)
     return await _readjusted(quotas, node, kept)
 
 
