@@ -1,10 +1,10 @@
-"""Pure folds over events into read models: no clock, no I/O, whole numbers.
+"""Read models computed as pure folds over events, without clocks, I/O or floats.
 
-Each is fed events in the order of the log and may be asked at any time. What they answer is derived
-from the events alone, so it can be made again from the event store, for any stretch of it.
+Each fold consumes events in log order and can be queried at any point. Results can be rebuilt from
+the event store for any range. Start with `changes`.
 
-    changes.py  the stream of usage changes that the folds consume
-    waits.py    how long grants waited, by priority
-    usage.py    how much of each kind was taken over time; `series.py` holds the course of it
-    tally.py    all of the above, and how requests ended, in one pass over a block of events
+    changes    the stream of usage changes that the folds consume
+    tally      request outcomes, wait times (`waits`) and utilization (`usage`, `series`)
+    fairness   dominant shares and Jain's index
+    ledger     usage and cost accounting (with `opening`, `payers` and `rates`)
 """

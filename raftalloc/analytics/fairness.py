@@ -1,8 +1,8 @@
-"""How evenly the fleet was shared out: the dominant share of each agent type over time, and Jain's index of them.
+"""Measure fairness with dominant shares and Jain's index.
 
-The dominant share of a type is the most it held of any kind, in the mean over time (Ghodsi et al., Dominant Resource
-Fairness, NSDI 2011, section 4). Jain's index (Jain, Chiu, Hawe, DEC-TR-301, 1984) is 1 where all are equal and 1/n
-where one of n has everything.
+An agent type's dominant share is its largest time-averaged share of any resource kind (Ghodsi et
+al., Dominant Resource Fairness, NSDI 2011, section 4). Jain's index (Jain, Chiu, Hawe, DEC-TR-301,
+1984) ranges from 1/n, when one of n holds everything, to 1 for equal shares.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ MILLION: Final = 1_000_000
 
 
 class Shares:
-    """Fed with `advance` to the time of the next change, then with the change."""
+    """Integrates each agent type's resource usage over time."""
 
     def __init__(self) -> None:
         self._held: dict[str, Counter[str]] = defaultdict(Counter)
@@ -33,7 +33,7 @@ class Shares:
         self._update(agent_type, (), demand)
 
     def advance(self, at_ms: int) -> None:
-        """Nothing changed until now; the first call begins."""
+        """Accumulate current usage up to `at_ms`. The first call sets the start time."""
         span_ms = at_ms - self._at_ms if self._at_ms else 0
         self._at_ms = max(at_ms, self._at_ms)
         if span_ms <= 0:
@@ -44,7 +44,7 @@ class Shares:
                 sums[kind] += amount * span_ms
 
     def add(self, at_ms: int, happened: Sequence[Happened]) -> None:
-        """The events of one entry."""
+        """Apply the events of one log entry."""
         self.advance(at_ms)
         for one in happened:
             change = self._stream.apply(one.event)
@@ -59,7 +59,10 @@ class Shares:
             held[kind] += amount
 
     def dominant_ppm(self, capacity_ms: Mapping[str, int]) -> dict[str, int]:
-        """Type -> its dominant share in parts per million. capacity_ms: kind -> capacity x ms over the same time."""
+        """Return each agent type's dominant share in parts per million.
+
+        `capacity_ms` maps each kind to capacity x milliseconds over the same period.
+        """
         found = {}
         for agent_type, sums in sorted(self._sums.items()):
             shares = [
@@ -72,7 +75,7 @@ class Shares:
 
 
 def jain_ppm(shares: Sequence[int]) -> int:
-    """Jain's index in parts per million; of nothing, or of nothing but zeros, a million: nobody is worse off."""
+    """Return Jain's index in parts per million. Empty or all-zero shares count as fair."""
     squares = sum(share * share for share in shares)
     if not squares:
         return MILLION

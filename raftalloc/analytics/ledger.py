@@ -1,18 +1,18 @@
-"""Who pays for every unit of capacity, at every millisecond: a ledger with two sides that must be equal.
+"""Double-entry accounting of fleet capacity over time.
 
-One side is what the fleet has: capacity x time, and what is used of a node beyond a capacity that was lowered under it
-(`overdrawn`). The other is who has it, each share with a payer, a purpose (workflow) and a cause:
+The supply side is capacity x time, plus any usage above a node's reduced capacity (`overdrawn`).
+The consumption side assigns that total to accounts, with a payer, workflow and cause:
 
-    used             held by an allocation; paid by its agent, its agent type, and every quota above
-    reserved         held by an open window and not drawn: paid by who booked it (Slurm charges unused reservations too)
-    idle             free on a node or provider that is ready
-    out_of_service   free on one that is cordoned, draining or lost
+    used             allocated; charged to the agent, its type and all ancestor quotas
+    reserved         unused part of an open reservation; charged to its owner, as in Slurm
+    idle             free on a ready node or provider
+    out_of_service   free on a cordoned, draining or lost one
 
-The unit is one canonical unit for one millisecond (UNIT-MS), a whole number of any length: nothing is rounded. Both
-sides are added up apart - by rows, and by holders - so that a mistake in either shows (`differences`).
+Amounts are exact integers in unit-ms: one canonical unit for one millisecond. The two sides are
+summed independently, by supplier and by holder, so `discrepancies` exposes an error in either.
 
-Memory: O(live allocations + groups), and groups beyond GROUPS_MAX share one line. Time: O(1) an event, and O(live)
-where a quota with live use moves.
+Memory is O(live allocations + groups); groups beyond `GROUPS_MAX` are merged. An event takes O(1)
+time, or O(live allocations) when a quota's parent or a node's class changes.
 """
 
 from __future__ import annotations
@@ -62,17 +62,17 @@ ACCOUNTS: Final = (USED, RESERVED, IDLE, OUT_OF_SERVICE)
 REQUESTED: Final = "requested"
 DRAWN: Final = "drawn"
 MIGRATION: Final = "migration"
-"""Causes of use: asked for, drawn from a window, in place of one that migrates."""
+"""Usage causes: a direct request, a draw from a reservation, or a migration replacement."""
 
 GROUPS_MAX: Final = 10_000
 OTHERS: Final = "(others)"
 CLASS: Final = "class"
-"""The attribute of a node that names its class, for rates."""
+"""The node attribute that selects class-specific rates."""
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """What one group had of one kind on one class of nodes. group empty: nobody, where nothing tells idle apart."""
+    """One group's usage of one kind and node class. An empty group is unattributed."""
 
     group: str
     account: str
@@ -83,7 +83,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """What an allocation holds, and for whom. parts: kind -> (node or provider, amount)."""
+    """An allocation live at the start of the period. `parts` maps kind to (supplier, amount)."""
 
     agent_id: str
     agent_type: str
@@ -95,7 +95,7 @@ class Holding:
 
 @dataclass(slots=True)
 class _Row:
-    """A node or provider: what it has, and what is taken of it."""
+    """Capacity and usage of a node or provider."""
 
     node_class: str
     capacity: Vector
@@ -107,7 +107,10 @@ class _Row:
 
 @dataclass(slots=True)
 class _Holder:
-    """An allocation, or an open window with what is left of it. parts: kind -> (row, amount)."""
+    """An allocation or the unused part of an open reservation.
+
+    `parts` maps kind to (supplier, amount).
+    """
 
     account: str
     agent_id: str
@@ -120,12 +123,15 @@ class _Holder:
 
 
 class Ledger:
-    """Fed with what was there at the beginning (`opening`), then with `add`; `close` makes it whole."""
+    """A usage ledger. Seed it with `open_ledger`, `add` events, then `close` before reading."""
 
     def __init__(
         self, by: str, *, from_ms: int, level: int = 1, rates: Rates | None = None
     ) -> None:
-        """by: one of GROUPINGS. level: of the tree, for teams; 0 is root. Nothing before from_ms is counted."""
+        """Count usage from `from_ms`, grouped by one of `GROUPINGS`.
+
+        `level` is the depth of teams in the quota tree; the root is 0.
+        """
         assert by in GROUPINGS
         self.by = by
         self.rates = rates or Rates()
@@ -143,12 +149,12 @@ class Ledger:
         self._windows: dict[int, _Holder] = {}
         self._booked: dict[int, ReservationMade] = {}
 
-    # -- what is there at the beginning ----------------------------------------------------------------------------
+    # Initial state
 
     def register(
         self, row: str, capacity: Vector, node_class: str, *, is_ready: bool = True
     ) -> None:
-        """A node or provider, or what it is from now on."""
+        """Add or update a node or provider."""
         known = self._rows.get(row)
         if known is None:
             known = self._rows[row] = _Row(node_class, capacity, is_ready, since_ms=self.now_ms)
@@ -181,11 +187,11 @@ class Ledger:
         )
 
     def book(self, made: ReservationMade) -> None:
-        """A window that may open."""
+        """Record a reservation, which is not charged until it opens."""
         self._booked[made.reservation_id] = made
 
     def open(self, reservation_id: int, remaining: Mapping[str, int] | None = None) -> None:
-        """It opens; what is left of it is held and paid for. remaining: by kind, where something was drawn already."""
+        """Start charging a reservation. Pass `remaining` if it is already partly drawn."""
         made = self._booked[reservation_id]
         demand = made.demand if remaining is None else tuple(remaining.items())
         amounts = dict(demand)
@@ -198,10 +204,10 @@ class Ledger:
         )
         self._hold(parts, +1)
 
-    # -- events ----------------------------------------------------------------------------------------------------
+    # Events
 
     def add(self, at_ms: int, happened: Sequence[Happened]) -> None:
-        """The events of one entry."""
+        """Apply the events of one log entry."""
         self.now_ms = max(self.now_ms, at_ms)
         for one in happened:
             self._apply_usage(one.event)
@@ -264,7 +270,7 @@ class Ledger:
         self._draw(holder.window, holder.parts, +1)
 
     def _move_quota(self, event: QuotaSet | QuotaDeleted) -> None:
-        """What was used until now is paid by who stood there until now."""
+        """Post accrued usage to the current payers before changing the quota tree."""
         if isinstance(event, QuotaDeleted):
             self._count_windows()
             self.payers.remove(event.name)
@@ -275,7 +281,7 @@ class Ledger:
             self._count_windows()
         self.payers.set(event.name, event.parent)
 
-    # -- both sides ------------------------------------------------------------------------------------------------
+    # Posting
 
     def _charge(self, parts: Mapping[str, tuple[str, int]], sign: int) -> None:
         for kind, (row, amount) in parts.items():
@@ -288,7 +294,7 @@ class Ledger:
             self._rows[row].held[kind] += sign * amount
 
     def _draw(self, window: int, parts: Mapping[str, tuple[str, int]], sign: int) -> None:
-        """What is drawn from a window is no longer left of it; given back, it is again, while the window is open."""
+        """Draw resources from an open reservation (`sign` +1) or return them (-1)."""
         holder = self._windows.get(window)
         if holder is None:
             return
@@ -299,7 +305,7 @@ class Ledger:
             holder.parts[kind] = row, left - sign * amount
 
     def _count_row(self, row_id: str) -> None:
-        """The side of the fleet: what a row had and how it was taken, from when it was last counted until now."""
+        """Post a supplier's capacity and usage since its last posting (supply side)."""
         row = self._rows[row_id]
         span_ms = self.now_ms - row.since_ms
         row.since_ms = self.now_ms
@@ -320,7 +326,7 @@ class Ledger:
                 self._enter(group, free_account, kind, row.node_class, free * span_ms)
 
     def _post(self, holder: _Holder) -> None:
-        """The side of who has it: what a holder had since it was last counted until now."""
+        """Post a holder's usage since its last posting (consumption side)."""
         span_ms = self.now_ms - holder.since_ms
         holder.since_ms = self.now_ms
         if span_ms <= 0:
@@ -343,7 +349,7 @@ class Ledger:
     def _shares(
         self, holder: _Holder, kind: str, row: str, amount: int
     ) -> Iterable[tuple[str, int]]:
-        """Which groups bear how much of an amount; together all of it."""
+        """Split an amount into (group, share) pairs that sum to it exactly."""
         match self.by:
             case "team":
                 return ((self.payers.team(holder.agent_type), amount),)
@@ -381,25 +387,25 @@ class Ledger:
         for holder in self._holders.values():
             self._post(holder)
 
-    # -- the end ---------------------------------------------------------------------------------------------------
+    # Results
 
     def close(self, until_ms: int) -> None:
-        """Count everything up to a time; more may be added behind it."""
+        """Post all usage up to `until_ms`. Later events may still be added."""
         self.now_ms = max(self.now_ms, until_ms)
         self._count_everything()
         for row_id in self._rows:
             self._count_row(row_id)
 
     def lines(self) -> list[Line]:
-        """Every line that is not zero, by group, account and kind."""
+        """Return the nonzero lines, sorted by group, account and kind."""
         return [Line(*key, units) for key, units in sorted(self._lines.items()) if units]
 
     def kinds(self) -> list[str]:
-        """Those that the fleet had some of."""
+        """Return the resource kinds with capacity or overdrawn usage in the period."""
         return sorted(kind for kind in self.capacity if self.capacity[kind] or self.overdrawn[kind])
 
     def costs(self) -> dict[tuple[str, str], int]:
-        """(group, account) -> what that costs, in millionths, each rounded once."""
+        """Return the cost of each (group, account) in millionths, rounded once."""
         weighed: Counter[tuple[str, str]] = Counter()
         for (group, account, kind, node_class), units in sorted(self._lines.items()):
             if self.rates.mode == SUM or account not in (USED, RESERVED):
@@ -408,7 +414,7 @@ class Ledger:
         return {key: in_micros(total) for key, total in sorted(weighed.items())}
 
     def differences(self) -> dict[str, int]:
-        """Kind -> capacity + overdrawn - all that is entered, where that is not zero: nothing, or a mistake."""
+        """Return the difference between the two sides by kind. Any entry indicates a bug."""
         entered: Counter[str] = Counter()
         by_account: Counter[tuple[str, str]] = Counter()
         for (_, account, kind, _), units in self._lines.items():

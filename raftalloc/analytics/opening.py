@@ -1,4 +1,4 @@
-"""The ledger's opening: what there was, who held it and who stood below whom, from a state."""
+"""Initialize a ledger from the state at the start of a reporting period."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftalloc.core.state.root import State
 
 
 def open_ledger(ledger: Ledger, state: State) -> None:
-    """Begin with this state. O(state)."""
+    """Seed the quota tree, fleet, reservations and live allocations. O(state size)."""
     fleet, quotas = state.fleet, state.quotas
     for row in quotas.rows_in_order():
         parent = quotas.parents[row]
@@ -23,7 +23,7 @@ def open_ledger(ledger: Ledger, state: State) -> None:
         ledger.book(reservation.made)
     for allocation_id, row in state.leases.rows.items():
         ledger.begin(allocation_id, _holding(state, row))
-    # Only now: what was drawn from an open window is no longer part of what remains of it.
+    # Open reservations last: `remaining` already excludes the allocations seeded above.
     for ident, reservation in state.reservations.by_id.items():
         if reservation.open:
             ledger.open(ident, reservation.remaining)

@@ -1,4 +1,4 @@
-"""The quota tree as far as it says who pays: parents by name."""
+"""Attribute costs using the quota hierarchy."""
 
 from __future__ import annotations
 
@@ -8,31 +8,31 @@ from typing import Final
 from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, ROOT
 
 SHARERS_MAX: Final = 1_000
-"""Nodes below one that share what it booked and did not use; where there are more it pays by itself."""
+"""Maximum children that share an unused reservation's cost. Above this, the parent pays."""
 
 
 class Payers:
-    """Who stands below whom. `team` is cached until the tree changes."""
+    """The parent of each quota. Team lookups are cached until the tree changes."""
 
     def __init__(self, level: int) -> None:
-        """level: of the nodes that are called teams; 0 is root, 1 what stands directly below it."""
+        """Treat the quotas at depth `level` as teams; the root is 0."""
         self.level = level
         self.parents: dict[str, str] = {ROOT: "", DEFAULT: ROOT}
         self._teams: dict[str, str] = {}
 
     def set(self, name: str, parent: str) -> None:
-        """A node stands below another from now on."""
+        """Add or reparent a quota."""
         if self.parents.get(name) != parent and name != ROOT:
             self.parents[name] = parent
             self._teams.clear()
 
     def remove(self, name: str) -> None:
-        """A node is gone; who is called so is charged under `default`."""
+        """Remove a quota. Its agent type is then charged under `default`."""
         self.parents.pop(name, None)
         self._teams.clear()
 
     def team(self, agent_type: str) -> str:
-        """The node at `level` above an agent type; the agent type itself where it stands higher."""
+        """Return the ancestor at depth `level`, or the agent type itself if it is shallower."""
         found = self._teams.get(agent_type)
         if found is None:
             path = [agent_type, *self._above(agent_type)]
@@ -41,10 +41,10 @@ class Payers:
         return found
 
     def split(self, name: str, amount: int) -> Iterator[tuple[str, int]]:
-        """An amount in equal shares over the nodes directly below one, the first a unit more where it must be.
+        """Split an amount evenly among a quota's children; the first get the remainder.
 
-        Who may use what was booked, and does not, pays for it (Slurm, reservations). A node with nothing below it pays
-        alone.
+        As in Slurm, an unused reservation is charged to those entitled to use it. A leaf quota pays
+        the whole amount.
         """
         below = sorted(child for child, parent in self.parents.items() if parent == name)
         if not below or len(below) > SHARERS_MAX:

@@ -1,13 +1,14 @@
-"""What a resource-hour costs, by kind and class of node: whole numbers until the one division at the end.
+"""Price resource usage by kind and node class, in integers with one final division.
 
-A rate is in millionths (of whatever currency) for one whole unit over one hour. An allocation is billed by one of three
-modes, as Slurm's TRESBillingWeights are (slurm `doc/html/tres.shtml`):
+A rate is in millionths of a currency unit per unit-hour. The billing modes follow Slurm's
+TRESBillingWeights (`doc/html/tres.shtml`):
 
-    sum        every kind by its rate
-    max        the dearest of the kinds on nodes, and every kind of providers        (PriorityFlags=MAX_TRES)
-    max_gpu    every gpu and kind of providers, and the dearest of the rest          (MAX_TRES_GRES)
+    sum       all resources
+    max       provider resources plus the costliest node resource (PriorityFlags=MAX_TRES)
+    max_gpu   GPUs and provider resources plus the costliest other one (MAX_TRES_GRES)
 
-Slurm's page prints 3.0 for its last example of MAX_TRES_GRES; its own formula gives 4.0, and so do we.
+Slurm's last MAX_TRES_GRES example prints 3.0, but its formula gives 4.0. This module follows the
+formula.
 """
 
 from __future__ import annotations
@@ -23,33 +24,33 @@ MAX: Final = "max"
 MAX_GPU: Final = "max_gpu"
 MODES: Final = (SUM, MAX, MAX_GPU)
 RATE_MAX: Final = 10**12
-"""A million for one unit over one hour: sums stay far below what a page can show."""
+"""One million currency units per unit-hour, which keeps report totals representable."""
 HOUR_MS: Final = 3_600_000
 _WHOLE: Final = 128_000
-"""The least number that every scale (1000, 1024) divides."""
+"""Least common multiple of the unit scales, 1000 and 1024."""
 WEIGHED_PER_MICRO: Final = _WHOLE * HOUR_MS
-"""What sums of `weigh` over milliseconds are divided by to be millionths."""
+"""Divisor that converts scaled cost x milliseconds to millionths."""
 
 Part = tuple[str, str, int]
-"""(kind, class of the node, canonical units)."""
+"""(resource kind, node class, canonical units)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rates:
-    """Millionths per whole unit and hour by (kind, class); class '' is for every class that has no rate of its own."""
+    """Prices in millionths per unit-hour by (kind, node class). Class "" is the default."""
 
     micros: Mapping[tuple[str, str], int] = field(default_factory=dict)
     mode: str = SUM
 
     def weigh(self, kind: str, node_class: str, amount: int) -> int:
-        """What an amount costs per millisecond, in units of 1 / WEIGHED_PER_MICRO of a millionth."""
+        """Return an amount's cost per millisecond, in millionths x `SCALED_PER_MICRO`."""
         rate = self.micros.get((kind, node_class))
         if rate is None:
             rate = self.micros.get((kind, ""), 0)
         return amount * rate * (_WHOLE // scale_of(kind))
 
     def bill(self, parts: Iterable[Part]) -> int:
-        """What one allocation costs per millisecond by the mode, in the same units."""
+        """Return an allocation's scaled cost per millisecond under the billing mode."""
         together = dearest = 0
         for kind, node_class, amount in parts:
             weight = self.weigh(kind, node_class, amount)
@@ -66,10 +67,10 @@ class Rates:
 
 
 def in_micros(weighed: int) -> int:
-    """Sums of `weigh` or `bill` x ms as millionths, rounded half up."""
+    """Convert scaled cost x milliseconds to millionths, rounding half up."""
     return (2 * weighed + WEIGHED_PER_MICRO) // (2 * WEIGHED_PER_MICRO)
 
 
 def in_billing_units(weighed: int) -> int:
-    """What `bill` gave, in whole units of weight an hour, cut off as Slurm does."""
+    """Convert the result of `bill` to whole billing units per hour, truncating like Slurm."""
     return weighed // (_WHOLE * 1_000_000)

@@ -1,8 +1,8 @@
-"""The course of amounts over time, in a bounded number of equal steps.
+"""A time series with a bounded number of equal steps.
 
-How long a run will be is not known while it is recorded: the step begins at a millisecond, and when
-the steps run out, neighbours are joined and the step doubles. Amounts are held as integrals
-(amount x ms), so joining loses nothing but the detail.
+The total duration is not known in advance. Steps start at one millisecond; when they run out,
+adjacent pairs merge and the width doubles. Values are integrals (amount x ms), so merging loses
+only resolution.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from collections.abc import Mapping
 from typing import Final
 
 STEPS_MAX: Final = 512
-"""Steps kept; half as many at least, once the run is as many milliseconds long."""
+"""Maximum steps kept. At least half are in use once the series spans this many milliseconds."""
 
 
 class Series:
-    """Integrals of piecewise constant amounts from `origin_ms` on, by name."""
+    """Named integrals of piecewise constant amounts, starting at `origin_ms`."""
 
     def __init__(self, origin_ms: int) -> None:
         self.origin_ms = origin_ms
@@ -24,7 +24,7 @@ class Series:
         self._columns: dict[str, list[int]] = {}
 
     def add(self, end_ms: int, amounts: Mapping[str, int]) -> None:
-        """From the end so far to `end_ms` the amounts were these; names left out were 0."""
+        """Extend the series to `end_ms` with constant amounts. Omitted names count as 0."""
         assert end_ms >= self.end_ms
         while end_ms - self.origin_ms > self.step_ms * STEPS_MAX:
             self._join()
@@ -39,11 +39,11 @@ class Series:
         self.end_ms = end_ms
 
     def length(self) -> int:
-        """Steps that have begun."""
+        """Return the number of steps, including a partial last step."""
         return -(-(self.end_ms - self.origin_ms) // self.step_ms)
 
     def integrals(self, name: str) -> list[int]:
-        """Amount x ms in each step that has begun."""
+        """Return amount x milliseconds for each step."""
         return self._columns.get(name, [0] * STEPS_MAX)[: self.length()]
 
     def _column(self, name: str) -> list[int]:

@@ -1,7 +1,7 @@
-"""What came of the requests, in one pass over the events: grants, waits, refusals, ends, usage.
+"""Count request outcomes, wait times and usage in one pass over the events.
 
-A run of grants with one demand and one wait - the members of an array - is counted once with its
-length: a trace of millions of tasks costs a dictionary entry for each, and little more.
+Consecutive grants of one job array with the same wait are aggregated, so a trace with millions of
+tasks costs little more than a dictionary entry per task.
 """
 
 from __future__ import annotations
@@ -27,13 +27,18 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quantities import Vector
 
 PREEMPTED: Final = "PREEMPTED"
-"""The end of an allocation that made room for another."""
+"""End reason of a preempted allocation."""
 
 
 class Tally:
-    """Fed with `add`, block by block; the figures are attributes.
+    """Statistics accumulated from event blocks.
 
-    placed: grants. rejected, ended, withdrawn: members by reason. leaders: leaderships that began.
+    Attributes:
+        placed: Number of grants.
+        leaders: Number of times a leader took over.
+        rejected: Rejected members by code.
+        ended: Ended allocations by reason.
+        withdrawn: Withdrawn members by reason.
     """
 
     def __init__(self) -> None:
@@ -48,25 +53,25 @@ class Tally:
 
     @property
     def preempted(self) -> int:
-        """Allocations that had to make room."""
+        """The number of preempted allocations."""
         return self.ended[PREEMPTED]
 
     def begin(self, allocation_id: int, demand: Vector) -> None:
-        """This allocation was live before the first event we are given."""
+        """Count an allocation that was granted before the first event."""
         self._stream.seed(allocation_id, demand)
         self.usage.take(demand)
 
     def missing(self, allocation_ids: range) -> int:
-        """How many of these are not live: never granted, as far as the events go, or ended."""
+        """Count the IDs that have ended or have no recorded grant."""
         return sum(1 for allocation_id in allocation_ids if allocation_id not in self._stream.live)
 
     @property
     def live(self) -> int:
-        """Allocations that were granted and have not ended."""
+        """The number of live allocations."""
         return len(self._stream.live)
 
     def add(self, at_ms: int, happened: Sequence[Happened], counts: Sequence[int] = ()) -> None:
-        """The events of one entry; counts: members asked for by each row of it (absent: 1)."""
+        """Apply one log entry's events. `counts` holds members per command (default 1)."""
         self.usage.advance(at_ms)
         run: Granted | None = None
         length = 0
@@ -95,7 +100,7 @@ class Tally:
         self.usage.note_peaks()
 
     def _grant(self, run: Granted | None, length: int) -> None:
-        """`length` grants of one request that are alike."""
+        """Record `length` identical grants of one request."""
         if run is None:
             return
         self.placed += length
@@ -115,4 +120,4 @@ class Tally:
             case LeaderTook():
                 self.leaders += 1
             case _:
-                pass  # of no account here
+                pass

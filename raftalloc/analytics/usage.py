@@ -1,7 +1,7 @@
-"""How much of each kind was taken, over time: the mean, the peak and the course.
+"""Track mean, peak and time-series utilization for each resource kind.
 
-Shares are parts per million of what was registered at that moment, on nodes and providers of any
-state. An instant is a whole entry: what one entry gives back and another takes is no dip.
+Utilization is in parts per million of the capacity registered at the time, on nodes and providers
+in any state. Each log entry is one instant, so intermediate values within it are ignored.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ MILLION: Final = 1_000_000
 
 
 class Usage:
-    """Fed with `advance` to the time of the next change, then with the change."""
+    """Integrates usage and capacity over time. Call `advance` before each change."""
 
     def __init__(self) -> None:
         self.used: Counter[str] = Counter()
@@ -31,7 +31,7 @@ class Usage:
         self._peaks: dict[str, tuple[int, int]] = {}
 
     def advance(self, at_ms: int) -> None:
-        """Nothing changed until now. The first call begins the course."""
+        """Accumulate current usage up to `at_ms`. The first call starts the series."""
         if self.course is None or self.course_capacity is None:
             self.course, self.course_capacity = Series(at_ms), Series(at_ms)
             self._at_ms = at_ms
@@ -47,9 +47,9 @@ class Usage:
         self._at_ms = at_ms
 
     def close_mean(self) -> None:
-        """What comes later is part of the course, not of the mean.
+        """Freeze the mean; the time series continues.
 
-        Where no time has passed until now, the mean is what is taken at this moment.
+        If no time has elapsed, the mean is the current utilization.
         """
         self._mean_open = False
         if not self._capacity_sum.total():
@@ -57,18 +57,18 @@ class Usage:
             self._used_sum.update(self.used)
 
     def register(self, row: str, capacity: Vector) -> None:
-        """A node or provider has this capacity from now on; empty: it is gone."""
+        """Set a node's or provider's capacity. An empty vector removes it."""
         self.capacity.subtract(dict(self._rows.get(row, ())))
         self.capacity.update(dict(capacity))
         self._rows[row] = capacity
 
     def take(self, demand: Vector, count: int = 1) -> None:
-        """`count` allocations of this demand begin; negative: end."""
+        """Add `count` allocations of this demand, or remove them if `count` is negative."""
         for kind, amount in demand:
             self.used[kind] += amount * count
 
     def note_peaks(self) -> None:
-        """The changes of this instant are complete."""
+        """Update the peaks after all changes of a log entry have been applied."""
         for kind, used in self.used.items():
             capacity = self.capacity[kind]
             peak_used, peak_capacity = self._peaks.get(kind, (0, 1))
@@ -76,23 +76,23 @@ class Usage:
                 self._peaks[kind] = (used, capacity)
 
     def kinds(self) -> list[str]:
-        """Those with capacity, in order of registration."""
+        """Return the resource kinds that have capacity, in registration order."""
         return [kind for kind, total in self.capacity.items() if total > 0]
 
     def capacity_ms(self) -> dict[str, int]:
-        """Kind -> capacity x ms, until `close_mean`."""
+        """Return capacity x milliseconds by kind, up to `freeze_mean`."""
         return dict(self._capacity_sum)
 
     def mean_ppm(self, kind: str) -> int:
-        """The share taken in the mean over time, until `close_mean`."""
+        """Return time-averaged utilization, up to `freeze_mean`."""
         return _ppm(self._used_sum[kind], self._capacity_sum[kind])
 
     def peak_ppm(self, kind: str) -> int:
-        """The highest share taken at once."""
+        """Return the highest instantaneous utilization."""
         return _ppm(*self._peaks.get(kind, (0, 1)))
 
     def course_ppm(self, kind: str) -> list[int]:
-        """The share taken in the mean of each step of `course`."""
+        """Return the mean utilization in each step of the time series."""
         if self.course is None or self.course_capacity is None:
             return []
         pairs = zip(self.course.integrals(kind), self.course_capacity.integrals(kind), strict=True)
@@ -100,5 +100,5 @@ class Usage:
 
 
 def _ppm(part: int, whole: int) -> int:
-    """Rounded half up; 0 of nothing."""
+    """Return the ratio in parts per million, rounded half up; 0 if `whole` is 0."""
     return (2 * part * MILLION + whole) // (2 * whole) if whole else 0

@@ -1,39 +1,39 @@
-"""How long requests waited for their grants, by priority: exact, in milliseconds.
+"""Exact queue wait statistics by priority, in milliseconds.
 
-Waits repeat (most are 0, and the members of an array start together), so a count for each length
-seen takes far less room than the waits themselves.
+Most waits are 0 and job array members start together, so a count per distinct value takes far less
+memory than the samples.
 """
 
 from __future__ import annotations
 
 
 class Waits:
-    """Fed with `add`; asked with `quantile_ms`."""
+    """An exact histogram of wait times for each priority."""
 
     def __init__(self) -> None:
         self._counts: dict[int, dict[int, int]] = {}
 
     def add(self, priority: int, waited_ms: int, count: int = 1) -> None:
-        """`count` grants of this priority waited so long."""
+        """Record `count` grants with the same wait."""
         lengths = self._counts.setdefault(priority, {})
         lengths[waited_ms] = lengths.get(waited_ms, 0) + count
 
     def priorities(self) -> list[int]:
-        """Those that had a grant, highest first."""
+        """Return the priorities that have grants, highest first."""
         return sorted(self._counts, reverse=True)
 
     def count(self, priority: int) -> int:
-        """Grants of this priority."""
+        """Return the number of grants at a priority."""
         return sum(self._counts.get(priority, {}).values())
 
     def mean_ms(self, priority: int) -> int:
-        """The mean wait, rounded down; 0: none."""
+        """Return the mean wait, rounded down, or 0 if there are no grants."""
         lengths = self._counts.get(priority, {})
         total = sum(waited_ms * count for waited_ms, count in lengths.items())
         return total // max(1, sum(lengths.values()))
 
     def quantile_ms(self, priority: int, percent: int) -> int:
-        """The shortest wait that `percent` of the grants did not exceed (nearest rank); 0: none."""
+        """Return the nearest-rank percentile wait, or 0 if there are no grants."""
         assert 0 < percent <= 100
         lengths = self._counts.get(priority, {})
         rank = -(-percent * sum(lengths.values()) // 100)
