@@ -15,7 +15,7 @@ def open_ledger(ledger: Ledger, state: State) -> None:
         ledger.payers.set(quotas.names[row], quotas.names[parent] if parent >= 0 else "")
     for row in fleet.rows_in_order():
         event = fleet.registered[row]
-        assert event is not None, "a row in order was never registered"
+        assert event is not None, "fleet row has no registration event"
         node_class = dict(event.attributes).get(CLASS, "")
         is_ready = fleet.states[row] == READY
         ledger.register(event.node_id, event.capacity, node_class, is_ready=is_ready)
