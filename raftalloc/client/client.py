@@ -94,7 +94,7 @@ class Client:
             raise InvalidRequest(
                 "endpoints",
                 "specify either a list of addresses or a transport, not both",
-                '["127.0.0.1:7001"]',
+                'for example, ["127.0.0.1:7001"]',
             )
         if transport is not None:
             only = transport

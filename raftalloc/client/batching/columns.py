@@ -32,6 +32,18 @@ FORM_BYTES_MAX: Final = 2_048
 """Larger requests are sent individually, keeping batches well below the message size limit."""
 _RELEASE: Final = 0
 _RENEW: Final = -1
+_TEXTS: Final = ("node_id", "agent_id", "agent_type", "workflow_id", "principal")
+_NUMBERS: Final = (
+    "priority",
+    "request_id",
+    "fencing_token",
+    "granted_ms",
+    "expires_ms",
+    "ends_ms",
+    "lease_ttl_ms",
+    "index",
+)
+
 Row = tuple[bytes | int, str | None, int, int, int]
 """(form or release/renew marker, agent ID, allocation ID, fencing token, extension in ms)."""
 
@@ -232,19 +244,6 @@ def _asked(form: bytes, agent_type: str) -> tuple[bytes, tuple[str, ...]]:
         requeue=request.on_preempt == allocator_pb2.AllocateRequest.ON_PREEMPT_REQUEUE,
     )
     return allocation.SerializeToString(), tuple(sorted(request.resources))
-
-
-_TEXTS: Final = ("node_id", "agent_id", "agent_type", "workflow_id", "principal")
-_NUMBERS: Final = (
-    "priority",
-    "request_id",
-    "fencing_token",
-    "granted_ms",
-    "expires_ms",
-    "ends_ms",
-    "lease_ttl_ms",
-    "index",
-)
 
 
 def allocations_of(

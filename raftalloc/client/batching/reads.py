@@ -107,7 +107,7 @@ class Looking:
             found = [*allocations_of((await self._ask(request)).columns)]
         except InvalidRequest:  # Older replicas lack multi-ID Get.
             self._apart_until = asyncio.get_running_loop().time() + APART_S
-        except Exception as error:  # noqa: BLE001 - each of them hears it
+        except Exception as error:  # noqa: BLE001 - forwarded to every caller
             for reader in batch:
                 if not reader.answered.done():
                     reader.answered.set_exception(error)

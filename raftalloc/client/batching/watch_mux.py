@@ -41,6 +41,9 @@ LIFE_S: Final = 5.0
 SILENCE_S: Final = 15.0
 """Time after which a silent replica is abandoned, so that it cannot stall every watcher."""
 
+BEHIND_EVENTS_MAX: Final = 4_096
+"""Unread events at which a watcher is evicted from the shared stream."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -264,10 +267,6 @@ class _Stream:
         for watcher, events in told.items():
             if not watcher.hear(events, answer.index):
                 self.leave(watcher)
-
-
-BEHIND_EVENTS_MAX: Final = 4_096
-"""Unread events at which a watcher is evicted from the shared stream."""
 
 
 class Watcher:

@@ -56,11 +56,11 @@ class QueueSettings:
             "priority_with_fair_tree".
         ageing: Seconds of waiting that raise a request by one priority level; 0 disables ageing.
         backfill: "greedy", "easy" or "conservative".
-        backfill_depth: Number of pending requests given a planned start by conservative backfill.
+        backfill_depth: Number of queue buckets protected by conservative backfill, 1 to 256.
         preemption: "none" or "lower_priority".
         grace: Seconds between a preemption notice and the end of the allocation.
         min_run: Seconds an allocation must run before it can be preempted.
-        preemptions_per_hour: Limit on the preemption rate.
+        preemptions_per_hour: Maximum victims per agent type per hour; 0 means unlimited.
         half_life: Half-life of historical usage, in seconds; 0 disables decay.
         reset: When historical usage is cleared: "none", "daily", "weekly" or "monthly".
         past_weight: Weight of historical usage in fair-share ordering.

@@ -84,7 +84,9 @@ class Vigil:
             began = next(iter(calls.values()), now)
             silent = now - max(began, self._heard_at.get(address, 0.0))
             if silent > SILENT_S and address not in self._asking:
-                task = asyncio.create_task(self._ask_others(address), name=f"vigil-{address}")
+                task = asyncio.create_task(
+                    self._ask_others(address), name=f"liveness-probe-{address}"
+                )
                 self._asking[address] = task
                 task.add_done_callback(lambda _, done=address: self._asking.pop(done))  # type: ignore[misc]
         if any(self._under_way.values()):

@@ -344,7 +344,7 @@ def is_expired(answer: Message) -> bool:
 def _given_up(effort: _Effort) -> RaftallocError:
     """Build the error for a call that has exhausted its retries."""
     name = effort.method.removeprefix("/raftalloc.api.v1.")
-    tried = f"{name}: timed out after {effort.attempts} attempts"
+    tried = f"{name}: gave up after {effort.attempts} attempts"
     last = f"; last error: {effort.last}" if effort.last is not None else ""
     if effort.maybe_done:
         return OutcomeUnknown(f"{tried}, one of which may have been applied{last}")

@@ -42,6 +42,30 @@ _OPTIONS: Final = (
     ("grpc.max_send_message_length", -1),
 )
 
+_UNKNOWN_CA: Final = (
+    "the server certificate is not signed by the CA in {ca}; check that this is the right cluster"
+)
+# Pairs of gRPC error text and the explanation shown to the user.
+_SAYS: tuple[tuple[str, str], ...] = (
+    ("unable to get local issuer certificate", _UNKNOWN_CA),
+    ("self signed certificate", _UNKNOWN_CA),
+    ("self-signed certificate", _UNKNOWN_CA),
+    (
+        "certificate has expired",
+        "the server certificate has expired; on the server, run: raftalloc certs issue --force",
+    ),
+    (
+        "wrong_version_number",
+        "this client uses TLS but the server does not; if that is intended, set RAFTALLOC_TLS_MODE=off",
+    ),
+    (
+        "unsupported certificate purpose",
+        "the server presented a client certificate instead of a replica certificate",
+    ),
+)
+_OTHER_NAME: tuple[str, ...] = ("hostname verification", "hostname mismatch", "peer name")
+_REACHED_AT = re.compile(r"ipv[46]:(\S+:\d+): ")
+
 
 class Transport(Protocol):
     """RPCs to one replica.
@@ -196,18 +220,6 @@ class GrpcTransport:
 
 def _serialize(message: Message) -> bytes:
     return message.SerializeToString()
-
-
-_SAYS: tuple[tuple[str, str], ...] = (
-    ("unable to get local issuer certificate", "the server certificate is not signed by the CA in {ca}; check that this is the right cluster"),
-    ("self signed certificate", "the server certificate is not signed by the CA in {ca}; check that this is the right cluster"),
-    ("self-signed certificate", "the server certificate is not signed by the CA in {ca}; check that this is the right cluster"),
-    ("certificate has expired", "the server certificate has expired; on the server, run: raftalloc certs issue --force"),
-    ("wrong_version_number", "this client uses TLS but the server does not; if that is intended, set RAFTALLOC_TLS_MODE=off"),
-    ("unsupported certificate purpose", "the server presented a client certificate instead of a replica certificate"),
-)  # fmt: skip
-_OTHER_NAME: tuple[str, ...] = ("hostname verification", "hostname mismatch", "peer name")
-_REACHED_AT = re.compile(r"ipv[46]:(\S+:\d+): ")
 
 
 class WrongName(Unavailable):
