@@ -1,7 +1,8 @@
-"""The configuration: cluster.toml and the `RAFTALLOC_*` environment, read here and nowhere else, into a frozen Config.
+"""Load cluster.toml and its `RAFTALLOC_*` environment overrides into a frozen `Config`.
 
-`options` says what there is to set, `source` finds values and the lines they stand in, `load` puts them together.
-Every error is a ConfigError that names the file and line (or the variable), the key, and what to write instead.
+Start with `options`, which declares every setting. `source` reads values and finds their line
+numbers, and `load` assembles them. Every error is a `ConfigError` that names the file and line (or
+the variable), the key and a remedy.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
-"""Which certificates a client of a group uses, where nobody says so.
+"""Find a client's TLS files when the caller does not supply them.
 
-RAFTALLOC_TLS_MODE=off            none
-RAFTALLOC_TLS_DIRECTORY           ca.pem, client.pem and client-key.pem of that directory; each of them can be
-RAFTALLOC_TLS_CA, _CERTIFICATE, _KEY                                       named by itself, too
-else: those of the group that was started in ./local, if that is where the endpoints are
+In order of precedence:
+
+1. `RAFTALLOC_TLS_MODE=off` disables TLS.
+2. `RAFTALLOC_TLS_CA`, `RAFTALLOC_TLS_CERTIFICATE` and `RAFTALLOC_TLS_KEY` name single files.
+3. `RAFTALLOC_TLS_DIRECTORY` contains ca.pem, client.pem and client-key.pem.
+4. If the endpoints belong to the cluster started in ./local, its client files are used.
 """
 
 from __future__ import annotations
@@ -27,7 +29,10 @@ _FILES: Final = ("ca", "certificate", "key")
 def tls_of_client(
     endpoints: Collection[str], environment: Mapping[str, str] | None = None
 ) -> TlsFiles | None:
-    """The files to use for a group at `endpoints`; None is without TLS. Raises ConfigError for half an answer."""
+    """Return the TLS files for the cluster at `endpoints`, or None for plaintext.
+
+    Raises ConfigError if the TLS environment variables are incomplete.
+    """
     given = os.environ if environment is None else environment
     mode = given.get(variable_of("tls", "mode"), "")
     if mode == "off":
@@ -61,12 +66,12 @@ def _of_environment(directory: str, single: Mapping[str, str]) -> TlsFiles:
 
 
 def _of_local_group(endpoints: Collection[str]) -> TlsFiles | None:
-    """Of the group that `raftalloc up` started in ./local, if it is the one that is asked."""
+    """Return the client files of the cluster in ./local if it serves any of `endpoints`."""
     try:
         record = json.loads((Path(LOCAL_DIRECTORY) / "run.json").read_text(encoding="utf-8"))
         config = load_config(record["config"])
     except (OSError, ValueError, KeyError, TypeError, ConfigError):
-        return None  # there is none, or it is damaged, and then it cannot be the one that is meant
+        return None  # No usable local cluster.
     asked = {
         each.replace("localhost:", f"{host}:", 1)
         for each in endpoints

@@ -1,6 +1,6 @@
-"""From cluster.toml and the environment to a Config.
+"""Build a `Config` from cluster.toml and the environment.
 
-An option is overridden by the variable `RAFTALLOC_<SECTION>_<OPTION>`, e.g. `RAFTALLOC_LOGGING_LEVEL=debug`.
+`RAFTALLOC_<SECTION>_<OPTION>` overrides an option, as in `RAFTALLOC_LOGGING_LEVEL=debug`.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ _ADDRESSES: Final = ("grpc", "raft", "http")
 
 
 def load_config(path: str | Path, environment: Mapping[str, str] | None = None) -> Config:
-    """Read cluster.toml, overridden by the environment (None: this process's). Raises ConfigError.
+    """Read cluster.toml and apply overrides from `environment` (default: `os.environ`).
 
-    A relative storage.data_dir is taken from the directory that the file is in.
+    A relative `storage.data_dir` is resolved against the file's directory. Raises ConfigError.
     """
     source = Source.read(Path(path), os.environ if environment is None else environment)
     source.refuse_unknown((), ("cluster", "replicas", *SECTIONS))
@@ -38,7 +38,7 @@ def load_config(path: str | Path, environment: Mapping[str, str] | None = None) 
 
 
 def embedded_config(data_dir: str | Path, environment: Mapping[str, str] | None = None) -> Config:
-    """One replica in this process, without addresses, on this directory; defaults but for the environment."""
+    """Configure an embedded replica from the defaults and environment overrides."""
     source = Source.empty(os.environ if environment is None else environment)
     config = _configured(source, "embedded", Path.cwd())
     storage = replace(config.storage, data_dir=str(Path(data_dir).absolute()))
@@ -46,25 +46,25 @@ def embedded_config(data_dir: str | Path, environment: Mapping[str, str] | None 
 
 
 def variable_of(section: str, key: str) -> str:
-    """The environment variable that overrides an option."""
+    """Return the name of the environment variable that overrides an option."""
     return f"{ENVIRONMENT_PREFIX}{section}_{key}".upper()
 
 
 def _configured(source: Source, cluster_id: str, base: Path) -> Config:
-    """Every section, checked one by one and against one another."""
+    """Load every section, validate related options together and resolve paths."""
     _refuse_unknown_variables(source)
     sections: dict[str, Any] = {name: _section(source, name) for name in SECTIONS}
     config = Config(cluster_id, **sections)
     _check_timing(source, config)
     storage = replace(config.storage, data_dir=str(base / config.storage.data_dir))
-    # What the environment names is meant from where the process is; what the file names, from where the file is.
+    # A TLS directory from the environment is relative to the working directory, not the file.
     at = Path.cwd() if variable_of("tls", "directory") in source.environment else base
     tls = replace(config.tls, directory=str(at / config.tls.directory))
     return replace(config, storage=storage, tls=tls, quotas=limits_of(source))
 
 
 def _section(source: Source, name: str) -> object:
-    """A section's options from the environment, else from the file, else as they are by default."""
+    """Load one section. The environment overrides the file, which overrides the defaults."""
     kind = SECTIONS[name]
     options = fields(kind)
     nested = NESTED if name == LIMITS else ()
@@ -85,7 +85,7 @@ def _section(source: Source, name: str) -> object:
 
 
 def _refuse_unknown_variables(source: Source) -> None:
-    """A variable that begins like an option and is none is a slip; others with our prefix are someone else's."""
+    """Reject misspelled `RAFTALLOC_<SECTION>_*` variables. Other variables are ignored."""
     known = {
         variable_of(section, item.name)
         for section, kind in SECTIONS.items()
@@ -95,7 +95,7 @@ def _refuse_unknown_variables(source: Source) -> None:
 
 
 def _replicas(source: Source, config: Config) -> tuple[Replica, ...]:
-    """The members; no address may be used twice."""
+    """Load the replicas and check that all their addresses are distinct."""
     table = source.table(("replicas",))
     if len(table) not in REPLICA_COUNTS:
         raise source.error(
@@ -109,7 +109,7 @@ def _replicas(source: Source, config: Config) -> tuple[Replica, ...]:
 
 
 def _only_loopback(config: Config) -> dict[str, str]:
-    """By kind of address, why it must be on loopback."""
+    """Map each address key to the reason it must be loopback, or to "" if unrestricted."""
     without_tls = 'TLS is off; set [tls] mode = "mutual"' if config.tls.mode == "off" else ""
     http = (
         'the HTTP port has no TLS and asks nobody who he is; set [http] beyond_loopback = "allow"'
@@ -121,7 +121,7 @@ def _only_loopback(config: Config) -> dict[str, str]:
 def _replica(
     source: Source, replica_id: str, taken: dict[Address, str], only_loopback: Mapping[str, str]
 ) -> Replica:
-    """One member; `taken` gathers the addresses of all."""
+    """Load one replica and add its addresses to `used_addresses`."""
     where = ("replicas", replica_id)
     source.check_name(where, replica_id)
     if replica_id in ("ca", "client") or replica_id.startswith("client-"):
@@ -143,7 +143,7 @@ def _replica(
 
 
 def _check_timing(source: Source, config: Config) -> None:
-    """Elections must not be shorter than a few heartbeats, nor their range empty."""
+    """Require a non-empty election timeout range that starts above three heartbeats."""
     raft = config.raft
     if raft.election_max_ms <= raft.election_min_ms:
         raise source.error(

@@ -1,7 +1,8 @@
-"""What there is to set. A section of cluster.toml is a dataclass here, an option one of its fields.
+"""Configuration schema: a dataclass per section of cluster.toml and a field per option.
 
-Type, default and bounds stand in one place; the meaning of each is in `cluster.toml` at the root of the project (a test
-compares the two). Lengths of time are milliseconds, sizes bytes, unless the name says otherwise.
+Types, defaults and bounds are declared here. The `cluster.toml` in the project root documents each
+option, and a test keeps the two in sync. Durations are in milliseconds and sizes in bytes unless
+the name gives another unit.
 """
 
 from __future__ import annotations
@@ -29,15 +30,15 @@ def option(
     high: int = 1 << 50,
     choices: tuple[str, ...] = (),
     weighted: bool = False,
-) -> Any:  # the annotation of the field decides, as with dataclasses.field
-    """One option: its default, and what else it may be. weighted: several of its choices too, as `a=2,b=1`."""
+) -> Any:  # As with dataclasses.field, the field's annotation gives the type.
+    """Declare an option. With `weighted`, it also accepts several choices, as in `a=2,b=1`."""
     allowed = {"low": low, "high": high, "choices": choices, "weighted": weighted}
     return field(default=default, metadata=allowed)
 
 
 @dataclass(frozen=True, slots=True)
 class Storage:
-    """Where things are kept, and how long."""
+    """Data location, snapshot interval and event retention."""
 
     data_dir: str = option("raftalloc-data")
     event_store: str = option("process", choices=("process", "inline"))
@@ -59,14 +60,14 @@ _POLICIES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """How a node is chosen where the request does not say."""
+    """The default placement policy."""
 
     policy: str = option("best_fit", choices=_POLICIES, weighted=True)
 
 
 @dataclass(frozen=True, slots=True)
 class Queue:
-    """How the queue of a new group is served; afterwards the group itself knows (`raftalloc queue set`)."""
+    """Initial queue settings. After bootstrap, change them with `raftalloc queue set`."""
 
     order: str = option(
         "priority_with_fairshare",
@@ -94,21 +95,21 @@ class Queue:
 
 @dataclass(frozen=True, slots=True)
 class Roles:
-    """Which principals may ask for what only some may, with commas between; `*`: all."""
+    """The principals that hold each role, separated by commas. `*` matches all."""
 
     non_preemptible: str = option("local")
 
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """The machines."""
+    """Node failure detection."""
 
     heartbeat_timeout_ms: int = option(10_000, low=500, high=_DAY_MS)
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What one caller, or all of them together, may put on a replica."""
+    """Per-replica limits on message size, batch size and concurrency."""
 
     message_bytes: int = option(4 << 20, low=64 << 10, high=64 << 20)
     concurrent_calls: int = option(4_096, low=16, high=1 << 20)
@@ -121,7 +122,7 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Raft:
-    """The timing of the group."""
+    """Raft timing and log sizes."""
 
     heartbeat_ms: int = option(50, low=10, high=10_000)
     election_min_ms: int = option(300, low=50, high=60_000)
@@ -133,7 +134,7 @@ class Raft:
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
-    """How long a call may take, and a shutdown."""
+    """Timeouts for calls and for graceful shutdown."""
 
     call_ms: int = option(10_000, low=100, high=3_600_000)
     shutdown_ms: int = option(5_000, low=0, high=600_000)
@@ -141,7 +142,7 @@ class Timeouts:
 
 @dataclass(frozen=True, slots=True)
 class Logging:
-    """What is written to stderr."""
+    """Level and format of the logs on stderr."""
 
     level: str = option("info", choices=("debug", "info", "warning", "error"))
     format: str = option("console", choices=("console", "json"))
@@ -149,7 +150,7 @@ class Logging:
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """Who may speak to whom. Files are relative to `directory`, and `{name}` is a replica's id, or "client"."""
+    """Mutual TLS. Paths are relative to `directory`; `{name}` is a replica id or "client"."""
 
     mode: str = option("mutual", choices=("mutual", "off"))
     directory: str = option("certs")
@@ -160,7 +161,7 @@ class Tls:
 
 @dataclass(frozen=True, slots=True)
 class Http:
-    """The port of metrics and health, which has neither TLS nor authentication."""
+    """The metrics and health port, which has no TLS or authentication."""
 
     beyond_loopback: str = option("refuse", choices=("refuse", "allow"))
 
@@ -182,19 +183,19 @@ SECTIONS: Final[Mapping[str, type]] = {
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where a replica listens: an IP address, and a port."""
+    """An IP address and port."""
 
     host: str
     port: int
 
     def __str__(self) -> str:
-        """`127.0.0.1:7001`, `[::1]:7001`."""
+        """Format as `127.0.0.1:7001` or `[::1]:7001`."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """A member of the group: its API, its Raft port (members only), its HTTP port (metrics and health)."""
+    """A replica's addresses: gRPC API, Raft (peers only) and HTTP (metrics and health)."""
 
     replica_id: str
     grpc: Address
@@ -204,9 +205,12 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """All of it. `replicas` is empty where the one replica is embedded; `path` is the file it came from, or empty.
+    """The complete configuration.
 
-    quotas: the nodes that a new group is to start with, as they stand there; `raftalloc.server.wiring.bootstrap` reads them.
+    Attributes:
+        replicas: Empty in embedded mode.
+        path: The source file, or "" if there is none.
+        quotas: Initial quotas, not yet validated. See `raftalloc.server.wiring.bootstrap`.
     """
 
     cluster_id: str
@@ -226,7 +230,7 @@ class Config:
     quotas: tuple[QuotaSection, ...] = ()
 
     def replica(self, replica_id: str) -> Replica:
-        """The member of that name; ConfigError names those there are."""
+        """Return the replica with this id. Raises ConfigError if it is not configured."""
         for member in self.replicas:
             if member.replica_id == replica_id:
                 return member
@@ -234,11 +238,11 @@ class Config:
         raise ConfigError(f"{self.path}: there is no replica {replica_id!r}; there are {known}")
 
     def data_directory(self, replica_id: str) -> str:
-        """Where this replica keeps its files: `<storage.data_dir>/<replica id>`."""
+        """Return `<storage.data_dir>/<replica id>`."""
         return str(Path(self.storage.data_dir) / replica_id)
 
     def tls_files(self, name: str) -> TlsFiles | None:
-        """The files of a replica, or of "client"; None where TLS is off."""
+        """Return the TLS files for a replica id or "client", or None if TLS is off."""
         if self.tls.mode == "off":
             return None
         place = Path(self.tls.directory)
@@ -249,12 +253,12 @@ class Config:
         return TlsFiles(*named)
 
     def tls_addresses(self) -> dict[str, tuple[str, ...]]:
-        """By replica id, the IP addresses that its certificate must be good for."""
+        """Map each replica id to the IP addresses that its certificate must cover."""
         return {
             each.replica_id: tuple(sorted({each.grpc.host, each.raft.host}))
             for each in self.replicas
         }
 
     def endpoints(self) -> tuple[str, ...]:
-        """The gRPC addresses of the group, in the order of the file."""
+        """Return the cluster's gRPC addresses in file order."""
         return tuple(str(member.grpc) for member in self.replicas)

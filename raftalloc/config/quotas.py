@@ -1,15 +1,17 @@
-"""Limits in a file: `[limits.global]`, `[limits.agent_types.X]`, ... of cluster.toml, `[quotas.X]` of a quota file.
+"""Read quotas from `[limits.*]` in cluster.toml and `[quotas.*]` in a quota file.
 
-Each such section is one node of the quota tree, in the words of a quota file (docs/quotas.md). The sections of
-cluster.toml have shorter words beside them:
+Each section defines one node of the quota tree, using the quota file keys
+(docs/concepts/quotas.md). cluster.toml also accepts these aliases:
 
-    max_cpu                       limits.cpu: what the node may hold at once
-    max_cpu_per_agent             agent_limits.cpu: what each agent may hold of it
+    max_cpu                       limits.cpu
+    max_cpu_per_agent             agent_limits.cpu
     max_allocations               allocations_max
-    max_concurrent_allocations    agent_allocations_max: live allocations of each agent
-    unknown_agent_types           of [limits.global]: "accept" or "refuse", a rule of the node `default`
+    max_concurrent_allocations    agent_allocations_max
+    unknown_agent_types           refuse_unknown of the `default` quota
+                                  ("accept" or "refuse"; only in [limits.global])
 
-What a section says is checked where it is turned into a command; here it is found, and `error` says where it stands.
+Values are validated later, on conversion to a command. `QuotaSection.error` maps those errors back
+to a file and line.
 """
 
 from __future__ import annotations
@@ -25,12 +27,12 @@ if TYPE_CHECKING:
 
 ROOT: Final = "root"
 DEFAULT: Final = "default"
-"""As in `core.quotas`, which config does not lean on."""
+"""Repeated from `core.state.quotas` so that `config` does not import the core."""
 LIMITS: Final = "limits"
 GLOBAL: Final = "global"
 UNKNOWN: Final = "unknown_agent_types"
 FAMILIES: Final = ("teams", "projects", "agent_types")
-"""Tables of `[limits]` whose tables are nodes; they differ in nothing but in what they say to a reader."""
+"""Subtables of `[limits]` that contain quotas. They are equivalent and only organize the file."""
 NESTED: Final = (GLOBAL, *FAMILIES)
 _COUNTS: Final = {
     "max_allocations": "allocations_max",
@@ -42,7 +44,12 @@ _PER_AGENT: Final = "_per_agent"
 
 @dataclass(frozen=True, slots=True)
 class QuotaSection:
-    """One node as a file has it. rules: in the words of a quota file. spelled: the words of the file, where others."""
+    """One quota as written in a file.
+
+    Attributes:
+        rules: The settings, under their quota file keys.
+        aliases: Maps a quota file key to the alias that the file used for it.
+    """
 
     name: str
     rules: Mapping[str, Any]
@@ -51,7 +58,7 @@ class QuotaSection:
     spelled: Mapping[str, str] = field(default_factory=dict)
 
     def error(self, rule: str, problem: str, remedy: str) -> ConfigError:
-        """What is wrong with a rule of it (`limits.cpu`; empty: with the section), with file, line and key."""
+        """Build an error located at `rule` (such as `limits.cpu`), or at the section if empty."""
         return self.source.error((*self.path, *self._keys(rule)), problem, remedy)
 
     def _keys(self, rule: str) -> KeyPath:
@@ -64,7 +71,7 @@ class QuotaSection:
 
 
 def limits_of(source: Source) -> tuple[QuotaSection, ...]:
-    """The nodes that `[limits]` of a cluster.toml speaks of, root first. Raises ConfigError."""
+    """Return the quotas under `[limits]`, root first. Raises ConfigError."""
     found: dict[str, QuotaSection] = {}
     everything = source.table((LIMITS,))
     if GLOBAL in everything:
@@ -83,7 +90,7 @@ def limits_of(source: Source) -> tuple[QuotaSection, ...]:
 
 
 def nodes_of(source: Source) -> tuple[QuotaSection, ...]:
-    """The nodes of a quota file. Raises ConfigError."""
+    """Return the quotas in a quota file. Raises ConfigError."""
     paths = {name: ("quotas", name) for name in source.table(("quotas",))}
     return tuple(
         QuotaSection(name, source.table(path), path, source) for name, path in paths.items()
@@ -91,7 +98,7 @@ def nodes_of(source: Source) -> tuple[QuotaSection, ...]:
 
 
 def _of_global(source: Source) -> Iterator[QuotaSection]:
-    """Root; and `default`, of which it says what becomes of agent types that nobody knows."""
+    """Split `[limits.global]` into settings for the `root` and `default` quotas."""
     path = (LIMITS, GLOBAL)
     rules = dict(source.table(path))
     unknown = rules.pop(UNKNOWN, None)
@@ -105,7 +112,7 @@ def _of_global(source: Source) -> Iterator[QuotaSection]:
 
 
 def _section(source: Source, name: str, path: KeyPath, given: Mapping[str, Any]) -> QuotaSection:
-    """The section in the words of a quota file."""
+    """Parse a section, replacing aliases with quota file keys."""
     rules: dict[str, Any] = {}
     spelled: dict[str, str] = {}
     for key, value in given.items():
@@ -124,7 +131,7 @@ def _section(source: Source, name: str, path: KeyPath, given: Mapping[str, Any])
 
 
 def _meaning(key: str) -> tuple[str, str]:
-    """(rule, kind) that a key of cluster.toml stands for; no kind where it stands for a rule itself."""
+    """Return (rule, resource kind) for a key. The kind is empty if the key names none."""
     if key in _COUNTS:
         return _COUNTS[key], ""
     if not key.startswith(_MAX):

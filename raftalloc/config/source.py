@@ -1,6 +1,7 @@
-"""Where configured values come from, and how to say exactly where a bad one stands.
+"""Typed access to configuration values, with errors that give the file and line.
 
-A PATH is the keys that lead to a value, `("limits", "message_bytes")`; an environment variable goes before the file.
+A key path identifies a value, as in `("limits", "message_bytes")`. Environment variables take
+precedence over the file.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 FILE_BYTES_MAX: Final = 1 << 20
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 WEIGHT_MAX: Final = 100
-"""Of one policy among several."""
+"""Maximum weight of one placement policy in a weighted list."""
 _ADDRESS: Final = re.compile(
     r"(?:\[(?P<six>[0-9a-fA-F:]+)\]|(?P<four>[^:\[\]]+)):(?P<port>[0-9]{1,5})"
 )
@@ -32,7 +33,7 @@ KeyPath = tuple[str, ...]
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """A parsed file with its text, and an environment."""
+    """A parsed TOML file, its text and the environment that overrides it."""
 
     file: str
     content: str
@@ -41,7 +42,7 @@ class Source:
 
     @classmethod
     def read(cls, path: Path, environment: Mapping[str, str]) -> Source:
-        """Parse the file; syntax errors name their line."""
+        """Parse a file. Raises ConfigError, with a line number for syntax errors."""
         try:
             with path.open("rb") as file:
                 content = file.read(FILE_BYTES_MAX + 1)
@@ -64,15 +65,15 @@ class Source:
 
     @classmethod
     def empty(cls, environment: Mapping[str, str]) -> Source:
-        """No file, only an environment."""
+        """Create a source that has an environment but no file."""
         return cls("", "", {}, environment)
 
     def has(self, path: KeyPath, variable: str = "") -> bool:
-        """Whether the environment or the file gives a value."""
+        """Return whether the environment or the file sets the value."""
         return variable in self.environment or path[-1] in self.table(path[:-1])
 
     def table(self, path: KeyPath) -> Mapping[str, Any]:
-        """The keys of a table; empty where there is none."""
+        """Return the table at `path`, or an empty one if it is absent."""
         found = self.values
         for depth, key in enumerate(path, 1):
             inner = found.get(key, {})
@@ -84,13 +85,13 @@ class Source:
         return found
 
     def raw(self, path: KeyPath, variable: str) -> object:
-        """The raw value, the environment's as a str."""
+        """Return the unvalidated value. Environment values are strings."""
         if variable in self.environment:
             return self.environment[variable]
         return self.table(path[:-1])[path[-1]]
 
     def integer(self, path: KeyPath, variable: str, low: int, high: int) -> int:
-        """A whole number from low to high."""
+        """Return an integer in [low, high]."""
         value = self.raw(path, variable)
         if isinstance(value, str) and variable in self.environment:
             value = int(value) if re.fullmatch(r"-?[0-9]{1,18}", value) else value
@@ -103,7 +104,7 @@ class Source:
         return value
 
     def text(self, path: KeyPath, variable: str = "", choices: Collection[str] = ()) -> str:
-        """A non-empty string, one of `choices` where there are any."""
+        """Return a non-empty string, which must be in `choices` if any are given."""
         value = self.raw(path, variable)
         if not isinstance(value, str) or not value or "\0" in value:
             remedy = f"write one of {', '.join(choices)}" if choices else 'write "..."'
@@ -114,7 +115,7 @@ class Source:
         return value
 
     def weighted(self, path: KeyPath, variable: str, choices: Collection[str]) -> str:
-        """One of `choices`, or several with weights: `fgd=2,spread=1`."""
+        """Return one of `choices`, or a weighted list such as `fgd=2,spread=1`."""
         value = self.text(path, variable)
         if "=" not in value:
             return self.text(path, variable, choices)
@@ -132,19 +133,22 @@ class Source:
         return value
 
     def name(self, path: KeyPath) -> str:
-        """An identifier."""
+        """Return a validated identifier."""
         value = self.text(path)
         self.check_name(path, value)
         return value
 
     def check_name(self, path: KeyPath, value: str) -> None:
-        """Names become directory names, so they are plain."""
+        """Check that `value` is safe to use as a directory name."""
         if not _NAME.fullmatch(value):
             problem = f"{_shown(value)} is not a plain name"
             raise self.error(path, problem, "use up to 64 letters, digits, '-' and '_'")
 
     def address(self, path: KeyPath, *, only_loopback: str) -> tuple[str, int]:
-        """Host and port. `only_loopback`: why it must be there, and after ";" what to do; empty if it need not."""
+        """Return (host, port).
+
+        A non-empty `loopback_reason`, formatted as "reason; remedy", requires a loopback host.
+        """
         value = self.text(path)
         match = _ADDRESS.fullmatch(value)
         if match is None:
@@ -167,20 +171,20 @@ class Source:
         return host, port
 
     def refuse_unknown(self, path: KeyPath, known: Collection[str]) -> None:
-        """Every key of a table must be one of `known`."""
+        """Raise ConfigError if the table has a key that is not in `known`."""
         for key in self.table(path):
             if key not in known:
                 raise self.error((*path, key), "is not known", _suggestion(key, known))
 
     def refuse_unknown_variables(self, known: Collection[str], prefixes: tuple[str, ...]) -> None:
-        """Every variable with one of the prefixes must be one of `known`."""
+        """Raise ConfigError if a variable has one of `prefixes` but is not in `known`."""
         for variable in sorted(self.environment):
             if variable.startswith(prefixes) and variable not in known:
                 remedy = _suggestion(variable, known)
                 raise ConfigError(f"environment: {variable}: is not known; {remedy}")
 
     def error(self, path: KeyPath, problem: str, remedy: str, variable: str = "") -> ConfigError:
-        """`cluster.toml:12: limits.message_bytes: ...; ...`, or the variable that said it."""
+        """Build an error that points to the file and line, or to the overriding variable."""
         variable = variable or "_".join(("RAFTALLOC", *path)).upper()
         if variable in self.environment or not self.file:
             return ConfigError(f"environment: {variable}: {problem}; {remedy}")
@@ -189,10 +193,10 @@ class Source:
         )
 
     def line_of(self, path: KeyPath) -> int:
-        """The line that a key's statement begins in; of what is not there, that of the table it belongs in, or else 1.
+        """Return the line that defines `path`, or else its nearest enclosing table, or else 1.
 
-        The first n lines of a file say more and more of it; so the smallest n that has the key is found by bisection,
-        asking tomllib and not a second parser of TOML.
+        tomllib reports no positions. To avoid a second parser, bisect for the shortest prefix of
+        the file that contains the key.
         """
         lines = self.content.splitlines(keepends=True)
         while path and not _contains(self.values, path):
@@ -202,12 +206,12 @@ class Source:
         end = bisect_left(
             range(len(lines) + 1), True, key=lambda n: _contains(_parsed(lines, n)[1], path)
         )
-        # A value that spans lines begins after the last part that was whole before it.
+        # A multi-line value starts just after the last prefix that parses without it.
         return _parsed(lines, end - 1)[0] + 1
 
 
 def _parsed(lines: list[str], count: int) -> tuple[int, Mapping[str, Any]]:
-    """The longest whole part of the first `count` lines: how many lines, and what they say."""
+    """Return (line count, values) for the longest valid prefix of at most `count` lines."""
     while count > 0:
         try:
             return count, tomllib.loads("".join(lines[:count]))
@@ -216,8 +220,7 @@ def _parsed(lines: list[str], count: int) -> tuple[int, Mapping[str, Any]]:
     return 0, {}
 
 
-def _contains(values: Any, path: KeyPath) -> bool:  # any TOML value
-    """Whether the keys lead anywhere."""
+def _contains(values: Any, path: KeyPath) -> bool:  # `values` is any TOML value.
     for key in path:
         if not isinstance(values, dict) or key not in values:
             return False
@@ -226,7 +229,7 @@ def _contains(values: Any, path: KeyPath) -> bool:  # any TOML value
 
 
 def _place(path: Path, text: str, message: str) -> str:
-    """The sentence of tomllib, its place moved to the front as `file:line`."""
+    """Move the position in a tomllib error message to the front, as `file:line`."""
     match = re.search(r" \(at line (\d+), column (\d+)\)$", message)
     if match:
         return f"{path}:{match[1]}: {message[: match.start()]} (column {match[2]})"
@@ -235,12 +238,12 @@ def _place(path: Path, text: str, message: str) -> str:
 
 
 def _suggestion(wrong: str, known: Collection[str]) -> str:
-    """The nearest that would be right, or all there are."""
+    """Suggest the closest valid value, or list them all."""
     near = difflib.get_close_matches(wrong[:64], known, n=1)
     return f"did you mean {near[0]}?" if near else f"there are {', '.join(sorted(known))}"
 
 
 def _shown(value: object) -> str:
-    """A value as it may stand in an error: not at any length."""
+    """Quote and truncate a value for an error message."""
     text = repr(value)
     return text if len(text) <= 60 else f"{text[:57]}..."

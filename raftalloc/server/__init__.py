@@ -1,12 +1,17 @@
-"""The daemon: one replica behind gRPC and HTTP, or embedded in another process."""
+"""One replica, served over gRPC and HTTP or embedded in another process.
+
+Start with `main` (the daemon) or `embedded`; both build the replica with `wiring`. A call passes
+through `transport` to one of the `servicers`, which uses `convert` to translate between API
+messages and the core. Historical and expensive reads run in the `worker` subprocess.
+"""
 
 from __future__ import annotations
 
 import os
 
-# gRPC's core writes a line to stderr for every handshake that fails, so that strangers could fill the disk. It reads
-# this when it is imported; whoever wants to see more says so.
+# gRPC logs every failed handshake to stderr, which would let unauthenticated peers fill the disk.
+# It reads this variable at import time.
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
-# numpy asks for pages of 2 MB. All columns of a table come to their next one at the same row, and while the system
-# clears those everybody waits: a tenth of a second.
+# With 2 MB huge pages, all columns of a table reach a new page at the same row. The event loop then
+# stalls for about 100 ms while the kernel zeroes the pages.
 os.environ.setdefault("NUMPY_MADVISE_HUGEPAGE", "0")

@@ -1,7 +1,8 @@
-"""Who may ask for what only some may: principals by role, from `[roles]` of the configuration.
+"""Role checks, configured by `[roles]` in cluster.toml.
 
-Checked by the replica that writes the log, where a request is submitted, before it costs an entry. The principal is the
-name in the client's certificate (docs/security.md). Not checked are what-if and explain, which change nothing.
+The leader checks roles before it proposes a request, so a forbidden request costs no log entry. The
+principal is the name in the client certificate (docs/guides/secure.md). What-if and explain calls
+change nothing and are not checked.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ EVERYBODY: Final = "*"
 
 
 class Roles:
-    """Principals by role."""
+    """The principals that hold each role."""
 
     def __init__(self, non_preemptible: str = EVERYBODY) -> None:
-        """`non_preemptible`: the names of those who may be spared by preemption, with commas between; `*`: all."""
+        """Parse a comma-separated list of principals. `*` matches all."""
         self._non_preemptible = frozenset(name.strip() for name in non_preemptible.split(","))
 
     def check(
@@ -32,7 +33,7 @@ class Roles:
         *,
         batch: bool = False,
     ) -> None:
-        """Raise Forbidden, with field and remedy, for the first request that this principal may not make."""
+        """Raise Forbidden for the first request that needs a role the principal lacks."""
         if not self._non_preemptible.isdisjoint((principal, EVERYBODY)):
             return
         for row, request in enumerate(requests):

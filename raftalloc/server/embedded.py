@@ -1,9 +1,10 @@
-"""A replica inside another process: no socket, no other process; durable in a directory.
+"""Run a durable single-replica cluster in this process, without sockets.
 
-replica = await open_embedded("./raftalloc-data/local")
-client = Client(transport=replica.transport)
-...
-await replica.close()
+Example:
+    replica = await open_embedded("./raftalloc-data/local")
+    client = Client(transport=replica.transport)
+    ...
+    await replica.close()
 """
 
 from __future__ import annotations
@@ -42,37 +43,45 @@ log = get_logger(__name__)
 
 
 class EmbeddedReplica:
-    """One replica in this process, on the event loop that opened it."""
+    """An in-process replica, bound to the event loop that called `open_embedded`."""
 
     def __init__(self, replica: RunningReplica) -> None:
-        """See open_embedded."""
         self._replica = replica
         self.transport = LocalTransport(replica.backend)
 
     @property
     def failure(self) -> BaseException | None:
-        """What stopped it for good, if anything did; calls then raise ReplicaFailed."""
+        """The fatal error, if any. Once it is set, calls raise ReplicaFailed."""
         return self._replica.failure
 
     async def close(self) -> None:
-        """Let everything be written, and let go of the directory. May be called twice."""
+        """Flush pending writes and unlock the data directory. Idempotent."""
         self._replica.end_streams()
         await self._replica.close()
 
 
 def usual_directory() -> Path:
-    """Where it is kept if nobody says where: ./raftalloc-data/local, beside the replicas of a group.
+    """Return ./raftalloc-data/local.
 
-    Earlier versions kept it in ./raftalloc-data itself; what one has left there is used where it is.
+    For compatibility, return ./raftalloc-data if that is itself a data directory.
     """
     place = Path(Storage().data_dir)
     return place if (place / IDENTITY).exists() else place / REPLICA_ID
 
 
 async def open_embedded(data_dir: str | Path, *, clock: Clock | None = None) -> EmbeddedReplica:
-    """Open the replica of this directory, making it where there is none; all that was granted before is there again.
+    """Open or create an embedded replica and recover its state.
 
-    Raises DataDirectoryError (in use by another process, damaged, not ours), ConfigError (a RAFTALLOC_* variable).
+    Args:
+        data_dir: The replica's data directory.
+        clock: The time source. Defaults to the system clock.
+
+    Returns:
+        A replica that is ready for requests. The caller must close it.
+
+    Raises:
+        DataDirectoryError: The directory is in use, corrupt or not this replica's.
+        ConfigError: A `RAFTALLOC_*` variable is invalid.
     """
     config = embedded_config(data_dir)
     config = replace(config, storage=replace(config.storage, event_store="inline"))
@@ -93,10 +102,9 @@ async def open_embedded(data_dir: str | Path, *, clock: Clock | None = None) -> 
 
 
 class LocalTransport:
-    """The client's Transport (client/rpc/transport.py) to the replica of this process."""
+    """A client `Transport` that dispatches directly to the in-process replica."""
 
     def __init__(self, backend: Backend) -> None:
-        """Calls go straight to the servicers."""
         self._backend = backend
 
     async def unary(
@@ -108,7 +116,7 @@ class LocalTransport:
         timeout: float,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> tuple[Answer, Mapping[str, str | bytes]]:
-        """One request, one answer, and the trailing metadata."""
+        """Make a unary call and return the response and trailing metadata."""
         rpc = self._backend.rpcs[method]
         call = Call(metadata=dict(metadata), seconds=timeout)
         try:
@@ -126,7 +134,7 @@ class LocalTransport:
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncIterator[Answer]:
-        """One request, answers until either side ends it."""
+        """Make a server-streaming call."""
         rpc = self._backend.rpcs[method]
         call = Call(metadata=dict(metadata), seconds=timeout)
         try:
@@ -146,7 +154,7 @@ class LocalTransport:
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
     ) -> AsyncIterator[Answer]:
-        """Requests as they come, answers as they come."""
+        """Make a bidirectional streaming call."""
         rpc = self._backend.rpcs[method]
         call = Call(metadata=dict(metadata), seconds=timeout)
         data = (request.SerializeToString() async for request in requests)
@@ -158,7 +166,7 @@ class LocalTransport:
             raise _known(rpc, error) from error
 
     async def close(self) -> None:
-        """Nothing: the replica is closed by whoever opened it."""
+        """Do nothing: the transport does not own the replica."""
 
 
 def _stopped(error: BaseException) -> None:
@@ -166,7 +174,7 @@ def _stopped(error: BaseException) -> None:
 
 
 def _known(rpc: Rpc, error: Exception) -> Exception:
-    """What a Transport may raise."""
+    """Map any exception to one that a `Transport` may raise."""
     if isinstance(error, RaftallocError):
         return error
     if isinstance(error, TimeoutError):

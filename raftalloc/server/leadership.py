@@ -1,4 +1,4 @@
-"""Who leads, as the API speaks of it: by address."""
+"""Leader status and replica addresses for the API layer."""
 
 from __future__ import annotations
 
@@ -12,12 +12,11 @@ if TYPE_CHECKING:
 
 
 class Leadership:
-    """What this replica knows of its group's leader. Addresses are gRPC's, host:port; empty where embedded."""
+    """This replica's view of the leader. Addresses are gRPC host:port, or "" if embedded."""
 
     def __init__(
         self, *, replica_id: str, addresses: Mapping[str, str], consensus: Consensus, ticker: Ticker
     ) -> None:
-        """`addresses`: by replica id, as `cluster.toml` has them."""
         self.replica_id = replica_id
         self._first_addresses = addresses
         self._consensus = consensus
@@ -25,35 +24,34 @@ class Leadership:
 
     @property
     def addresses(self) -> dict[str, str]:
-        """By replica id, of all members; for those that `cluster.toml` names, as it has them."""
+        """The address of each member, by replica id. cluster.toml takes precedence."""
         first = self._first_addresses
         members = self._consensus.members
         return {seat.replica_id: first.get(seat.replica_id, seat.grpc) for seat in members}
 
     @property
     def has_lead(self) -> bool:
-        """Whether this replica leads and takes commands."""
+        """Whether this replica is the leader and accepts commands."""
         return self._ticker.has_lead
 
     async def confirm(self) -> None:
-        """Before a read: this replica still leads, and has applied every write acknowledged before this call.
+        """Confirm leadership and wait until all acknowledged writes are applied (ReadIndex).
 
-        Raises NotLeader, NoLeader.
+        Raises NotLeader or NoLeader.
         """
         await self._consensus.read_index()
 
     @property
     def own_address(self) -> str:
-        """Of this replica."""
         return self._first_addresses.get(self.replica_id, "")
 
     @property
     def leader_address(self) -> str:
-        """Of the leader, or empty."""
+        """The leader's address, or "" if no leader is known."""
         return self.address_of(self._consensus.leader_id)
 
     def address_of(self, replica_id: str) -> str:
-        """Of any member; empty for what is none."""
+        """Return a member's address, or "" for a non-member."""
         for seat in self._consensus.members:
             if seat.replica_id == replica_id:
                 return self._first_addresses.get(replica_id, seat.grpc)

@@ -1,8 +1,9 @@
-"""`raftallocd`: one replica as a process.
+"""The `raftallocd` daemon, which runs one replica.
 
     raftallocd --config cluster.toml --replica n1
 
-Logs go to stderr. SIGTERM and SIGINT end it cleanly; a second one ends it at once. It survives kill -9.
+Logs go to stderr. SIGTERM or SIGINT starts a graceful shutdown, and a second signal exits
+immediately. The data directory is safe against SIGKILL.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ EXIT_DIRECTORY: Final = 73
 EXIT_CONFIG: Final = 78
 _READY_SECONDS: Final = 0.1
 _SERVING_SECONDS: Final = 0.5
-"""Between two looks, whether it is ready and whether it still is. Each wakes the process."""
+"""Readiness poll intervals. Polling slows down once serving, to reduce idle wakeups."""
 _HAND_OVER_SECONDS: Final = 1.5
 _EPILOG: Final = f"""\
 exit codes:
@@ -56,13 +57,13 @@ log = get_logger("raftalloc.server.main")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one replica until a signal; answers the exit code."""
+    """Run one replica until it is signalled, and return the exit code."""
     parser = _parser()
     parsed = parser.parse_args(arguments)
     if parsed.replica is None and not parsed.check:
         parser.error("--replica is missing: name one of the configuration's")
     if sys.flags.optimize:
-        # Assertions guard the state: without them a bug would be written to the log of every replica.
+        # Without assertions, a bug could be replicated to every log.
         return _refuse("python -O removes the assertions that guard the state; run without -O", 2)
     try:
         config = load_config(parsed.config)
@@ -90,12 +91,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 async def serve(config: Config, replica: Replica, directory: str, ports: Ports) -> None:
-    """Serve until SIGTERM or SIGINT. Raises ConfigError, DataDirectoryError."""
+    """Serve until SIGTERM or SIGINT. Raises ConfigError or DataDirectoryError."""
     stop = asyncio.Event()
     _on_signals(stop)
     check_ports(ports.net, config, replica)
     connections_max = take_descriptors()
-    LOADING.begin()  # while the event store starts
+    LOADING.begin()  # Overlaps with event store startup.
     running = await open_replica(
         config, replica.replica_id, ports=ports, directory=directory, on_fatal=_die
     )
@@ -112,7 +113,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
     )
     try:
         await _listen(config, replica, grpc_server, http_server)
-        # What is there now stays: the collector need not look through it again and again.
+        # Startup objects are long-lived, so exclude them from garbage collection.
         gc.freeze()
         # Installing a snapshot replaces the state, so the old one must become collectable.
         running.on_jump("gc", freeze_anew)
@@ -123,7 +124,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
 
 
 def check_tls(config: Config, replica: Replica) -> str:
-    """Raise ConfigError for certificates that will not do; answers a warning, or nothing."""
+    """Validate the certificates and return an expiry warning or "". Raises ConfigError."""
     files = config.tls_files(replica.replica_id)
     if files is None:
         return ""
@@ -133,7 +134,7 @@ def check_tls(config: Config, replica: Replica) -> str:
 
 
 def check_ports(net: Net | LocalNetwork, config: Config, replica: Replica) -> None:
-    """Raise ConfigError for the first of the replica's ports that something else listens on."""
+    """Raise ConfigError if any of the replica's ports is in use."""
     for name in ("grpc", "raft", "http"):
         address = getattr(replica, name)
         if not net.can_bind(address.host, address.port):
@@ -146,7 +147,7 @@ def check_ports(net: Net | LocalNetwork, config: Config, replica: Replica) -> No
 async def _listen(
     config: Config, replica: Replica, grpc_server: GrpcServer, http_server: HttpServer
 ) -> None:
-    """Open both ports; somebody may have taken one since they were looked at."""
+    """Bind the HTTP and gRPC ports, which may have been taken since `check_ports`."""
     try:
         await http_server.start(replica.http.host, replica.http.port)
         await grpc_server.start(replica.grpc)
@@ -157,7 +158,7 @@ async def _listen(
 
 
 async def _until(stop: asyncio.Event, running: RunningReplica, grpc_server: GrpcServer) -> None:
-    """Tell gRPC health whether the replica is ready, until it is to stop."""
+    """Publish readiness to the gRPC health service until `stop` is set."""
     serving = False
     stopped = asyncio.create_task(stop.wait(), name="stop")
     while not stopped.done():
@@ -172,7 +173,7 @@ async def _until(stop: asyncio.Event, running: RunningReplica, grpc_server: Grpc
 async def _shut_down(
     config: Config, running: RunningReplica, grpc_server: GrpcServer, http_server: HttpServer
 ) -> None:
-    """Give the lead away, let calls under way end, close everything."""
+    """Transfer leadership, drain in-flight calls and close the replica."""
     log.info("replica is going down")
     await grpc_server.set_serving(serving=False)
     try:
@@ -187,7 +188,7 @@ async def _shut_down(
 
 
 def _on_signals(stop: asyncio.Event) -> None:
-    """The first asks to stop, the second does not wait."""
+    """Set `stop` on the first signal and exit immediately on the second."""
 
     def stopped(number: signal.Signals) -> None:
         if stop.is_set():
@@ -200,7 +201,7 @@ def _on_signals(stop: asyncio.Event) -> None:
 
 
 def _die(error: BaseException) -> None:
-    """The state may be half changed: nothing may be answered or written any more."""
+    """Exit without cleanup: the state may be inconsistent and must not be served or saved."""
     log.error("replica stops itself", why=str(error), exc_info=error)
     os._exit(EXIT_SOFTWARE)
 

@@ -1,11 +1,11 @@
-"""A backup made into the data directories of a new group, while none of its replicas runs.
+"""Restore a backup into the data directories of a new, stopped cluster.
 
-The whole file is read and checked first: every checksum, the chain of every block up to the state's, and the state's
-own index. Each directory is made under another name, and gets its own when it is whole. A directory that is there and
-holds anything is refused.
+The whole backup is verified first: checksums, the hash chain up to the snapshot, and the snapshot's
+index. Each directory is built under a temporary name and renamed when complete. Target directories
+must be absent or empty.
 
-All directories of the group are made at once, since the group's configuration names each by the number drawn for it:
-one that could be made again later would come back to its seat without what it had voted.
+All directories are created together because the Raft membership records a random incarnation for
+each. A directory that could be recreated later would rejoin as a voter without its earlier votes.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ if TYPE_CHECKING:
     from raftalloc.raft.membership import Seats
 
 FIRST_TERM: Final = 1
-"""Of the entry that every restored log begins behind; the first election is in a later one."""
+"""Term of the base entry of a restored log. The first election uses a higher term."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """What was made. first_event: the lowest index of the events; 0 where the backup has none."""
+    """Summary of a restore. `first_event` is the lowest event index, or 0 without events."""
 
     index: int
     cluster_id: str
@@ -65,7 +65,10 @@ def restore(
     config: Config,
     progress: Callable[[str], None] = lambda _what: None,
 ) -> Restored:
-    """Make the directories of all replicas. Raises DataDirectoryError, and then has made none that is not whole."""
+    """Create the data directory of every replica.
+
+    Raises DataDirectoryError. A failure never leaves a partial directory under its final name.
+    """
     rng = SystemRng()
     seats = first_seats(config, lambda: rng.token(membership.INCARNATION_BYTES))
     directories = [Path(config.data_directory(seat.replica_id)) for seat in seats]
@@ -102,7 +105,7 @@ def _beside(directory: Path) -> Path:
 
 
 def _check(path: Path) -> _Checked:
-    """Read all of it; the state is kept, the blocks are not."""
+    """Verify the whole backup, keeping only the snapshot in memory."""
     head: Head | None = None
     parts: list[bytes] = []
     chain, count, first = b"", 0, 0
@@ -126,7 +129,7 @@ def _check(path: Path) -> _Checked:
 
 
 def _follow(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
-    """The chain as of a block, which must continue it; the first one may be any."""
+    """Check that a block extends the hash chain and return its hash. Any block may be first."""
     try:
         block = entries.decode_block(data)
     except ValueError as error:
@@ -153,7 +156,7 @@ def _make(path: Path, checked: _Checked, directory: Path, identity: Identity, se
 
 
 def _begin_log(path: str, index: int, identity: Identity, seats: Seats) -> None:
-    """Behind the backup's index, in the group of these seats."""
+    """Create a Raft log that starts after the backup's index, with the given members."""
     own = membership.seat_of(seats, identity.replica_id)
     assert own is not None
     journal = Journal(SystemLogDisk(), path, identity, token=SystemRng().token)

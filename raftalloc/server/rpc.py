@@ -35,11 +35,11 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
 HOP: Final = "raftalloc-hop"
-"""Request metadata: this call was forwarded once; it is not forwarded again."""
+"""Request metadata: marks a forwarded call, which must not be forwarded again."""
 READ: Final = "raftalloc-read"
-"""Request metadata: `any` reads from the replica that was asked, which may be behind."""
+"""Request metadata: `any` allows a possibly stale read from the receiving replica."""
 REQUEST_ID: Final = "raftalloc-request-id"
-"""Request metadata: what to call this request in the logs."""
+"""Request metadata: the id of this request in the logs."""
 
 PRINCIPAL: Final = "local"
 """The principal of callers without TLS."""
@@ -87,7 +87,7 @@ Parsed = TypeVar("Parsed", bound="Message")
 
 @dataclass(slots=True)
 class Call:
-    """One call under way. seconds: until its deadline. trailing: what goes back beside the answer."""
+    """Per-call context: the caller, the time left and the trailing metadata to return."""
 
     principal: str = PRINCIPAL
     request_id: str = ""
@@ -101,7 +101,8 @@ class Rpc:
     """One API method. options.proto documents the fields that come from its policy.
 
     Attributes:
-        is_dated: Whether the request can select a historical state, which any replica can serve.
+        supports_history: Whether the request can select a historical state, which any replica can
+            serve.
         handler: Takes (request, Call). A coroutine function, or an async generator for a stream.
     """
 
@@ -121,7 +122,7 @@ class Rpc:
 
 
 def parsed(kind: type[Parsed], data: bytes) -> Parsed:
-    """The request that the bytes are. Raises InvalidRequest."""
+    """Deserialize a request. Raises InvalidRequest."""
     try:
         return kind.FromString(data)
     except DecodeError as error:
@@ -130,7 +131,7 @@ def parsed(kind: type[Parsed], data: bytes) -> Parsed:
 
 
 def table(servicers: Mapping[str, object]) -> dict[str, Rpc]:
-    """Every method of every service by path; `servicers` by service name without its package, such as `Allocator`."""
+    """Map each path to its method. `servicers` is keyed by short name, such as `Allocator`."""
     found = {}
     for service in SERVICES.values():
         for method in service.methods:
@@ -140,7 +141,7 @@ def table(servicers: Mapping[str, object]) -> dict[str, Rpc]:
 
 
 def dated_table(servicers: Mapping[str, object]) -> dict[str, Rpc]:
-    """By path, the methods of these services that may name a moment of the past."""
+    """Build the table of the methods in `servicers` that support historical reads."""
     found = {}
     for service in SERVICES.values():
         for method in service.methods if service.name in servicers else ():

@@ -1,4 +1,4 @@
-"""The way into `raftallocd`: loads the program without what it does not need, and runs it."""
+"""Entry point of `raftallocd`. Minimizes import time, then runs `server.main`."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import cast
 
 
 def main() -> int:
-    """Answers the exit code."""
-    # Nothing that loading makes is garbage: to look for some, again and again, is an eighth of a start.
+    """Run the daemon and return its exit code."""
+    # Imports create almost no garbage, so collecting during them only slows startup.
     gc.disable()
-    # structlog loads rich, and that pygments, for tracebacks of a sort that is never drawn here (telemetry/logs.py).
+    # structlog imports rich and pygments for a traceback style that the daemon never uses.
     is_left_out = "rich" not in sys.modules
     if is_left_out:
         cast("dict[str, object]", sys.modules)["rich"] = None

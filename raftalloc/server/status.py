@@ -1,8 +1,8 @@
-"""The one table from every "no" and every fault to a gRPC status; the client's counterpart is `client/rpc/status.py`.
+"""Map rejections and exceptions to gRPC statuses. `client/rpc/status.py` is the inverse.
 
-Beside code and text a status carries trailing metadata: `raftalloc-error`, the name of the exception in
-`raftalloc.errors`, so that a client tells "not done" from "perhaps done"; and where there are numbers or a field,
-`raftalloc-rejection-bin`, a Rejection.
+Trailing metadata carries the details. `raftalloc-error` names the exception class, so that a client
+can distinguish "not applied" from "outcome unknown". `raftalloc-rejection-bin` holds a Rejection
+message when the error has a field or numbers.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ ERROR: Final = "raftalloc-error"
 REJECTION: Final = "raftalloc-rejection-bin"
 
 NO_OTHER_REPLICA: Final = "NO_OTHER_REPLICA"
-"""The one refusal that the core does not decide: nobody is there to take the lead over."""
+"""Rejection code for a leadership transfer when there is no other voter."""
 
 OF_REJECTION: Final[Mapping[str, StatusCode]] = {
     **{spec.code: StatusCode[spec.category] for spec in rejections.SPECS},
@@ -53,7 +53,7 @@ OF_REJECTION: Final[Mapping[str, StatusCode]] = {
     membership.REPLICA_LEADS: StatusCode.FAILED_PRECONDITION,
 }
 
-# From the particular to the general: the first that fits holds.
+# Most specific first: the first match wins.
 OF_ERROR: Final[tuple[tuple[type[Exception], StatusCode], ...]] = (
     (InvalidRequest, StatusCode.INVALID_ARGUMENT),
     (Unauthenticated, StatusCode.UNAUTHENTICATED),
@@ -70,7 +70,7 @@ OF_ERROR: Final[tuple[tuple[type[Exception], StatusCode], ...]] = (
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """How a call that failed is answered."""
+    """The gRPC status and trailing metadata of a failed call."""
 
     code: StatusCode
     text: str
@@ -78,16 +78,15 @@ class Status:
 
 
 class PassedOn(Exception):
-    """The leader's own answer to a call that was forwarded: it is given on as it is."""
+    """The leader's error status for a forwarded call, relayed to the client unchanged."""
 
     def __init__(self, status: Status) -> None:
-        """Carry it through the layers between."""
         super().__init__(status.text)
         self.status = status
 
 
 def status_of(error: Exception) -> Status:
-    """The status that says what `error` means to a caller. Of what is a bug of ours it says no more than that."""
+    """Convert an exception to a status, hiding the details of unexpected errors."""
     if isinstance(error, PassedOn):
         return error.status
     code = code_of(error)
@@ -102,7 +101,7 @@ def status_of(error: Exception) -> Status:
 
 
 def _text(error: Exception) -> str:
-    """In words, with field and remedy: who calls by hand sees the text, and seldom the metadata."""
+    """Include the field and remedy in the text, since generic clients rarely show metadata."""
     if not isinstance(error, Rejected):
         return str(error)
     field = f"{error.field}: " if error.field else ""
@@ -110,14 +109,13 @@ def _text(error: Exception) -> str:
 
 
 def code_of(error: Exception) -> StatusCode:
-    """Just the code."""
     if isinstance(error, Rejected):
         return OF_REJECTION[error.code]
     return next(code for kind, code in OF_ERROR if isinstance(error, kind))
 
 
 def rejected(rejection: Rejection) -> Rejected:
-    """A Rejection of the core, as the exception in which it crosses to the caller: of any command but Allocate."""
+    """Convert a core rejection to an exception. Only Allocate returns rejections as values."""
     return Rejected(
         rejection.code,
         rejections.describe(rejection),
@@ -128,7 +126,7 @@ def rejected(rejection: Rejection) -> Rejected:
 
 
 def rejection_message(rejection: Rejection, *, may_wait: bool = False) -> types_pb2.Rejection:
-    """A Rejection of the core, as a message. may_wait: of a request that could be let wait."""
+    """Convert a core rejection. With `may_wait`, the remedy may suggest queueing."""
     return types_pb2.Rejection(
         code=rejection.code,
         field=rejection.field,
@@ -139,7 +137,7 @@ def rejection_message(rejection: Rejection, *, may_wait: bool = False) -> types_
 
 
 def detail_of(error: Exception) -> types_pb2.Rejection | None:
-    """What is said in numbers and fields, where there are any."""
+    """Return the structured details of an error, if it has any."""
     if isinstance(error, Rejected):
         return types_pb2.Rejection(
             code=error.code,

@@ -1,6 +1,8 @@
-"""Checks of single fields: each answers the value as the core takes it, or raises InvalidRequest with field and remedy.
+"""Validators for single request fields.
 
-Cheap checks come first and sizes before contents, so that hostile input costs little; values are shown clipped.
+Each returns the value in the form the core expects, or raises InvalidRequest with the field and a
+remedy. Sizes are checked before contents to bound the cost of hostile input, and values are
+truncated in messages.
 """
 
 from __future__ import annotations
@@ -30,30 +32,30 @@ if TYPE_CHECKING:
 PAGE_MAX: Final = 1_000
 PAGE_DEFAULT: Final = 100
 TIME_MS_MAX: Final = 1 << 46
-"""The year 4199: far from overflow wherever a duration is added."""
+"""A timestamp in the year 4199. Adding any valid duration cannot overflow."""
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
 _SHOWN_MAX: Final = 40
 _KIND_MAX: Final = 128
-"""Longer than any kind: a base name, a dot, and 64 characters."""
+"""Exceeds the longest resource kind: a base name, a dot and 64 characters."""
 
 TOKEN_MIN: Final = 32
 TOKEN_MAX: Final = 256
-"""Characters of the secret of a delegation."""
+"""Length bounds of a budget delegation token, in characters."""
 
 
 def shown(value: str) -> str:
-    """A value as an error may quote it."""
+    """Quote and truncate a value for an error message."""
     text = repr(value[: _SHOWN_MAX + 1])
     return text if len(value) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}...'"
 
 
 def in_path(key: str) -> str:
-    """A caller's key as the path of a field may have it: short, on one line, nothing that moves a terminal's cursor."""
+    """Truncate a map key and mask unprintable characters, for use in a field path."""
     return "".join(c if c.isprintable() else "?" for c in key[:_SHOWN_MAX])
 
 
 def name(field: str, value: str) -> str:
-    """An identifier or nothing: at most 256 bytes of UTF-8 without control characters."""
+    """Validate an optional name: at most 256 bytes of UTF-8, without control characters."""
     if len(value) > NAME_BYTES_MAX or (
         not value.isascii() and len(value.encode()) > NAME_BYTES_MAX
     ):
@@ -67,27 +69,24 @@ def name(field: str, value: str) -> str:
 
 
 def required_name(field: str, value: str) -> str:
-    """An identifier that must be there."""
     if not value:
         raise InvalidRequest(field, "is missing", f"give 1 to {NAME_BYTES_MAX} bytes of UTF-8")
     return name(field, value)
 
 
 def at_most(field: str, values: Sized, limit: int) -> None:
-    """Not more than `limit` items."""
     if len(values) > limit:
         raise InvalidRequest(field, f"has {len(values)} items", f"give at most {limit}")
 
 
 def whole(field: str, value: int, low: int, high: int) -> int:
-    """An integer from low to high."""
     if not low <= value <= high:
         raise InvalidRequest(field, f"{value} is out of bounds", f"give {low} to {high}")
     return value
 
 
 def duration_ms(field: str, value: int, low: int = 0) -> int:
-    """A length of time, or 0 for none; anything else is at least `low`."""
+    """Validate a duration: 0 for none, otherwise at least `low`."""
     if value == 0:
         return 0
     low = max(low, 1)
@@ -98,31 +97,30 @@ def duration_ms(field: str, value: int, low: int = 0) -> int:
 
 
 def time_ms(field: str, value: int) -> int:
-    """A time since the epoch, or 0 for none."""
+    """Validate a Unix timestamp in milliseconds; 0 means unset."""
     return whole(field, value, 0, TIME_MS_MAX)
 
 
 def identifier(field: str, value: int) -> int:
-    """An id that raftalloc gave, or 0 for none."""
+    """Validate a server-assigned id; 0 means unset."""
     if value < 0:
         raise InvalidRequest(field, f"{value} is no id", "ids are above 0")
     return value
 
 
 def required_identifier(field: str, value: int) -> int:
-    """An id that raftalloc gave."""
     if value == 0:
         raise InvalidRequest(field, "is missing", "give the id that the grant or queueing named")
     return identifier(field, value)
 
 
 def page_size(value: int, most: int = PAGE_MAX) -> int:
-    """Rows of a page."""
+    """Validate a page size; 0 selects the default."""
     return whole("page_size", value, 0, most) or PAGE_DEFAULT
 
 
 def vector(field: str, amounts: Mapping[str, int], kinds_max: int, low: int) -> Vector:
-    """Amounts by kind, each from `low` to AMOUNT_MAX canonical units, sorted by kind; at most kinds_max kinds."""
+    """Validate amounts in [low, AMOUNT_MAX] canonical units and return them sorted by kind."""
     if len(amounts) > kinds_max:
         raise InvalidRequest(field, f"has {len(amounts)} kinds", f"give at most {kinds_max}")
     for kind, amount in amounts.items():
@@ -134,26 +132,25 @@ def vector(field: str, amounts: Mapping[str, int], kinds_max: int, low: int) -> 
 
 
 def one_of(field: str, value: str, known: Collection[str]) -> str:
-    """One of a few words; suggests the nearest."""
     if value not in known:
         raise InvalidRequest(field, f"{shown(value)} is not known", nearest(value, known))
     return value
 
 
 def nearest(wrong: str, known: Collection[str]) -> str:
-    """The remedy for a misspelt word."""
+    """Suggest the closest valid value, or list them all."""
     near = difflib.get_close_matches(wrong[:64], known, n=1)
     return f"did you mean {near[0]}?" if near else f"there are {', '.join(known)}"
 
 
 def known_kind(kind: str) -> bool:
-    """Whether the kind is well-formed. What is too long for one is not even remembered: it may be megabytes."""
+    """Return whether `kind` is well-formed. The length check keeps huge keys out of the cache."""
     return len(kind) <= _KIND_MAX and _remembered_kind(kind)
 
 
 @lru_cache(maxsize=1024)
 def _remembered_kind(kind: str) -> bool:
-    return is_kind(kind)  # the same few come again and again
+    return is_kind(kind)  # Requests reuse a few kinds.
 
 
 def _unknown_kind(kind: str) -> tuple[str, str]:
@@ -177,7 +174,7 @@ def _bad_amount(kind: str, amount: int, low: int) -> tuple[str, str]:
 
 
 def digest_of(field: str, token: str) -> str:
-    """What the group knows of a secret; empty for none. Raises InvalidRequest."""
+    """Validate a secret token and return the digest that the cluster stores, or "" if unset."""
     if token and not TOKEN_MIN <= len(token) <= TOKEN_MAX:
         problem = f"has {len(token)} characters"
         raise InvalidRequest(field, problem, f"make {TOKEN_MIN} to {TOKEN_MAX} of them at random")

@@ -10,13 +10,13 @@ from raftalloc.server.status import detail_of
 
 
 def refusal_of(error: Exception) -> tuple[str, tuple[str, bytes]]:
-    """An exception as a name, its text, and a Rejection in bytes where it says more."""
+    """Return (class name, (message, serialized Rejection or b""))."""
     detail = detail_of(error)
     return type(error).__name__, (str(error), detail.SerializeToString() if detail else b"")
 
 
 def error_of(name: str, detail: Any) -> RaftallocError:
-    """The exception again."""
+    """Rebuild a serialized error. Unexpected types become ReplicaFailed."""
     text, data = detail
     said = types_pb2.Rejection.FromString(data)
     if name == "Rejected":

@@ -1,8 +1,9 @@
-"""Allocator.AllocateBatch: a message for each request and each answer, by way of the columns of Allocator.Apply.
+"""Implement Allocator.AllocateBatch on top of the columnar format of Allocator.Apply.
 
-Both directions lean on one rule: two messages, one behind the other, are the message with the fields of both (Protocol
-Buffers, "Encoding", Last One Wins). A request is what it asks for and then which attempt it is; a grant is its numbers
-and then what it has in common with many. So nothing is parsed or made for a row but a few pieces of bytes.
+Concatenating serialized protobuf messages merges their fields (Protocol Buffers, "Encoding", Last
+One Wins). A request is therefore a shared body (its `form`) followed by its idempotency field, and
+a grant is a few integers followed by a shared suffix. Rows are split and joined as bytes, without a
+message object per row.
 """
 
 from __future__ import annotations
@@ -43,10 +44,10 @@ if TYPE_CHECKING:
 
 _NUMBER: Final = rb"([\x80-\xff]{0,9}[\x00-\x7f])"
 _ATTEMPT: Final = re.compile(rb"\x7a([\x04-\x16])\x08%s\x10%s\Z" % (_NUMBER, _NUMBER))
-"""`idempotency {session, sequence}` at the end of a request, where protobuf puts it in those that are plain."""
+"""Matches a trailing `idempotency {session, sequence}`, the last field of a simple request."""
 _ATTEMPT_BYTES_MAX: Final = 24
 _NESTED: Final = 2
-"""The wire type of a message; that of a number is 0."""
+"""Wire type of a nested message. Varints have wire type 0."""
 _COLUMNS: Final = {
     Allocation.ID_FIELD_NUMBER: "allocation_id",
     Allocation.REQUEST_ID_FIELD_NUMBER: "allocation_id",
@@ -54,12 +55,17 @@ _COLUMNS: Final = {
     Allocation.EXPIRES_MS_FIELD_NUMBER: "expires_ms",
     Allocation.ENDS_MS_FIELD_NUMBER: "ends_ms",
 }
-"""What differs from grant to grant, and the column of an ApplyResponse that has it."""
+"""Maps each per-grant field number to its ApplyResponse column."""
 
 
 @dataclass(frozen=True, slots=True)
 class Requests:
-    """What was read. forms: requests without their idempotency. form: (rows,), which of these each is, from 0."""
+    """A parsed AllocateBatchRequest.
+
+    Attributes:
+        forms: Serialized requests without their idempotency field.
+        form: Shape (rows,). Each row's zero-based index into `forms`.
+    """
 
     rows: batch_request.Rows
     forms: Sequence[bytes]
@@ -67,7 +73,10 @@ class Requests:
 
 
 def read(request: Message, principal: str, forms: Forms, roles: Roles) -> Requests:
-    """An AllocateBatchRequest, `unparsed` or not. Raises InvalidRequest or Forbidden for the first that is wrong."""
+    """Convert an AllocateBatchRequest or its `unparsed` variant.
+
+    Raises InvalidRequest or Forbidden for the first invalid request.
+    """
     no_surplus(request)
     found = _whole(unparsed.as_type(unparsed.BatchRequest, request).requests, principal, forms)
     if found is not None:
@@ -81,7 +90,7 @@ def read(request: Message, principal: str, forms: Forms, roles: Roles) -> Reques
 
 
 def _whole(requests: Sequence[bytes], principal: str, forms: Forms) -> Requests | None:
-    """None where any needs a look of its own."""
+    """Parse the batch as columns, or return None if it needs row-by-row validation."""
     if not 0 < len(requests) <= BATCH_MAX:
         return None
     asked, sessions, sequences = zip(*map(_apart, requests[:]), strict=True)
@@ -98,9 +107,10 @@ def _whole(requests: Sequence[bytes], principal: str, forms: Forms) -> Requests 
 
 
 def _apart(data: bytes) -> tuple[bytes, bytes, bytes]:
-    """Its form, and session and sequence as varints.
+    """Split a request into its body and its session and sequence varints.
 
-    Where the end of a text merely looks like an attempt, what is left ends within a field: it does not parse.
+    If the end of a string only resembles an idempotency field, the body is cut mid-field and fails
+    to parse, so a false match is safe.
     """
     found = _ATTEMPT.search(data, len(data) - _ATTEMPT_BYTES_MAX)
     if found is not None:
@@ -111,7 +121,7 @@ def _apart(data: bytes) -> tuple[bytes, bytes, bytes]:
 
 
 def answer_of(requests: Requests, told: ApplyResponse) -> Any:
-    """An `unparsed` AllocateBatchResponse: for each request what a call of its own would have answered."""
+    """Build an `unparsed` AllocateBatchResponse whose rows equal single Allocate responses."""
     shared = columns.Grants(requests.forms, told).shared
     rests = [
         shared(form, place - 1) if place > 0 else b""
@@ -124,7 +134,7 @@ def answer_of(requests: Requests, told: ApplyResponse) -> Any:
 
 
 def _heads(told: ApplyResponse, rest: Column) -> list[bytes]:
-    """Of each row an AllocateResponse up to the `rest` bytes that end its allocation: all of it is varints."""
+    """Encode each AllocateResponse up to its shared suffix. The prefix is all varints."""
     columns, size = unparsed.as_type(unparsed.ApplyResponse, told), rest.copy()
     numbers: list[Column] = []
 

@@ -1,8 +1,7 @@
-"""Allocator.Apply: operations that come as columns, read as commands (allocator.proto has the format).
+"""Convert the columns of an Allocator.Apply request to commands (format: allocator.proto).
 
-The batch belongs to many callers, so that only what is wrong with its columns refuses the whole. What is wrong with a
-row is the answer to that row (`answering`). Where nothing is, the bytes of the message become arrays, and no object is
-made of any row.
+A batch combines operations from many callers, so an invalid row fails alone; malformed columns fail
+the whole call. A large valid batch is decoded straight into arrays, with no per-row objects.
 """
 
 from __future__ import annotations
@@ -41,10 +40,10 @@ _ALLOCATE: Final = COMMANDS.numbers[Allocate]
 _RELEASE: Final = COMMANDS.numbers[Release]
 _RENEW: Final = COMMANDS.numbers[Renew]
 _BY_SIGN: Final = np.array([_RELEASE, _ALLOCATE, _RENEW], np.uint8)
-"""The command of a row by the sign of its form."""
+"""Command type, indexed by the sign of a row's `form` value."""
 _LISTS_OF_AGENTS: Final = 8
 _GO_ON: Final = bytes(range(128, 256))
-"""Bytes with which no number ends."""
+"""Bytes that do not end a varint. Deleting them leaves one byte per value."""
 RELEASE: Final = 0
 RENEW: Final = -1
 _COLUMNS: Final = (
@@ -59,7 +58,7 @@ _COLUMNS: Final = (
 
 @dataclass(slots=True)
 class Rows:
-    """What was read. `places[i]`: the row of the batch that asked[i] is; the other rows have a failure."""
+    """A parsed batch. `envelopes[i]` is row `row_numbers[i]`; other rows are in `failures`."""
 
     count: int
     principal: str
@@ -71,9 +70,9 @@ class Rows:
 
 
 def read(request: Any, principal: str, forms: Forms, roles: Roles) -> Rows:
-    """Rows as commands. Raises InvalidRequest for columns that do not fit each other.
+    """Convert an ApplyRequest or its `unparsed` variant.
 
-    request: an ApplyRequest; `unparsed`, where it came by the wire.
+    Raises InvalidRequest if the columns are inconsistent.
     """
     request = unparsed.as_type(unparsed.ApplyRequest, request)
     rows = whole(request, principal, forms)
@@ -85,7 +84,7 @@ def read(request: Any, principal: str, forms: Forms, roles: Roles) -> Rows:
 
 
 def counted(data: bytes) -> tuple[bytes, int]:
-    """An ApplyRequest, written anew where it is not as protobuf would, and its rows. Raises InvalidRequest."""
+    """Return an ApplyRequest's canonical encoding and row count. Raises InvalidRequest."""
     request = parsed(unparsed.ApplyRequest, data)
     if _is_usual(request):
         return data, len(request.form[0].translate(None, _GO_ON))
@@ -94,7 +93,7 @@ def counted(data: bytes) -> tuple[bytes, int]:
 
 
 def _is_usual(request: Any) -> bool:
-    """Whether an unparsed one has rows, each column packed in one piece, and nothing unknown or too long."""
+    """Check for one packed chunk per column, bounded lists and no unknown fields."""
     return (
         len(request.form) == 1
         and all(len(getattr(request, name)) <= 1 for name in _COLUMNS)
@@ -126,7 +125,7 @@ def _one_by_one(
     known: Sequence[Allocate | Exception],
     principal: str,
 ) -> Rows:
-    """Few rows, or what is wrong with some."""
+    """Convert a small or partly invalid batch, recording an error for each invalid row."""
     asked: list[Asked] = []
     places: list[int] = []
     failures: dict[int, Exception] = {}
@@ -153,7 +152,7 @@ def _one_by_one(
 
 
 def whole(request: Any, principal: str, forms: Forms) -> Rows | None:
-    """Many rows as columns, of which no object is made; None where anything needs a look of its own."""
+    """Decode a batch into arrays, or return None if it needs row-by-row conversion."""
     if not _is_usual(request):
         return None
     try:
@@ -192,7 +191,7 @@ def whole(request: Any, principal: str, forms: Forms) -> Rows | None:
 
 
 def _array(pieces: Sequence[bytes], rows: int = 0) -> Column:
-    """A packed column: of so many rows, where that is known. Raises ValueError."""
+    """Decode a packed column, checking its length if `rows` is non-zero. Raises ValueError."""
     if not pieces:
         return repeated(0, rows)
     (data,) = pieces
@@ -205,7 +204,7 @@ def _array(pieces: Sequence[bytes], rows: int = 0) -> Column:
 
 
 def _are_attempts(session: Column, sequence: Column) -> bool:
-    """Whether each row has both, or neither."""
+    """Return whether every row sets both session and sequence, or neither."""
     least = min(bounds(session)[0], bounds(sequence)[0])
     return least > 0 or (least == 0 and bool(((session == 0) == (sequence == 0)).all()))
 
@@ -213,7 +212,7 @@ def _are_attempts(session: Column, sequence: Column) -> bool:
 def _all_held(
     number: int, rows: Column, columns: Sequence[Column], agents: Sequence[str]
 ) -> Columns | None:
-    """The releases, or the renewals, in these rows; None where any is malformed."""
+    """Build the Release or Renew columns for `rows`, or return None if any row is invalid."""
     agent, ids, tokens, extension_ms = (column[rows] for column in columns)
     if not (are_within(agent, 0, len(agents) - 1) and are_within(ids, 1) and are_within(tokens, 1)):
         return None
@@ -227,7 +226,7 @@ def _all_held(
 
 @lru_cache(_LISTS_OF_AGENTS)
 def _agents(sent: tuple[bytes, ...]) -> Sequence[str]:
-    """A caller sends the same again and again. Raises ValueError or InvalidRequest for what is no agent's id."""
+    """Decode agent ids, which repeat across batches. Raises ValueError or InvalidRequest."""
     return list(map(_agent, sent))
 
 
@@ -237,7 +236,7 @@ def _agent(sent: bytes) -> str:
 
 
 def _column(request: allocator_pb2.ApplyRequest, name: str, rows: int) -> Sequence[int]:
-    """As many integers as there are rows."""
+    """Return a column with one value per row. An absent column is all zeros."""
     values: list[int] = getattr(request, name)[:]
     if not values:
         return (0,) * rows
@@ -250,7 +249,7 @@ def _column(request: allocator_pb2.ApplyRequest, name: str, rows: int) -> Sequen
 def _form(
     request: allocator_pb2.AllocateRequest, principal: str, forms: Forms, roles: Roles
 ) -> Allocate | Exception:
-    """The command, or why it is none: that is the answer to each of its rows."""
+    """Return the command, or the error to report for every row that uses this request."""
     try:
         unnamed(request)
         if request.non_preemptible:
@@ -276,7 +275,6 @@ def _name(agents: Sequence[str], number: int) -> str:
 
 
 def _held(kind: int, agent_id: str, number: int, token: int, extension: int) -> Command:
-    """A release or a renewal."""
     allocation_id = validation.required_identifier("allocation_id", number)
     token = requests.token(token)
     if kind == RELEASE:

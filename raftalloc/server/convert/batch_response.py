@@ -1,9 +1,8 @@
-"""What became of the rows of an Allocator.Apply, as columns (allocator.proto has the format).
+"""Encode Allocator.Apply outcomes and allocation listings as columns.
 
-What the columns cannot say is a message in `others`: of a row that is malformed, or refused by the state, a Failure
-with all that the status of its own call would carry.
-
-Allocations as columns (allocator.proto has the format): thousands of them, of which no object is made for any.
+allocator.proto describes both formats. Common rows need no per-row objects. A row that the columns
+cannot represent becomes a message in `others`; a failed row carries the same details as the status
+of a single call.
 """
 
 from __future__ import annotations
@@ -47,15 +46,16 @@ _GRANTED: Final = {
     "expires_ms": "expires_ms",
     "ends_ms": "ends_ms",
 }
-"""Columns of core.leases that differ from grant to grant, as the answer calls them."""
+"""Maps the per-grant columns of the allocation table to response fields."""
 _UNUSUAL: Final = ("preempt_ms", "replacement", "replaces")
-"""Columns that are 0 in what was just granted, but for one that had to go at once, or takes another's place."""
+"""Zero in a new grant unless it is already being preempted or is part of a migration."""
 
 
 def answer_of(state: State, rows: Rows, answer: Answer | None) -> allocator_pb2.ApplyResponse:
-    """What became of each row; `answer` is None where no row was fit to be asked.
+    """Build the outcome of every row. `result` is None if no row was valid.
 
-    `state`: that of now. A renewal that is asked once more after its allocation has ended has none: see `lacking`.
+    `state` is the current state. A retried renewal of an allocation that has since ended is left
+    without its allocation; see `incomplete_renewals`.
     """
     message = allocator_pb2.ApplyResponse(principal=rows.principal, agent_types=rows.agent_types)
     table = _Table(rows.count)
@@ -79,7 +79,7 @@ def answer_of(state: State, rows: Rows, answer: Answer | None) -> allocator_pb2.
 def _sorts(
     state: State, rows: Rows, part: Answers | Sequence[Outcome], at: int
 ) -> tuple[Mask, Mask, Mask]:
-    """Which outcomes from `at` on are grants that may be of one allocation, mere releases, and brief renewals."""
+    """Return masks of candidate single grants, simple releases and brief renewals."""
     if isinstance(part, Answers):
         granted, back = part.status == GRANTED, part.token == 0
         return granted & (part.count == 1), back, ~(granted | back) & rows.brief_renewals
@@ -95,7 +95,7 @@ def _sorts(
 def lacking(
     message: allocator_pb2.ApplyResponse, rows: Rows
 ) -> Iterator[tuple[allocator_pb2.RowOutcome, int]]:
-    """Renewals without their allocation, with its id: it has ended, and only the event store knows it."""
+    """Yield (outcome, allocation id) for ended allocations, which only the event store has."""
     for other in message.others:
         if other.WhichOneof("outcome") == "renew" and not other.renew.allocation.id:
             command = rows.asked[bisect_left(rows.places, other.row)].command
@@ -104,7 +104,7 @@ def lacking(
 
 
 class _Table:
-    """The columns of an answer."""
+    """Accumulates the columns of an ApplyResponse."""
 
     def __init__(self, count: int) -> None:
         self._place = np.full(count, IN_OTHERS, np.int64)
@@ -114,7 +114,7 @@ class _Table:
     def take(
         self, rows: Column, given: Mask, back: Mask, renewed: Mask, answer: Answer, at: int
     ) -> Mask:
-        """Note the outcomes from `at` on, of the sorts of `_sorts`; (rows,): of which the columns can say all."""
+        """Record outcomes from `offset` on. Return a (rows,) mask of those fully encoded."""
         self._place[rows[back]] = 0
         held = answer.granted.held
         if len(held):
@@ -133,7 +133,7 @@ class _Table:
         return said
 
     def as_bytes(self) -> bytes:
-        """Of an ApplyResponse: the columns, and the places that they name, in the order in which they are named."""
+        """Serialize the columns and their placements, in order of first reference."""
         message, place = unparsed.ApplyResponse(), self._place.copy()
         if self._places:
             (grants,) = (place > 0).nonzero()
@@ -166,14 +166,14 @@ def _is_grant_of_one(asked: Asked, outcome: Outcome) -> bool:
 
 
 def _is_return(state: State, asked: Asked, outcome: Outcome) -> bool:
-    """Of an allocation that nothing takes the place of."""
+    """Return whether this is a first-time release of an allocation with no replacement."""
     if outcome.replayed or outcome.status != DONE or not isinstance(asked.command, Release):
         return False
     return not _replacement(state, asked.command)
 
 
 def _replacement(state: State, command: Release) -> int:
-    """What took the place of what was given back, if it was being migrated."""
+    """Return the id that replaced a released allocation in a migration, or 0."""
     ended = views.ended(state, command.allocation_id)
     return ended.replacement if ended is not None else 0
 
@@ -181,7 +181,7 @@ def _replacement(state: State, command: Release) -> int:
 def _told(
     row: int, state: State, asked: Asked, answer: Answer, at: int
 ) -> allocator_pb2.RowOutcome:
-    """An outcome as the message that a call of its own would have had."""
+    """Build the message that a single call would have returned for this row."""
     outcome, command = answer.outcomes[at], asked.command
     told = allocator_pb2.RowOutcome(row=row)
     if isinstance(command, Allocate):
@@ -200,7 +200,7 @@ def _told(
 
 
 def failure(error: Exception) -> allocator_pb2.Failure:
-    """All that the status of a call says of it."""
+    """Convert an exception to a Failure with the same details as its gRPC status."""
     status = status_of(error)
     return allocator_pb2.Failure(
         error=str(dict(status.trailing)[ERROR]), message=status.text, rejection=detail_of(error)
@@ -229,7 +229,7 @@ _COLUMNS: Final = {
     "lease_ttl_ms": "lease_ttl_ms",
     "index": "index",
 }
-"""Field of the message -> column of the listing."""
+"""Maps message fields to listing columns."""
 
 
 def fill_columns(
@@ -239,9 +239,10 @@ def fill_columns(
     rows: Column,
     waiting: Iterable[tuple[int, Waiting]] = (),
 ) -> None:
-    """rows: of the table of allocations, one for each of `ids`; -1: it does not live.
+    """Fill `message` with the allocations and pending requests in `ids`.
 
-    waiting: what waits, and in which row of the answer that stands.
+    `rows` has the allocation table row of each id, or -1 if it is not live. `waiting` pairs each
+    pending request with its response row.
     """
     live = rows >= 0
     usual = live.copy()
@@ -260,8 +261,8 @@ def fill_columns(
 
 
 def _unusual(state: State, places: Column, rows: Column) -> Iterator[Message.Other]:
-    """Those of which the columns cannot say all."""
-    if not len(places):  # most often
+    """Yield full messages for allocations that the columns cannot represent."""
+    if not len(places):  # The common case.
         return
     held = Held(state, rows[places])
     for position, place in enumerate(places.tolist()):
@@ -269,7 +270,7 @@ def _unusual(state: State, places: Column, rows: Column) -> Iterator[Message.Oth
 
 
 def _packed(found: Listing, places: Column, ids: Column) -> Iterator[bytes]:
-    """The columns as protobuf has them on the wire: as they lie in memory, so that no list is made of them."""
+    """Yield the columns in wire format, copied from the arrays without building lists."""
     yield _field("id", ids)
     yield _field("holding", _among(found.holding + 1, places, len(ids)))
     for name, source in _COLUMNS.items():
@@ -283,7 +284,7 @@ def _packed(found: Listing, places: Column, ids: Column) -> Iterator[bytes]:
 
 
 def _among(column: Column, places: Column, count: int) -> Column:
-    """(count,): 0 where there is none."""
+    """Scatter `column` into a zero-filled array of shape (count,)."""
     if len(places) == count:
         return column
     whole = np.zeros(count, np.int64)

@@ -1,4 +1,4 @@
-"""From events of the core to messages of the Events service."""
+"""Convert core events to messages of the Events service."""
 
 from __future__ import annotations
 
@@ -28,16 +28,15 @@ EVENT_TYPES: Final[tuple[str, ...]] = tuple(kind.__name__ for kind in get_args(e
 
 
 def detail_json(event: events.Event) -> str:
-    """All fields of an event as one JSON object; vectors are objects, constraints `[key, operator, values]`."""
+    """Encode an event as JSON, with vectors as objects and constraints as [key, op, values]."""
     form = _FORMS[type(event)]
     values = form.row(event)
-    if values[form.needed :] == form.defaults:  # as nearly always
+    if values[form.needed :] == form.defaults:  # The common case.
         return form.usual % tuple(map(call, form.writers, values[: form.needed]))
     return form.whole % tuple(map(call, form.writers, values))
 
 
 def _said(value: object) -> dict[str, object]:
-    """What a record within an event says beyond what goes without saying."""
     assert is_dataclass(value), f"{type(value).__name__} in an event"
     said = ((item.name, getattr(value, item.name), item.default) for item in fields(value))
     return {name: found for name, found, default in said if found != default}
@@ -68,7 +67,8 @@ def _constraints(value: Iterable[Constraint]) -> str:
     return _json([[each.key, each.operator, list(each.values)] for each in value])
 
 
-# What nearly all fields are is written without the encoder, which costs more than what it writes.
+# Common field types bypass JSONEncoder, whose overhead dominates for small values. The keys must
+# match the annotation text of the event fields.
 _WRITERS: Final[dict[str, Callable[[Any], str]]] = {
     "int": str,
     "str": encode_basestring,
@@ -79,7 +79,6 @@ _WRITERS: Final[dict[str, Callable[[Any], str]]] = {
 
 
 def _writer(item: Field[Any]) -> Callable[[Any], str]:
-    """How the value of a field is written."""
     annotation = str(item.type)
     if annotation in _WRITERS:
         return _WRITERS[annotation]
@@ -87,9 +86,10 @@ def _writer(item: Field[Any]) -> Callable[[Any], str]:
 
 
 class _Form:
-    """How events of a type are written. whole: the object with a gap for each value.
+    """Precomputed format strings for one event type.
 
-    usual: with gaps for the first `needed` only, where all others are their `defaults`.
+    `full` has a placeholder for every field. `with_defaults` has placeholders for only the first
+    `required_count` fields and applies when the rest equal their defaults.
     """
 
     def __init__(self, layout: Layout) -> None:
@@ -109,7 +109,7 @@ _FORMS: Final = {layout.record_type: _Form(layout) for layout in EVENTS.layouts}
 
 
 def event_message(seen: Seen, message: events_pb2.Event | None = None) -> events_pb2.Event:
-    """One event, where and when. message: an empty one to fill, where it stands within another already."""
+    """Convert an event and its log position. Pass an empty `message` to fill it in place."""
     message = events_pb2.Event() if message is None else message
     message.index, message.sequence, message.at_ms = seen.index, seen.sequence, seen.at_ms
     message.type, message.subject, message.agent_id, message.workflow_id, message.node_id = about(
@@ -120,7 +120,6 @@ def event_message(seen: Seen, message: events_pb2.Event | None = None) -> events
 
 
 def history_row(row: HistoryRow) -> events_pb2.HistoryResponse.Row:
-    """One grant, and its end where it has ended."""
     grant = row.granted
     return events_pb2.HistoryResponse.Row(
         allocation_id=grant.allocation_id,

@@ -1,4 +1,4 @@
-"""Explanations as messages: why a request is as it is, the proof, and of a decision what it saw."""
+"""Build ExplainResponse messages: verdicts, blocker sets, remedies and past decisions."""
 
 from __future__ import annotations
 
@@ -45,22 +45,22 @@ _OF_RULES: Final = {
     checks.AGENT_ALLOCATIONS: "let each agent of the quota {subject} have {allocations} more at a time",
     checks.DELEGATION: "hand on {amount} more of the budget of {subject}",
 }
-"""Of a quota whose rule is another than its limit or its budget."""
+"""Remedies for quota rules other than the resource limit and the budget."""
 _OF_ROOT: Final = "raise the nominal quota of {subject} by {amount}"
-"""Which has nobody to borrow from."""
+"""The root quota cannot borrow, so raising its borrowing limit would not help."""
 
 
 def of_request(
     state: State, command: Allocate, principal: str, index: int
 ) -> allocator_pb2.ExplainResponse:
-    """What would become of a request now."""
+    """Explain the outcome that a request would have if submitted now."""
     told = explain.explain(state, command, principal=principal)
     queued = as_queued(state, command, Origin(principal))
     return explanation(told, certify(state, queued), index)
 
 
 def of_waiting(state: State, request_id: int, index: int) -> allocator_pb2.ExplainResponse | None:
-    """Why a request waits; None where nothing of that id does."""
+    """Explain why a request is pending, or return None if it is not."""
     told = explain.explain_waiting(state, request_id)
     if told is None:
         return None
@@ -68,7 +68,7 @@ def of_waiting(state: State, request_id: int, index: int) -> allocator_pb2.Expla
 
 
 def of_move(state: State, command: Migrate, index: int) -> allocator_pb2.ExplainResponse | None:
-    """What would become of a migration now; None where nothing of that id is live."""
+    """Explain a proposed migration, or return None if the allocation is not live."""
     live = views.allocation(state, command.allocation_id)
     if live is None:
         return None
@@ -77,7 +77,10 @@ def of_move(state: State, command: Migrate, index: int) -> allocator_pb2.Explain
 
 
 def explain_decision(state: State, block: bytes, sequence: int) -> bytes:
-    """An event of a block, as ExplainResponse. `state`: before the block; it is used up. Raises InvalidRequest."""
+    """Explain one event of a block and return the serialized ExplainResponse.
+
+    `state` is the state before the block, and is modified. Raises InvalidRequest.
+    """
     found = decision(state, decode_block(block), sequence)
     response = explanation(found.explanation, found.certificate, found.index)
     response.decision.CopyFrom(_decision(found))
@@ -87,7 +90,7 @@ def explain_decision(state: State, block: bytes, sequence: int) -> bytes:
 def explanation(
     told: records.Explanation, proof: records.Certificate, index: int
 ) -> allocator_pb2.ExplainResponse:
-    """With the proof of what stands in the way."""
+    """Convert an explanation, adding blocker sets and remedies unless the request fits."""
     response = responses.explanation(told, index)
     if told.verdict == records.FITS_NOW:
         return response
@@ -146,7 +149,7 @@ def _decision(found: Decision) -> allocator_pb2.Decision:
 
 
 def _policy(request: Queued) -> str:
-    """What ranked the nodes."""
+    """Describe the policy or weighted scorers that ranked the nodes."""
     scorers = request.terms.scorers
     if not scorers:
         return POLICY_NAMES[request.policy]

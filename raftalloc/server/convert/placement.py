@@ -1,4 +1,4 @@
-"""The terms of a request, from the API to the core: what could never be meant is refused here, with its field."""
+"""Validate the `terms` field of a request and convert it to a `PlacementSpec`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 TOLERATIONS_MAX: Final = 16
 Preference = int | tuple[tuple[str, int], ...]
-"""How a node is chosen for requests that leave it open: a policy of core.commands, or several with weights."""
+"""The default placement policy: a policy number, or (policy name, weight) pairs."""
 
 LABELS_MAX: Final = 16
 SPREAD_MAX: Final = 4
@@ -36,7 +36,7 @@ ALTERNATIVES_MAX: Final = 4
 
 
 def terms_of(message: types_pb2.Terms, demand: Demand, *, count: int, gang: bool) -> Terms:
-    """`demand` converts resources and models, as for the request itself."""
+    """Convert `terms`, using `parse_demand` for the resources and models of each alternative."""
     if not message.ByteSize():
         return NO_TERMS
     for field, limit in (
@@ -65,7 +65,7 @@ def terms_of(message: types_pb2.Terms, demand: Demand, *, count: int, gang: bool
 
 
 def preference_of(text: str) -> Preference:
-    """`[placement] policy` of the configuration, which was checked there: `best_fit`, or `fgd=2,spread=1`."""
+    """Parse an already validated `[placement] policy`, such as `best_fit` or `fgd=2,spread=1`."""
     if "=" not in text:
         return commands.POLICY_NUMBERS[text]
     parts = (part.partition("=") for part in text.split(","))

@@ -1,8 +1,6 @@
-"""Quota trees from messages: everything that does not depend on the state is checked here, field by field.
+"""Convert quotas, budgets and adjustment rules between API messages and core records.
 
-Rules that adjust quotas, from messages: everything that does not depend on the state is checked here.
-
-Quota nodes and what agents hold under them, from records of the core to API messages.
+The `parse_*` functions perform all validation that does not depend on cluster state.
 """
 
 from __future__ import annotations
@@ -75,12 +73,12 @@ if TYPE_CHECKING:
     from raftalloc.core.model import records
 
 NODES_MAX: Final = 10_000
-"""Of one change."""
+"""Maximum number of quotas set, and of quotas deleted, in one request."""
 _INDEX_MAX: Final = 1 << 62
 
 
 def apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.ApplyQuotas:
-    """Many nodes at once; each name once."""
+    """Convert a set of quota updates and deletions. Each name may appear only once."""
     requests.no_surplus(request)
     validation.at_most("nodes", request.nodes, NODES_MAX)
     validation.at_most("deleted", request.deleted, NODES_MAX)
@@ -185,7 +183,7 @@ def _record_value(field: str, spec: QuotaField, value: Any) -> Any:
 
 
 def _budgets(field: str, messages: Sequence[quotas_pb2.Budget]) -> tuple[Budget, ...]:
-    """Each kind and period once."""
+    """Convert budgets, allowing one per resource kind and period."""
     validation.at_most(field, messages, BUDGETS_MAX)
     found: dict[tuple[str, int, int], Budget] = {}
     for at, message in enumerate(messages):
@@ -198,7 +196,6 @@ def _budgets(field: str, messages: Sequence[quotas_pb2.Budget]) -> tuple[Budget,
 
 
 def delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> DelegateBudget:
-    """A part of a budget that is handed on."""
     requests.no_surplus(request)
     agent_id = validation.required_name("agent_id", request.agent_id)
     if not request.token:
@@ -252,7 +249,7 @@ _SHARE_MAX: Final = 100 * ONE
 
 
 def adjustments(field: str, messages: Sequence[quotas_pb2.Adjustment]) -> tuple[Adjustment, ...]:
-    """Each name once."""
+    """Convert adjustment rules, whose names must be unique."""
     validation.at_most(field, messages, RULES_PER_QUOTA_MAX)
     found: dict[str, Adjustment] = {}
     for at, message in enumerate(messages):
@@ -265,7 +262,7 @@ def adjustments(field: str, messages: Sequence[quotas_pb2.Adjustment]) -> tuple[
 
 
 def check_targets(field: str, limits: Vector, allowance: Allowance) -> None:
-    """Each rule finds something to change: what is not set cannot be raised, or lowered."""
+    """Check that the quota sets the value that each of its rules adjusts."""
     there = {LIMIT: limits, NOMINAL: allowance.nominal, BORROWING: allowance.borrowing}
     for at, rule in enumerate(allowance.adjustments):
         kinds = [kind for kind, _ in there.get(rule.target, ())]
@@ -328,7 +325,7 @@ def _kind(field: str, kind: str) -> str:
 
 
 def _by(field: str, message: quotas_pb2.Adjustment) -> int:
-    """Not nothing; an amount only of what is named, since kinds have units of their own."""
+    """Validate the step size. An absolute amount needs a kind, because units differ by kind."""
     if not message.by:
         raise InvalidRequest(f"{field}.by", "is 0, which changes nothing", "raise or lower it")
     if not message.share and not message.kind and message.target != WEIGHT:
@@ -338,7 +335,7 @@ def _by(field: str, message: quotas_pb2.Adjustment) -> int:
 
 
 def _bounds(field: str, message: quotas_pb2.Adjustment) -> Vector:
-    """By kind, or that of a weight."""
+    """Convert the per-kind bounds, or the single bound of a weight rule."""
     if message.target != WEIGHT:
         return validation.vector(field, message.bounds, KINDS_MAX, 0)
     if any(name != OF_WEIGHT for name in message.bounds):
@@ -371,7 +368,7 @@ def _message_value(spec: QuotaField, value: Any) -> Any:
 
 
 def node(record: QuotaNode) -> quotas_pb2.QuotaNode:
-    """A quota as it is set, to be changed and set again. Its weight is left out: it stays."""
+    """Convert a quota for read-modify-write. The weight is unset, which preserves it."""
     return quotas_pb2.QuotaNode(
         name=record.name,
         parent=record.parent,
@@ -381,7 +378,6 @@ def node(record: QuotaNode) -> quotas_pb2.QuotaNode:
 
 
 def adjustment(record: Adjustment) -> quotas_pb2.Adjustment:
-    """One rule that adjusts it."""
     return quotas_pb2.Adjustment(
         name=record.name,
         conditions=[
@@ -405,7 +401,6 @@ def adjustment(record: Adjustment) -> quotas_pb2.Adjustment:
 
 
 def budget(record: Budget) -> quotas_pb2.Budget:
-    """One budget."""
     return quotas_pb2.Budget(
         kind=record.kind,
         amount_unit_s=record.amount,
@@ -417,7 +412,7 @@ def budget(record: Budget) -> quotas_pb2.Budget:
 
 
 def quota(record: records.Quota) -> quotas_pb2.QuotaUsage:
-    """A quota node; every kind that is limited or used, here or further up."""
+    """Convert a quota's usage, listing each kind that it uses or that it or an ancestor limits."""
     limits, limits_now, used = map(dict, (record.limits, record.limits_now, record.used))
     own, borrowed = dict(record.own), dict(record.borrowed)
     lent, available = dict(record.lent), dict(record.available)
@@ -486,7 +481,6 @@ def quota(record: records.Quota) -> quotas_pb2.QuotaUsage:
 
 
 def delegation(record: records.DelegationUse) -> quotas_pb2.DelegationUsage:
-    """What is handed on of a budget."""
     return quotas_pb2.DelegationUsage(
         delegation_id=record.delegation_id,
         parent_id=record.parent,
@@ -502,12 +496,11 @@ def delegation(record: records.DelegationUse) -> quotas_pb2.DelegationUsage:
 
 
 def _other(now: int | None, as_set: int | None) -> int | None:
-    """What holds, where that is not what was set."""
     return now if now != as_set else None
 
 
 def agent_use(record: AgentUse) -> quotas_pb2.AgentUsage:
-    """What an agent holds; every kind that it holds or is limited in."""
+    """Convert an agent's usage, listing each kind that it holds or has a limit for."""
     used, limits, limited_by = dict(record.used), dict(record.limits), dict(record.limited_by)
     message = quotas_pb2.AgentUsage(
         agent_id=record.agent_id,

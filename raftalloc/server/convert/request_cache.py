@@ -1,7 +1,7 @@
-"""Requests that were converted before, by their bytes: agents ask for the same again and again.
+"""Cache converted Allocate requests by their bytes, since agents repeat the same requests.
 
-A command says what is asked and not who asks or which attempt it is, and it never changes, so equal bytes are the same
-command. What is malformed is not remembered: it is checked, and refused, each time.
+Commands are immutable and exclude the principal and idempotency fields, so equal bytes give equal
+commands. Invalid requests are not cached.
 """
 
 from __future__ import annotations
@@ -25,33 +25,35 @@ if TYPE_CHECKING:
 BATCH_MAX: Final = 10_000
 FORMS_MAX: Final = 16_384
 FORM_BYTES_MAX: Final = 1_024
-"""Of one that is remembered: together they are a few tens of megabytes at the very most."""
+"""Largest cached request. This bounds the cache to a few tens of megabytes."""
 
 
 LISTS_MAX: Final = 64
 LIST_BYTES_MAX: Final = 1 << 17
-"""The same of whole lists of requests, and of their commands as columns."""
+"""Count and size limits for cached request lists and their command columns."""
 
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """Commands that came together."""
+    """A list of Allocate commands in columnar form."""
 
     agent_types: Sequence[str]
     columns: Columns
 
 
 class Forms:
-    """`allocate(request)` is convert.allocate, remembered. Belongs to one event loop."""
+    """Memoizes `requests.parse_allocate`. Use from one event loop only."""
 
     def __init__(self, default_policy: Preference) -> None:
-        """`default_policy`: for requests that name none."""
         self._default_policy = default_policy
         self._known: dict[bytes, commands.Allocate] = {}
         self._lists: dict[tuple[bytes, ...], Listed] = {}
 
     def listed(self, key: tuple[bytes, ...]) -> Listed:
-        """Many as bytes, without idempotency. Raises InvalidRequest or DecodeError for the first that is no request."""
+        """Convert serialized requests that have no idempotency field.
+
+        Raises InvalidRequest or DecodeError for the first invalid request.
+        """
         listed = self._lists.get(key)
         if listed is None:
             found = [self._known.get(data) or self._command(data) for data in key]
@@ -64,13 +66,13 @@ class Forms:
         return listed
 
     def allocate(self, request: allocator_pb2.AllocateRequest) -> commands.Allocate:
-        """The command. `request` must have no idempotency. Raises InvalidRequest."""
+        """Convert a request that has no idempotency field. Raises InvalidRequest."""
         return self._command(request.SerializeToString(), request)
 
     def _command(
         self, data: bytes, request: allocator_pb2.AllocateRequest | None = None
     ) -> commands.Allocate:
-        """request: what the bytes are the form of, where that is at hand."""
+        """Look up or convert `data`. Pass `request` if it is already parsed."""
         command = self._known.get(data)
         if command is None:
             if request is None:
@@ -84,14 +86,17 @@ class Forms:
         return command
 
     def asked(self, request: allocator_pb2.AllocateRequest, principal: str) -> commands.Asked:
-        """The command, who asks it, and which attempt it is. Raises InvalidRequest."""
+        """Convert a request and attach its origin. Raises InvalidRequest."""
         origin = requests.origin(principal, request.idempotency)
         return commands.Asked(self._command(form_of(request), request), origin)
 
     def batch(
         self, requests: Sequence[allocator_pb2.AllocateRequest], principal: str
     ) -> list[commands.Asked]:
-        """1..BATCH_MAX requests with together as many members; errors name `requests[3].resources.cpu`."""
+        """Convert a non-empty batch of at most `BATCH_MAX` allocations in total.
+
+        Errors include the row, as in `requests[3].resources.cpu`.
+        """
         if not requests:
             raise InvalidRequest("requests", "is empty", f"give 1 to {BATCH_MAX}")
         validation.at_most("requests", requests, BATCH_MAX)
@@ -106,19 +111,19 @@ class Forms:
         return asked
 
     def _forget(self) -> None:
-        """The older half: who still asks for it is remembered again."""
+        """Evict the older half. Requests still in use are cached again on their next miss."""
         for data in list(self._known)[: FORMS_MAX // 2]:
             del self._known[data]
 
 
 def unnamed(request: allocator_pb2.AllocateRequest) -> None:
-    """Of a batch: it does not say which attempt it is. Raises InvalidRequest."""
+    """Raise InvalidRequest if a request shared by batch rows sets `idempotency`."""
     if request.HasField("idempotency"):
         raise InvalidRequest("idempotency", "is given", "it is the row's: session and sequence")
 
 
 def few_members(field: str, members: int) -> None:
-    """Not more members in a batch than may be decided at once. Raises InvalidRequest."""
+    """Raise InvalidRequest if a batch requests more allocations than one entry may decide."""
     if members > BATCH_MAX:
         problem = f"count adds up to {members} members"
         raise InvalidRequest(field, problem, f"at most {BATCH_MAX} in one batch")

@@ -1,9 +1,8 @@
-"""From API messages to commands of the core. What could never be meant is InvalidRequest here, before it costs much.
+"""Validate API requests and convert them to core commands.
 
-Fields are checked in the order of their cost: counts and bounds, then names, then the quantities. What depends on the
-state of the group (an unknown node, a stale token) is no business of this module: the core decides it.
-
-From what nodes measure of their own use, as the API has it, to commands of the core.
+Invalid input raises InvalidRequest. Cheap checks run first: counts and bounds, then names, then
+quantities. Checks that depend on cluster state, such as an unknown node or a stale fencing token,
+belong to the core.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ _OPERATORS: Final = {
 
 
 def no_surplus(message: Message) -> None:
-    """Refuse fields that this server does not know: they were meant, and would be ignored."""
+    """Raise InvalidRequest for an unknown field, which protobuf would silently ignore."""
     number = first_unknown(message)
     if number is not None:
         known = message.DESCRIPTOR.full_name
@@ -77,13 +76,13 @@ def no_surplus(message: Message) -> None:
 
 
 def agent_type_of(agent_id: str) -> str:
-    """The type of an agent that names none: its id without a trailing `_<digits>` (design 9.14)."""
+    """Derive the default agent type by removing a trailing `_<digits>` from the id."""
     match = _NUMBERED.fullmatch(agent_id)
     return match[1] if match else agent_id
 
 
 def origin(principal: str, idempotency: types_pb2.Idempotency) -> commands.Origin:
-    """Who asks, and which attempt it is."""
+    """Combine the principal with the request's validated idempotency fields."""
     no_surplus(idempotency)
     session, sequence, key = idempotency.session, idempotency.sequence, idempotency.key
     if not (session or sequence or key):
@@ -98,7 +97,7 @@ def origin(principal: str, idempotency: types_pb2.Idempotency) -> commands.Origi
 
 
 def check_pair(session: int, sequence: int) -> None:
-    """Both are given. Raises InvalidRequest."""
+    """Raise InvalidRequest unless both values are positive."""
     for field, value in (("session", session), ("sequence", sequence)):
         if value <= 0:
             problem = f"{value} is not above 0"
@@ -107,13 +106,14 @@ def check_pair(session: int, sequence: int) -> None:
 
 
 def keyed_origin(principal: str, field: str, key: str) -> commands.Origin:
-    """An attempt that is named by a free-form key, or by nothing."""
+    """Build an origin from an optional free-form idempotency key."""
     if not key:
         return commands.Origin(principal)
     if len(key) > KEY_BYTES_MAX or len(key.encode()) > KEY_BYTES_MAX:
         problem = f"is {len(key)} characters long"
         raise InvalidRequest(field, problem, f"use at most {KEY_BYTES_MAX} bytes")
-    # A key is its principal's own: nobody is answered with what another asked. No principal holds a NUL.
+    # Scope keys by principal so that a caller never receives another's outcome. NUL is a safe
+    # separator because principals cannot contain it.
     named = f"{principal}\0{key}".encode()
     return commands.Origin(principal, key=blake2b(named, digest_size=16).hexdigest())
 
@@ -121,7 +121,6 @@ def keyed_origin(principal: str, field: str, key: str) -> commands.Origin:
 def allocate(
     request: allocator_pb2.AllocateRequest, default_policy: placement.Preference
 ) -> commands.Allocate:
-    """One request; `default_policy` stands in where it names none."""
     no_surplus(request)
     if request.HasField("columns"):
         raise InvalidRequest("columns", "is no part of a request", "send it by AllocateStream")
@@ -160,7 +159,7 @@ def allocate(
 
 
 def _requeue(request: allocator_pb2.AllocateRequest, wait_ms: int) -> bool:
-    """Whether a victim waits again; it must be allowed to wait, and to be a victim."""
+    """Return whether to requeue on preemption. The request must be preemptible and able to wait."""
     asked = allocator_pb2.AllocateRequest.OnPreempt
     if request.on_preempt not in asked.values():
         problem = f"{request.on_preempt} is no choice"
@@ -175,7 +174,6 @@ def _requeue(request: allocator_pb2.AllocateRequest, wait_ms: int) -> bool:
 
 
 def renew(request: allocator_pb2.RenewRequest) -> commands.Renew:
-    """Extend a lease."""
     no_surplus(request)
     return commands.Renew(
         allocation_id=validation.required_identifier("allocation_id", request.allocation_id),
@@ -186,7 +184,6 @@ def renew(request: allocator_pb2.RenewRequest) -> commands.Renew:
 
 
 def resize(request: allocator_pb2.ResizeRequest) -> commands.Resize:
-    """Another size."""
     no_surplus(request)
     demand, _ = _demand(request.resources, ())
     return commands.Resize(
@@ -198,7 +195,6 @@ def resize(request: allocator_pb2.ResizeRequest) -> commands.Resize:
 
 
 def migrate(request: allocator_pb2.MigrateRequest) -> commands.Migrate:
-    """Another place."""
     no_surplus(request)
     return commands.Migrate(
         allocation_id=validation.required_identifier("allocation_id", request.allocation_id),
@@ -208,7 +204,6 @@ def migrate(request: allocator_pb2.MigrateRequest) -> commands.Migrate:
 
 
 def release(request: allocator_pb2.ReleaseRequest) -> commands.Release:
-    """Give back."""
     no_surplus(request)
     return commands.Release(
         allocation_id=validation.required_identifier("allocation_id", request.allocation_id),
@@ -218,7 +213,6 @@ def release(request: allocator_pb2.ReleaseRequest) -> commands.Release:
 
 
 def cancel(request: allocator_pb2.CancelRequest) -> commands.Cancel:
-    """Withdraw what waits."""
     no_surplus(request)
     return commands.Cancel(
         request_id=validation.required_identifier("request_id", request.request_id),
@@ -227,7 +221,6 @@ def cancel(request: allocator_pb2.CancelRequest) -> commands.Cancel:
 
 
 def reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
-    """Book a window."""
     no_surplus(request)
     workflow_id = validation.required_name("workflow_id", request.workflow_id)
     agent_id = validation.name("agent_id", request.agent_id)
@@ -251,7 +244,7 @@ def reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
 
 
 def register_node(request: fleet_pb2.RegisterNodeRequest) -> commands.RegisterNode:
-    """Add or bring up to date a node or provider. A kind with capacity 0 is one that is not offered."""
+    """Convert a node or provider registration. Kinds with zero capacity are dropped."""
     no_surplus(request)
     validation.at_most("devices", request.devices, DEVICES_PER_NODE_MAX)
     validation.at_most("attributes", request.attributes, ATTRIBUTES_MAX)
@@ -285,7 +278,7 @@ def _taints(field: str, taints: Mapping[str, str]) -> tuple[tuple[str, str], ...
 
 
 def node_ids(values: Sequence[str]) -> list[str]:
-    """The nodes of a heartbeat."""
+    """Validate the node ids of a heartbeat."""
     if not values:
         raise InvalidRequest("node_ids", "is empty", f"give 1 to {HEARTBEATS_MAX}")
     validation.at_most("node_ids", values, HEARTBEATS_MAX)
@@ -293,7 +286,6 @@ def node_ids(values: Sequence[str]) -> list[str]:
 
 
 def drain(request: fleet_pb2.DrainRequest) -> commands.Drain:
-    """Empty a node."""
     no_surplus(request)
     return commands.Drain(
         node_id=validation.required_name("node_id", request.node_id),
@@ -303,7 +295,7 @@ def drain(request: fleet_pb2.DrainRequest) -> commands.Drain:
 
 
 def set_quota(request: quotas_pb2.SetQuotaRequest) -> commands.SetQuota:
-    """Replace limits; 0 forbids a kind."""
+    """Convert a request that replaces a quota's limits. A limit of 0 forbids the kind."""
     no_surplus(request)
     return commands.SetQuota(
         name=validation.required_name("agent_type", request.agent_type),
@@ -314,7 +306,7 @@ def set_quota(request: quotas_pb2.SetQuotaRequest) -> commands.SetQuota:
 
 
 def set_queue(request: queue_pb2.SetQueueRequest) -> commands.SetQueue:
-    """Serve the queue otherwise; an absent field stays as it is."""
+    """Convert a queue settings update. Unset fields keep their current values."""
     no_surplus(request)
     _one_of("order", request.order, commands.ORDER_NAMES)
     _one_of("backfill", request.backfill, commands.BACKFILL_NAMES)
@@ -337,7 +329,7 @@ def set_queue(request: queue_pb2.SetQueueRequest) -> commands.SetQueue:
 
 
 def _half_life(request: queue_pb2.SetQueueRequest) -> int:
-    """0 or long enough, and not with a reset."""
+    """Validate `half_life_ms`, which cannot be combined with a periodic reset."""
     _one_of(
         "reset", request.reset, {1: "none", **{n + 1: name for n, name in PERIOD_NAMES.items()}}
     )
@@ -352,7 +344,7 @@ def _half_life(request: queue_pb2.SetQueueRequest) -> int:
 
 
 def _one_of(field: str, value: int, names: Mapping[int, str]) -> None:
-    """An enum that is absent, or one of these."""
+    """Check that an enum value is unset or in `names`."""
     if value and value not in names:
         raise InvalidRequest(
             field, f"{value} is not known", f"there are {', '.join(names.values())}"
@@ -362,14 +354,14 @@ def _one_of(field: str, value: int, names: Mapping[int, str]) -> None:
 def _unless_absent(
     request: queue_pb2.SetQueueRequest, field: str, low: int = 0, high: int = DURATION_MS_MAX
 ) -> int:
-    """A number within its bounds, or LEAVE."""
-    if not request.HasField(field):  # type: ignore[arg-type]  # one of its own fields
+    """Return the range-checked field, or the "unchanged" sentinel if it is unset."""
+    if not request.HasField(field):  # type: ignore[arg-type]  # The stubs require a literal.
         return commands.LEAVE
     return validation.whole(field, getattr(request, field), low, high)
 
 
 def _demand(resources: Mapping[str, int], models: Sequence[str]) -> tuple[Vector, tuple[str, ...]]:
-    """What is asked of each kind, and the device models that will do."""
+    """Return the requested amounts and the acceptable GPU models."""
     if not resources:
         raise InvalidRequest("resources", "is empty", "ask for at least one kind")
     demand = validation.vector("resources", resources, KINDS_PER_REQUEST_MAX, 1)
@@ -392,7 +384,7 @@ def _names(field: str, values: Iterable[str]) -> tuple[str, ...]:
 
 
 def _priority(value: int) -> int:
-    """PRIORITY_* and the core's numbers are the same, but for 0."""
+    """Validate a priority. The API and the core use the same numbers, except for 0 (unset)."""
     if value == types_pb2.PRIORITY_UNSPECIFIED:
         return commands.MEDIUM
     if value not in commands.PRIORITIES:
@@ -402,7 +394,7 @@ def _priority(value: int) -> int:
 
 
 def _policy(value: int, default: int) -> int:
-    """POLICY_* and the core's numbers are the same, but for 0."""
+    """Validate a policy. The API and the core use the same numbers, except for 0 (unset)."""
     if value == types_pb2.POLICY_UNSPECIFIED:
         return default
     if value not in commands.POLICIES:
@@ -412,7 +404,6 @@ def _policy(value: int, default: int) -> int:
 
 
 def token(value: int) -> int:
-    """The fencing token of a grant."""
     if value <= 0:
         problem = "is missing" if value == 0 else f"{value} is no token"
         raise InvalidRequest("fencing_token", problem, "give the fencing_token of the grant")
@@ -431,7 +422,6 @@ def _constraints(values: Sequence[types_pb2.Constraint]) -> tuple[commands.Const
 
 
 def _constraint(field: str, value: types_pb2.Constraint) -> commands.Constraint:
-    """One condition, with as many values as its operator takes."""
     no_surplus(value)
     operator = _OPERATORS.get(value.operator)
     if operator is None:
@@ -457,7 +447,7 @@ def _constraint(field: str, value: types_pb2.Constraint) -> commands.Constraint:
 
 
 def _capacity(request: fleet_pb2.RegisterNodeRequest, devices: int) -> Vector:
-    """What is offered; `gpu` is what the devices amount to."""
+    """Return the non-zero capacities. GPU capacity is derived from the device list."""
     capacity = dict(validation.vector("capacity", request.capacity, KINDS_MAX, 0))
     if capacity.setdefault(GPU, devices) != devices:
         problem = f"{capacity[GPU]} is not what {len(request.devices)} devices amount to, {devices}"
@@ -470,11 +460,11 @@ def _capacity(request: fleet_pb2.RegisterNodeRequest, devices: int) -> Vector:
 
 
 SHARES_MAX: Final = 10_000
-"""In one heartbeat: ten kinds of each of a thousand nodes."""
+"""Measurements per heartbeat: enough for ten kinds on each of 1,000 nodes."""
 
 
 def measured(request: fleet_pb2.HeartbeatRequest) -> dict[str, dict[str, int]]:
-    """What the nodes of a heartbeat say of their own use."""
+    """Return the load reported in a heartbeat, by node and resource kind."""
     validation.at_most("measured", request.measured, len(request.node_ids))
     total = sum(len(use.shares) for use in request.measured)
     if total > SHARES_MAX:
@@ -491,14 +481,13 @@ def measured(request: fleet_pb2.HeartbeatRequest) -> dict[str, dict[str, int]]:
 
 
 def measure_node(request: fleet_pb2.MeasureNodeRequest) -> MeasureNode:
-    """A node is as busy as this."""
     no_surplus(request)
     node_id = validation.required_name("node_id", request.node_id)
     return MeasureNode(node_id, _use_shares("shares", request.shares), VALID_MS)
 
 
 def _use_shares(field: str, shares: Mapping[str, int]) -> Vector:
-    """Thousandths in use, of kinds that nodes have."""
+    """Validate the utilization of node resources, in thousandths."""
     found = validation.vector(field, shares, KINDS_MAX, 0)
     for kind, share in found:
         validation.whole(f"{field}.{kind}", share, 0, FULL)

@@ -1,7 +1,4 @@
-"""From records of the core to API messages. Total and without checks: the core's values are right by construction.
-
-From the outcome of an Allocate to the answer to its caller, over the state that it was decided on.
-"""
+"""Convert core records and outcomes to API messages. Core values need no validation."""
 
 from __future__ import annotations
 
@@ -53,7 +50,6 @@ _PRIORITIES: Final = {value: types_pb2.Priority.ValueType(value) for value in ra
 
 
 def allocation(record: records.Allocation) -> types_pb2.Allocation:
-    """A live allocation."""
     return types_pb2.Allocation(
         id=record.allocation_id,
         request_id=record.request_id,
@@ -92,7 +88,7 @@ def _state_of(record: records.Allocation) -> types_pb2.Allocation.State.ValueTyp
 
 
 def waiting(record: records.Waiting) -> types_pb2.Allocation:
-    """A request that waits; its id is the request's."""
+    """Represent a pending request as an Allocation whose id is the request id."""
     return types_pb2.Allocation(
         id=record.request_id,
         request_id=record.request_id,
@@ -116,7 +112,6 @@ def waiting(record: records.Waiting) -> types_pb2.Allocation:
 
 
 def estimate(record: Estimate, assumptions: tuple[str, ...] = ()) -> types_pb2.StartEstimate:
-    """When it would start, or why that is not known."""
     return types_pb2.StartEstimate(
         start_ms=record.start_ms,
         unknown=record.unknown,
@@ -128,7 +123,7 @@ def estimate(record: Estimate, assumptions: tuple[str, ...] = ()) -> types_pb2.S
 
 
 def past(number: int, record: Past) -> types_pb2.Allocation:
-    """What ended, from the event store."""
+    """Convert an ended allocation or request read from the event store."""
     source = record.granted or record.queued
     message = types_pb2.Allocation(
         id=number,
@@ -168,7 +163,7 @@ def ended_member(
     outcome: records.Outcome,
     record: records.EndedRecord | None,
 ) -> types_pb2.Allocation:
-    """A member of an earlier grant that has ended since: a retry carries the request it came from."""
+    """Reconstruct an ended member of an earlier grant from the retried request."""
     return types_pb2.Allocation(
         id=number,
         request_id=outcome.subject,
@@ -179,7 +174,7 @@ def ended_member(
         principal=principal,
         priority=_PRIORITIES[command.priority],
         resources=dict(command.demand),
-        # The members of one grant got their tokens one after the other.
+        # Members of one grant have consecutive ids and fencing tokens.
         fencing_token=outcome.token + number - outcome.subject,
         lease_ttl_ms=command.lease_ttl_ms,
         reservation_id=command.reservation_id,
@@ -190,17 +185,16 @@ def ended_member(
 
 
 def suppliers(demand: Vector, rows: tuple[str, ...]) -> dict[str, str]:
-    """Kind -> the node or provider that gives it."""
+    """Map each resource kind to the node or provider that supplies it."""
     return {kind: row for (kind, _), row in zip(demand, rows, strict=True)}
 
 
 def device_numbers(devices: Vector) -> list[int]:
-    """Devices come as (number as text, units)."""
+    """Extract device numbers from (number as a string, units) pairs."""
     return [int(number) for number, _ in devices]
 
 
 def node(record: records.Node) -> fleet_pb2.Node:
-    """A node or provider."""
     return fleet_pb2.Node(
         node_id=record.node_id,
         provider=record.provider,
@@ -221,7 +215,6 @@ def node(record: records.Node) -> fleet_pb2.Node:
 
 
 def reservation(record: records.Reservation) -> reservations_pb2.Reservation:
-    """A window that is booked or open."""
     state = reservations_pb2.Reservation
     return reservations_pb2.Reservation(
         id=record.reservation_id,
@@ -245,7 +238,6 @@ def reservation(record: records.Reservation) -> reservations_pb2.Reservation:
 def utilization(
     record: records.Utilization, index: int, at_ms: int
 ) -> usage_pb2.UtilizationResponse:
-    """The whole fleet."""
     return usage_pb2.UtilizationResponse(
         kinds=[
             usage_pb2.KindUtilization(
@@ -271,7 +263,6 @@ def utilization(
 
 
 def explanation(record: records.Explanation, index: int) -> allocator_pb2.ExplainResponse:
-    """Why a request is granted, waits, or never could be."""
     return allocator_pb2.ExplainResponse(
         verdict=_VERDICTS[record.verdict],
         blockers=[blocker(each) for each in record.blockers],
@@ -304,7 +295,7 @@ def explanation(record: records.Explanation, index: int) -> allocator_pb2.Explai
 
 
 def blocker(record: records.Blocker) -> allocator_pb2.Blocker:
-    """One thing that stands in the way, in words too."""
+    """Convert a blocker and add a readable message."""
     subject = record.subject or "the fleet"
     if record.rule in checks.COUNTED:
         message = f"{subject}: {record.asked} asked, {record.available} more allowed at a time"
@@ -319,7 +310,7 @@ def blocker(record: records.Blocker) -> allocator_pb2.Blocker:
             text_of(record.kind, record.available),
         )
         message = f"{subject}: {asked} of {record.kind} asked, {available} {unit_of(record.kind)} available"
-        if record.available >= record.asked:  # nodes fell to it, but not all
+        if record.available >= record.asked:  # This kind ruled out only some nodes.
             message = (
                 f"{asked} of {record.kind} asked, which not all nodes have; the most is {available}"
             )
@@ -345,11 +336,11 @@ _IN_PLACE: Final = {
     "UNKNOWN_NODE": "there is no node {subject}",
     "NO_ATTRIBUTE": "no node has the attribute {subject}",
 }
-"""What is said of a migration, or an attribute, in place of a rule that nodes meet or not."""
+"""Messages for blockers that are not described by a count of matching nodes."""
 
 
 def _of_nodes(record: records.Blocker) -> str:
-    """Of a rule that each node meets or does not: how many meet it, and have something else in their way."""
+    """Describe a node filter and how many nodes pass it but fail another check."""
     if record.code in _IN_PLACE:
         return _IN_PLACE[record.code].format(subject=record.subject)
     rule = record.code.lower().replace("_", " ") + (f" {record.subject}" * bool(record.subject))
@@ -360,7 +351,6 @@ def _of_nodes(record: records.Blocker) -> str:
 
 
 def queue_settings(record: QueueSet) -> queue_pb2.QueueSettings:
-    """How the queue is served."""
     return queue_pb2.QueueSettings(
         order=queue_pb2.QueueSettings.Order.ValueType(record.order),
         ageing_ms=record.ageing_ms,
@@ -378,7 +368,6 @@ def queue_settings(record: QueueSet) -> queue_pb2.QueueSettings:
 
 
 def queue_row(record: records.QueueRow) -> queue_pb2.ListQueueResponse.Row:
-    """Who waits, and why there."""
     return queue_pb2.ListQueueResponse.Row(
         request=waiting(record.request),
         standing=record.standing,
@@ -389,7 +378,7 @@ def queue_row(record: records.QueueRow) -> queue_pb2.ListQueueResponse.Row:
 
 
 def queued(record: records.Waiting, outcome: records.Outcome) -> allocator_pb2.Queued:
-    """What waits of a request."""
+    """Describe the part of a request that is still pending."""
     why = rejection_message(outcome.rejection) if outcome.rejection else None
     return allocator_pb2.Queued(
         request_id=record.request_id,
@@ -403,7 +392,7 @@ def queued(record: records.Waiting, outcome: records.Outcome) -> allocator_pb2.Q
 def allocate_response(
     state: State, asked: Asked, answer: Answer, row: int
 ) -> allocator_pb2.AllocateResponse:
-    """One outcome of an answer: granted, queued or rejected."""
+    """Build the granted, queued or rejected response for one Allocate outcome."""
     outcome = answer.outcomes[row]
     assert isinstance(asked.command, Allocate)
     if outcome.rejection is not None:
@@ -412,7 +401,8 @@ def allocate_response(
         index=outcome.index or answer.index, replayed=outcome.replayed
     )
     if outcome.rejection is not None and outcome.status == records.REJECTED:
-        may_wait = not asked.command.reservation_id  # nothing waits for a reservation
+        # Requests that draw from a reservation cannot queue.
+        may_wait = not asked.command.reservation_id
         response.rejected.CopyFrom(rejection_message(outcome.rejection, may_wait=may_wait))
         return response
     waiting = views.waiting(state, outcome.subject)
@@ -430,7 +420,7 @@ def allocate_response(
 def _members(
     state: State, asked: Asked, outcome: records.Outcome, live: tuple[records.Allocation, ...]
 ) -> list[types_pb2.Allocation]:
-    """All members of a grant; of a replayed one some may have ended since."""
+    """Return all members of a grant. On a retry, some may already have ended."""
     if len(live) == outcome.count:
         return [allocation(each) for each in live]
     assert isinstance(asked.command, Allocate)

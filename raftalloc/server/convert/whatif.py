@@ -1,6 +1,6 @@
-"""The steps of a what-if -> commands, by the checks and conversions that the API's own calls go through.
+"""Convert what-if steps to commands, with the same validation as the real RPCs.
 
-What a step leaves out that its holder would know (agent, fencing token) is taken from the state it is tried on.
+An omitted agent id or fencing token is filled in from the simulated state.
 """
 
 from __future__ import annotations
@@ -39,14 +39,13 @@ _NO_ATTEMPT: Final = types_pb2.Idempotency()
 
 
 def check_count(steps: Sized) -> None:
-    """Not none, and not too many."""
     if not steps:
         raise InvalidRequest("steps", "is empty", f"give 1 to {STEPS_MAX}")
     validation.at_most("steps", steps, STEPS_MAX)
 
 
 def name_of(step: simulation_pb2.WhatIfStep) -> str:
-    """Which sort of step it is. Raises InvalidRequest where it is none."""
+    """Return the name of the step's `what` field. Raises InvalidRequest if it is unset."""
     requests.no_surplus(step)
     name = step.WhichOneof("what")
     if name is None:
@@ -55,15 +54,14 @@ def name_of(step: simulation_pb2.WhatIfStep) -> str:
 
 
 class Steps:
-    """Makes commands of steps."""
+    """Converts steps on behalf of one principal."""
 
     def __init__(self, *, default_policy: Preference, principal: str) -> None:
-        """`principal`: who asks."""
         self._default_policy = default_policy
         self._principal = principal
 
     def asked(self, step: simulation_pb2.WhatIfStep, state: State) -> commands.Asked:
-        """The command of a step that is none of time; `state`: what it is tried on. Raises InvalidRequest."""
+        """Convert any step other than `advance_ms`. Raises InvalidRequest."""
         name = name_of(step)
         given = getattr(step, name)
         if name == "allocate":
@@ -83,7 +81,10 @@ class Steps:
 
 
 def _held(given: Held, state: State) -> Held:
-    """With the holder and the token of the grant, where they are left out. Of what is not live the state says so."""
+    """Fill in an omitted agent id and fencing token.
+
+    If the allocation is not live, placeholders pass validation so that the core rejects it.
+    """
     found = views.allocation(state, given.allocation_id)
     full = type(given)()
     full.CopyFrom(given)
@@ -124,7 +125,7 @@ def _change_quota(given: simulation_pb2.ChangeQuotaStep, state: State) -> comman
 
 
 def _replace(at: str, name: str, node: quotas_pb2.QuotaNode, by: quotas_pb2.QuotaNode) -> None:
-    """Take one field over, of a node or its allowance; what is unset there is unset here."""
+    """Copy one field of a quota or its `allowance`, clearing it if unset in `source`."""
     parts: list[tuple[Any, Any]] = [(node, by), (node.allowance, by.allowance)]
     for old, new in parts:
         if name in new.DESCRIPTOR.fields_by_name and name not in _NOT_CHANGED:
