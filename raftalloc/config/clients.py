@@ -44,7 +44,7 @@ def tls_of_client(
     found = _of_local_group(endpoints)
     if found is None and mode == "mutual":
         raise ConfigError(
-            f"environment: {variable_of('tls', 'mode')}: is mutual, and no certificates are named; "
+            f"environment: {variable_of('tls', 'mode')}: mutual TLS requires certificates; "
             f"set {variable_of('tls', 'directory')}"
         )
     return found
@@ -57,8 +57,8 @@ def _of_environment(directory: str, single: Mapping[str, str]) -> TlsFiles:
     for name in _FILES:
         if not single[name] and not directory:
             raise ConfigError(
-                f"environment: {variable_of('tls', name)}: is missing beside the others; "
-                f"set it, or {variable_of('tls', 'directory')}"
+                f"environment: {variable_of('tls', name)}: is required with the other TLS files; "
+                f"set it or {variable_of('tls', 'directory')}"
             )
         path = (single[name] or names[name]).replace("{name}", "client")
         paths[name] = str(base / path)

@@ -31,7 +31,9 @@ def load_config(path: str | Path, environment: Mapping[str, str] | None = None) 
     source.refuse_unknown((), ("cluster", "replicas", *SECTIONS))
     source.refuse_unknown(("cluster",), ("id",))
     if not source.has(("cluster", "id")):
-        raise source.error(("cluster",), "has no id", 'name the group: id = "agents"')
+        raise source.error(
+            ("cluster",), "id is required", 'add a cluster name, such as id = "agents"'
+        )
     cluster_id = source.name(("cluster", "id"))
     config = _configured(source, cluster_id, Path(path).resolve().parent)
     return replace(config, replicas=_replicas(source, config), path=str(path))
@@ -101,7 +103,7 @@ def _replicas(source: Source, config: Config) -> tuple[Replica, ...]:
         raise source.error(
             ("replicas",),
             f"has {len(table)} replicas",
-            "name 1 to 7; best 1, 3 or 5, since an even number survives no more losses than one fewer",
+            "configure 1 to 7, preferably 1, 3 or 5 (an even count adds no fault tolerance)",
         )
     taken: dict[Address, str] = {}
     reasons = _only_loopback(config)
@@ -111,9 +113,7 @@ def _replicas(source: Source, config: Config) -> tuple[Replica, ...]:
 def _only_loopback(config: Config) -> dict[str, str]:
     """Map each address key to the reason it must be loopback, or to "" if unrestricted."""
     without_tls = 'TLS is off; set [tls] mode = "mutual"' if config.tls.mode == "off" else ""
-    http = (
-        'the HTTP port has no TLS and asks nobody who he is; set [http] beyond_loopback = "allow"'
-    )
+    http = 'the HTTP port has no TLS or authentication; set [http] beyond_loopback = "allow"'
     allowed = config.http.beyond_loopback == "allow"
     return {"grpc": without_tls, "raft": without_tls, "http": "" if allowed else http}
 
@@ -125,18 +125,18 @@ def _replica(
     where = ("replicas", replica_id)
     source.check_name(where, replica_id)
     if replica_id in ("ca", "client") or replica_id.startswith("client-"):
-        problem = f"{replica_id} is what another certificate is called"
-        raise source.error(where, problem, 'name it "n1"')
+        problem = f"the name {replica_id} is reserved for CA and client certificates"
+        raise source.error(where, problem, 'use another name, such as "n1"')
     source.refuse_unknown(where, _ADDRESSES)
     addresses = []
     for key in _ADDRESSES:
         path = (*where, key)
         if not source.has(path):
-            raise source.error(where, f"has no {key} address", f'write {key} = "127.0.0.1:PORT"')
+            raise source.error(where, f"has no {key} address", f'add {key} = "127.0.0.1:PORT"')
         address = Address(*source.address(path, only_loopback=only_loopback[key]))
         if address in taken:
             problem = f"{address} is already the {taken[address]}"
-            raise source.error(path, problem, "give each address a port of its own")
+            raise source.error(path, problem, "use a different port")
         taken[address] = f"{key} address of {replica_id}"
         addresses.append(address)
     return Replica(replica_id, *addresses)
@@ -148,12 +148,12 @@ def _check_timing(source: Source, config: Config) -> None:
     if raft.election_max_ms <= raft.election_min_ms:
         raise source.error(
             ("raft", "election_max_ms"),
-            f"{raft.election_max_ms} is not above election_min_ms, {raft.election_min_ms}",
-            "leave a range, so that candidates do not collide",
+            f"{raft.election_max_ms} must be greater than election_min_ms ({raft.election_min_ms})",
+            "increase it so that election timeouts can be randomized",
         )
     if raft.election_min_ms <= 3 * raft.heartbeat_ms:
         raise source.error(
             ("raft", "election_min_ms"),
-            f"{raft.election_min_ms} is not above three heartbeats of {raft.heartbeat_ms}",
-            "raise it, or lower heartbeat_ms",
+            f"{raft.election_min_ms} must be more than 3 times heartbeat_ms ({raft.heartbeat_ms})",
+            "increase it or reduce heartbeat_ms",
         )

@@ -235,7 +235,7 @@ class Config:
             if member.replica_id == replica_id:
                 return member
         known = ", ".join(member.replica_id for member in self.replicas)
-        raise ConfigError(f"{self.path}: there is no replica {replica_id!r}; there are {known}")
+        raise ConfigError(f"{self.path}: replica {replica_id!r} not found; use one of: {known}")
 
     def data_directory(self, replica_id: str) -> str:
         """Return `<storage.data_dir>/<replica id>`."""

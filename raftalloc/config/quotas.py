@@ -84,7 +84,9 @@ def limits_of(source: Source) -> tuple[QuotaSection, ...]:
             path = (LIMITS, family, name)
             if name in found:
                 where = ".".join(found[name].path)
-                raise source.error(path, f"is in [{where}] already", "name each node once")
+                raise source.error(
+                    path, f"is already defined in [{where}]", "define each quota once"
+                )
             found[name] = _section(source, name, path, source.table(path))
     return tuple(found.values())
 
@@ -119,11 +121,13 @@ def _section(source: Source, name: str, path: KeyPath, given: Mapping[str, Any])
         rule, kind = _meaning(key)
         if kind and isinstance(value, dict):
             inner = next(iter(value), "...")
-            raise source.error((*path, key), "is a table", f'put quotes: "{key}.{inner}" = 4')
+            raise source.error((*path, key), "is a table", f'quote the key: "{key}.{inner}" = 4')
         where = f"{rule}.{kind}" if kind else rule
         table = rules.setdefault(rule, {}) if kind else rules
         if not isinstance(table, dict) or (kind or rule) in table:
-            raise source.error((*path, key), f"says {where} again", "say it once")
+            raise source.error(
+                (*path, key), f"sets {where} a second time", "remove one of the settings"
+            )
         table[kind or rule] = dict(value) if isinstance(value, dict) else value
         if key != rule:
             spelled[where] = key

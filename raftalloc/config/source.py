@@ -49,10 +49,12 @@ class Source:
         except OSError as error:
             reason = error.strerror or str(error)
             raise ConfigError(
-                f"{path}: cannot be read: {reason}; give the path of a cluster.toml"
+                f"{path}: cannot be read: {reason}; check the path to cluster.toml"
             ) from error
         if len(content) > FILE_BYTES_MAX:
-            raise ConfigError(f"{path}: is above {FILE_BYTES_MAX} bytes; is it a cluster.toml?")
+            raise ConfigError(
+                f"{path}: is larger than {FILE_BYTES_MAX} bytes; check the path to cluster.toml"
+            )
         try:
             text = content.decode()
         except UnicodeDecodeError as error:
@@ -61,7 +63,7 @@ class Source:
         try:
             return cls(str(path), text, tomllib.loads(text), environment)
         except tomllib.TOMLDecodeError as error:
-            raise ConfigError(f"{_place(path, text, str(error))}; correct the TOML") from error
+            raise ConfigError(f"{_place(path, text, str(error))}; fix the TOML syntax") from error
 
     @classmethod
     def empty(cls, environment: Mapping[str, str]) -> Source:
@@ -97,20 +99,20 @@ class Source:
             value = int(value) if re.fullmatch(r"-?[0-9]{1,18}", value) else value
         if not isinstance(value, int) or isinstance(value, bool):
             raise self.error(
-                path, f"{_shown(value)} is not a whole number", f"write {low} to {high}", variable
+                path, f"{_shown(value)} is not an integer", f"use {low} to {high}", variable
             )
         if not low <= value <= high:
-            raise self.error(path, f"{value} is out of bounds", f"write {low} to {high}", variable)
+            raise self.error(path, f"{value} is out of range", f"use {low} to {high}", variable)
         return value
 
     def text(self, path: KeyPath, variable: str = "", choices: Collection[str] = ()) -> str:
         """Return a non-empty string, which must be in `choices` if any are given."""
         value = self.raw(path, variable)
         if not isinstance(value, str) or not value or "\0" in value:
-            remedy = f"write one of {', '.join(choices)}" if choices else 'write "..."'
-            raise self.error(path, f"{_shown(value)} is not a text", remedy, variable)
+            remedy = f"use one of: {', '.join(choices)}" if choices else "use a non-empty string"
+            raise self.error(path, f"{_shown(value)} is not a valid string", remedy, variable)
         if choices and value not in choices:
-            problem = f"{_shown(value)} is not known"
+            problem = f"{_shown(value)} is not a valid choice"
             raise self.error(path, problem, _suggestion(value, choices), variable)
         return value
 
@@ -123,13 +125,15 @@ class Source:
         names = [name for name, _, _ in parts]
         for name, _, weight in parts:
             if name not in choices:
-                problem = f"{_shown(name)} is not known"
+                problem = f"{_shown(name)} is not a valid choice"
                 raise self.error(path, problem, _suggestion(name, choices), variable)
             if not weight.isdecimal() or not 1 <= int(weight) <= WEIGHT_MAX:
-                problem = f"{name} has no weight of 1 to {WEIGHT_MAX}"
-                raise self.error(path, problem, 'write "fgd=2,spread=1"', variable)
+                problem = f"{name} needs a weight from 1 to {WEIGHT_MAX}"
+                raise self.error(path, problem, 'use the form "fgd=2,spread=1"', variable)
         if len({*names}) < len(names):
-            raise self.error(path, f"{_shown(value)} has a policy twice", "add them up", variable)
+            raise self.error(
+                path, f"{_shown(value)} repeats a policy", "list each policy once", variable
+            )
         return value
 
     def name(self, path: KeyPath) -> str:
@@ -141,8 +145,12 @@ class Source:
     def check_name(self, path: KeyPath, value: str) -> None:
         """Check that `value` is safe to use as a directory name."""
         if not _NAME.fullmatch(value):
-            problem = f"{_shown(value)} is not a plain name"
-            raise self.error(path, problem, "use up to 64 letters, digits, '-' and '_'")
+            problem = f"{_shown(value)} is not a valid name"
+            raise self.error(
+                path,
+                problem,
+                "use up to 64 letters, digits, '-' and '_', starting with a letter or digit",
+            )
 
     def address(self, path: KeyPath, *, only_loopback: str) -> tuple[str, int]:
         """Return (host, port).
@@ -152,36 +160,38 @@ class Source:
         value = self.text(path)
         match = _ADDRESS.fullmatch(value)
         if match is None:
-            raise self.error(path, f"{_shown(value)} is not an address", 'write "127.0.0.1:PORT"')
+            raise self.error(
+                path, f"{_shown(value)} is not a valid address", 'use the form "127.0.0.1:PORT"'
+            )
         host, port = match["six"] or match["four"], int(match["port"])
         try:
             address = ipaddress.ip_address(host)
         except ValueError:
             problem = f"host {_shown(host)} is not an IP address"
-            raise self.error(path, problem, f'write "127.0.0.1:{port}"') from None
+            raise self.error(path, problem, f'use an address such as "127.0.0.1:{port}"') from None
         if only_loopback and not address.is_loopback:
             why, _, remedy = only_loopback.partition("; ")
             problem = f"{host} is not a loopback address, and {why}"
-            raise self.error(path, problem, f'write "127.0.0.1:{port}", or {remedy}')
+            raise self.error(path, problem, f'use "127.0.0.1:{port}", or {remedy}')
         if path[-1] != "http" and (address.is_unspecified or address.is_multicast):
-            problem = f"{host} is no address of a machine"
-            raise self.error(path, problem, "write the one that the others reach it at")
+            problem = f"{host} is a wildcard or multicast address"
+            raise self.error(path, problem, "use an address that the other replicas can reach")
         if not 1 <= port <= 65_535:
-            raise self.error(path, f"port {port} is out of bounds", "write 1 to 65535")
+            raise self.error(path, f"port {port} is out of range", "use 1 to 65535")
         return host, port
 
     def refuse_unknown(self, path: KeyPath, known: Collection[str]) -> None:
         """Raise ConfigError if the table has a key that is not in `known`."""
         for key in self.table(path):
             if key not in known:
-                raise self.error((*path, key), "is not known", _suggestion(key, known))
+                raise self.error((*path, key), "unknown key", _suggestion(key, known))
 
     def refuse_unknown_variables(self, known: Collection[str], prefixes: tuple[str, ...]) -> None:
         """Raise ConfigError if a variable has one of `prefixes` but is not in `known`."""
         for variable in sorted(self.environment):
             if variable.startswith(prefixes) and variable not in known:
                 remedy = _suggestion(variable, known)
-                raise ConfigError(f"environment: {variable}: is not known; {remedy}")
+                raise ConfigError(f"environment: {variable}: unknown variable; {remedy}")
 
     def error(self, path: KeyPath, problem: str, remedy: str, variable: str = "") -> ConfigError:
         """Build an error that points to the file and line, or to the overriding variable."""
@@ -240,7 +250,7 @@ def _place(path: Path, text: str, message: str) -> str:
 def _suggestion(wrong: str, known: Collection[str]) -> str:
     """Suggest the closest valid value, or list them all."""
     near = difflib.get_close_matches(wrong[:64], known, n=1)
-    return f"did you mean {near[0]}?" if near else f"there are {', '.join(sorted(known))}"
+    return f"did you mean {near[0]}?" if near else f"use one of: {', '.join(sorted(known))}"
 
 
 def _shown(value: object) -> str:

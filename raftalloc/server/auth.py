@@ -40,6 +40,6 @@ class Roles:
             if request.non_preemptible:
                 field = f"requests[{row}].non_preemptible" if batch else "non_preemptible"
                 raise Forbidden(
-                    f"{field}: principal {principal} has not the role; leave it out, "
-                    f"or have {principal} named in [roles] non_preemptible of every replica"
+                    f"{field}: principal {principal} does not have this role; omit the field, "
+                    f"or add {principal} to [roles] non_preemptible on every replica"
                 )

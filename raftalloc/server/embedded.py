@@ -140,7 +140,7 @@ class LocalTransport:
         try:
             async with aclosing(self._backend.stream(rpc, request, call)) as answers:
                 async for answer in answers:
-                    assert isinstance(answer, response_type), f"{method} answers {type(answer)}"
+                    assert isinstance(answer, response_type), f"{method} returned {type(answer)}"
                     yield answer
         except Exception as error:
             raise _known(rpc, error) from error
@@ -178,5 +178,5 @@ def _known(rpc: Rpc, error: Exception) -> Exception:
     if isinstance(error, RaftallocError):
         return error
     if isinstance(error, TimeoutError):
-        return OutcomeUnknown(f"{rpc.name}: no answer in time")
+        return OutcomeUnknown(f"{rpc.name}: deadline exceeded")
     return ReplicaFailed(f"{rpc.name}: internal error: {error}")

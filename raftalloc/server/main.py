@@ -47,11 +47,11 @@ _SERVING_SECONDS: Final = 0.5
 _HAND_OVER_SECONDS: Final = 1.5
 _EPILOG: Final = f"""\
 exit codes:
-  0   ended by a signal
-  2   wrong arguments
-  {EXIT_SOFTWARE}  the replica stopped itself, for a bug or a disk fault: see its log
+  0   clean shutdown after a signal
+  2   invalid arguments
+  {EXIT_SOFTWARE}  internal error or disk failure; see the log
   {EXIT_DIRECTORY}  the data directory cannot be used
-  {EXIT_CONFIG}  the configuration cannot be used, or a port is taken
+  {EXIT_CONFIG}  invalid configuration, or a port is in use
 """
 log = get_logger("raftalloc.server.main")
 
@@ -61,7 +61,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = _parser()
     parsed = parser.parse_args(arguments)
     if parsed.replica is None and not parsed.check:
-        parser.error("--replica is missing: name one of the configuration's")
+        parser.error("--replica is required; use a replica id from the configuration file")
     if sys.flags.optimize:
         # Without assertions, a bug could be replicated to every log.
         return _refuse("python -O removes the assertions that guard the state; run without -O", 2)
@@ -77,7 +77,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return 0
         configure(config.logging.level, config.logging.format, replica.replica_id)
         if warning:
-            log.warning("certificate ends soon", what=warning)
+            log.warning("certificate expires soon", what=warning)
         keep_freed_memory()
         asyncio.run(serve(config, replica, os.path.abspath(directory), system_ports()))
     except ConfigError as error:
@@ -140,7 +140,7 @@ def check_ports(net: Net | LocalNetwork, config: Config, replica: Replica) -> No
         if not net.can_bind(address.host, address.port):
             raise ConfigError(
                 f"{config.path}: {address}, the {name} address of {replica.replica_id}, is in use; "
-                "stop what listens there (is this replica already running?), or choose another port"
+                "check whether this replica is already running, or choose another port"
             )
 
 
@@ -174,12 +174,12 @@ async def _shut_down(
     config: Config, running: RunningReplica, grpc_server: GrpcServer, http_server: HttpServer
 ) -> None:
     """Transfer leadership, drain in-flight calls and close the replica."""
-    log.info("replica is going down")
+    log.info("replica is shutting down")
     await grpc_server.set_serving(serving=False)
     try:
         await asyncio.wait_for(running.hand_over(), _HAND_OVER_SECONDS)
     except TimeoutError:
-        log.info("nobody took the lead over in time")
+        log.info("leadership transfer timed out")
     running.end_streams()
     await grpc_server.stop(config.timeouts.shutdown_ms / 1000)
     await http_server.close()
@@ -202,7 +202,7 @@ def _on_signals(stop: asyncio.Event) -> None:
 
 def _die(error: BaseException) -> None:
     """Exit without cleanup: the state may be inconsistent and must not be served or saved."""
-    log.error("replica stops itself", why=str(error), exc_info=error)
+    log.error("replica is stopping after a fatal error", why=str(error), exc_info=error)
     os._exit(EXIT_SOFTWARE)
 
 
@@ -214,21 +214,19 @@ def _refuse(problem: str, code: int) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="raftallocd",
-        description="Run one replica of a raftalloc group.",
+        description="Run one replica of a raftalloc cluster.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--config", required=True, metavar="FILE", help="the group's cluster.toml")
+    parser.add_argument("--config", required=True, metavar="FILE", help="path to cluster.toml")
     parser.add_argument(
-        "--replica", metavar="ID", help="which of its replicas this one is; --check needs none"
+        "--replica", metavar="ID", help="id of the replica to run (optional with --check)"
     )
     parser.add_argument(
         "--data-dir",
         metavar="DIR",
-        help="this replica's files (default: <storage.data_dir>/<replica> of the configuration)",
+        help="data directory (default: <storage.data_dir>/<replica>)",
     )
-    parser.add_argument(
-        "--check", action="store_true", help="only read the configuration, and say what is wrong"
-    )
+    parser.add_argument("--check", action="store_true", help="validate the configuration and exit")
     parser.add_argument("--version", action="version", version=installed_version())
     return parser

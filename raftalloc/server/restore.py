@@ -77,7 +77,7 @@ def restore(
     progress("checking the backup")
     checked = _check(path)
     for seat, directory in zip(seats, directories, strict=True):
-        progress(f"making {directory}")
+        progress(f"creating {directory}")
         _make(path, checked, directory, Identity(config.cluster_id, seat.replica_id), seats)
     return Restored(
         index=checked.head.index,
@@ -93,11 +93,12 @@ def restore(
 def _refuse_used(directory: Path) -> None:
     if directory.exists() and any(directory.iterdir()):
         raise DataDirectoryError(
-            f"{directory} is not empty; a backup is restored to a new group: name another storage.data_dir"
+            f"{directory} is not empty; restore creates a new cluster, "
+            "so choose another storage.data_dir"
         )
     beside = _beside(directory)
     if beside.exists():
-        raise DataDirectoryError(f"{beside} is there, from a restore that was cut short; remove it")
+        raise DataDirectoryError(f"{beside} was left by an interrupted restore; remove it")
 
 
 def _beside(directory: Path) -> Path:
@@ -120,11 +121,15 @@ def _check(path: Path) -> _Checked:
                 first, count = first or index, count + 1
     state = b"".join(parts)
     if head is None or len(state) != head.state_bytes:
-        raise DataDirectoryError(f"{path}: holds no whole state; use another backup")
+        raise DataDirectoryError(f"{path}: the snapshot is incomplete; use another backup")
     if count and chain.hex() != head.chain:
-        raise DataDirectoryError(f"{path}: its events do not lead to its state; use another backup")
+        raise DataDirectoryError(
+            f"{path}: the events do not match the snapshot; use another backup"
+        )
     if entries.decode_state(state).index != head.index:
-        raise DataDirectoryError(f"{path}: its state is of another index; use another backup")
+        raise DataDirectoryError(
+            f"{path}: the snapshot index does not match the header; use another backup"
+        )
     return _Checked(head, state, count, first)
 
 
@@ -133,7 +138,7 @@ def _follow(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
     try:
         block = entries.decode_block(data)
     except ValueError as error:
-        raise DataDirectoryError(f"{path}: the events at index {index}: {error}") from error
+        raise DataDirectoryError(f"{path}: invalid events at index {index}: {error}") from error
     expected = entries.next_chain(chain, index, block.entry, block.events) if chain else block.chain
     if block.index != index or block.chain != expected:
         raise DataDirectoryError(f"{path}: the events before index {index} are missing")

@@ -127,7 +127,9 @@ def parsed(kind: type[Parsed], data: bytes) -> Parsed:
         return kind.FromString(data)
     except DecodeError as error:
         expected = kind.DESCRIPTOR.full_name
-        raise InvalidRequest("request", f"is no {expected}", "send what the protos say") from error
+        raise InvalidRequest(
+            "request", f"is not a valid {expected}", "check the client's proto definitions"
+        ) from error
 
 
 def table(servicers: Mapping[str, object]) -> dict[str, Rpc]:

@@ -59,29 +59,29 @@ def name(field: str, value: str) -> str:
     if len(value) > NAME_BYTES_MAX or (
         not value.isascii() and len(value.encode()) > NAME_BYTES_MAX
     ):
-        problem = f"{shown(value)} is {len(value)} characters long"
+        problem = f"{shown(value)} is too long ({len(value)} characters)"
         raise InvalidRequest(field, problem, f"use at most {NAME_BYTES_MAX} bytes of UTF-8")
     bad = _CONTROL.search(value)
     if bad:
         problem = f"has the control character U+{ord(bad[0]):04X} at position {bad.start()}"
-        raise InvalidRequest(field, problem, "leave control characters out")
+        raise InvalidRequest(field, problem, "remove control characters")
     return value
 
 
 def required_name(field: str, value: str) -> str:
     if not value:
-        raise InvalidRequest(field, "is missing", f"give 1 to {NAME_BYTES_MAX} bytes of UTF-8")
+        raise InvalidRequest(field, "is required", f"use a name of 1 to {NAME_BYTES_MAX} bytes")
     return name(field, value)
 
 
 def at_most(field: str, values: Sized, limit: int) -> None:
     if len(values) > limit:
-        raise InvalidRequest(field, f"has {len(values)} items", f"give at most {limit}")
+        raise InvalidRequest(field, f"has too many items ({len(values)})", f"send at most {limit}")
 
 
 def whole(field: str, value: int, low: int, high: int) -> int:
     if not low <= value <= high:
-        raise InvalidRequest(field, f"{value} is out of bounds", f"give {low} to {high}")
+        raise InvalidRequest(field, f"{value} is out of range", f"use {low} to {high}")
     return value
 
 
@@ -91,8 +91,8 @@ def duration_ms(field: str, value: int, low: int = 0) -> int:
         return 0
     low = max(low, 1)
     if not low <= value <= DURATION_MS_MAX:
-        remedy = f"give {low} to {DURATION_MS_MAX}, or 0 for none"
-        raise InvalidRequest(field, f"{value} is out of bounds", remedy)
+        remedy = f"use {low} to {DURATION_MS_MAX} ms, or 0 for none"
+        raise InvalidRequest(field, f"{value} is out of range", remedy)
     return value
 
 
@@ -104,13 +104,13 @@ def time_ms(field: str, value: int) -> int:
 def identifier(field: str, value: int) -> int:
     """Validate a server-assigned id; 0 means unset."""
     if value < 0:
-        raise InvalidRequest(field, f"{value} is no id", "ids are above 0")
+        raise InvalidRequest(field, f"{value} is negative", "use a positive integer")
     return value
 
 
 def required_identifier(field: str, value: int) -> int:
     if value == 0:
-        raise InvalidRequest(field, "is missing", "give the id that the grant or queueing named")
+        raise InvalidRequest(field, "is required", "use the id returned by the original request")
     return identifier(field, value)
 
 
@@ -122,7 +122,9 @@ def page_size(value: int, most: int = PAGE_MAX) -> int:
 def vector(field: str, amounts: Mapping[str, int], kinds_max: int, low: int) -> Vector:
     """Validate amounts in [low, AMOUNT_MAX] canonical units and return them sorted by kind."""
     if len(amounts) > kinds_max:
-        raise InvalidRequest(field, f"has {len(amounts)} kinds", f"give at most {kinds_max}")
+        raise InvalidRequest(
+            field, f"has too many resource kinds ({len(amounts)})", f"use at most {kinds_max}"
+        )
     for kind, amount in amounts.items():
         if not known_kind(kind):
             raise InvalidRequest(f"{field}.{in_path(kind)}", *_unknown_kind(kind))
@@ -133,14 +135,14 @@ def vector(field: str, amounts: Mapping[str, int], kinds_max: int, low: int) -> 
 
 def one_of(field: str, value: str, known: Collection[str]) -> str:
     if value not in known:
-        raise InvalidRequest(field, f"{shown(value)} is not known", nearest(value, known))
+        raise InvalidRequest(field, f"{shown(value)} is not a valid choice", nearest(value, known))
     return value
 
 
 def nearest(wrong: str, known: Collection[str]) -> str:
     """Suggest the closest valid value, or list them all."""
     near = difflib.get_close_matches(wrong[:64], known, n=1)
-    return f"did you mean {near[0]}?" if near else f"there are {', '.join(known)}"
+    return f"did you mean {near[0]}?" if near else f"use one of: {', '.join(known)}"
 
 
 def known_kind(kind: str) -> bool:
@@ -156,26 +158,29 @@ def _remembered_kind(kind: str) -> bool:
 def _unknown_kind(kind: str) -> tuple[str, str]:
     base, dot, _ = kind.partition(".")
     if dot and base == "gpu":
-        return "gpu has no dotted types", "ask for gpu, and name models in gpu_models"
+        return "gpu has no subtypes", "request gpu and list the models in gpu_models"
     if dot and base in BASE_KINDS:
         return (
-            f"the type in {shown(kind)} is malformed",
-            "use 1 to 64 of a-z, 0-9, '-' and '_' after the dot",
+            f"{shown(kind)} has an invalid subtype",
+            "use 1 to 64 characters from a-z, 0-9, '-' and '_' after the dot",
         )
-    return f"{shown(kind)} is no kind of resource", nearest(kind, BASE_KINDS)
+    return f"{shown(kind)} is not a valid resource kind", nearest(kind, BASE_KINDS)
 
 
 def _bad_amount(kind: str, amount: int, low: int) -> tuple[str, str]:
     if amount < low:
         smallest = f"{text_of(kind, 1)} {unit_of(kind)}"
-        problem = f"{amount} is not above 0" if low else f"{amount} is negative"
-        return problem, f"canonical units: {scale_of(kind)} to a whole one, so 1 is {smallest}"
-    return f"{amount} is too much", f"at most {AMOUNT_MAX} canonical units"
+        problem = f"{amount} is not positive" if low else f"{amount} is negative"
+        return (
+            problem,
+            f"use at least {low}, in canonical units (1 = {smallest}, scale {scale_of(kind)})",
+        )
+    return f"{amount} is too large", f"use at most {AMOUNT_MAX} canonical units"
 
 
 def digest_of(field: str, token: str) -> str:
     """Validate a secret token and return the digest that the cluster stores, or "" if unset."""
     if token and not TOKEN_MIN <= len(token) <= TOKEN_MAX:
         problem = f"has {len(token)} characters"
-        raise InvalidRequest(field, problem, f"make {TOKEN_MIN} to {TOKEN_MAX} of them at random")
+        raise InvalidRequest(field, problem, f"use {TOKEN_MIN} to {TOKEN_MAX} random characters")
     return blake2b(token.encode(), digest_size=16).hexdigest() if token else ""

@@ -26,4 +26,4 @@ def error_of(name: str, detail: Any) -> RaftallocError:
         )
     if name == "InvalidRequest":
         return InvalidRequest(said.field, said.message, said.remedy)
-    return ReplicaFailed(f"the reader of past states failed: {name}: {text}")
+    return ReplicaFailed(f"the query worker failed: {name}: {text}")

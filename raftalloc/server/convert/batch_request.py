@@ -108,7 +108,7 @@ def _checked(
     requests.no_surplus(request)
     form = request.form[:]
     if not form:
-        raise InvalidRequest("form", "is empty", f"give 1 to {BATCH_MAX} rows")
+        raise InvalidRequest("form", "is empty", f"send 1 to {BATCH_MAX} rows")
     validation.at_most("form", form, BATCH_MAX)
     validation.at_most("forms", request.forms, BATCH_MAX)
     validation.at_most("agents", request.agents, BATCH_MAX)
@@ -196,10 +196,10 @@ def _array(pieces: Sequence[bytes], rows: int = 0) -> Column:
         return repeated(0, rows)
     (data,) = pieces
     if len(data) > varints.BYTES_MAX * BATCH_MAX:
-        raise ValueError("too long for a column")
+        raise ValueError("column is too long")
     numbers = varints.read(data)
     if rows and len(numbers) != rows:
-        raise ValueError("a column of another length")
+        raise ValueError("column length does not match the row count")
     return numbers
 
 
@@ -241,7 +241,7 @@ def _column(request: allocator_pb2.ApplyRequest, name: str, rows: int) -> Sequen
     if not values:
         return (0,) * rows
     if len(values) != rows:
-        remedy = f"give {rows}, as `form` has, or none"
+        remedy = f"send {rows} to match `form`, or omit the column"
         raise InvalidRequest(name, f"has {len(values)} items", remedy)
     return values
 
@@ -261,7 +261,7 @@ def _form(
 
 def _of(known: Sequence[Allocate | Exception], kind: int) -> Allocate:
     if kind > len(known):
-        raise InvalidRequest("form", f"{kind} is not there", f"there are {len(known)} forms")
+        raise InvalidRequest("form", f"{kind} is out of range", f"the batch has {len(known)} forms")
     command = known[kind - 1]
     if isinstance(command, Exception):
         raise command
@@ -270,7 +270,9 @@ def _of(known: Sequence[Allocate | Exception], kind: int) -> Allocate:
 
 def _name(agents: Sequence[str], number: int) -> str:
     if not 0 <= number < len(agents):
-        raise InvalidRequest("agent", f"{number} is not there", f"there are {len(agents)} agents")
+        raise InvalidRequest(
+            "agent", f"{number} is out of range", f"the batch has {len(agents)} agents"
+        )
     return validation.required_name("agent_id", agents[number])
 
 
@@ -282,8 +284,8 @@ def _held(kind: int, agent_id: str, number: int, token: int, extension: int) -> 
     if kind == RENEW:
         extension_ms = validation.duration_ms("extension_ms", extension)
         return Renew(allocation_id, token, agent_id, extension_ms)
-    remedy = f"give {RELEASE} to release, {RENEW} to renew, or the number of a form"
-    raise InvalidRequest("form", f"{kind} is no operation", remedy)
+    remedy = f"use {RELEASE} to release, {RENEW} to renew, or a 1-based index into forms"
+    raise InvalidRequest("form", f"{kind} is not a valid operation", remedy)
 
 
 def _origin(principal: str, session: int, sequence: int) -> Origin:

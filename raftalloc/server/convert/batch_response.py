@@ -99,7 +99,7 @@ def lacking(
     for other in message.others:
         if other.WhichOneof("outcome") == "renew" and not other.renew.allocation.id:
             command = rows.asked[bisect_left(rows.places, other.row)].command
-            assert isinstance(command, Renew), "it was answered as one"
+            assert isinstance(command, Renew), "a renew outcome must come from a Renew command"
             yield other, command.allocation_id
 
 
@@ -187,7 +187,7 @@ def _told(
     if isinstance(command, Allocate):
         told.allocate.CopyFrom(allocate_response(state, asked, answer, at))
     elif outcome.status == REJECTED:
-        assert outcome.rejection is not None, "a refusal says why"
+        assert outcome.rejection is not None, "a rejected outcome must have a rejection"
         return _failed(row, rejected(as_told(state, asked, outcome.rejection)))
     elif isinstance(command, Release):
         told.release.index = outcome.index

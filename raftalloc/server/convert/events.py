@@ -37,7 +37,7 @@ def detail_json(event: events.Event) -> str:
 
 
 def _said(value: object) -> dict[str, object]:
-    assert is_dataclass(value), f"{type(value).__name__} in an event"
+    assert is_dataclass(value), f"cannot encode {type(value).__name__} in an event"
     said = ((item.name, getattr(value, item.name), item.default) for item in fields(value))
     return {name: found for name, found, default in said if found != default}
 

@@ -30,20 +30,20 @@ if TYPE_CHECKING:
 _WORDS: Final = {
     records.RAISE_QUOTA: "raise the quota {subject} by {amount}",
     records.RAISE_BUDGET: "raise the budget of {subject} by {amount}",
-    records.FREE: "give {amount} back on {subject}",
-    records.GROW: "let {subject} have {amount} more",
+    records.FREE: "release {amount} on {subject}",
+    records.GROW: "add {amount} to {subject}",
     records.READY: "make {subject} ready",
     records.ADD: "add a node or provider that has {amount}",
-    records.FEWER: "ask for fewer members, by {count}",
-    records.SHORTER: "ask for {count} ms at most",
-    records.ATTRIBUTE: "give the nodes the attribute {subject}",
+    records.FEWER: "reduce count by {count}",
+    records.SHORTER: "reduce the duration to {count} ms or less",
+    records.ATTRIBUTE: "set the attribute {subject} on the nodes",
 }
 _OF_RULES: Final = {
-    checks.BORROWING: "let the quota {subject} borrow {amount} more",
-    checks.ALLOCATIONS: "let the quota {subject} have {allocations} more at a time",
-    checks.AGENT: "raise what the quota {subject} allows each agent by {amount}",
-    checks.AGENT_ALLOCATIONS: "let each agent of the quota {subject} have {allocations} more at a time",
-    checks.DELEGATION: "hand on {amount} more of the budget of {subject}",
+    checks.BORROWING: "raise the borrowing limit of quota {subject} by {amount}",
+    checks.ALLOCATIONS: "raise the allocation limit of quota {subject} by {allocations}",
+    checks.AGENT: "raise the per-agent limit of quota {subject} by {amount}",
+    checks.AGENT_ALLOCATIONS: "raise the per-agent allocation limit of quota {subject} by {allocations}",
+    checks.DELEGATION: "delegate another {amount} from the budget of {subject}",
 }
 """Remedies for quota rules other than the resource limit and the budget."""
 _OF_ROOT: Final = "raise the nominal quota of {subject} by {amount}"

@@ -76,21 +76,23 @@ def _check_gang(message: types_pb2.Terms, count: int, *, gang: bool) -> None:
     validation.whole("terms.gang_min", message.gang_min, 0, count)
     if message.gang_layout not in placement_spec.GANG_LAYOUT_NAMES:
         known = ", ".join(placement_spec.GANG_LAYOUT_NAMES.values())
-        problem = f"{message.gang_layout} is not known"
-        raise InvalidRequest("terms.gang_layout", problem, f"there are {known}")
+        problem = f"{message.gang_layout} is not a valid gang layout"
+        raise InvalidRequest("terms.gang_layout", problem, f"use one of: {known}")
     if gang and count > 1:
         return
     for field in ("gang_min", "gang_layout", "gang_key"):
         if getattr(message, field):
-            raise InvalidRequest(f"terms.{field}", "is for gangs", "give gang, and count above 1")
+            raise InvalidRequest(
+                f"terms.{field}", "applies only to gangs", "set gang and a count above 1"
+            )
 
 
 def _scorers(scorers: Mapping[str, int]) -> tuple[tuple[str, int], ...]:
     for name, weight in scorers.items():
         if name not in commands.POLICY_NUMBERS:
             known = ", ".join(commands.POLICY_NUMBERS)
-            problem = f"{validation.shown(name)} is no policy"
-            raise InvalidRequest("terms.scorers", problem, f"there are {known}")
+            problem = f"{validation.shown(name)} is not a valid policy"
+            raise InvalidRequest("terms.scorers", problem, f"use one of: {known}")
         validation.whole(f"terms.scorers.{name}", weight, 1, WEIGHT_MAX)
     return tuple(sorted(scorers.items()))
 
@@ -98,7 +100,7 @@ def _scorers(scorers: Mapping[str, int]) -> tuple[tuple[str, int], ...]:
 def _labels(labels: Mapping[str, str]) -> tuple[placement_spec.Label, ...]:
     for key in placement_spec.IMPLIED_LABELS:
         if key in labels:
-            problem = "every allocation has it by itself"
+            problem = "is a reserved label that is set automatically"
             raise InvalidRequest(f"terms.labels.{key}", problem, "choose another key")
     return tuple(
         (validation.required_name("terms.labels", key), validation.name("terms.labels", value))
@@ -140,7 +142,7 @@ def _affinity(message: types_pb2.Terms) -> Iterator[Affinity]:
             anti, first = hard.setdefault((found.key, found.label), (each.anti, row))
             if anti != each.anti:
                 problem = f"contradicts terms.affinity[{first}]"
-                raise InvalidRequest(field, problem, "drop one of them, or make it soft")
+                raise InvalidRequest(field, problem, "remove one of them or make it soft")
         yield found
 
 

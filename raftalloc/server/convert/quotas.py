@@ -84,7 +84,7 @@ def apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.ApplyQuotas
     validation.at_most("deleted", request.deleted, NODES_MAX)
     if not request.nodes and not request.deleted:
         raise InvalidRequest(
-            "nodes", "is empty", f"give 1 to {NODES_MAX} nodes, or name some in deleted"
+            "nodes", "is empty", f"list 1 to {NODES_MAX} quotas in nodes or deleted"
         )
     nodes = [_node(f"nodes[{at}]", each) for at, each in enumerate(request.nodes)]
     deleted = [_deletion(f"deleted[{at}]", each) for at, each in enumerate(request.deleted)]
@@ -96,8 +96,8 @@ def apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.ApplyQuotas
         if name in named:
             raise InvalidRequest(
                 field,
-                f"{validation.shown(name)} stands in {named[name]} too",
-                "name each quota once",
+                f"{validation.shown(name)} also appears in {named[name]}",
+                "list each quota once",
             )
         named[name] = field
     return commands.ApplyQuotas(tuple(nodes), tuple(deleted))
@@ -120,7 +120,7 @@ def _node(field: str, message: quotas_pb2.QuotaNode) -> QuotaNode:
     name = validation.required_name(f"{field}.name", message.name)
     parent = validation.name(f"{field}.parent", message.parent)
     if name == ROOT and parent:
-        raise InvalidRequest(f"{field}.parent", "root stands under nothing", "leave it out")
+        raise InvalidRequest(f"{field}.parent", "the root quota cannot have a parent", "omit it")
     weight = SAME_WEIGHT
     if message.HasField("weight"):
         weight = validation.whole(f"{field}.weight", message.weight, 0, commands.WEIGHT_MAX)
@@ -140,18 +140,20 @@ def _node(field: str, message: quotas_pb2.QuotaNode) -> QuotaNode:
 def _allowance(field: str, name: str, message: quotas_pb2.Allowance) -> Allowance:
     requests.no_surplus(message)
     if name == ROOT and (message.borrowing_limits or message.lending_limits):
-        problem = "root has nobody to borrow from or to lend to"
+        problem = "the root quota cannot borrow or lend"
         raise InvalidRequest(
-            f"{field}.borrowing_limits", problem, "leave borrowing and lending limits of root out"
+            f"{field}.borrowing_limits", problem, "remove its borrowing and lending limits"
         )
     if name != DEFAULT and message.refuse_unknown:
         raise InvalidRequest(
             f"{field}.refuse_unknown",
-            f"says nothing of {validation.shown(name)}",
-            f"set it on {DEFAULT}",
+            f"cannot be set on quota {validation.shown(name)}",
+            f"set it on the {DEFAULT} quota",
         )
     if message.burst and not message.burst_ms:
-        raise InvalidRequest(f"{field}.burst_ms", "is absent", "say for how long a burst may last")
+        raise InvalidRequest(
+            f"{field}.burst_ms", "is required with burst", "set the maximum burst duration"
+        )
     # Unset fields keep the defaults of the record.
     present = {descriptor.name: value for descriptor, value in message.ListFields()}
     values = {
@@ -189,8 +191,8 @@ def _budgets(field: str, messages: Sequence[quotas_pb2.Budget]) -> tuple[Budget,
     for at, message in enumerate(messages):
         budget = _budget(f"{field}[{at}]", message)
         if budget.key in found:
-            problem = f"is another of {budget.kind} for the same period"
-            raise InvalidRequest(f"{field}[{at}]", problem, "give one for each kind and period")
+            problem = f"duplicates another {budget.kind} budget for the same period"
+            raise InvalidRequest(f"{field}[{at}]", problem, "set one budget per kind and period")
         found[budget.key] = budget
     return tuple(found.values())
 
@@ -200,15 +202,15 @@ def delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> DelegateBudget
     agent_id = validation.required_name("agent_id", request.agent_id)
     if not request.token:
         raise InvalidRequest(
-            "token", "is empty", f"make {validation.TOKEN_MIN} characters at random"
+            "token", "is required", f"use at least {validation.TOKEN_MIN} random characters"
         )
     validation.at_most("amounts_unit_s", request.amounts_unit_s, KINDS_PER_REQUEST_MAX)
     if not request.amounts_unit_s:
-        raise InvalidRequest("amounts_unit_s", "is empty", "name one kind at least")
+        raise InvalidRequest("amounts_unit_s", "is empty", "delegate at least one resource kind")
     for kind, amount in request.amounts_unit_s.items():
         field = f"amounts_unit_s.{validation.shown(kind)}"
         if not is_kind(kind):
-            raise InvalidRequest(field, "is no resource kind", "name one, such as gpu")
+            raise InvalidRequest(field, "is not a valid resource kind", "use a kind such as gpu")
         validation.whole(field, amount, 1, AMOUNT_S_MAX)
     return DelegateBudget(
         token=validation.digest_of("token", request.token),
@@ -225,10 +227,12 @@ def delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> DelegateBudget
 def _budget(field: str, message: quotas_pb2.Budget) -> Budget:
     requests.no_surplus(message)
     if not is_kind(message.kind):
-        problem = f"{validation.shown(message.kind)} is no resource kind"
-        raise InvalidRequest(f"{field}.kind", problem, "name one, such as gpu or disk.nvme")
+        problem = f"{validation.shown(message.kind)} is not a valid resource kind"
+        raise InvalidRequest(f"{field}.kind", problem, "use a kind such as gpu or disk.nvme")
     if message.period not in PERIOD_NAMES:
-        raise InvalidRequest(f"{field}.period", "is missing", "say day, week, month or rolling")
+        raise InvalidRequest(
+            f"{field}.period", "is missing or invalid", "use day, week, month or rolling"
+        )
     least, most = (ROLLING_MS_MIN, ROLLING_MS_MAX) if message.period == ROLLING else (0, 0)
     validation.at_most(f"{field}.warnings", message.warnings, WARNINGS_MAX)
     for at, each in enumerate(message.warnings):
@@ -255,8 +259,8 @@ def adjustments(field: str, messages: Sequence[quotas_pb2.Adjustment]) -> tuple[
     for at, message in enumerate(messages):
         rule = _adjustment(f"{field}[{at}]", message)
         if rule.name in found:
-            problem = f"{validation.shown(rule.name)} stands there twice"
-            raise InvalidRequest(f"{field}[{at}].name", problem, "give each rule a name of its own")
+            problem = f"{validation.shown(rule.name)} appears more than once"
+            raise InvalidRequest(f"{field}[{at}].name", problem, "give each rule a unique name")
         found[rule.name] = rule
     return tuple(found.values())
 
@@ -268,9 +272,9 @@ def check_targets(field: str, limits: Vector, allowance: Allowance) -> None:
         kinds = [kind for kind, _ in there.get(rule.target, ())]
         if rule.target == WEIGHT or rule.kind in kinds or (kinds and not rule.kind):
             continue
-        name = f"{TARGET_NAMES[rule.target]} of {rule.kind or 'any kind'}"
-        remedy = "set one first (`raftalloc quota set`), if only to 0"
-        raise InvalidRequest(f"{field}[{at}].target", f"there is no {name} to change", remedy)
+        name = f"{TARGET_NAMES[rule.target]} for {rule.kind or 'any kind'}"
+        remedy = "set it first with `raftalloc quota set` (0 is allowed)"
+        raise InvalidRequest(f"{field}[{at}].target", f"the quota has no {name} to adjust", remedy)
 
 
 def _adjustment(field: str, message: quotas_pb2.Adjustment) -> Adjustment:
@@ -278,10 +282,10 @@ def _adjustment(field: str, message: quotas_pb2.Adjustment) -> Adjustment:
     name = validation.required_name(f"{field}.name", message.name)
     if message.target not in TARGET_NAMES:
         known = ", ".join(TARGET_NAMES.values())
-        raise InvalidRequest(f"{field}.target", "is missing", f"say one of {known}")
+        raise InvalidRequest(f"{field}.target", "is missing or invalid", f"use one of: {known}")
     validation.at_most(f"{field}.conditions", message.conditions, CONDITIONS_MAX)
     if not message.conditions:
-        problem, remedy = "is empty", "say when it fires, such as waits>5m"
+        problem, remedy = "is empty", "add a condition, such as waits>5m"
         raise InvalidRequest(f"{field}.conditions", problem, remedy)
     lasts_ms = _length(f"{field}.lasts_ms", message.lasts_ms)
     cooldown_ms = _length(f"{field}.cooldown_ms", message.cooldown_ms)
@@ -310,7 +314,7 @@ def _condition(field: str, message: quotas_pb2.Adjustment.Condition) -> Conditio
     requests.no_surplus(message)
     if message.measure not in MEASURE_NAMES:
         known = ", ".join(MEASURE_NAMES.values())
-        raise InvalidRequest(f"{field}.measure", "is missing", f"say one of {known}")
+        raise InvalidRequest(f"{field}.measure", "is missing or invalid", f"use one of: {known}")
     most = {WAITS: DURATION_MS_MAX, WAITING: _WAITING_MAX}.get(message.measure, _SHARE_MAX)
     kind = message.kind if message.measure > WAITING else ""
     amount = validation.whole(f"{field}.amount", message.amount, 0, most)
@@ -319,17 +323,21 @@ def _condition(field: str, message: quotas_pb2.Adjustment.Condition) -> Conditio
 
 def _kind(field: str, kind: str) -> str:
     if kind and not validation.known_kind(kind):
-        problem = f"{validation.shown(kind)} is no resource kind"
-        raise InvalidRequest(field, problem, "name one, such as gpu or disk.nvme")
+        problem = f"{validation.shown(kind)} is not a valid resource kind"
+        raise InvalidRequest(field, problem, "use a kind such as gpu or disk.nvme")
     return kind
 
 
 def _by(field: str, message: quotas_pb2.Adjustment) -> int:
     """Validate the step size. An absolute amount needs a kind, because units differ by kind."""
     if not message.by:
-        raise InvalidRequest(f"{field}.by", "is 0, which changes nothing", "raise or lower it")
+        raise InvalidRequest(f"{field}.by", "must not be 0", "use a positive or negative amount")
     if not message.share and not message.kind and message.target != WEIGHT:
-        raise InvalidRequest(f"{field}.kind", "is missing", "name one, or change a share of each")
+        raise InvalidRequest(
+            f"{field}.kind",
+            "is required for an absolute amount",
+            "set a resource kind, or adjust by a percentage",
+        )
     most = BY_MAX if message.share else WEIGHT_MAX if message.target == WEIGHT else AMOUNT_MAX
     return validation.whole(f"{field}.by", message.by, -most, most)
 
@@ -339,7 +347,9 @@ def _bounds(field: str, message: quotas_pb2.Adjustment) -> Vector:
     if message.target != WEIGHT:
         return validation.vector(field, message.bounds, KINDS_MAX, 0)
     if any(name != OF_WEIGHT for name in message.bounds):
-        raise InvalidRequest(field, "names a kind, and a weight has none", f"give {OF_WEIGHT}")
+        raise InvalidRequest(
+            field, "a weight rule cannot have per-kind bounds", f"use the key {OF_WEIGHT}"
+        )
     name = f"{field}.{OF_WEIGHT}"
     bounds = message.bounds.items()
     return tuple((key, validation.whole(name, bound, 0, WEIGHT_MAX)) for key, bound in bounds)

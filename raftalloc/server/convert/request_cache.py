@@ -98,7 +98,7 @@ class Forms:
         Errors include the row, as in `requests[3].resources.cpu`.
         """
         if not requests:
-            raise InvalidRequest("requests", "is empty", f"give 1 to {BATCH_MAX}")
+            raise InvalidRequest("requests", "is empty", f"send 1 to {BATCH_MAX} requests")
         validation.at_most("requests", requests, BATCH_MAX)
         asked = []
         for row, request in enumerate(requests):
@@ -119,11 +119,13 @@ class Forms:
 def unnamed(request: allocator_pb2.AllocateRequest) -> None:
     """Raise InvalidRequest if a request shared by batch rows sets `idempotency`."""
     if request.HasField("idempotency"):
-        raise InvalidRequest("idempotency", "is given", "it is the row's: session and sequence")
+        raise InvalidRequest(
+            "idempotency", "is not allowed in forms", "use the session and sequence columns"
+        )
 
 
 def few_members(field: str, members: int) -> None:
     """Raise InvalidRequest if a batch requests more allocations than one entry may decide."""
     if members > BATCH_MAX:
-        problem = f"count adds up to {members} members"
-        raise InvalidRequest(field, problem, f"at most {BATCH_MAX} in one batch")
+        problem = f"the counts add up to {members} allocations"
+        raise InvalidRequest(field, problem, f"request at most {BATCH_MAX} per batch")

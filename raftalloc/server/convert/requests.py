@@ -71,7 +71,7 @@ def no_surplus(message: Message) -> None:
     if number is not None:
         known = message.DESCRIPTOR.full_name
         raise InvalidRequest(
-            f"field {number}", f"is not known in {known}", "leave it out, or upgrade the server"
+            f"field {number}", f"is not a known field of {known}", "omit it or upgrade the server"
         )
 
 
@@ -89,8 +89,8 @@ def origin(principal: str, idempotency: types_pb2.Idempotency) -> commands.Origi
         return commands.Origin(principal)
     if key:
         if session or sequence:
-            problem = "is given beside session and sequence"
-            raise InvalidRequest("idempotency.key", problem, "give the pair or the key")
+            problem = "cannot be combined with session and sequence"
+            raise InvalidRequest("idempotency.key", problem, "use either a key or a session")
         return keyed_origin(principal, "idempotency.key", key)
     check_pair(session, sequence)
     return commands.Origin(principal, session, sequence)
@@ -100,8 +100,8 @@ def check_pair(session: int, sequence: int) -> None:
     """Raise InvalidRequest unless both values are positive."""
     for field, value in (("session", session), ("sequence", sequence)):
         if value <= 0:
-            problem = f"{value} is not above 0"
-            remedy = "give the session of OpenSession and a sequence from 1 on"
+            problem = f"{value} is not positive"
+            remedy = "use a session from OpenSession and a sequence starting at 1"
             raise InvalidRequest(f"idempotency.{field}", problem, remedy)
 
 
@@ -110,7 +110,7 @@ def keyed_origin(principal: str, field: str, key: str) -> commands.Origin:
     if not key:
         return commands.Origin(principal)
     if len(key) > KEY_BYTES_MAX or len(key.encode()) > KEY_BYTES_MAX:
-        problem = f"is {len(key)} characters long"
+        problem = f"is too long ({len(key)} characters)"
         raise InvalidRequest(field, problem, f"use at most {KEY_BYTES_MAX} bytes")
     # Scope keys by principal so that a caller never receives another's outcome. NUL is a safe
     # separator because principals cannot contain it.
@@ -123,7 +123,9 @@ def allocate(
 ) -> commands.Allocate:
     no_surplus(request)
     if request.HasField("columns"):
-        raise InvalidRequest("columns", "is no part of a request", "send it by AllocateStream")
+        raise InvalidRequest(
+            "columns", "is not allowed in this call", "send columns through AllocateStream"
+        )
     count = validation.whole("count", request.count, 0, commands.COUNT_MAX) or 1
     agent_id = validation.required_name("agent_id", request.agent_id)
     agent_type = validation.name("agent_type", request.agent_type)
@@ -135,8 +137,10 @@ def allocate(
         default_policy = commands.BEST_FIT
     wait_ms = validation.duration_ms("wait_ms", request.wait_ms)
     if terms.budget and (request.reservation_id or not request.duration_ms):
-        problem = "pays for what ends, and is no draw from a reservation"
-        raise InvalidRequest("terms.budget_token", problem, "give duration_ms")
+        problem = "requires a duration and cannot be used with a reservation"
+        raise InvalidRequest(
+            "terms.budget_token", problem, "set duration_ms and omit reservation_id"
+        )
     return commands.Allocate(
         agent_id=agent_id,
         agent_type=agent_type or agent_type_of(agent_id),
@@ -162,14 +166,18 @@ def _requeue(request: allocator_pb2.AllocateRequest, wait_ms: int) -> bool:
     """Return whether to requeue on preemption. The request must be preemptible and able to wait."""
     asked = allocator_pb2.AllocateRequest.OnPreempt
     if request.on_preempt not in asked.values():
-        problem = f"{request.on_preempt} is no choice"
-        raise InvalidRequest("on_preempt", problem, "give END or REQUEUE, or leave it out")
+        problem = f"{request.on_preempt} is not a valid choice"
+        raise InvalidRequest("on_preempt", problem, "use END or REQUEUE, or omit it")
     if request.on_preempt != allocator_pb2.AllocateRequest.ON_PREEMPT_REQUEUE:
         return False
     if not wait_ms:
-        raise InvalidRequest("on_preempt", "is REQUEUE, but it may not wait", "give wait_ms too")
+        raise InvalidRequest("on_preempt", "REQUEUE requires a wait time", "set wait_ms")
     if request.reservation_id or request.non_preemptible:
-        raise InvalidRequest("on_preempt", "is REQUEUE of what is never preempted", "leave it out")
+        raise InvalidRequest(
+            "on_preempt",
+            "REQUEUE does not apply to reserved or non-preemptible allocations",
+            "omit it",
+        )
     return True
 
 
@@ -226,9 +234,9 @@ def reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
     agent_id = validation.name("agent_id", request.agent_id)
     agent_type = validation.name("agent_type", request.agent_type)
     if request.start_ms == 0:
-        raise InvalidRequest("start_ms", "is missing", "give a time in the future")
+        raise InvalidRequest("start_ms", "is required", "use a time in the future")
     if request.duration_ms == 0:
-        raise InvalidRequest("duration_ms", "is missing", "give a length above 0")
+        raise InvalidRequest("duration_ms", "is required", "use a positive duration")
     demand, models = _demand(request.resources, request.gpu_models)
     return commands.Reserve(
         agent_id=agent_id,
@@ -251,8 +259,8 @@ def register_node(request: fleet_pb2.RegisterNodeRequest) -> commands.RegisterNo
     node_id = validation.required_name("node_id", request.node_id)
     devices = _names("devices", request.devices)
     if request.provider and devices:
-        problem = "are given for a provider"
-        raise InvalidRequest("devices", problem, "GPUs belong to nodes; leave them or provider out")
+        problem = "a provider cannot have GPUs"
+        raise InvalidRequest("devices", problem, "omit devices, or register a node instead")
     attributes = tuple(
         (validation.required_name("attributes", key), validation.name(f"attributes.{key}", value))
         for key, value in sorted(request.attributes.items())
@@ -280,7 +288,7 @@ def _taints(field: str, taints: Mapping[str, str]) -> tuple[tuple[str, str], ...
 def node_ids(values: Sequence[str]) -> list[str]:
     """Validate the node ids of a heartbeat."""
     if not values:
-        raise InvalidRequest("node_ids", "is empty", f"give 1 to {HEARTBEATS_MAX}")
+        raise InvalidRequest("node_ids", "is empty", f"send 1 to {HEARTBEATS_MAX} node ids")
     validation.at_most("node_ids", values, HEARTBEATS_MAX)
     return [validation.required_name("node_ids", value) for value in values]
 
@@ -336,10 +344,8 @@ def _half_life(request: queue_pb2.SetQueueRequest) -> int:
     if not request.half_life_ms:
         return _unless_absent(request, "half_life_ms")
     if request.reset > 1:
-        problem = "is given, and so is half_life_ms"
-        raise InvalidRequest(
-            "reset", problem, "let past use fade by one of them, and leave the other out"
-        )
+        problem = "cannot be combined with half_life_ms"
+        raise InvalidRequest("reset", problem, "set only one of them")
     return _unless_absent(request, "half_life_ms", HALF_LIFE_MS_MIN)
 
 
@@ -347,7 +353,7 @@ def _one_of(field: str, value: int, names: Mapping[int, str]) -> None:
     """Check that an enum value is unset or in `names`."""
     if value and value not in names:
         raise InvalidRequest(
-            field, f"{value} is not known", f"there are {', '.join(names.values())}"
+            field, f"{value} is not a valid choice", f"use one of: {', '.join(names.values())}"
         )
 
 
@@ -363,17 +369,17 @@ def _unless_absent(
 def _demand(resources: Mapping[str, int], models: Sequence[str]) -> tuple[Vector, tuple[str, ...]]:
     """Return the requested amounts and the acceptable GPU models."""
     if not resources:
-        raise InvalidRequest("resources", "is empty", "ask for at least one kind")
+        raise InvalidRequest("resources", "is empty", "request at least one resource")
     demand = validation.vector("resources", resources, KINDS_PER_REQUEST_MAX, 1)
     validation.at_most("gpu_models", models, MODELS_MAX)
     gpu = resources.get(GPU, 0)
     if gpu > DEVICE_UNITS and gpu % DEVICE_UNITS:
-        problem = f"{text_of(GPU, gpu)} GPUs are neither a share of one device nor whole devices"
-        remedy = "ask for less than 1 GPU, or for whole ones"
+        problem = f"{text_of(GPU, gpu)} is not a valid number of GPUs"
+        remedy = "request a fraction of one GPU or a whole number of GPUs"
         raise InvalidRequest("resources.gpu", problem, remedy)
     if models and not gpu:
-        problem = "is given, but no gpu is asked for"
-        raise InvalidRequest("gpu_models", problem, "leave it out, or ask for gpu")
+        problem = "is set, but the request has no gpu"
+        raise InvalidRequest("gpu_models", problem, "request gpu or omit gpu_models")
     return demand, _names("gpu_models", models)
 
 
@@ -389,7 +395,7 @@ def _priority(value: int) -> int:
         return commands.MEDIUM
     if value not in commands.PRIORITIES:
         known = ", ".join(commands.PRIORITY_NAMES.values())
-        raise InvalidRequest("priority", f"{value} is not known", f"there are {known}")
+        raise InvalidRequest("priority", f"{value} is not a valid priority", f"use one of: {known}")
     return value
 
 
@@ -399,14 +405,14 @@ def _policy(value: int, default: int) -> int:
         return default
     if value not in commands.POLICIES:
         known = ", ".join(commands.POLICY_NAMES.values())
-        raise InvalidRequest("policy", f"{value} is not known", f"there are {known}")
+        raise InvalidRequest("policy", f"{value} is not a valid policy", f"use one of: {known}")
     return value
 
 
 def token(value: int) -> int:
     if value <= 0:
-        problem = "is missing" if value == 0 else f"{value} is no token"
-        raise InvalidRequest("fencing_token", problem, "give the fencing_token of the grant")
+        problem = "is required" if value == 0 else f"{value} is not a valid fencing token"
+        raise InvalidRequest("fencing_token", problem, "use the token returned with the allocation")
     return value
 
 
@@ -415,8 +421,8 @@ def _constraints(values: Sequence[types_pb2.Constraint]) -> tuple[commands.Const
     found = tuple(_constraint(f"constraints[{row}]", value) for row, value in enumerate(values))
     key = contradictory(found)
     if key is not None:
-        problem = f"no value of {validation.shown(key)} satisfies all that is asked of it"
-        remedy = "all constraints must hold: drop one, or name all values that will do in one"
+        problem = f"the constraints on {validation.shown(key)} contradict each other"
+        remedy = "remove one, or list all acceptable values in a single constraint"
         raise InvalidRequest("constraints", problem, remedy)
     return found
 
@@ -426,8 +432,10 @@ def _constraint(field: str, value: types_pb2.Constraint) -> commands.Constraint:
     operator = _OPERATORS.get(value.operator)
     if operator is None:
         known = ", ".join(commands.OPERATOR_NAMES.values())
-        problem = "is missing" if value.operator == 0 else f"{value.operator} is not known"
-        raise InvalidRequest(f"{field}.operator", problem, f"there are {known}")
+        problem = (
+            "is required" if value.operator == 0 else f"{value.operator} is not a valid operator"
+        )
+        raise InvalidRequest(f"{field}.operator", problem, f"use one of: {known}")
     low, high = {
         commands.EXISTS: (0, 0),
         commands.GT: (1, 1),
@@ -436,13 +444,13 @@ def _constraint(field: str, value: types_pb2.Constraint) -> commands.Constraint:
     if not low <= len(value.values) <= high:
         problem = f"has {len(value.values)} items"
         wanted = str(low) if low == high else f"{low} to {high}"
-        remedy = f"{commands.OPERATOR_NAMES[operator]} takes {wanted}"
+        remedy = f"operator {commands.OPERATOR_NAMES[operator]} takes {wanted}"
         raise InvalidRequest(f"{field}.values", problem, remedy)
     key = validation.required_name(f"{field}.key", value.key)
     values = tuple(validation.name(f"{field}.values", item) for item in value.values)
     if operator in (commands.GT, commands.LT) and not _INTEGER.fullmatch(values[0]):
-        problem = f"{validation.shown(values[0])} is not a whole number"
-        raise InvalidRequest(f"{field}.values", problem, "give up to 18 digits")
+        problem = f"{validation.shown(values[0])} is not a valid integer"
+        raise InvalidRequest(f"{field}.values", problem, "use up to 18 digits")
     return commands.Constraint(key, operator, values)
 
 
@@ -450,12 +458,14 @@ def _capacity(request: fleet_pb2.RegisterNodeRequest, devices: int) -> Vector:
     """Return the non-zero capacities. GPU capacity is derived from the device list."""
     capacity = dict(validation.vector("capacity", request.capacity, KINDS_MAX, 0))
     if capacity.setdefault(GPU, devices) != devices:
-        problem = f"{capacity[GPU]} is not what {len(request.devices)} devices amount to, {devices}"
-        remedy = "list one model name per GPU in devices, and leave gpu out"
+        problem = f"{capacity[GPU]} does not match {len(request.devices)} devices ({devices} units)"
+        remedy = "list one model name per GPU in devices, and omit gpu"
         raise InvalidRequest("capacity.gpu", problem, remedy)
     offered = tuple(sorted((kind, amount) for kind, amount in capacity.items() if amount))
     if not offered:
-        raise InvalidRequest("capacity", "is empty", "offer at least one kind, or cordon the node")
+        raise InvalidRequest(
+            "capacity", "is empty", "add at least one resource, or cordon the node"
+        )
     return offered
 
 
@@ -468,14 +478,16 @@ def measured(request: fleet_pb2.HeartbeatRequest) -> dict[str, dict[str, int]]:
     validation.at_most("measured", request.measured, len(request.node_ids))
     total = sum(len(use.shares) for use in request.measured)
     if total > SHARES_MAX:
-        remedy = f"give at most {SHARES_MAX} in one heartbeat"
-        raise InvalidRequest("measured", f"has {total} shares", remedy)
+        remedy = f"send at most {SHARES_MAX} per heartbeat"
+        raise InvalidRequest("measured", f"has too many shares ({total})", remedy)
     heard, found = frozenset(request.node_ids), {}
     for place, use in enumerate(request.measured):
         field = f"measured[{place}]"
         if use.node_id not in heard or use.node_id in found:
-            problem = f"{validation.shown(use.node_id)} is not one of node_ids, or is named twice"
-            raise InvalidRequest(f"{field}.node_id", problem, "a node reports itself, once")
+            problem = f"{validation.shown(use.node_id)} is repeated or is not in node_ids"
+            raise InvalidRequest(
+                f"{field}.node_id", problem, "report each node in node_ids at most once"
+            )
         found[use.node_id] = dict(_use_shares(f"{field}.shares", use.shares))
     return found
 
@@ -492,5 +504,5 @@ def _use_shares(field: str, shares: Mapping[str, int]) -> Vector:
     for kind, share in found:
         validation.whole(f"{field}.{kind}", share, 0, FULL)
         if scope_of(kind) != NODE:
-            raise InvalidRequest(f"{field}.{kind}", "lives on no node", "leave it out")
+            raise InvalidRequest(f"{field}.{kind}", "is not a node resource", "omit it")
     return found

@@ -298,24 +298,28 @@ def blocker(record: records.Blocker) -> allocator_pb2.Blocker:
     """Convert a blocker and add a readable message."""
     subject = record.subject or "the fleet"
     if record.rule in checks.COUNTED:
-        message = f"{subject}: {record.asked} asked, {record.available} more allowed at a time"
+        message = f"{subject}: {record.asked} requested, {record.available} more allowed at a time"
     elif not record.kind and record.asked == 1:
         message = _of_nodes(record)
     elif record.code == rejections.BUDGET_EXCEEDED:
         asked, left = (text_of_time(record.kind, n) for n in (record.asked, record.available))
-        message = f"{subject}: {asked} of {record.kind} asked, {left} left of the budget"
+        message = f"{subject}: {asked} of {record.kind} requested, {left} left in the budget"
     elif record.kind:
         asked, available = (
             text_of(record.kind, record.asked),
             text_of(record.kind, record.available),
         )
-        message = f"{subject}: {asked} of {record.kind} asked, {available} {unit_of(record.kind)} available"
+        message = (
+            f"{subject}: {asked} of {record.kind} requested, "
+            f"{available} {unit_of(record.kind)} available"
+        )
         if record.available >= record.asked:  # This kind ruled out only some nodes.
             message = (
-                f"{asked} of {record.kind} asked, which not all nodes have; the most is {available}"
+                f"{asked} of {record.kind} requested, more than some nodes have; "
+                f"the most on one node is {available}"
             )
     else:
-        message = f"{subject}: {record.available} of the {record.asked} it would take"
+        message = f"{subject}: {record.asked} needed, {record.available} available"
     if record.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS):
         message += " for this agent"
     return allocator_pb2.Blocker(
@@ -331,9 +335,9 @@ def blocker(record: records.Blocker) -> allocator_pb2.Blocker:
 
 
 _IN_PLACE: Final = {
-    "ELSEWHERE": "{subject} is the node that it leaves, or the only one that was named",
-    "NOT_MIGRATABLE": "allocation {subject} cannot migrate as it is",
-    "UNKNOWN_NODE": "there is no node {subject}",
+    "ELSEWHERE": "{subject} is the source node or the only allowed destination",
+    "NOT_MIGRATABLE": "allocation {subject} cannot be migrated in its current state",
+    "UNKNOWN_NODE": "node {subject} not found",
     "NO_ATTRIBUTE": "no node has the attribute {subject}",
 }
 """Messages for blockers that are not described by a count of matching nodes."""
@@ -345,9 +349,9 @@ def _of_nodes(record: records.Blocker) -> str:
         return _IN_PLACE[record.code].format(subject=record.subject)
     rule = record.code.lower().replace("_", " ") + (f" {record.subject}" * bool(record.subject))
     if not record.available:
-        return f"{rule}: no node would do"
-    plural = "nodes meet" if record.available > 1 else "node meets"
-    return f"{rule}: {record.available} {plural} it, but not the rest"
+        return f"{rule}: no node matches"
+    plural = "nodes match but fail" if record.available > 1 else "node matches but fails"
+    return f"{rule}: {record.available} {plural} other requirements"
 
 
 def queue_settings(record: QueueSet) -> queue_pb2.QueueSettings:

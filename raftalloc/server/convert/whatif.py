@@ -40,7 +40,7 @@ _NO_ATTEMPT: Final = types_pb2.Idempotency()
 
 def check_count(steps: Sized) -> None:
     if not steps:
-        raise InvalidRequest("steps", "is empty", f"give 1 to {STEPS_MAX}")
+        raise InvalidRequest("steps", "is empty", f"send 1 to {STEPS_MAX} steps")
     validation.at_most("steps", steps, STEPS_MAX)
 
 
@@ -49,7 +49,7 @@ def name_of(step: simulation_pb2.WhatIfStep) -> str:
     requests.no_surplus(step)
     name = step.WhichOneof("what")
     if name is None:
-        raise InvalidRequest("what", "is missing", "name one thing to try")
+        raise InvalidRequest("what", "is required", "set one operation per step")
     return str(name)
 
 
@@ -107,8 +107,8 @@ def _adjust_quota(given: simulation_pb2.AdjustQuotaStep, state: State) -> comman
     (rule,) = adjustments("adjustment", [given.adjustment])
     node = quotas.as_it_is(state, name)
     if node is None:
-        problem = f"there is no quota {validation.shown(name)}"
-        raise InvalidRequest("agent_type", problem, "set it in a step before")
+        problem = f"quota {validation.shown(name)} not found"
+        raise InvalidRequest("agent_type", problem, "create it in an earlier step")
     node = quotas.ruled(node, rule)
     check_targets("adjustment", node.limits, node.allowance)
     return commands.ApplyQuotas((node,))
@@ -136,8 +136,8 @@ def _replace(at: str, name: str, node: quotas_pb2.QuotaNode, by: quotas_pb2.Quot
             elif value is not None:
                 setattr(old, name, value)
             return
-    problem = f"{validation.shown(name)} is no rule of a quota"
-    raise InvalidRequest(at, problem, "say limits, or grace_ms")
+    problem = f"{validation.shown(name)} is not a quota field that can be changed"
+    raise InvalidRequest(at, problem, "use a field such as limits or grace_ms")
 
 
 _NOT_CHANGED: Final = ("name", "allowance", "version")
