@@ -1,1 +1,4 @@
-"""One module per service of the API. Each turns requests into commands or reads, and what comes back into messages."""
+"""RPC handlers, one module per API service. The proto files document each method.
+
+Start with `allocator`. Writes go through `writer`, and reads of past states through `historical`.
+"""

@@ -1,4 +1,4 @@
-"""Admin: the replicas themselves."""
+"""The Admin service: replica status, leadership, snapshots and rules upgrades."""
 
 from __future__ import annotations
 
@@ -41,7 +41,6 @@ class AdminServicer(ReplicasServicer):
         clock: Clock,
         version: str,
     ) -> None:
-        """`version`: of this software."""
         self._config = config
         self._engine = engine
         self._store = store
@@ -56,10 +55,10 @@ class AdminServicer(ReplicasServicer):
     async def Status(
         self, request: admin_pb2.StatusRequest, call: Call
     ) -> admin_pb2.StatusResponse:
-        """This replica, whoever leads."""
+        """Report the status of this replica, whether or not it is the leader."""
         requests.no_surplus(request)
         lowest, stored = await self._store.bounds()
-        # From here on nothing is awaited: all figures are of the same moment.
+        # Do not await below: all values must come from the same state.
         engine, state, consensus = self._engine, self._engine.state, self._consensus
         leadership, digests = self._leadership, self._gossip.digests
         response = admin_pb2.StatusResponse(
@@ -105,7 +104,6 @@ class AdminServicer(ReplicasServicer):
     async def TransferLeadership(
         self, request: admin_pb2.TransferLeadershipRequest, call: Call
     ) -> admin_pb2.TransferLeadershipResponse:
-        """Stand back in favour of another replica."""
         requests.no_surplus(request)
         others = [
             seat.replica_id
@@ -126,7 +124,7 @@ class AdminServicer(ReplicasServicer):
     async def ReadState(
         self, request: admin_pb2.ReadStateRequest, call: Call
     ) -> admin_pb2.ReadStateResponse:
-        """A part of a past state; with a moment the call goes to a reader (server/worker/read_only.py), and never comes here."""
+        """Reject a call that has no index or time. The query worker serves valid calls."""
         raise InvalidRequest("at_index", "is missing", "name the index, or at_time_ms")
 
     async def Snapshot(
@@ -140,7 +138,7 @@ class AdminServicer(ReplicasServicer):
     async def RaiseRules(
         self, request: admin_pb2.RaiseRulesRequest, call: Call
     ) -> admin_pb2.RaiseRulesResponse:
-        """Switch to newer rules, once everybody knows them. Repeating it does no harm."""
+        """Switch to a newer rules version if every member supports it. Idempotent."""
         requests.no_surplus(request)
         version = request.version
         if version < 1:

@@ -1,7 +1,4 @@
-"""Allocator: asking for resources, keeping them, giving them back.
-
-Allocator.List, and Get of many: what lives and waits, as messages or as columns.
-"""
+"""The Allocator service: request, change, look up and explain allocations."""
 
 from __future__ import annotations
 
@@ -65,7 +62,7 @@ class AllocatorServicer:
         past: PastReads | None = None,
         roles: Roles | None = None,
     ) -> None:
-        """`default_policy`: for requests that name none. Without `past` no decision is explained."""
+        """Create the servicer. Explaining past decisions requires `historical`."""
         self._engine = engine
         self._writer = writer
         self._queries = queries
@@ -97,7 +94,7 @@ class AllocatorServicer:
         return allocate_response(self._engine.state, asked, answer, 0)
 
     async def AllocateBatch(self, request: Message, call: Call) -> object:
-        """Many requests in one entry of the log. Request and answer: as `repeated` has them."""
+        """Submit many requests in one log entry. See `convert.allocate_batch`."""
         requests = allocate_batch.read(request, call.principal, self._forms, self._roles)
         answer = await self._writer.submit(requests.rows.asked, call)
         return allocate_batch.answer_of(
@@ -105,7 +102,7 @@ class AllocatorServicer:
         )
 
     async def Apply(self, request: object, call: Call) -> allocator_pb2.ApplyResponse:
-        """Many operations as columns, in one entry of the log. request: as `packed.read` takes it."""
+        """Submit a columnar batch in one log entry. See `convert.batch_request`."""
         rows = batch_request.read(request, call.principal, self._forms, self._roles)
         answer = await self._writer.submit(rows.asked, call) if rows.asked else None
         message = batch_response.answer_of(self._engine.state, rows, answer)
@@ -117,7 +114,7 @@ class AllocatorServicer:
         return message
 
     async def AllocateStream(self, request: object, call: Call) -> None:
-        """Never called: each message of the stream is an Allocate of its own (server/transport/dispatch.py)."""
+        """Fill the RPC table's slot. The dispatcher splits the stream into unary calls."""
         raise AssertionError("a stream of requests is taken apart before it gets here")
 
     async def Renew(
@@ -131,7 +128,6 @@ class AllocatorServicer:
     async def Resize(
         self, request: allocator_pb2.ResizeRequest, call: Call
     ) -> allocator_pb2.ResizeResponse:
-        """Another size for a live allocation."""
         asked = self._writer.asked(requests.resize(request), request.idempotency, call)
         allocation, index = await self._changed(asked, request.allocation_id, call)
         return allocator_pb2.ResizeResponse(allocation=allocation, index=index)
@@ -139,7 +135,6 @@ class AllocatorServicer:
     async def Migrate(
         self, request: allocator_pb2.MigrateRequest, call: Call
     ) -> allocator_pb2.MigrateResponse:
-        """Another place for a live allocation."""
         outcome = await self._writer.done(requests.migrate(request), request.idempotency, call)
         return allocator_pb2.MigrateResponse(
             allocation=await self._found(request.allocation_id),
@@ -148,7 +143,7 @@ class AllocatorServicer:
         )
 
     async def Get(self, request: allocator_pb2.GetRequest, call: Call) -> allocator_pb2.GetResponse:
-        """One allocation or waiting request, ended ones included; or many that are not."""
+        """Look up one id in any state, or many ids that are live or pending."""
         requests.no_surplus(request)
         call.trailing[INDEX] = str(self._engine.index)
         if request.ids:
@@ -161,14 +156,13 @@ class AllocatorServicer:
     async def List(
         self, request: allocator_pb2.ListRequest, call: Call
     ) -> allocator_pb2.ListResponse:
-        """Live and waiting, in order of id, by page."""
         requests.no_surplus(request)
         return page(self._engine.state, request)
 
     async def Explain(
         self, request: allocator_pb2.ExplainRequest, call: Call
     ) -> allocator_pb2.ExplainResponse:
-        """Why a request waits, was granted or refused, or what would become of one."""
+        """Explain a pending request, a past decision or a hypothetical request."""
         requests.no_surplus(request)
         given = [request.HasField("request"), bool(request.request_id), bool(request.event_index)]
         if sum(given) != 1:
@@ -192,16 +186,16 @@ class AllocatorServicer:
     async def _changed(
         self, asked: Asked, number: int, call: Call
     ) -> tuple[types_pb2.Allocation, int]:
-        """The allocation as it is after the command, and the index at which it was decided."""
+        """Submit a command and return the updated allocation and the decision's log index."""
         answer = await self._writer.submit([asked], call)
         outcome = self._writer.unless_rejected(asked, answer.outcomes[0])
         if answer.granted[0]:
             return responses.allocation(answer.granted[0][0]), outcome.index
-        # A retry, and it has ended since.
+        # This is a retry, and the allocation has ended since the first attempt.
         return await self._found(number), outcome.index
 
     async def _decision_of(self, number: int) -> allocator_pb2.ExplainResponse:
-        """What decided about a request that does not wait. Raises Rejected where nothing is known of it."""
+        """Explain the decision on a request that is not pending. Raises Rejected if unknown."""
         found = await self._queries.decision_of(number)
         if found is None:
             raise rejected(await self._queries.unknown("request_id", number))
@@ -218,13 +212,13 @@ class AllocatorServicer:
         return why
 
     async def _compare(self, decided: allocator_pb2.Decision) -> None:
-        """What was to be expected when it was queued, beside what came of it."""
+        """Add the start estimate as of enqueue time, and its error, to a decision."""
         queued = await self._queries.queued_of(decided.request_id)
         if self._past is None or queued is None:
             return
         index, event = queued
         if decided.subject != event.request_id + event.started:
-            return  # members behind the next one have no estimate of their own
+            return  # Only the next member to start has an estimate.
         found = await self._past.forecast(index, decided.request_id)
         estimate = found.of(decided.request_id)
         decided.estimate.CopyFrom(responses.estimate(estimate, found.assumptions))
@@ -232,13 +226,12 @@ class AllocatorServicer:
             decided.estimate_error_ms = decided.at_ms - estimate.start_ms
 
     async def _estimate(self, number: int) -> types_pb2.StartEstimate:
-        """When a waiting request would start."""
         found = await self._estimates.newest([number])
         assumptions = found.assumptions if found else ()
         return responses.estimate(estimate_of(found, number), assumptions)
 
     async def _found(self, number: int) -> types_pb2.Allocation:
-        """Live, waiting or ended. Raises Rejected UNKNOWN_ALLOCATION."""
+        """Look up a live, pending or ended id. Raises Rejected (UNKNOWN_ALLOCATION)."""
         found = await self._queries.find(number)
         if found is None:
             raise rejected(await self._queries.unknown("id", number))
@@ -259,7 +252,7 @@ _STATES: Final = (
 
 
 def get_many(state: State, ids: Sequence[int]) -> allocator_pb2.GetResponse:
-    """What lives or waits of these, as columns."""
+    """Return the live allocations and pending requests among `ids`, as columns."""
     validation.at_most("ids", ids, BATCH_MAX)
     wanted = np.fromiter(ids, np.int64, len(ids))
     if (wanted <= 0).any():
@@ -275,7 +268,7 @@ def get_many(state: State, ids: Sequence[int]) -> allocator_pb2.GetResponse:
 
 
 def page(state: State, request: allocator_pb2.ListRequest) -> allocator_pb2.ListResponse:
-    """Live and waiting, in order of id."""
+    """Return one page of live allocations and pending requests, ordered by id."""
     if request.state not in _STATES:
         problem = f"{request.state} is not LIVE or WAITING"
         raise InvalidRequest("state", problem, "ask Events.History for what has ended")
@@ -285,7 +278,7 @@ def page(state: State, request: allocator_pb2.ListRequest) -> allocator_pb2.List
     ids = np.concatenate([live_ids, np.array([one.request_id for one in waiting], np.int64)])
     order = ids.argsort(kind="stable")
     end = min(limit, len(order))
-    # A request of which some members started has the id of its first: both rows go on one page.
+    # A partly started request shares its id with its first member. Keep both on one page.
     while end < len(order) and ids[order[end]] == ids[order[end - 1]]:
         end += 1
     more, order = end < len(order), order[:end]
@@ -319,7 +312,7 @@ def _messages(
 def _found(
     state: State, request: allocator_pb2.ListRequest, limit: int
 ) -> tuple[Column, list[Waiting]]:
-    """Up to `limit` of each sort behind page_after, by id: rows of what lives, and what waits."""
+    """Return up to `limit` live rows and `limit` pending requests after `page_after`, by id."""
     after = validation.identifier("page_after", request.page_after)
     request_id = validation.identifier("request_id", request.request_id)
     agent_id = validation.name("agent_id", request.agent_id)

@@ -1,4 +1,4 @@
-"""Events: the append-only allocation event log, as this replica has it."""
+"""The Events service: read and watch this replica's copy of the event log."""
 
 from __future__ import annotations
 
@@ -24,14 +24,13 @@ class EventsServicer:
     """See protos/raftalloc/api/v1/events.proto."""
 
     def __init__(self, *, watches: Watches, queries: Queries) -> None:
-        """Reads only."""
         self._watches = watches
         self._queries = queries
 
     async def Watch(
         self, request: events_pb2.WatchRequest, call: Call
     ) -> AsyncGenerator[events_pb2.WatchResponse, None]:
-        """Events from an index on, and then as they happen."""
+        """Stream stored events from an index, then follow new ones."""
         requests.no_surplus(request)
         from_index = validation.identifier("from_index", request.from_index)
         stream = self._watches.watch(from_index, _filter(request.filter))
@@ -46,7 +45,7 @@ class EventsServicer:
     async def WatchMany(
         self, requests: AsyncGenerator[events_pb2.WatchManyRequest, None], call: Call
     ) -> AsyncGenerator[events_pb2.WatchManyResponse, None]:
-        """The same for many filters, which come and go."""
+        """Stream events for a set of filters that the client can change."""
         first = await anext(requests, events_pb2.WatchManyRequest())
         from_index = validation.identifier("from_index", first.from_index)
         changes = (_change(later, is_first=False) async for later in requests)
@@ -55,7 +54,7 @@ class EventsServicer:
                 yield _answer(seen)
 
     async def Read(self, request: events_pb2.ReadRequest, call: Call) -> events_pb2.ReadResponse:
-        """A page of events by index."""
+        """Return a page of events in log order."""
         requests.no_surplus(request)
         limit = validation.page_size(request.page_size)
         from_index = validation.identifier("from_index", request.from_index)
@@ -70,7 +69,7 @@ class EventsServicer:
     async def ReadBlocks(
         self, request: events_pb2.ReadBlocksRequest, call: Call
     ) -> events_pb2.ReadBlocksResponse:
-        """A page of blocks, as they are stored."""
+        """Return a page of event blocks in their stored encoding."""
         requests.no_surplus(request)
         limit = validation.page_size(request.page_size)
         page = await self._watches.blocks(
@@ -87,7 +86,7 @@ class EventsServicer:
     async def History(
         self, request: events_pb2.HistoryRequest, call: Call
     ) -> events_pb2.HistoryResponse:
-        """Allocations of an agent or workflow, newest first."""
+        """List the allocations of an agent or workflow, newest first."""
         requests.no_surplus(request)
         limit = validation.page_size(request.page_size)
         if not (request.agent_id or request.workflow_id):
@@ -106,7 +105,6 @@ class EventsServicer:
 
 
 def _change(request: events_pb2.WatchManyRequest, *, is_first: bool = True) -> Change:
-    """Which filters come and go."""
     requests.no_surplus(request)
     if request.from_index and not is_first:
         raise InvalidRequest(
@@ -118,7 +116,7 @@ def _change(request: events_pb2.WatchManyRequest, *, is_first: bool = True) -> C
 
 
 def _answer(seen: Seens) -> events_pb2.WatchManyResponse:
-    """Each event with the filters that it passes."""
+    """Build a response that tags each event with the filters it matches."""
     answer = events_pb2.WatchManyResponse(index=seen.index, filters=seen.filters)
     for each, numbers in seen.passed():
         event_message(each, answer.events.add(filters=numbers).event)
@@ -126,7 +124,6 @@ def _answer(seen: Seens) -> events_pb2.WatchManyResponse:
 
 
 def _filter(wanted: events_pb2.EventFilter, field: str = "filter") -> EventFilter:
-    """Which events are wanted; types must be known."""
     requests.no_surplus(wanted)
     types = f"{field}.types"
     validation.at_most(types, wanted.types, len(EVENT_TYPES))

@@ -1,4 +1,4 @@
-"""Fleet: the machines and the cluster-wide providers that resources come from."""
+"""The Fleet service: manage nodes and cluster-wide resource providers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ class FleetServicer:
     def __init__(
         self, *, engine: Engine, writer: Writer, ticker: Ticker, heartbeat_timeout_ms: int
     ) -> None:
-        """Heartbeats go to `ticker`, which lives on the leader only."""
         self._engine = engine
         self._writer = writer
         self._ticker = ticker
@@ -36,7 +35,7 @@ class FleetServicer:
     async def RegisterNode(
         self, request: fleet_pb2.RegisterNodeRequest, call: Call
     ) -> fleet_pb2.RegisterNodeResponse:
-        """Add a node or provider, or bring one up to date."""
+        """Add or update a node or provider."""
         command = requests.register_node(request)
         outcome = await self._writer.done(command, request.idempotency, call)
         node = views.node(self._engine.state, command.node_id)
@@ -49,7 +48,7 @@ class FleetServicer:
     async def Heartbeat(
         self, request: fleet_pb2.HeartbeatRequest, call: Call
     ) -> fleet_pb2.HeartbeatResponse:
-        """Say that nodes live."""
+        """Record node liveness and load in the ticker, which is active only on the leader."""
         requests.no_surplus(request)
         node_ids, measured = requests.node_ids(request.node_ids), requests.measured(request)
         for place, node_id in enumerate(measured):
@@ -63,7 +62,7 @@ class FleetServicer:
     async def ListNodes(
         self, request: fleet_pb2.ListNodesRequest, call: Call
     ) -> fleet_pb2.ListNodesResponse:
-        """Nodes and providers by page, or one of them."""
+        """Return a page of nodes and providers, or the one named by `node_id`."""
         requests.no_surplus(request)
         limit = validation.page_size(request.page_size)
         node_id = validation.name("node_id", request.node_id)

@@ -1,4 +1,4 @@
-"""Calls that name a moment (`at_index`, `at_time_ms`): a reader of past states answers them, on any replica."""
+"""Serve calls that set `at_index` or `at_time_ms` from a query worker, on any replica."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Answer = TypeVar("Answer", bound=Message)
 
 
 def moment_of(request: Any) -> At:
-    """The moment that a request names. Raises InvalidRequest."""
+    """Return the log index or time that a request selects. Raises InvalidRequest."""
     at = At(
         validation.identifier("at_index", request.at_index),
         validation.time_ms("at_time_ms", request.at_time_ms),
@@ -35,19 +35,20 @@ def moment_of(request: Any) -> At:
 
 
 class PastReads:
-    """Hands such calls to past states."""
+    """Sends reads to the query worker and re-raises its errors."""
 
     def __init__(self, states: PastStates, clock: ClusterClock) -> None:
-        """The states of this replica, and what time it is."""
         self._states = states
         self._clock = clock
 
     def asks(self, rpc: Rpc, request: Any) -> bool:
-        """Whether this call is about another moment than now."""
         return rpc.is_dated and bool(request.at_index or request.at_time_ms)
 
     async def answer(self, rpc: Rpc, request: Any, call: Call) -> Message:
-        """As the servicer would have answered then. Raises Compacted, InvalidRequest, Rejected, Unavailable."""
+        """Serve a call from the state that it selects.
+
+        Raises Compacted, InvalidRequest, Rejected or Unavailable.
+        """
         at = moment_of(request)
         undated = rpc.request_type()
         undated.CopyFrom(request)
@@ -56,17 +57,17 @@ class PastReads:
         return await self.read(at, rpc.path, undated, rpc.response_type, call)
 
     async def decision(self, index: int, block: bytes, sequence: int) -> ExplainResponse:
-        """What the decision about an event of that block saw. Raises InvalidRequest, Compacted."""
+        """Explain an event from the state before its block. Raises InvalidRequest or Compacted."""
         at = At(index - 1) if index > 1 else At(time_ms=1)
         return ExplainResponse.FromString(await self._asked(at, "decision", block, sequence))
 
     async def forecast(self, index: int, request_id: int) -> Forecast:
-        """When one that waited after this index would have started. Raises Compacted, Unavailable."""
+        """Estimate a pending request's start as of `index`. Raises Compacted or Unavailable."""
         packed = await self._asked(At(index), "forecast", [request_id])
         return Forecast.unpacked(msgpack.unpackb(packed))
 
     async def report(self, request: ReportRequest) -> ReportResponse:
-        """Who had what, over a stretch of the log. Raises Compacted, InvalidRequest, Unavailable."""
+        """Compute a usage report. Raises Compacted, InvalidRequest or Unavailable."""
         now_ms = self._clock.now_ms()
         begin, until = At(time_ms=request.from_ms or 1), At(time_ms=request.until_ms)
         until_ms = request.until_ms or max(now_ms, request.from_ms)
@@ -79,7 +80,7 @@ class PastReads:
     async def read(
         self, at: At, path: str, request: Message, response_type: type[Answer], call: Call
     ) -> Answer:
-        """The reader's answer to a call at a moment, which may be now; what it refuses is raised as by a servicer."""
+        """Run an RPC in the query worker against a past or the current state."""
         now_ms = self._clock.now_ms() if at.is_now else 0
         data = request.SerializeToString()
         answer = await self._asked(at, "read", path, data, call.principal, now_ms)

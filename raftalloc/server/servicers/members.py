@@ -1,4 +1,4 @@
-"""Admin, the part about members: who is in the group, and changing it."""
+"""The membership methods of the Admin service."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class ReplicasServicer:
     async def ListReplicas(
         self, request: admin_pb2.ListReplicasRequest, call: Call
     ) -> admin_pb2.ListReplicasResponse:
-        """The members, and how far each is."""
+        """List the members and their replication progress."""
         requests.no_surplus(request)
         await self._consensus.read_index()
         consensus = self._consensus
@@ -50,7 +50,7 @@ class ReplicasServicer:
     async def AddReplica(
         self, request: admin_pb2.AddReplicaRequest, call: Call
     ) -> admin_pb2.AddReplicaResponse:
-        """One more."""
+        """Add a replica, initially as a learner."""
         requests.no_surplus(request)
         seat = Seat(
             replica_id=_replica_id(request.replica_id),
@@ -65,7 +65,6 @@ class ReplicasServicer:
     async def RemoveReplica(
         self, request: admin_pb2.RemoveReplicaRequest, call: Call
     ) -> admin_pb2.RemoveReplicaResponse:
-        """One less."""
         requests.no_surplus(request)
         index = await self._consensus.remove_member(_replica_id(request.replica_id))
         return admin_pb2.RemoveReplicaResponse(index=index)
@@ -73,7 +72,10 @@ class ReplicasServicer:
     async def ReplaceReplica(
         self, request: admin_pb2.ReplaceReplicaRequest, call: Call
     ) -> admin_pb2.ReplaceReplicaResponse:
-        """The same name, another data directory. Not the leader's: it has all that was ever acknowledged."""
+        """Let a follower rejoin with a new data directory.
+
+        The leader cannot be replaced, since it has every acknowledged write.
+        """
         requests.no_surplus(request)
         replica_id = _replica_id(request.replica_id)
         if self._consensus.is_leader and replica_id == self._consensus.leader_id:
@@ -117,7 +119,7 @@ def _replica_id(text: str) -> str:
 
 
 def _address(field: str, text: str) -> str:
-    """host:port. Raises InvalidRequest."""
+    """Validate a host:port address. Raises InvalidRequest."""
     host, _, port = text.rpartition(":")
     if not host or not port.isdecimal() or not 1 <= int(port) <= 65_535 or len(text) > 64:
         raise InvalidRequest(field, f"{validation.shown(text)} is not host:port", "name both")

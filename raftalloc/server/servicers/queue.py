@@ -1,4 +1,4 @@
-"""Queue: how requests that wait are served, and who waits."""
+"""The Queue service: scheduler settings and pending requests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ class QueueServicer:
     """See protos/raftalloc/api/v1/queue.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(self, *, engine: Engine, writer: Writer, estimates: Estimating) -> None:
-        """Reads the state, writes through `writer`; `estimates` tell when who waits would start."""
         self._estimates = estimates
         self._engine = engine
         writer.add_handlers(self, "Queue")
@@ -29,7 +28,7 @@ class QueueServicer:
     async def GetQueue(
         self, request: queue_pb2.GetQueueRequest, call: Call
     ) -> queue_pb2.GetQueueResponse:
-        """The settings."""
+        """Return the queue settings and length."""
         requests.no_surplus(request)
         state = self._engine.state
         return queue_pb2.GetQueueResponse(
@@ -41,7 +40,7 @@ class QueueServicer:
     async def ListQueue(
         self, request: queue_pb2.ListQueueRequest, call: Call
     ) -> queue_pb2.ListQueueResponse:
-        """Who waits, next first."""
+        """List pending requests in scheduling order."""
         requests.no_surplus(request)
         limit = validation.page_size(request.page_size)
         after = validation.identifier("page_after", request.page_after)
@@ -56,7 +55,6 @@ class QueueServicer:
         return response
 
     async def _estimate(self, response: queue_pb2.ListQueueResponse) -> None:
-        """When each of them would start."""
         idents = [row.request.id for row in response.rows]
         found = await self._estimates.newest(idents)
         for row in response.rows:

@@ -1,4 +1,4 @@
-"""Quotas: limits on what an agent type, and the groups it belongs to, may hold at once."""
+"""The Quotas service: hierarchical limits on the resources held by each agent type."""
 
 from __future__ import annotations
 
@@ -25,11 +25,13 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.engine import Engine
 
 AGENTS_MAX: Final = 1_000
-"""Of one answer."""
+"""Maximum number of agents in one response."""
 NODES_HERE_MAX: Final = 1_000
 LIVE_HERE_MAX: Final = 100_000
-"""What a tree may have, and what may live where agents are asked for, for the list to be made here: 60 us a node. A
-longer one is made by the reader of past states, whose newest state is now: looking must not stop the leader."""
+"""Largest quota tree, and most live allocations when agents are requested, for listing on the event
+loop (about 60 us per quota). Larger listings run in the query worker so that they cannot stall
+the leader.
+"""
 LIST_PATH: Final = "/raftalloc.api.v1.Quotas/ListQuotas"
 
 
@@ -37,7 +39,7 @@ class QuotasServicer:
     """See protos/raftalloc/api/v1/quotas.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(self, *, engine: Engine, writer: Writer, past: PastReads | None = None) -> None:
-        """Reads the state, writes through `writer`. past: None where this is a past state itself."""
+        """Create the servicer. `historical` is None inside the query worker."""
         self._engine = engine
         self._past = past
         writer.add_handlers(self, "Quotas")
@@ -45,7 +47,6 @@ class QuotasServicer:
     async def GetQuotaUsage(
         self, request: quotas_pb2.GetQuotaUsageRequest, call: Call
     ) -> quotas_pb2.GetQuotaUsageResponse:
-        """Limits and use of one."""
         requests.no_surplus(request)
         name = validation.required_name("agent_type", request.agent_type)
         quota = views.quota(self._engine.state, name)
@@ -56,7 +57,7 @@ class QuotasServicer:
     async def ListQuotas(
         self, request: quotas_pb2.ListQuotasRequest, call: Call
     ) -> quotas_pb2.ListQuotasResponse:
-        """All that were set, or one with those below; with those seen in requests only, and with agents, if asked."""
+        """List all quotas or one subtree, optionally with implicit quotas and agents."""
         requests.no_surplus(request)
         state, under = self._engine.state, validation.name("under", request.under)
         if self._past is not None and _is_long(state, request):
@@ -89,7 +90,7 @@ class QuotasServicer:
 
 
 def _is_long(state: State, request: quotas_pb2.ListQuotasRequest) -> bool:
-    """Whether the answer takes so long that others would wait for it."""
+    """Return whether the listing would block the event loop for too long."""
     if request.with_agents and state.live_count() > LIVE_HERE_MAX:
         return True
     is_whole = request.with_entitlements or request.under in ("", ROOT)

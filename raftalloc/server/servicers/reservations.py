@@ -1,4 +1,4 @@
-"""Reservations: capacity held for a window in the future."""
+"""The Reservations service: hold capacity for a future time window."""
 
 from __future__ import annotations
 
@@ -22,14 +22,13 @@ class ReservationsServicer:
     """See protos/raftalloc/api/v1/reservations.proto. Simple writes are defined in `WRITE_RPCS`."""
 
     def __init__(self, *, engine: Engine, writer: Writer) -> None:
-        """Reads the state, writes through `writer`."""
         self._engine = engine
         writer.add_handlers(self, "Reservations")
 
     async def Get(
         self, request: reservations_pb2.GetReservationRequest, call: Call
     ) -> reservations_pb2.GetReservationResponse:
-        """One that is booked or open."""
+        """Return a booked or open reservation."""
         requests.no_surplus(request)
         number = validation.required_identifier("id", request.id)
         found = views.reservation(self._engine.state, number)
@@ -40,7 +39,7 @@ class ReservationsServicer:
     async def List(
         self, request: reservations_pb2.ListReservationsRequest, call: Call
     ) -> reservations_pb2.ListReservationsResponse:
-        """All that are booked or open."""
+        """List booked and open reservations."""
         requests.no_surplus(request)
         workflow_id = validation.name("workflow_id", request.workflow_id)
         found = views.reservations(self._engine.state, workflow_id=workflow_id)

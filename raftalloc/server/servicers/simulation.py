@@ -1,4 +1,4 @@
-"""Simulation: commands tried on a copy of the state, which a reader carries out (server/worker/whatif.py)."""
+"""The Simulation service. The steps run in the query worker (`worker/whatif.py`)."""
 
 from __future__ import annotations
 
@@ -19,13 +19,12 @@ class SimulationServicer:
     """See protos/raftalloc/api/v1/simulation.proto."""
 
     def __init__(self, *, past: PastReads) -> None:
-        """The past states of this replica; the newest of them is now."""
         self._past = past
 
     async def WhatIf(
         self, request: simulation_pb2.WhatIfRequest, call: Call
     ) -> simulation_pb2.WhatIfResponse:
-        """What would come of these steps now; of those at another moment the past takes care by itself."""
+        """Simulate from the current state. Historical calls go directly to the worker."""
         requests.no_surplus(request)
         whatif.check_count(request.steps)
         return await self._past.read(At(), PATH, request, simulation_pb2.WhatIfResponse, call)

@@ -1,10 +1,9 @@
-"""Usage: what is used, of what, by whom.
+"""The Usage service: current utilization and usage reports.
 
-Usage.Report, both sides: the servicer checks and asks; in the reader's process the ledger goes over the log.
-
-The reader takes its state back to where the report begins, opens the ledger with it, and folds the blocks from there on
-as it always does, chain and all; the ledger sees the events of each. So a report is of the log that was proven, costs
-the replica nothing but reading blocks, and is bounded in time and memory like every read of the past.
+The servicer validates a report request, and `ReportBuilder` computes it in the query worker. The
+worker rewinds to the start of the period and replays event blocks into a ledger, verifying the hash
+chain. The replica only has to read blocks, and the time and memory limits of historical reads
+apply.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class UsageServicer:
     def __init__(
         self, *, engine: Engine, clock: ClusterClock, past: PastReads | None = None
     ) -> None:
-        """Reads the state, and what time it is in the group. past: None where this is a past state itself."""
+        """Create the servicer. `historical` is None inside the query worker."""
         self._engine = engine
         self._clock = clock
         self._past = past
@@ -48,17 +47,17 @@ class UsageServicer:
     async def Utilization(
         self, request: usage_pb2.UtilizationRequest, call: Call
     ) -> usage_pb2.UtilizationResponse:
-        """The whole fleet, per kind."""
+        """Return fleet-wide utilization by resource kind."""
         requests.no_surplus(request)
         state = self._engine.state
-        # An idle group writes no entries; those who count back from "now" mean the time of this answer.
+        # State time does not advance in an idle cluster, but clients use this value as "now".
         at_ms = max(self._clock.now_ms(), state.now_ms)
         return responses.utilization(views.utilization(state), self._engine.index, at_ms)
 
     async def Report(
         self, request: ledger_pb2.ReportRequest, call: Call
     ) -> ledger_pb2.ReportResponse:
-        """Who had what over a stretch of the log, and what it costs."""
+        """Report usage and cost over a period."""
         check_report(request)
         assert self._past is not None, "a past state was asked for a report"
         return await self._past.report(request)
@@ -70,7 +69,7 @@ SECOND_MS: Final = 1000
 
 
 def check_report(request: ledger_pb2.ReportRequest) -> None:
-    """Raises InvalidRequest, with the field."""
+    """Validate a report request. Raises InvalidRequest."""
     requests.no_surplus(request)
     validation.one_of("by", request.by, GROUPINGS)
     validation.time_ms("from_ms", request.from_ms)
@@ -93,10 +92,10 @@ def check_report(request: ledger_pb2.ReportRequest) -> None:
 
 
 class Report:
-    """One report under way, beside the state of a reader."""
+    """Accumulates one usage report in the query worker."""
 
     def __init__(self, request: ledger_pb2.ReportRequest, state: State) -> None:
-        """Open the ledger with the state as it was when the stretch began."""
+        """Open the ledger with the state at the start of the period."""
         self._request = request
         self._from_index = self._index = state.index
         mode = request.billing or SUM
@@ -108,7 +107,7 @@ class Report:
         open_ledger(self._ledger, state)
 
     def add(self, blocks: Sequence[tuple[int, bytes]], until_index: int) -> None:
-        """Blocks that were folded, up to an index."""
+        """Add replayed blocks, up to and including `until_index`."""
         for index, data in blocks:
             if index <= until_index:
                 block = entries.decode_block(data)
@@ -116,7 +115,7 @@ class Report:
                 self._index = index
 
     def close(self, until_ms: int) -> ledger_pb2.ReportResponse:
-        """The answer. An imbalance is a bug, and is said rather than shown."""
+        """Build the response. An unbalanced ledger is a bug and fails the report."""
         ledger = self._ledger
         ledger.close(until_ms)
         wrong = ledger.differences()

@@ -1,4 +1,4 @@
-"""What all servicers that change something share: the way into the log, and out of it."""
+"""The write path shared by all servicers."""
 
 from __future__ import annotations
 
@@ -29,10 +29,9 @@ if TYPE_CHECKING:
 
 
 class Writer:
-    """Submits for a call, and notes the index in its trailing metadata."""
+    """Submits commands and records their log index in the call's trailing metadata."""
 
     def __init__(self, submitter: Submitter, engine: Engine) -> None:
-        """Everything goes through this one; the state of the engine says more of a refusal."""
         self._submitter, self._engine = submitter, engine
 
     def add_handlers(self, servicer: object, service: str) -> None:
@@ -53,23 +52,23 @@ class Writer:
         return rpc.to_response(request, outcome, self._engine.state)
 
     def asked(self, command: Command, attempt: types_pb2.Idempotency, call: Call) -> Asked:
-        """A command, who asks it, and which attempt of theirs it is."""
+        """Attach the caller's principal and idempotency fields to a command."""
         return Asked(command, requests.origin(call.principal, attempt))
 
     async def submit(self, asked: Sequence[Asked], call: Call) -> Answer:
-        """Outcomes of the commands, refusals among them."""
+        """Submit commands and return their outcomes, including rejections."""
         answer = await self._submitter.submit(asked)
         call.trailing[INDEX] = str(answer.index)
         return answer
 
     async def done(self, command: Command, attempt: types_pb2.Idempotency, call: Call) -> Outcome:
-        """The outcome of one command; raises Rejected where it is a refusal."""
+        """Submit one command and return its outcome. Raises Rejected."""
         asked = self.asked(command, attempt, call)
         answer = await self.submit([asked], call)
         return self.unless_rejected(asked, answer.outcomes[0])
 
     def unless_rejected(self, asked: Asked, outcome: Outcome) -> Outcome:
-        """The outcome; raises Rejected where it is a refusal."""
+        """Return `outcome`, or raise Rejected with details from the current state."""
         if outcome.status == REJECTED:
             assert outcome.rejection is not None, "a refusal says why"
             raise rejected(as_told(self._engine.state, asked, outcome.rejection))

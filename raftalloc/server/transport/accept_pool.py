@@ -1,9 +1,11 @@
-"""Takes in many calls of a method at once, where gRPC for Python takes one after the other.
+"""Accept gRPC calls concurrently on high-traffic methods.
 
-grpc.aio asks its core for the next call only once it has begun with the last, and each costs it a wakeup of another
-thread and some turns of the event loop: half of what a small call costs, and behind a busy loop it is milliseconds. So
-for methods that many call at the same time, TOGETHER calls are asked for in advance. What grpcio keeps to itself for
-that is looked at before it is used; where a release has changed it, calls come as grpc.aio has them, only slower.
+grpc.aio requests the next call only after starting the previous one. Each accept costs a thread
+wakeup and several event loop iterations: half the cost of a small call, and milliseconds on a busy
+loop. This pool keeps `ACCEPTS_PER_METHOD` accepts outstanding instead.
+
+It uses private grpcio functions. If their signatures change, the server falls back to the standard,
+slower accept loop.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ import asyncio
 import inspect
 from typing import TYPE_CHECKING, Any, Final
 
-from grpc._cython import cygrpc  # type: ignore[attr-defined]  # compiled, and has no types
+from grpc._cython import cygrpc  # type: ignore[attr-defined]  # Untyped extension module.
 
 from raftalloc.telemetry.logs import get_logger
 
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
     import grpc
 
 TOGETHER: Final = 32
-"""Calls of one method that may be taken in at the same turn of the event loop."""
+"""Calls to one method that can be accepted in one event loop iteration."""
 
 _INSIDE: Final = {
     "_handle_rpc": (
@@ -36,13 +38,13 @@ _INSIDE: Final = {
     "_schedule_rpc_coro": ("rpc_coro", "rpc_state", "loop", "method_name"),
     "AioServer._request_registered_call": ("self", "method"),
 }
-"""Functions of grpc._cython.cygrpc and their parameters, read in grpcio 1.86.1."""
+"""Expected parameters of the grpc._cython.cygrpc functions, as of grpcio 1.86.1."""
 
 log = get_logger(__name__)
 
 
 def changed(inside: Any = cygrpc) -> list[str]:
-    """What of grpcio is not as we know it; empty: calls can be taken in together."""
+    """List the private grpcio functions that are missing or have changed signature."""
     found = []
     for name, parameters in _INSIDE.items():
         function = inside
@@ -58,7 +60,7 @@ def changed(inside: Any = cygrpc) -> list[str]:
 
 
 class Accepting:
-    """Takes in the calls of some methods of one service, from `start` until the server stops."""
+    """Accepts calls to selected methods of one service until the server stops."""
 
     def __init__(
         self,
@@ -66,15 +68,15 @@ class Accepting:
         service: str,
         handlers: Mapping[str, grpc.RpcMethodHandler[Any, Any]],
     ) -> None:
-        """handlers: by the method's name. The server does not run yet."""
+        """Register `handlers`, keyed by method name, before the server starts."""
         server.add_registered_method_handlers(service, dict(handlers))
-        self._core: Any = server._server  # type: ignore[attr-defined]  # see `changed`
+        self._core: Any = server._server  # type: ignore[attr-defined]  # Private grpcio API.
         self._handlers = {f"/{service}/{name}": handler for name, handler in handlers.items()}
         self._asking: list[asyncio.Task[None]] = []
         self._calls: set[asyncio.Task[None]] = set()
 
     def start(self) -> None:
-        """The server runs."""
+        """Start accepting. The server must be running."""
         resolver = cygrpc._MethodResolver([], self._handlers)
         self._asking = [
             asyncio.create_task(self._ask(path, resolver), name=f"accept-{path}")
@@ -83,16 +85,16 @@ class Accepting:
         ]
 
     async def stopped(self) -> None:
-        """Wait for what the server's stop has ended."""
+        """Wait for the accept loops and calls to finish after the server stops."""
         await asyncio.gather(*self._asking, *self._calls)
 
     async def _ask(self, path: str, resolver: Any) -> None:
-        """One call after the other, as `AioServer._server_main_loop` does; grpc.aio goes on where this ends."""
+        """Mirror `AioServer._server_main_loop`, which keeps accepting if this loop exits."""
         loop, method = asyncio.get_running_loop(), path.encode()
         while self._core.is_running():
             try:
                 state = await self._core._request_registered_call(method)
-            except cygrpc._RequestCallError:  # the caller has gone, or the server stops
+            except cygrpc._RequestCallError:  # The client disconnected or the server is stopping.
                 continue
             except cygrpc.InternalError as error:
                 log.warning("calls are not taken in together", method=path, why=str(error))

@@ -1,6 +1,6 @@
-"""Every call of the API, however it arrives: from a socket as bytes, or from this process as a message.
+"""Dispatch API calls, whether they arrive as bytes over gRPC or as in-process messages.
 
-gate (limits, deadline, logs, counts) -> route (here, or the leader) -> parse -> servicer
+interceptor (limits, deadline, logs, metrics) -> route (local or leader) -> parse -> servicer
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
 
 @dataclass(frozen=True, slots=True)
 class _Part:
-    """A message of AllocateStream: the call that it stands for. rows: operations in it."""
+    """The unary call for one AllocateStream message, which contains `rows` operations."""
 
     rpc: Rpc
     data: bytes
@@ -43,7 +43,10 @@ class _Part:
 
 
 class Backend:
-    """Answers calls. Raises exceptions of `raftalloc.errors`, PassedOn and TimeoutError; whoever calls maps them."""
+    """Routes calls to the local servicers or to the leader.
+
+    Methods raise `raftalloc.errors` exceptions, PassedOn or TimeoutError for the transport to map.
+    """
 
     def __init__(
         self,
@@ -55,7 +58,7 @@ class Backend:
         past: PastReads,
         closed: Callable[[], str] = str,
     ) -> None:
-        """`rpcs`: by path. `closed`: why nothing may be answered any more; empty while all is well."""
+        """Serve `rpcs`, keyed by path, for as long as `closed_reason` returns ""."""
         self.rpcs = rpcs
         self._gate = gate
         self._leadership = leadership
@@ -65,21 +68,21 @@ class Backend:
         self._closing = False
 
     def close(self) -> None:
-        """From here on streams that end do so because this replica goes down in peace."""
+        """Begin a graceful shutdown, so that interrupted streams fail with Unavailable."""
         self._closing = True
 
     async def unary(self, rpc: Rpc, data: bytes, call: Call) -> bytes:
-        """Answer bytes with bytes; unless this replica may answer, the leader does."""
+        """Handle a serialized request, forwarding it to the leader if necessary."""
         return await self._gate.unary(rpc, call, lambda: self._routed(rpc, data, call))
 
     async def unary_here(self, rpc: Rpc, request: Message, call: Call) -> Message:
-        """Answer a message of this process with a message; there is nobody else to ask."""
+        """Handle an in-process request, which is never forwarded."""
         return await self._gate.unary(rpc, call, lambda: self._here(rpc, request, call))
 
     def stream(
         self, rpc: Rpc, request: bytes | Message, call: Call
     ) -> AsyncGenerator[Message, None]:
-        """Answers to one request, as the servicer gives them."""
+        """Handle a server-streaming call."""
         self._refuse_closed(rpc)
         message = request if isinstance(request, Message) else parsed(rpc.request_type, request)
         return self._served(rpc, message, call)
@@ -93,7 +96,7 @@ class Backend:
     def duplex(
         self, rpc: Rpc, requests: AsyncIterator[bytes], call: Call
     ) -> AsyncGenerator[bytes, None]:
-        """Answers to requests that come while it is open."""
+        """Handle a bidirectional streaming call."""
         if rpc.route is Route.LOCAL:
             return self._conversation(rpc, requests, call)
         return self._allocations(requests, call)
@@ -101,7 +104,7 @@ class Backend:
     async def _conversation(
         self, rpc: Rpc, requests: AsyncIterator[bytes], call: Call
     ) -> AsyncGenerator[bytes, None]:
-        """One call, as the servicer leads it."""
+        """Pass the whole request stream to the local servicer."""
         self._refuse_closed(rpc)
         messages = (parsed(rpc.request_type, data) async for data in requests)
         async with aclosing(self._served(rpc, messages, call)) as answers:
@@ -111,7 +114,7 @@ class Backend:
     def _allocations(
         self, requests: AsyncIterator[bytes], call: Call
     ) -> AsyncGenerator[bytes, None]:
-        """AllocateStream: each message is an Allocate or an Apply of its own; the answers keep their order."""
+        """Run each AllocateStream message as an Allocate or Apply call, responding in order."""
 
         async def answer(part: _Part) -> bytes:
             each = Call(call.principal, metadata=call.metadata, trailing=call.trailing)
@@ -125,7 +128,6 @@ class Backend:
         return ordered(parts, answer, room, lambda part: part.rows)
 
     def _part(self, data: bytes) -> _Part:
-        """What a message of the stream asks for."""
         request = parsed(unparsed.StreamedRequest, data)
         if not request.columns:
             return _Part(self.rpcs[_ALLOCATE], data, 1)
@@ -138,7 +140,7 @@ class Backend:
         return _Part(self.rpcs[_APPLY], *counted(columns))
 
     async def _routed(self, rpc: Rpc, data: bytes, call: Call) -> bytes:
-        """Here where that is right, else one hop on."""
+        """Handle a call locally if allowed; otherwise forward it, at most one hop."""
         self._refuse_closed(rpc)
         request = parsed(rpc.request_type, data) if rpc.is_dated else None
         is_past = request is not None and self._past.asks(rpc, request)
@@ -166,7 +168,7 @@ class Backend:
                 await self._leadership.confirm()
             answer: Message = await rpc.handler(request, call)
         except NotLeader as error:
-            # Below here replicas are known by their ids; outside, by their addresses.
+            # Lower layers identify the leader by replica id, but clients need its address.
             raise NotLeader(self._leadership.address_of(error.leader)) from error
         finally:
             call.trailing[LEADER] = self._leadership.leader_address
@@ -175,11 +177,11 @@ class Backend:
     async def _in_peace(
         self, rpc: Rpc, answers: AsyncGenerator[Message, None]
     ) -> AsyncGenerator[Message, None]:
-        """A stream that this replica ends since it goes down may be taken up again at another."""
+        """Report shutdown as Unavailable, so that the client resumes on another replica."""
         try:
             async with aclosing(answers):
                 async for answer in answers:
-                    # There are signs of life, also where nothing is heard of any more.
+                    # Keepalives continue after a replica leaves the cluster, so check each message.
                     self._refuse_closed(rpc)
                     yield answer
         except ReplicaFailed as error:

@@ -1,4 +1,4 @@
-"""From a follower to the leader, one hop: the request's bytes as they came, and the leader's answer as it is."""
+"""Forward calls from a follower to the leader without decoding them."""
 
 from __future__ import annotations
 
@@ -17,31 +17,34 @@ if TYPE_CHECKING:
 
 _OPTIONS: Final = (
     ("grpc.enable_http_proxy", 0),
-    # The client retries; a call repeated underneath it would be one it does not know of.
+    # The client owns retries and must know about every attempt.
     ("grpc.enable_retries", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1000),
     ("grpc.max_receive_message_length", -1),
     ("grpc.max_send_message_length", -1),
 )
-# What gRPC says when it never reached the other side: then nothing was done there.
+# gRPC error texts which show that the request never reached the leader.
 _NEVER_SENT: Final = ("failed to connect", "connection refused")
 
 
 class Forwarder:
-    """Channels to the other replicas, opened when first needed."""
+    """Forwards calls over lazily opened channels to the other replicas."""
 
     def __init__(self, tls: TlsFiles | None = None) -> None:
-        """Nothing is opened yet. tls: this replica's files; None is without TLS."""
+        """Use this replica's TLS files, or plaintext if `tls` is None."""
         self._tls = tls
         self._channels: dict[str, SecureChannels] = {}
         self._calls: dict[tuple[str, str], grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]] = {}
 
     async def unary(self, address: str, rpc: Rpc, data: bytes, call: Call) -> bytes:
-        """The answer of the replica at `address`. Raises PassedOn with its status, NoLeader, OutcomeUnknown."""
+        """Call the replica at `address`.
+
+        Raises PassedOn with that replica's status, NoLeader, OutcomeUnknown or TimeoutError.
+        """
         send = self._calls.get((address, rpc.path))
         if send is None:
-            # Without serializers bytes go out and come in as they are.
+            # Without serializers, gRPC passes bytes through.
             send = self._channels_to(address).current().unary_unary(rpc.path)
             self._calls[address, rpc.path] = send
         metadata = [(HOP, "1"), (REQUEST_ID, call.request_id), (PRINCIPAL_KEY, call.principal)]
@@ -60,7 +63,6 @@ class Forwarder:
         return answer
 
     async def close(self) -> None:
-        """Let go of the channels."""
         channels, self._channels = list(self._channels.values()), {}
         self._calls.clear()
         for channel in channels:
@@ -73,7 +75,7 @@ class Forwarder:
 
 
 def _error_of(error: grpc.aio.AioRpcError, address: str) -> Exception:
-    """The leader's own status, if it is one; else what its silence means."""
+    """Relay the leader's status, or classify a transport failure."""
     trailing = tuple(
         (str(key), value)
         for key, value in error.trailing_metadata() or ()

@@ -1,8 +1,7 @@
-"""The API on a gRPC port, with health and reflection.
+"""The gRPC server, with authentication, health checks and reflection.
 
-Requests are taken as bytes: a follower hands them on to the leader without looking into them.
-
-File descriptors, shared out so that whoever connects leaves the replica those that it needs itself.
+Handlers receive raw bytes so that a follower can forward requests without decoding them.
+Connections are capped so that clients cannot exhaust the replica's file descriptors.
 """
 
 from __future__ import annotations
@@ -33,19 +32,19 @@ if TYPE_CHECKING:
     from raftalloc.server.transport.dispatch import Backend
 
 OWN: Final = 512
-"""For the Raft log and the store process, the links to members and those who knock at the Raft port, the HTTP port."""
+"""Descriptors reserved for the Raft log, the store process, and Raft and HTTP connections."""
 CONNECTIONS_MAX: Final = 16_384
 
 
 def take_descriptors() -> int:
-    """Raise this process's soft limit to the hard one; answers how many connections the gRPC port may have then."""
+    """Raise the soft descriptor limit to the hard limit and return the gRPC connection cap."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     return connections_of(hard)
 
 
 def connections_of(descriptors: int) -> int:
-    """Out of so many: what the replica leaves, or half of them where that is more."""
+    """Allow gRPC the unreserved descriptors, or half of all descriptors if that is more."""
     return min(CONNECTIONS_MAX, max(descriptors - OWN, descriptors // 2))
 
 
@@ -53,12 +52,12 @@ ANSWER_BYTES_MAX: Final = 64 << 20
 HANDSHAKE_MS: Final = 3_000
 METADATA_BYTES_MAX: Final = 16 << 10
 _NAMES: Final = "peer_spiffe_id"
-"""What gRPC calls the URI in a certificate's names."""
+"""The gRPC auth context key for a certificate's URI subject alternative name."""
 _Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class GrpcServer:
-    """One listening port."""
+    """Serves the API on one port."""
 
     def __init__(
         self,
@@ -70,12 +69,16 @@ class GrpcServer:
         connections_max: int = CONNECTIONS_MAX,
         knocked: Callable[[], None] = lambda: None,
     ) -> None:
-        """`message_bytes`: of a request, at most; larger ones are RESOURCE_EXHAUSTED.
+        """Configure the server. Raises ConfigError if the TLS files are unusable.
 
-        tls: who calls shows a certificate of this group, and is its principal; None is without TLS, and everybody is
-        the principal `local`. connections_max: whoever comes on top is closed on at once, before any handshake.
-        knocked: called when a TLS handshake begins, in a thread of gRPC. Raises ConfigError for files that cannot be
-        used.
+        Args:
+            dispatcher: Handles the calls.
+            message_bytes: Maximum request size. Larger requests get RESOURCE_EXHAUSTED.
+            tls: Enables mutual TLS, where the client certificate names the principal. If None,
+                every caller is the principal `local`.
+            cluster_id: The cluster that client certificates must belong to.
+            connections_max: Further connections are closed before the handshake.
+            on_handshake: Called on a gRPC thread when a TLS handshake starts.
         """
         self._backend = backend
         self._files = Reloading(tls) if tls is not None else None
@@ -83,9 +86,9 @@ class GrpcServer:
         self._knocked = knocked
         self._server = grpc.aio.server(
             options=(
-                # Else a second process could take the same port, and the kernel would share the calls out.
+                # SO_REUSEPORT would let a second process bind the port and take some calls.
                 ("grpc.so_reuseport", 0),
-                # Strangers who connect and say nothing are closed on; gRPC would keep them for two minutes.
+                # By default, gRPC keeps silent unauthenticated peers for two minutes.
                 ("grpc.server_handshake_timeout_ms", HANDSHAKE_MS),
                 ("grpc.max_allowed_incoming_connections", connections_max),
                 ("grpc.max_receive_message_length", message_bytes),
@@ -103,7 +106,7 @@ class GrpcServer:
         reflection.enable_server_reflection((*self._names, reflection.SERVICE_NAME), self._server)
 
     async def start(self, address: Address) -> None:
-        """Listen; not serving until `set_serving` says so. Raises RuntimeError where the address is taken."""
+        """Listen, initially as NOT_SERVING. Raises RuntimeError if the address is in use."""
         if self._files is None:
             self._server.add_insecure_port(str(address))
         else:
@@ -114,14 +117,14 @@ class GrpcServer:
             self._accepting.start()
 
     async def set_serving(self, *, serving: bool) -> None:
-        """What grpc.health.v1 answers, for every service and for the whole ('')."""
+        """Set the grpc.health.v1 status of every service and of the server ("")."""
         kind = health_pb2.HealthCheckResponse
         status = kind.SERVING if serving else kind.NOT_SERVING
         for name in ("", *self._names):
             await self._health.set(name, status)
 
     async def stop(self, grace_seconds: float) -> None:
-        """Take no more calls; those under way have `grace_seconds`."""
+        """Stop accepting calls and give in-flight calls `grace_seconds` to finish."""
         await self._health.enter_graceful_shutdown()
         await self._server.stop(grace_seconds)
         if self._accepting is not None:
@@ -149,12 +152,12 @@ class GrpcServer:
             raise AssertionError("an aborted call goes on")
         principal = identity.name
         if identity.role == REPLICA:
-            # Another replica hands a call on, and says whose it is; from anybody else that would be a lie.
+            # Only a replica is trusted to name the original caller of a forwarded call.
             principal = str(metadata.get(PRINCIPAL_KEY, principal))
         return Call(principal, metadata=metadata, seconds=seconds)
 
     def _taken_together(self) -> accept_pool.Accepting | None:
-        """What many call at once; None where this release of grpcio is not known."""
+        """Create the pool for high-concurrency methods, or None if grpcio is incompatible."""
         if accept_pool.changed():
             return None
         service = allocator_pb2.DESCRIPTOR.services_by_name["Allocator"].full_name
@@ -167,7 +170,6 @@ class GrpcServer:
         return accept_pool.Accepting(self._server, service, handlers)
 
     def _service(self, service: str) -> grpc.GenericRpcHandler:
-        """Every method of one service."""
         handlers = {}
         for rpc in self._backend.rpcs.values():
             owner, _, method = rpc.path[1:].partition("/")
@@ -176,7 +178,7 @@ class GrpcServer:
         return grpc.method_handlers_generic_handler(service, handlers)
 
     def _handler(self, rpc: Rpc) -> grpc.RpcMethodHandler[Any, Any]:
-        """Bytes in and out; without serializers gRPC leaves them as they are."""
+        """Build a handler without serializers, so that it receives and returns bytes."""
 
         async def unary(data: bytes, context: _Context) -> bytes:
             call = await self._authorize(rpc, context)
@@ -217,18 +219,18 @@ class GrpcServer:
 def credentials_of(
     files: Reloading, knocked: Callable[[], None] = lambda: None
 ) -> grpc.ServerCredentials:
-    """Server TLS that asks for certificates; files that were replaced are used for connections from then on."""
+    """Build mutual TLS credentials that pick up rotated files for new connections."""
 
     def current() -> grpc.ServerCertificateConfiguration:
         pem = files.pem
         return grpc.ssl_server_certificate_configuration([(pem.key, pem.certificate)], pem.ca)
 
     def fetch() -> grpc.ServerCertificateConfiguration | None:
-        """Called before each handshake, in a thread of gRPC."""
+        """Reload changed files. Runs on a gRPC thread before each handshake."""
         knocked()
         return current() if files.changed() else None
 
-    # The stubs do not know that None stands for "as before".
+    # None means "unchanged", which the type stubs do not allow for.
     changed = cast("Callable[[], grpc.ServerCertificateConfiguration]", fetch)
     return grpc.dynamic_ssl_server_credentials(
         current(), changed, require_client_authentication=True
@@ -237,7 +239,7 @@ def credentials_of(
 
 @lru_cache(maxsize=4_096)
 def _identity(names: tuple[bytes, ...]) -> Identity | None:
-    """Of the names in a certificate."""
+    """Parse the identity from a certificate's URI names."""
     return identity_of(name.decode("ascii", "replace") for name in names)
 
 
@@ -246,12 +248,12 @@ def _set_trailing(context: _Context, call: Call) -> None:
 
 
 def _trailing(call: Call) -> tuple[tuple[str, str | bytes], ...]:
-    """Without what is not known: an empty leader is no leader."""
+    """Return the trailing metadata without empty values, such as an unknown leader."""
     return tuple((key, value) for key, value in call.trailing.items() if value)
 
 
 async def _abort(context: _Context, call: Call, error: Exception) -> None:
-    """End the call with the status that says what happened. Always raises."""
+    """Abort the call with the status for `error`. Always raises."""
     if isinstance(error, (grpc.aio.AbortError, grpc.aio.UsageError)):
         raise error
     status = status_of(error)

@@ -1,11 +1,11 @@
-"""A tiny HTTP server for what does not speak gRPC: Prometheus, load balancers, people with curl.
+"""A minimal HTTP server for metrics and health probes.
 
-    /metrics   Prometheus' text format
-    /healthz   200 while the process works; 503 once the replica has stopped itself
-    /readyz    200 while the replica can serve: a leader is known and what is committed is applied; else 503 and why
+    /metrics   Prometheus text format
+    /healthz   200, or 503 once the replica has stopped permanently
+    /readyz    200 if a leader is known and the replica is caught up; else 503 with the reason
 
-One request a connection; a request head is at most 8 KiB and has 5 seconds; GET and HEAD. Of more than 64 connections
-the oldest is closed.
+Each connection serves one GET or HEAD request, limited to 8 KiB of headers and 5 seconds. Beyond 64
+connections, the oldest is closed.
 """
 
 from __future__ import annotations
@@ -41,15 +41,13 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """An answer."""
-
     code: int
     body: bytes
     content_type: str = _TEXT
 
 
 class HttpServer:
-    """Serves one replica's pages. health and ready answer the empty string, or what is wrong."""
+    """Serves the endpoints. `health` and `ready` return a problem description, or "" if OK."""
 
     def __init__(
         self,
@@ -58,7 +56,6 @@ class HttpServer:
         health: Callable[[], str],
         ready: Callable[[], str],
     ) -> None:
-        """Nothing is opened before `start`."""
         self._pages: dict[str, Callable[[], Page]] = {
             "/metrics": lambda: Page(200, metrics(), CONTENT_TYPE),
             "/healthz": lambda: _verdict(health()),
@@ -68,17 +65,18 @@ class HttpServer:
         self._connections: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
 
     async def start(self, host: str, port: int) -> None:
-        """Listen. Raises OSError where the address is taken."""
+        """Start listening. Raises OSError if the address is in use."""
         self._server = await asyncio.start_server(
             self._connected,
             host,
             port,
             limit=HEAD_BYTES_MAX,
-            backlog=ACCEPTS_A_TURN,  # asyncio takes as many at a time, before any of them can be closed
+            # asyncio accepts up to `backlog` connections before any can be evicted.
+            backlog=ACCEPTS_A_TURN,
         )
 
     async def close(self) -> None:
-        """Listen no more, and end the connections there are."""
+        """Stop listening and close all connections."""
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -88,11 +86,10 @@ class HttpServer:
         await asyncio.gather(*connections)
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection from beginning to end."""
         task = asyncio.current_task()
         assert task is not None, "a connection is served in a task of its own"
         if len(self._connections) >= CONNECTIONS_MAX:
-            # However many say nothing: whoever asks at once is answered, and no more descriptors are taken.
+            # Evicting the oldest bounds descriptor use without letting idle clients block probes.
             oldest = next(iter(self._connections))
             self._connections.pop(oldest).transport.abort()
         self._connections[task] = writer
@@ -104,14 +101,14 @@ class HttpServer:
                 writer.close()
                 await writer.wait_closed()
         except OSError:
-            # A caller who is slow or gone has no more to be told.
+            # The client timed out or disconnected.
             log.debug("HTTP connection dropped")
         finally:
             self._connections.pop(task, None)
-            writer.transport.abort()  # or what is not sent keeps the socket for as long as the caller likes
+            writer.transport.abort()  # Otherwise unsent data lets the client hold the socket open.
 
     async def _answer(self, reader: asyncio.StreamReader) -> tuple[Page, str]:
-        """Read one request; what to answer, and its method."""
+        """Read one request and return the response and the request method."""
         try:
             head = await reader.readuntil(b"\r\n\r\n")
         except asyncio.LimitOverrunError:
@@ -129,13 +126,13 @@ class HttpServer:
             return Page(404, f"there are {', '.join(self._pages)}\n".encode()), method
         try:
             return make(), method
-        except Exception:  # the boundary of a connection: logged, and the caller hears of it
+        except Exception:  # A handler error fails only this request.
             log.exception("HTTP page failed", path=path)
             return Page(500, b"internal error; the log has more\n"), method
 
 
 async def _linger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Let the caller read to the end: closing on bytes that are still unread would throw the answer away."""
+    """Drain input before closing: unread bytes cause a reset that can discard the response."""
     await writer.drain()
     if writer.can_write_eof() and not writer.is_closing():
         writer.write_eof()

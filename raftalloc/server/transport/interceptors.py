@@ -1,7 +1,8 @@
-"""What every call passes: a limit on how many there are, a name for the logs, a deadline, a count.
+"""Apply a concurrency limit, request id, deadline and metrics to every call.
 
-A bug in a servicer is logged here, once, and answered with INTERNAL; it does not stop the replica, since what a
-servicer does changes no state. (A bug in `apply` does: see raft/node/member.py.)
+An unexpected servicer exception is logged once here and returned as INTERNAL. It does not stop the
+replica, because servicers never modify state. An exception in `apply` does stop it; see
+`raft/node/member.py`.
 """
 
 from __future__ import annotations
@@ -32,12 +33,12 @@ log = get_logger(__name__)
 
 
 class Gate:
-    """Where calls come in. Belongs to one event loop."""
+    """Wraps every incoming call. Use from one event loop only."""
 
     def __init__(
         self, *, metrics: Metrics, clock: Clock, rng: Rng, calls_max: int, call_seconds_max: float
     ) -> None:
-        """`calls_max`: at a time; what comes on top is Overloaded. `call_seconds_max`: of one that is no stream."""
+        """Raise Overloaded beyond `calls_max` calls; cap unary calls at `call_seconds_max`."""
         self._metrics = metrics
         self._clock = clock
         self._calls_max = calls_max
@@ -47,10 +48,10 @@ class Gate:
         self._prefix = rng.token(4).hex()
 
     async def unary(self, rpc: Rpc, call: Call, work: Callable[[], Awaitable[Answer]]) -> Answer:
-        """Do `work`, for as long as the call may take."""
+        """Run `work` within the call's deadline."""
         started = self._admit(call)
         longest = self._call_seconds_max
-        if rpc.is_dated:  # a past state may have to be made first
+        if rpc.is_dated:  # Rebuilding a historical state can take longer.
             longest = max(longest, PAST_SECONDS_MAX)
         if call.seconds is None or call.seconds > longest:
             call.seconds = longest
@@ -69,7 +70,7 @@ class Gate:
     async def stream(
         self, rpc: Rpc, call: Call, work: AsyncGenerator[Answer, None]
     ) -> AsyncGenerator[Answer, None]:
-        """Give on what `work` gives; it takes as long as it takes."""
+        """Yield the responses of `work`, without a deadline."""
         started = self._admit(call)
         code = "CANCELLED"
         try:
@@ -84,11 +85,10 @@ class Gate:
             self._done(rpc, code, started)
 
     def forwarded(self, rpc: Rpc) -> None:
-        """A call goes on to the leader."""
         self._metrics.rpc_forwarded(rpc.name)
 
     def _admit(self, call: Call) -> float:
-        """Count the call in, and name it. Answers when that was."""
+        """Admit a call, assign its request id and return its start time."""
         if self._open >= self._calls_max:
             raise Overloaded(f"{self._calls_max} calls are under way on this replica; try again")
         given = call.metadata.get(REQUEST_ID, "")
@@ -103,7 +103,7 @@ class Gate:
         return self._clock.monotonic()
 
     def _failed(self, rpc: Rpc, error: Exception) -> str:
-        """Log what did not go well. Answers the status code's name."""
+        """Log a failed call and return the name of its status code."""
         code = error.status.code if isinstance(error, PassedOn) else code_of(error)
         if isinstance(error, InvalidRequest):
             self._metrics.invalid_request()

@@ -1,4 +1,4 @@
-"""Requests as they come, answers in their order, a bounded number under way."""
+"""Process a request stream with bounded concurrency, responding in request order."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ Answer = TypeVar("Answer")
 
 @dataclass(slots=True)
 class Room:
-    """What may be under way at a time: so many requests, and so many rows in all of them. One waits for it.
+    """Limits in-flight requests and their total rows. Supports a single waiter.
 
-    A request that has more rows than that by itself goes alone.
+    A request that exceeds the row limit by itself runs alone.
     """
 
     requests: int
@@ -28,7 +28,7 @@ class Room:
     _given: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def take(self, rows: int) -> None:
-        """Wait until there is room for a request of so many rows."""
+        """Wait until a request with `rows` rows fits in the window."""
         while self._taken and (self._taken >= self.requests or self._taken_rows + rows > self.rows):
             self._given.clear()
             await self._given.wait()
@@ -36,7 +36,6 @@ class Room:
         self._taken_rows += rows
 
     def give(self, rows: int) -> None:
-        """It is answered."""
         self._taken -= 1
         self._taken_rows -= rows
         self._given.set()
@@ -48,9 +47,10 @@ async def ordered(
     room: Room,
     rows_of: Callable[[Request], int] = lambda _: 1,
 ) -> AsyncGenerator[Answer, None]:
-    """Answer each request by `answer`, as many at a time as there is room for; then reading pauses.
+    """Run `handle` on requests concurrently and yield the responses in order.
 
-    Work on them begins in their order. An exception comes out where its answer would have, and ends the rest.
+    Handlers start in request order, and reading pauses while the window is full. An exception is
+    raised in place of its response and cancels the remaining handlers.
     """
     under_way: asyncio.Queue[tuple[asyncio.Task[Answer], int] | None] = asyncio.Queue()
 
@@ -82,6 +82,6 @@ async def ordered(
 
 
 async def _cancel(task: asyncio.Task[Any]) -> None:
-    """End a task, and take what it raised, if nobody has."""
+    """Cancel a task, wait for it and discard its exception."""
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)

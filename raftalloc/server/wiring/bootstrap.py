@@ -1,9 +1,8 @@
-"""What a new group starts with: how its queue is served, and the quotas of `[limits]`.
+"""The initial queue settings, quotas and Raft membership of a new cluster.
 
-It is what cluster.toml of the first leader says. After that the group itself knows, and these sections say nothing more
-(`raftalloc queue set`, `raftalloc quota apply`).
-
-The seats of a group's first configuration, in which everybody votes.
+Queue settings and quotas come from the first leader's cluster.toml. After bootstrap they are
+replicated state, changed with `raftalloc queue set` and `raftalloc quota apply`; editing the file
+has no effect.
 """
 
 from __future__ import annotations
@@ -35,13 +34,12 @@ _ORDERS: Final = {name: order for order, name in commands.ORDER_NAMES.items()}
 
 
 def initial_commands(config: Config) -> tuple[commands.Command, ...]:
-    """What the first leader of a group asks for. Raises ConfigError."""
+    """Return the commands that the first leader proposes. Raises ConfigError."""
     quotas = initial_quotas(config)
     return (initial_queue(config), *((quotas,) if quotas is not None else ()))
 
 
 def initial_queue(config: Config) -> commands.SetQueue:
-    """How a new group is to serve its queue."""
     queue = config.queue
     return commands.SetQueue(
         initial=True,
@@ -61,7 +59,7 @@ def initial_queue(config: Config) -> commands.SetQueue:
 
 
 def initial_quotas(config: Config) -> commands.ApplyQuotas | None:
-    """The tree of quotas of a new group; None: nothing is said of it. Raises ConfigError with file, line and key."""
+    """Build the initial quota tree, if configured. Raises ConfigError with file and line."""
     sections = {section.name: section for section in config.quotas}
     if not sections:
         return None
@@ -79,7 +77,7 @@ def initial_quotas(config: Config) -> commands.ApplyQuotas | None:
 
 
 def _node(section: QuotaSection) -> quotas_pb2.QuotaNode:
-    """One node, checked alone, so that what is wrong is told where it stands."""
+    """Validate one quota on its own, so that errors point to its section."""
     at = ".".join(section.path)
     try:
         node = node_of(section.name, section.rules, at=at)
@@ -95,7 +93,7 @@ def _node(section: QuotaSection) -> quotas_pb2.QuotaNode:
 
 
 def _check_parents(sections: Mapping[str, QuotaSection], parents: Mapping[str, str]) -> None:
-    """Every parent is there, and nothing stands above itself: the log would refuse all of it."""
+    """Check for missing parents, cycles and excess depth, which would reject the whole tree."""
     for name, section in sections.items():
         parent = parents[name]
         if parent and parent not in (ROOT, DEFAULT, *sections):
@@ -113,7 +111,10 @@ def _check_parents(sections: Mapping[str, QuotaSection], parents: Mapping[str, s
 
 
 def first_seats(config: Config, incarnation: Callable[[], bytes]) -> Seats:
-    """By replica id; none where embedded. `incarnation` is asked for each; b"" until the founding names it."""
+    """Return the initial voters, sorted by id. Empty in embedded mode.
+
+    `incarnation` is called once per member; b"" leaves the value for bootstrap to assign.
+    """
     return tuple(
         Seat(
             replica_id=each.replica_id,

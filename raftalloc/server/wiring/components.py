@@ -1,9 +1,9 @@
-"""What a replica is made of, below the API: store, state, consensus, the way into the log, and the reads.
+"""Build the components of a replica below the API, in dependency order.
 
-    directory -> store -> engine -> consensus -> submitter -> ticker, watches, queries
+    directory -> store -> engine -> consensus -> proposer -> ticker, watches, queries
 
-Each part is given what it stands on; whatever is opened is noted at once, so that it is closed in the opposite order,
-also where a later part fails to open.
+Each component joins an exit stack as soon as it opens, so components close in reverse order even if
+startup fails partway.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ DAY_MS: Final = 86_400_000
 
 @dataclass(frozen=True, slots=True)
 class Ports:
-    """The outside (ports.py); production's by default."""
+    """The replica's interfaces to the operating system (see `raftalloc.ports`)."""
 
     clock: Clock
     disk: Disk
@@ -84,7 +84,7 @@ class Ports:
 
 
 def system_ports(*, clock: Clock | None = None, net: Net | LocalNetwork | None = None) -> Ports:
-    """This machine, but for what is given."""
+    """Return the real system interfaces, with optional overrides."""
     return Ports(
         clock or SystemClock(),
         SystemDisk(),
@@ -97,7 +97,7 @@ def system_ports(*, clock: Clock | None = None, net: Net | LocalNetwork | None =
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """What a replica is made of. store: what readers may see of it."""
+    """The running components of a replica. `store` is a read-only view of the event store."""
 
     store: EventReader
     engine: Engine
@@ -117,7 +117,7 @@ class Parts:
 
 @dataclass(frozen=True, slots=True)
 class Opener:
-    """Opens the parts of one replica. failed: hears what stops it for good. opening: what is to be closed again."""
+    """Opens the components of one replica and registers their cleanup on `exit_stack`."""
 
     config: Config
     replica_id: str
@@ -128,7 +128,7 @@ class Opener:
     version: str = "0"
 
     async def open(self, path: str) -> Parts:
-        """Everything, started, on the data directory `path`. Raises ConfigError, DataDirectoryError."""
+        """Start all components on a data directory. Raises ConfigError or DataDirectoryError."""
         directory = open_directory(
             self.ports.disk,
             path,
@@ -136,7 +136,7 @@ class Opener:
             replica_id=self.replica_id,
         )
         self.opening.callback(directory.close)
-        # Before the event store is opened, which writes to its own files.
+        # Check the Raft log first, because opening the event store modifies its files.
         check_log(
             self.ports.log_disk,
             directory.raft_path,
@@ -189,7 +189,7 @@ class Opener:
         )
 
     async def _store(self, directory: DataDirectory) -> PrunableStore:
-        """Where the configuration wants it: in a process of its own, or here."""
+        """Open the event store in a subprocess or inline, as configured."""
         inner: PrunableStore
         if self.config.storage.event_store == "process":
             inner = await open_process_store(self.ports.spawn, directory.events_path)
@@ -200,7 +200,7 @@ class Opener:
         return store
 
     async def _engine(self, store: PrunableStore) -> Engine:
-        """The state, as far as the store has it."""
+        """Create the engine and recover its state from the store."""
         storage = self.config.storage
         engine = Engine(
             store=store,
@@ -218,12 +218,12 @@ class Opener:
         )
         self.opening.push_async_callback(engine.close)
         await engine.recover()
-        decided = self.metrics.decided  # guards itself, like every recording method
+        decided = self.metrics.decided  # Metrics methods handle their own errors.
         engine.subscribe(lambda entry: decided(len(entry.asked), entry.happened, entry.outcomes))
         return engine
 
     def _stopped(self, directory: DataDirectory, gossip: Gossip, error: BaseException) -> None:
-        """Where an entry did it, note which: the next start is careful with it, and so is `raftalloc log skip`."""
+        """Record the failing entry, if any, for the next start and `raftalloc log skip`."""
         if isinstance(error, EntryFailed):
             others = gossip.skips.skippers(error.index)
             if others:
@@ -238,7 +238,7 @@ class Opener:
         self.failed(error)
 
     def _gossip(self, directory: DataDirectory, engine: Engine, quarantine: Quarantine) -> Gossip:
-        """What is told to the others, and heard of them."""
+        """Set up the exchange of digests, skipped entries and versions with peers."""
         skips = Skips(
             clock=self.ports.clock,
             stopped_at=stopped_at(self.ports.disk, directory.path),
@@ -260,7 +260,7 @@ class Opener:
         gossip: Gossip,
         images: Images,
     ) -> MeasuredReplica:
-        """A member of the group; not started."""
+        """Create the Raft member without starting it."""
         consensus = MeasuredReplica(
             replica_id=self.replica_id,
             peers=self._peers(),
@@ -381,20 +381,20 @@ class Opener:
         return estimates
 
     def _security(self) -> TlsContexts | None:
-        """TLS between members; none where there are no sockets."""
+        """Return the TLS contexts for Raft, or None if TLS is off or the network is in-memory."""
         files = self.config.tls_files(self.replica_id)
         if files is None or isinstance(self.ports.net, LocalNetwork):
             return None
         return TlsContexts(files)
 
     def _peers(self) -> dict[str, tuple[str, int]]:
-        """Raft addresses by replica id; embedded there is one, without an address."""
+        """Map replica ids to Raft addresses. An embedded replica gets a placeholder."""
         if not self.config.replicas:
             return {self.replica_id: ("", 0)}
         return {each.replica_id: (each.raft.host, each.raft.port) for each in self.config.replicas}
 
     def _timing(self) -> Timing:
-        """An entry holds one batch, or one message that is larger than that by itself."""
+        """Build the Raft settings. An entry must fit a batch or a single larger message."""
         raft, limits = self.config.raft, self.config.limits
         return Timing(
             heartbeat_ms=raft.heartbeat_ms,

@@ -1,8 +1,8 @@
-"""Loads the compiled loop that decides batches, beside whatever a replica does first.
+"""Load the compiled fast-path kernel in the background during startup.
 
-It takes half a second and some 30 MB where numba has it in its cache on the disk, as `scripts/install` leaves it, and
-up to a minute where it is compiled first. Until then, and where numba is not installed
-(`pip install raftalloc[fast]`), all is decided by the general path: more slowly, and the same.
+Loading takes about 0.5 s and 30 MB from numba's disk cache, which `scripts/install` fills, or up to
+a minute if the kernel must be compiled. Until then, or without numba (`pip install
+raftalloc[fast]`), the slow path makes identical decisions.
 """
 
 from __future__ import annotations
@@ -21,27 +21,26 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 WAIT_SECONDS: Final = 5.0
-"""It is there by then, unless it has to be compiled."""
+"""Long enough to load from the cache, but not to compile."""
 _POLL_SECONDS: Final = 0.01
 
 
 class Loading:
-    """That of this process."""
+    """The process-wide background load of the kernel."""
 
     def __init__(self) -> None:
-        """Nobody has asked for it."""
         self._thread: threading.Thread | None = None
 
     def begin(self) -> None:
-        """In a thread, which holds the interpreter for some 20 ms at a time."""
+        """Start the loader thread, which holds the GIL for about 20 ms at a time."""
         self._thread = threading.Thread(target=_load, name="kernel", daemon=True)
         self._thread.start()
 
     async def wait(self, clock: Clock) -> None:
-        """Until it is done, for WAIT_SECONDS at most.
+        """Wait up to `WAIT_SECONDS` for the kernel.
 
-        For a replica that has batches to catch up with: before, each would take ten times as long, and hold up the
-        loading too.
+        Call this before catching up on batches: the slow path takes about ten times as long and
+        also delays the loader.
         """
         until = clock.monotonic() + WAIT_SECONDS
         while self._thread is not None and self._thread.is_alive() and clock.monotonic() < until:
@@ -53,8 +52,8 @@ LOADING: Final = Loading()
 
 def _load() -> None:
     if KERNEL.load():
-        gc.freeze()  # the compiler's objects stay, and are most of all that the collector would look through
-        let_go("llvmlite")  # 100 MB of compiler, which has nothing more to do
+        gc.freeze()  # Compiler objects are permanent and would dominate garbage collection.
+        let_go("llvmlite")  # The compiler's 100 MB are no longer needed.
         logger.info("batches are decided by compiled code from now on")
     else:
         logger.info("numba is not installed: batches are decided one by one")

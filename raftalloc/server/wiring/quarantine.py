@@ -1,8 +1,8 @@
-"""A replica that differs from the others serves nobody any more, for good: also not after a restart.
+"""Permanently stop serving when this replica's state diverges from its peers.
 
-It leaves the group at once, so that another leads; its process stays, so that /readyz, /metrics and Admin/Status can
-say why. Its data directory is marked, and refused by the next start, until it has been made anew
-(docs/operations.md, "A replica differs").
+The replica stops taking part in Raft at once, so that another can lead. The process stays up so
+that /readyz, /metrics and Admin/Status can report the cause. The data directory is marked and must
+be replaced before the next start (docs/troubleshooting.md).
 """
 
 from __future__ import annotations
@@ -24,10 +24,9 @@ log = get_logger(__name__)
 
 
 class Quarantine:
-    """Of one replica; `reason` is empty while all is well."""
+    """The quarantine state of one replica. `reason` is empty unless it has diverged."""
 
     def __init__(self, disk: Disk, path: str) -> None:
-        """`path`: the data directory."""
         self.reason = ""
         self.divergence: Divergence | None = None
         self._disk = disk
@@ -36,11 +35,14 @@ class Quarantine:
         self._leaving: asyncio.Task[None] | None = None
 
     def on_leave(self, leave: Callable[[], Awaitable[None] | None]) -> None:
-        """What is to be closed when it comes to that; the last given is closed first. It must not raise."""
+        """Register a cleanup callback, which must not raise. Callbacks run in reverse order."""
         self._leave.append(leave)
 
     def diverged(self, divergence: Divergence) -> None:
-        """Nothing is answered from here on. Does not raise, and does not wait for what is to be closed."""
+        """Stop serving, mark the data directory and start cleanup in the background.
+
+        Never raises.
+        """
         self.divergence = divergence
         self.reason = f"this replica differs from the others: {divergence}"
         log.error("replica differs from the others and serves no more", why=str(divergence))

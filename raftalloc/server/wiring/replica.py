@@ -1,6 +1,6 @@
-"""One replica, put together: parts below (parts.py), the API above.
+"""Connect a replica's components to the API and manage its lifecycle.
 
-parts -> servicers -> gate, routing (backend.py) -> gRPC and HTTP ports (main.py), or this process (embedded.py)
+components -> servicers -> dispatcher -> gRPC (`main`) or in-process calls (`embedded`)
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from raftalloc.server.wiring.components import Parts, Ports
 
 APPLY_LAG_MAX: Final = 1_000
-"""Entries that may be committed and not applied yet while the replica still calls itself ready."""
+"""Maximum number of committed but unapplied entries on a ready replica."""
 LEAD_POLL_SECONDS: Final = 0.002
 REMOVED: Final = "this replica was removed from the group"
 STRICT_OBSERVERS: Final = "RAFTALLOC_STRICT_OBSERVERS"
@@ -51,20 +51,18 @@ log = get_logger(__name__)
 
 
 def installed_version() -> str:
-    """Of this software."""
     try:
         return version("raftalloc")
-    except PackageNotFoundError:  # run from a tree that is not installed
+    except PackageNotFoundError:  # Running from an uninstalled source tree.
         return "0"
 
 
 class RunningReplica:
-    """One replica at work. Made by `open_replica`."""
+    """A started replica, as returned by `open_replica`."""
 
     def __init__(
         self, replica_id: str, parts: Parts, backend: Backend, metrics: Metrics, clock: Clock
     ) -> None:
-        """Nothing is opened here."""
         self._clock = clock
         self.replica_id = replica_id
         self.backend = backend
@@ -85,13 +83,13 @@ class RunningReplica:
         self._engine.on_jump(self._engine.guard.wrap(name, callback))
 
     def health(self) -> str:
-        """What is wrong for good, or empty."""
+        """Describe the permanent failure, or return "" if healthy."""
         if self.failure is not None:
             return f"stopped: {self.failure}"
         return self._quarantine.reason
 
     def ready(self) -> str:
-        """Why this replica cannot serve at the moment, or empty."""
+        """Describe why the replica cannot serve now, or return "" if ready."""
         if self.health():
             return self.health()
         if self._consensus.is_removed:
@@ -116,14 +114,14 @@ class RunningReplica:
         return ""
 
     async def led(self) -> None:
-        """Wait until this replica leads and takes commands: alone, that is a matter of milliseconds."""
+        """Wait until this replica leads and accepts commands (milliseconds if it is alone)."""
         while not self._ticker.has_lead:
             if self.health():
                 raise ReplicaFailed(self.health()) from self.failure
             await self._clock.sleep(LEAD_POLL_SECONDS)
 
     def sample(self) -> Sample:
-        """How it is now, for the metrics. O(nodes x kinds)."""
+        """Collect the current gauge values in O(nodes x kinds)."""
         engine, consensus = self._engine, self._consensus
         state = engine.state
         fleet, usage = state.fleet, views.utilization(state)
@@ -156,7 +154,7 @@ class RunningReplica:
         )
 
     async def hand_over(self) -> None:
-        """If this replica leads others, let one of them lead, so that nobody waits for an election."""
+        """Transfer leadership, if held, so that clients need not wait for an election."""
         if not self._consensus.others or not self._ticker.has_lead or self.failure is not None:
             return
         try:
@@ -167,16 +165,16 @@ class RunningReplica:
             log.info("handed the lead over", leader=leader_id)
 
     def end_streams(self) -> None:
-        """End every Events.Watch: they would go on for ever."""
+        """End all watch streams, which would otherwise block shutdown."""
         self.backend.close()
         self._watches.close()
 
     def keep(self, opened: AsyncExitStack) -> None:
-        """What `close` undoes."""
+        """Take ownership of the resources that `close` releases."""
         self._opened = opened
 
     async def close(self) -> None:
-        """Leave the group, let the store take what is queued, let go of the directory. May be called twice."""
+        """Stop Raft, flush the event store and unlock the data directory. Idempotent."""
         await self._opened.aclose()
 
 
@@ -188,9 +186,9 @@ async def open_replica(
     directory: str,
     on_fatal: Callable[[BaseException], None],
 ) -> RunningReplica:
-    """Open a replica on its data directory and join the group. No API port is opened here.
+    """Open a replica's data directory and join the cluster, without binding the API ports.
 
-    `on_fatal` hears, once, what stopped the replica for good. Raises ConfigError, DataDirectoryError.
+    `on_fatal` is called once, with the first fatal error. Raises ConfigError or DataDirectoryError.
     """
     strict = os.environ.get(STRICT_OBSERVERS) == "1"
     failures: list[BaseException] = []
@@ -229,7 +227,6 @@ async def open_replica(
 def _backend(
     config: Config, ports: Ports, parts: Parts, metrics: Metrics, opening: AsyncExitStack
 ) -> Backend:
-    """The API over the parts."""
     gate = Gate(
         metrics=metrics,
         clock=ports.clock,
@@ -253,7 +250,7 @@ def _backend(
 
 
 def _servicers(config: Config, ports: Ports, parts: Parts, past: PastReads) -> Mapping[str, object]:
-    """One for each service of the protos, by its name."""
+    """Create a servicer for each API service, keyed by service name."""
     engine, writer = parts.engine, Writer(parts.submitter, parts.engine)
     return {
         "Allocator": AllocatorServicer(

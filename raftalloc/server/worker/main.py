@@ -1,10 +1,11 @@
-"""The process of a reader: it holds one past state, and answers from it (service/reads/past_states.py is its other side).
+"""Entry point of the query worker, which holds one state and serves queries from it.
 
     python -m raftalloc.server.worker.main EVENTS_DIRECTORY POLICY
 
-Both sides speak frames of msgpack over pipes: [method, arguments] there, [what is said, result] back, one at a time.
-It reads the snapshots in EVENTS_DIRECTORY by itself, which are never changed, and is given the blocks. It runs at a
-low priority, so that a replica goes first, may take a bounded amount of memory, and ends with its input.
+The replica (`service/reads/past_states.py`) sends msgpack frames [method, arguments] over a pipe,
+one at a time, and receives [status, result]. The worker reads the immutable snapshots in
+EVENTS_DIRECTORY itself and gets event blocks from the replica. It runs at low priority with a
+memory limit, and exits when its input closes.
 """
 
 from __future__ import annotations
@@ -35,21 +36,20 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 MEMORY_BYTES_MAX: Final = 8 << 30
-"""Address space, of which libraries map more than they use."""
+"""Address space limit. It is generous because libraries map more than they use."""
 NICENESS: Final = 10
 
 
 class Reader:
-    """Answers frames. One state, one call at a time."""
+    """Handles the replica's requests one at a time, starting from the empty state."""
 
     def __init__(self, snapshots: SnapshotDirectory, *, default_policy: Preference) -> None:
-        """At the beginning of the log."""
         self._rewound = Rewound(snapshots)
         self._reads = StillReads(default_policy=default_policy)
         self._report: Report | None = None
 
     async def answer(self, method: str, arguments: Sequence[Any]) -> tuple[str, object]:
-        """What one frame is answered with."""
+        """Run one request and return (status, result)."""
         try:
             return ANSWERED, await self._answer(method, *arguments)
         except MemoryError as error:
@@ -61,7 +61,7 @@ class Reader:
     async def _answer(self, method: str, *arguments: Any) -> object:
         match method:
             case "rewind":
-                self._report = None  # one that was not closed: who asked for it has gone
+                self._report = None  # Discard any abandoned report.
                 return self._rewound.rewind(*arguments)
             case "fold":
                 return self._fold(*arguments)
@@ -87,7 +87,7 @@ class Reader:
                 raise AssertionError(method)
 
     def _fold(self, blocks: Sequence[tuple[int, bytes]], until: int) -> int:
-        """0, or the index of a block that does not continue what is here."""
+        """Replay blocks. Return 0, or the index of a block that does not follow the state."""
         try:
             self._rewound.fold(blocks, until)
         except MissingBlocks as missing:
@@ -98,21 +98,21 @@ class Reader:
 
 
 def main() -> None:
-    """Serve until the input ends."""
-    # Ctrl-C is for the replica, which then closes our input.
+    """Serve until standard input closes."""
+    # The replica handles Ctrl-C and then closes the worker's input.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     os.nice(NICENESS)
     _, most = resource.getrlimit(resource.RLIMIT_AS)
     bound = MEMORY_BYTES_MAX if most == resource.RLIM_INFINITY else min(MEMORY_BYTES_MAX, most)
     resource.setrlimit(resource.RLIMIT_AS, (bound, most))
-    # What a library prints must not get between the frames.
+    # Redirect stdout so that library output cannot corrupt the frames.
     answers = os.dup(sys.stdout.fileno())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
     asyncio.run(_serve(sys.argv[1], sys.argv[2], sys.stdin.fileno(), answers))
 
 
 async def _serve(path: str, policy: str, asked: int, answers: int) -> None:
-    """One call after the other; nothing else runs on this loop, so it may block."""
+    """Serve requests sequentially. Blocking is safe because nothing else uses this loop."""
     reader = Reader(
         Snapshots(SystemDisk(), f"{path}/snapshots"), default_policy=preference_of(policy)
     )
@@ -121,7 +121,7 @@ async def _serve(path: str, policy: str, asked: int, answers: int) -> None:
             method, arguments = msgpack.unpackb(frame)
             write_frame(answers, msgpack.packb(await reader.answer(method, arguments)))
     except BrokenPipeError:
-        return  # the replica ended between its question and our answer
+        return  # The replica exited before reading the response.
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
-"""The reads of the API over a state that stands still: the same servicers, and no way to change anything.
+"""Run the regular servicers against the query worker's read-only state.
 
-It runs in the process of a reader (server/worker/main.py). What a servicer refuses goes back as a name and bytes, and is the
-same exception again on the other side.
+`server.worker_errors` carries their exceptions back to the replica.
 """
 
 from __future__ import annotations
@@ -41,10 +40,9 @@ STATE_PART_BYTES: Final = 1 << 20
 
 
 class StateServicer:
-    """Admin/ReadState: the bytes of the state, in parts. Those of the last state asked for are kept."""
+    """Serves Admin/ReadState in chunks, caching the most recently encoded state."""
 
     def __init__(self, still: StillState) -> None:
-        """Over this state."""
         self._still = still
         self._of: State | None = None
         self._index = -1
@@ -53,7 +51,7 @@ class StateServicer:
     async def ReadState(
         self, request: admin_pb2.ReadStateRequest, call: Call
     ) -> admin_pb2.ReadStateResponse:
-        """A part that begins at `offset`."""
+        """Return the chunk that starts at `offset`."""
         requests.no_surplus(request)
         offset = validation.identifier("offset", request.offset)
         state = self._still.state
@@ -68,15 +66,14 @@ class StateServicer:
 
 
 class StillReads:
-    """Answers the calls that may name a moment, from the state that it is given."""
+    """Serves the RPCs that support historical reads, using the state in `view`."""
 
     def __init__(self, *, default_policy: Preference) -> None:
-        """`default_policy`: for requests that name none."""
         self.still = StillState()
         self._rpcs: Mapping[str, Rpc] = dated_table(_servicers(self.still, default_policy))
 
     async def answer(self, path: str, data: bytes, principal: str, now_ms: int) -> bytes:
-        """The answer to one call, as bytes. Raises what the servicer does. `now_ms` 0: what the state says."""
+        """Run one serialized call, propagating errors. If `now_ms` is 0, use the state's time."""
         self.still.clock_ms = now_ms
         rpc = self._rpcs[path]
         answer = await rpc.handler(rpc.request_type.FromString(data), Call(principal=principal))
@@ -84,7 +81,7 @@ class StillReads:
 
 
 def _servicers(still: StillState, default_policy: Preference) -> Mapping[str, object]:
-    # Servicers read `state` and `index` of an engine and nothing else; the rest is for calls that do not come here.
+    # The casts are safe: read handlers use only the members that `ReadOnlyState` provides.
     engine = cast("Engine", still)
     writer = Writer(cast("Submitter", still), engine)
     estimates = StillEstimates(lambda: still.state)

@@ -17,34 +17,35 @@ if TYPE_CHECKING:
 
 
 class StillState:
-    """A state in the place of an engine, a clock, queries and a submitter. It knows what the state knows."""
+    """Stands in for the engine, cluster clock, history queries and proposer.
+
+    It is passed through casts, so its member names must match those classes.
+    """
 
     def __init__(self) -> None:
-        """The state before the first entry."""
         self.state = State.genesis()
         self.clock_ms = 0
         self.chain: bytes = CHAIN_START
 
     @property
     def index(self) -> int:
-        """The last that is in the state."""
+        """The index of the last applied entry."""
         return self.state.index
 
     def now_ms(self) -> int:
-        """When that was, or what time it is by now where the state is that of now."""
+        """Return the state's time, or the cluster time when reading the current state."""
         return max(self.state.now_ms, self.clock_ms)
 
     async def find(self, number: int) -> Allocation | Waiting | None:
-        """What was live or waiting."""
+        """Look up a live allocation or pending request."""
         return views.allocation(self.state, number) or views.waiting(self.state, number)
 
     async def unknown(self, field: str, number: int) -> Rejection:
-        """The state has nothing of this id."""
+        """Build the rejection for an id that is not in the state."""
         return Rejection(UNKNOWN_ALLOCATION, field, str(number))
 
     async def decision_of(self, number: int) -> None:
-        """Here is a state, and no log."""
+        """Return None: finding a past decision needs the event log."""
 
     async def submit(self, asked: Sequence[Asked]) -> None:
-        """Nobody changes the past."""
         raise AssertionError(f"{len(asked)} commands for a state that stands still")

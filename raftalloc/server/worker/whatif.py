@@ -1,4 +1,4 @@
-"""WhatIf where it is carried out: on a fork of the state that a reader holds."""
+"""Run what-if simulations on a fork of the query worker's state."""
 
 from __future__ import annotations
 
@@ -39,17 +39,16 @@ WAITING_MAX: Final = 1 << 20
 
 
 class WhatIfServicer:
-    """Answers Simulation/WhatIf over the state that stands still; that state is copied, never touched."""
+    """Serves Simulation/WhatIf without modifying the worker's state."""
 
     def __init__(self, still: StillState, *, default_policy: Preference) -> None:
-        """`default_policy`: for requests that name none."""
         self._still = still
         self._default_policy = default_policy
 
     async def WhatIf(
         self, request: simulation_pb2.WhatIfRequest, call: Call
     ) -> simulation_pb2.WhatIfResponse:
-        """Every step in turn. Raises InvalidRequest, which names the step."""
+        """Run the steps in order. Raises InvalidRequest naming the invalid step."""
         requests.no_surplus(request)
         whatif.check_count(request.steps)
         state = self._still.state
@@ -70,7 +69,7 @@ class WhatIfServicer:
 
 
 class _Run:
-    """The steps of one what-if."""
+    """Runs the steps of one simulation and counts their events."""
 
     def __init__(self, fork: Fork, default_policy: Preference, principal: str) -> None:
         self.counts: Counter[str] = Counter()
@@ -79,7 +78,7 @@ class _Run:
         self._steps = whatif.Steps(default_policy=default_policy, principal=principal)
 
     def take(self, row: int, step: simulation_pb2.WhatIfStep) -> simulation_pb2.WhatIfOutcome:
-        """One step. Raises InvalidRequest: `steps[3].allocate.resources.cpu`."""
+        """Run one step. Errors have a full path, such as `steps[3].allocate.resources.cpu`."""
         field = f"steps[{row}]"
         try:
             name = whatif.name_of(step)
@@ -96,7 +95,7 @@ class _Run:
             raise InvalidRequest(field, str(error), remedy) from error
 
     def _answered(self, asked: Asked, taken: Taken) -> simulation_pb2.WhatIfOutcome:
-        """What a command came to."""
+        """Build a command's outcome, explaining a blocked allocation or migration."""
         message, outcome, state = self._told(taken), taken.outcome, self._fork.state
         assert outcome is not None, "a command has an outcome"
         if isinstance(asked.command, Allocate):
@@ -118,7 +117,7 @@ class _Run:
     def _why(
         self, command: Allocate, outcome: records.Outcome
     ) -> allocator_pb2.ExplainResponse | None:
-        """Every blocker of a request that did not start, and the proof."""
+        """Explain a queued or rejected request, or return None if it was granted."""
         state = self._fork.state
         if outcome.status == records.QUEUED:
             return explain.of_waiting(state, outcome.subject, state.index)
@@ -127,7 +126,7 @@ class _Run:
         return None
 
     def _told(self, taken: Taken) -> simulation_pb2.WhatIfOutcome:
-        """What happened."""
+        """Count a step's events and return an outcome with the first `EVENTS_SHOWN_MAX`."""
         self.counts.update(type(item.event).__name__ for _, _, item in taken.happened)
         events, last, sequence = [], 0, 0
         for index, at_ms, item in taken.happened[:EVENTS_SHOWN_MAX]:
@@ -150,7 +149,7 @@ def _utilization(fork: Fork) -> usage_pb2.UtilizationResponse:
 
 
 def _queue(state: State) -> Mapping[int, tuple[str, int]]:
-    """Who waits: request -> agent and position."""
+    """Map each pending request id to (agent id, queue position)."""
     rows = views.waiting_requests(state, limit=WAITING_MAX)
     return {row.request_id: (row.agent_id, row.position) for row in rows}
 
@@ -158,7 +157,7 @@ def _queue(state: State) -> Mapping[int, tuple[str, int]]:
 def _changes(
     before: Mapping[int, tuple[str, int]], after: Mapping[int, tuple[str, int]]
 ) -> list[simulation_pb2.QueueChange]:
-    """Whose place is another one, by id."""
+    """List the requests whose queue position changed, ordered by id."""
     changes = []
     for request_id in sorted(before.keys() | after.keys()):
         agent_id, old = before.get(request_id, ("", 0))
