@@ -112,12 +112,12 @@ class AdminServicer(ReplicasServicer):
         ]
         if not others:
             raise Rejected(
-                NO_OTHER_REPLICA, "this replica is alone", remedy="nobody could take the lead over"
+                NO_OTHER_REPLICA, "the cluster has no other voter", remedy="add a replica first"
             )
         wanted = validation.name("to_replica_id", request.to_replica_id)
         if wanted and wanted not in others:
-            problem = f"{validation.shown(wanted)} is not one of the others"
-            raise InvalidRequest("to_replica_id", problem, f"there are {', '.join(others)}")
+            problem = f"{validation.shown(wanted)} is not a voting follower"
+            raise InvalidRequest("to_replica_id", problem, f"use one of: {', '.join(others)}")
         leader_id = await self._consensus.transfer(wanted)
         return admin_pb2.TransferLeadershipResponse(leader_id=leader_id)
 
@@ -125,7 +125,7 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.ReadStateRequest, call: Call
     ) -> admin_pb2.ReadStateResponse:
         """Reject a call that has no index or time. The query worker serves valid calls."""
-        raise InvalidRequest("at_index", "is missing", "name the index, or at_time_ms")
+        raise InvalidRequest("at_index", "is required", "set at_index or at_time_ms")
 
     async def Snapshot(
         self, request: admin_pb2.SnapshotRequest, call: Call
@@ -142,7 +142,7 @@ class AdminServicer(ReplicasServicer):
         requests.no_surplus(request)
         version = request.version
         if version < 1:
-            raise InvalidRequest("version", f"{version}", "name rules from 1 on")
+            raise InvalidRequest("version", f"{version}", "use version 1 or higher")
         own = self._leadership.replica_id
         members = (seat.replica_id for seat in self._consensus.members)
         others = (name for name in members if name != own)
@@ -152,9 +152,9 @@ class AdminServicer(ReplicasServicer):
         if lacking:
             raise Rejected(
                 rejections.RULES_UNKNOWN,
-                f"rules version {version} is not known to {', '.join(lacking)}, or they have not said so yet",
+                f"no support for rules version {version} reported by {', '.join(lacking)}",
                 field="version",
-                remedy="have every replica up, in a version that knows these rules",
+                remedy="upgrade every replica and make sure that all are running",
             )
         outcome = await self._writer.done(SwitchRules(version), types_pb2.Idempotency(), call)
         return admin_pb2.RaiseRulesResponse(

@@ -115,7 +115,7 @@ class AllocatorServicer:
 
     async def AllocateStream(self, request: object, call: Call) -> None:
         """Fill the RPC table's slot. The dispatcher splits the stream into unary calls."""
-        raise AssertionError("a stream of requests is taken apart before it gets here")
+        raise AssertionError("AllocateStream must be handled by the dispatcher")
 
     async def Renew(
         self, request: allocator_pb2.RenewRequest, call: Call
@@ -148,7 +148,7 @@ class AllocatorServicer:
         call.trailing[INDEX] = str(self._engine.index)
         if request.ids:
             if request.id:
-                raise InvalidRequest("ids", "are given beside id", "give one of the two")
+                raise InvalidRequest("ids", "cannot be combined with id", "set only one of them")
             return get_many(self._engine.state, request.ids)
         number = validation.required_identifier("id", request.id)
         return allocator_pb2.GetResponse(allocation=await self._found(number))
@@ -166,8 +166,10 @@ class AllocatorServicer:
         requests.no_surplus(request)
         given = [request.HasField("request"), bool(request.request_id), bool(request.event_index)]
         if sum(given) != 1:
-            problem = "is given beside another" if sum(given) else "is missing"
-            raise InvalidRequest("request_id", problem, "give request_id, request or event_index")
+            problem = "more than one subject is set" if sum(given) else "is required"
+            raise InvalidRequest(
+                "request_id", problem, "set exactly one of request_id, request and event_index"
+            )
         state, index = self._engine.state, self._engine.index
         if given[0]:
             command = requests.allocate(request.request, self._default_policy)
@@ -204,8 +206,8 @@ class AllocatorServicer:
     async def _decision(self, index: int, sequence: int) -> allocator_pb2.ExplainResponse:
         block = await self._queries.block_at(index)
         if block is None or self._past is None:
-            problem = f"there is no entry at {index}"
-            raise InvalidRequest("event_index", problem, "Events.Read has those there are")
+            problem = f"no log entry found at index {index}"
+            raise InvalidRequest("event_index", problem, "use an index from Events.Read")
         why = await self._past.decision(index, block, sequence)
         if why.decision.event == "Granted" and why.decision.waited_ms:
             await self._compare(why.decision)
@@ -271,7 +273,7 @@ def page(state: State, request: allocator_pb2.ListRequest) -> allocator_pb2.List
     """Return one page of live allocations and pending requests, ordered by id."""
     if request.state not in _STATES:
         problem = f"{request.state} is not LIVE or WAITING"
-        raise InvalidRequest("state", problem, "ask Events.History for what has ended")
+        raise InvalidRequest("state", problem, "use Events.History for ended allocations")
     limit = validation.page_size(request.page_size, BATCH_MAX if request.in_columns else PAGE_MAX)
     live, waiting = _found(state, request, limit + 1)
     live_ids = state.leases.table.columns["id"][live]

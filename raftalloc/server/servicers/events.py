@@ -90,7 +90,7 @@ class EventsServicer:
         requests.no_surplus(request)
         limit = validation.page_size(request.page_size)
         if not (request.agent_id or request.workflow_id):
-            raise InvalidRequest("agent_id", "is missing", "name an agent_id or a workflow_id")
+            raise InvalidRequest("agent_id", "is required", "set agent_id or workflow_id")
         page = await self._queries.history(
             agent_id=validation.name("agent_id", request.agent_id),
             workflow_id=validation.name("workflow_id", request.workflow_id),
@@ -108,7 +108,7 @@ def _change(request: events_pb2.WatchManyRequest, *, is_first: bool = True) -> C
     requests.no_surplus(request)
     if request.from_index and not is_first:
         raise InvalidRequest(
-            "from_index", "is not in the first message", "leave it out, or open another stream"
+            "from_index", "is allowed only in the first message", "omit it or open a new stream"
         )
     validation.at_most("added", request.added, FILTERS_MAX)
     added = [_filter(each, f"added[{row}]") for row, each in enumerate(request.added)]

@@ -54,7 +54,7 @@ class FleetServicer:
         for place, node_id in enumerate(measured):
             if views.is_provider(self._engine.state, node_id):
                 problem = f"{node_id} is a provider"
-                remedy = "leave it out: what is in use of a machine is measured there"
+                remedy = "report measured load only for nodes"
                 raise InvalidRequest(f"measured[{place}].node_id", problem, remedy)
         unknown = self._ticker.heartbeat(node_ids, measured)
         return fleet_pb2.HeartbeatResponse(unknown_node_ids=unknown)

@@ -30,7 +30,9 @@ def moment_of(request: Any) -> At:
         validation.time_ms("at_time_ms", request.at_time_ms),
     )
     if at.index and at.time_ms:
-        raise InvalidRequest("at_time_ms", "is given beside at_index", "give one of them")
+        raise InvalidRequest(
+            "at_time_ms", "cannot be combined with at_index", "set only one of them"
+        )
     return at
 
 

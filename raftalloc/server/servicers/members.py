@@ -81,10 +81,10 @@ class ReplicasServicer:
         if self._consensus.is_leader and replica_id == self._consensus.leader_id:
             raise Rejected(
                 REPLICA_LEADS,
-                f"{replica_id} leads, so it has not lost its disk",
+                f"{replica_id} is the leader and has not lost its data",
                 field="replica_id",
-                remedy="see in `raftalloc replica list` which one has; "
-                "to replace this one all the same, `raftalloc admin transfer` first",
+                remedy="check the id with `raftalloc replica list`, "
+                "or run `raftalloc admin transfer` first to replace it anyway",
             )
         index = await self._consensus.replace_member(replica_id)
         return admin_pb2.ReplaceReplicaResponse(index=index)
@@ -112,8 +112,8 @@ def _replica_id(text: str) -> str:
     if not name or len(name) > REPLICA_ID_CHARACTERS_MAX or not set(name) <= _PLAIN:
         raise InvalidRequest(
             "replica_id",
-            f"{validation.shown(text)} is no plain name",
-            "use letters, digits, - and _, as cluster.toml does",
+            f"{validation.shown(text)} is not a valid replica id",
+            "use up to 64 letters, digits, '-' and '_', as in cluster.toml",
         )
     return name
 
@@ -122,5 +122,7 @@ def _address(field: str, text: str) -> str:
     """Validate a host:port address. Raises InvalidRequest."""
     host, _, port = text.rpartition(":")
     if not host or not port.isdecimal() or not 1 <= int(port) <= 65_535 or len(text) > 64:
-        raise InvalidRequest(field, f"{validation.shown(text)} is not host:port", "name both")
+        raise InvalidRequest(
+            field, f"{validation.shown(text)} is not a valid address", "use host:port"
+        )
     return text

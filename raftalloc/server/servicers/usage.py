@@ -59,7 +59,7 @@ class UsageServicer:
     ) -> ledger_pb2.ReportResponse:
         """Report usage and cost over a period."""
         check_report(request)
-        assert self._past is not None, "a past state was asked for a report"
+        assert self._past is not None, "Usage.Report cannot be called on a historical state"
         return await self._past.report(request)
 
 
@@ -76,7 +76,7 @@ def check_report(request: ledger_pb2.ReportRequest) -> None:
     validation.time_ms("until_ms", request.until_ms)
     if request.until_ms and request.until_ms < request.from_ms:
         problem = f"{request.until_ms} is before from_ms {request.from_ms}"
-        raise InvalidRequest("until_ms", problem, "let it end after it begins")
+        raise InvalidRequest("until_ms", problem, "use an end time after the start time")
     validation.whole("level", request.level, 0, QUOTA_DEPTH_MAX)
     validation.at_most("rates", request.rates, RATES_MAX)
     for place, rate in enumerate(request.rates):
@@ -87,8 +87,8 @@ def check_report(request: ledger_pb2.ReportRequest) -> None:
         validation.whole(f"{field}.micros_per_hour", rate.micros_per_hour, 0, RATE_MAX)
     mode = validation.one_of("billing", request.billing or SUM, MODES)
     if mode != SUM and request.by in (KIND, NODE):
-        problem = f"{mode!r} bills an allocation as a whole, not by {request.by}"
-        raise InvalidRequest("billing", problem, "bill by sum, or report by something else")
+        problem = f"{mode!r} bills whole allocations and cannot be grouped by {request.by}"
+        raise InvalidRequest("billing", problem, "use 'sum' billing or group by another field")
 
 
 class Report:

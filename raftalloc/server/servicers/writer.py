@@ -70,6 +70,6 @@ class Writer:
     def unless_rejected(self, asked: Asked, outcome: Outcome) -> Outcome:
         """Return `outcome`, or raise Rejected with details from the current state."""
         if outcome.status == REJECTED:
-            assert outcome.rejection is not None, "a refusal says why"
+            assert outcome.rejection is not None, "a rejected outcome must have a rejection"
             raise rejected(as_told(self._engine.state, asked, outcome.rejection))
         return outcome

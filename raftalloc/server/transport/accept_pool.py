@@ -97,7 +97,9 @@ class Accepting:
             except cygrpc._RequestCallError:  # The client disconnected or the server is stopping.
                 continue
             except cygrpc.InternalError as error:
-                log.warning("calls are not taken in together", method=path, why=str(error))
+                log.warning(
+                    "concurrent accept failed; using the default loop", method=path, why=str(error)
+                )
                 return
             handled = cygrpc._handle_rpc(path, resolver, (), state, loop, False)
             call = loop.create_task(cygrpc._schedule_rpc_coro(handled, state, loop, path))

@@ -135,7 +135,9 @@ class Backend:
         request.ClearField("columns")
         if parsed(allocator_pb2.AllocateRequest, request.SerializeToString()).ByteSize():
             raise InvalidRequest(
-                "columns", "is given beside other fields", "send them by themselves"
+                "columns",
+                "cannot be combined with other fields",
+                "send columns in a separate message",
             )
         return _Part(self.rpcs[_APPLY], *counted(columns))
 
@@ -147,9 +149,9 @@ class Backend:
         if not is_past and not self._is_ours(rpc, call):
             leader = self._leadership.leader_address
             if not leader:
-                raise NoLeader("no replica leads at the moment; try again")
+                raise NoLeader("the cluster has no leader; try again")
             if leader == self._leadership.own_address:
-                raise NoLeader("this replica is about to take the lead; try again")
+                raise NoLeader("this replica is still becoming the leader; try again")
             if HOP in call.metadata:
                 raise NotLeader(leader)
             self._gate.forwarded(rpc)
@@ -187,13 +189,13 @@ class Backend:
         except ReplicaFailed as error:
             if not self._closing and not self._closed():
                 raise
-            raise Unavailable("this replica goes down; go on at another") from error
+            raise Unavailable("this replica is shutting down; try another replica") from error
 
     def _refuse_closed(self, rpc: Rpc) -> None:
         """Raise Unavailable if this replica has stopped serving, so the client tries another."""
         reason = self._closed()
         if reason and not rpc.always_available:
-            raise Unavailable(f"{reason}; ask another")
+            raise Unavailable(f"{reason}; try another replica")
 
     def _is_ours(self, rpc: Rpc, call: Call) -> bool:
         if rpc.route is Route.LOCAL or self._leadership.has_lead:

@@ -86,8 +86,8 @@ def _error_of(error: grpc.aio.AioRpcError, address: str) -> Exception:
         return PassedOn(Status(error.code(), text, trailing))
     if error.code() is grpc.StatusCode.UNAVAILABLE:
         if any(phrase in text.lower() for phrase in _NEVER_SENT):
-            return NoLeader(f"the leader at {address} does not answer")
-        return OutcomeUnknown(f"the connection to the leader at {address} broke")
+            return NoLeader(f"cannot connect to the leader at {address}")
+        return OutcomeUnknown(f"lost the connection to the leader at {address}")
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return TimeoutError(f"the leader at {address} did not answer in time")
+        return TimeoutError(f"timed out waiting for the leader at {address}")
     return PassedOn(Status(error.code(), text))

@@ -146,10 +146,12 @@ class GrpcServer:
             return Call(metadata=metadata, seconds=seconds)
         identity = _identity(tuple(context.auth_context().get(_NAMES, ())))
         if identity is None or identity.cluster_id != self._cluster_id:
-            whose = identity.uri if identity else "nobody of ours"
-            problem = f"the certificate is of {whose}; this is group {self._cluster_id!r}"
+            whose = identity.uri if identity else "an unknown identity"
+            problem = (
+                f"the certificate is for {whose}; use one issued for cluster {self._cluster_id!r}"
+            )
             await _abort(context, Call(), Unauthenticated(problem))
-            raise AssertionError("an aborted call goes on")
+            raise AssertionError("abort must raise")
         principal = identity.name
         if identity.role == REPLICA:
             # Only a replica is trusted to name the original caller of a forwarded call.

@@ -87,7 +87,7 @@ class HttpServer:
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
-        assert task is not None, "a connection is served in a task of its own"
+        assert task is not None, "a connection handler must run in a task"
         if len(self._connections) >= CONNECTIONS_MAX:
             # Evicting the oldest bounds descriptor use without letting idle clients block probes.
             oldest = next(iter(self._connections))
@@ -112,7 +112,7 @@ class HttpServer:
         try:
             head = await reader.readuntil(b"\r\n\r\n")
         except asyncio.LimitOverrunError:
-            return Page(431, f"at most {HEAD_BYTES_MAX} bytes of head\n".encode()), "GET"
+            return Page(431, f"request headers exceed {HEAD_BYTES_MAX} bytes\n".encode()), "GET"
         except asyncio.IncompleteReadError:
             return Page(400, b"the request is not whole\n"), "GET"
         words = head.split(b"\r\n", 1)[0].split(b" ")
@@ -123,11 +123,11 @@ class HttpServer:
             return Page(405, b"GET or HEAD\n"), method
         make = self._pages.get(path)
         if make is None:
-            return Page(404, f"there are {', '.join(self._pages)}\n".encode()), method
+            return Page(404, f"not found; use one of: {', '.join(self._pages)}\n".encode()), method
         try:
             return make(), method
         except Exception:  # A handler error fails only this request.
-            log.exception("HTTP page failed", path=path)
+            log.exception("HTTP handler failed", path=path)
             return Page(500, b"internal error; the log has more\n"), method
 
 

@@ -90,7 +90,9 @@ class Gate:
     def _admit(self, call: Call) -> float:
         """Admit a call, assign its request id and return its start time."""
         if self._open >= self._calls_max:
-            raise Overloaded(f"{self._calls_max} calls are under way on this replica; try again")
+            raise Overloaded(
+                f"this replica is at its limit of {self._calls_max} concurrent calls; try again"
+            )
         given = call.metadata.get(REQUEST_ID, "")
         self._count += 1
         if isinstance(given, str) and given:
@@ -109,7 +111,7 @@ class Gate:
             self._metrics.invalid_request()
         if isinstance(error, _EXPECTED):
             log.debug(
-                "call refused", method=rpc.name, audit=rpc.audit, code=code.name, why=str(error)
+                "call rejected", method=rpc.name, audit=rpc.audit, code=code.name, why=str(error)
             )
         else:
             log.exception("call failed", method=rpc.name, audit=rpc.audit)

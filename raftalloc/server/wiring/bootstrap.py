@@ -65,8 +65,8 @@ def initial_quotas(config: Config) -> commands.ApplyQuotas | None:
         return None
     if len(sections) > quotas.NODES_MAX:
         problem, remedy = (
-            f"has {len(sections)} nodes",
-            f"at most {quotas.NODES_MAX} go together",
+            f"too many quotas ({len(sections)})",
+            f"define at most {quotas.NODES_MAX}",
         )
         raise config.quotas[-1].error("", problem, remedy)
     request = quotas_pb2.ApplyQuotasRequest()
@@ -97,16 +97,14 @@ def _check_parents(sections: Mapping[str, QuotaSection], parents: Mapping[str, s
     for name, section in sections.items():
         parent = parents[name]
         if parent and parent not in (ROOT, DEFAULT, *sections):
-            problem = f"there is no node {parent!r:.64}"
-            raise section.error(
-                "parent", problem, f"give it a section, or leave out {name}'s parent"
-            )
+            problem = f"parent quota {parent!r:.64} not found"
+            raise section.error("parent", problem, f"define it, or remove the parent of {name}")
         above, level = parent, 0
         while above and above != ROOT:
             above, level = parents.get(above, ""), level + 1
             if above == name or level >= QUOTA_DEPTH_MAX:
-                problem = f"{name} would stand above itself, or below too many"
-                remedy = f"name a parent that is not below it; at most {QUOTA_DEPTH_MAX} levels"
+                problem = f"the ancestors of {name} form a cycle or are nested too deeply"
+                remedy = f"use a parent that is not a descendant, within {QUOTA_DEPTH_MAX} levels"
                 raise section.error("parent", problem, remedy)
 
 

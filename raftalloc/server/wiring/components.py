@@ -229,7 +229,7 @@ class Opener:
             if others:
                 names = ", ".join(others)
                 logger.error(
-                    "others have skipped this entry: skip it here too",
+                    "other replicas have skipped this entry; skip it here too",
                     index=error.index,
                     replicas=names,
                 )

@@ -54,6 +54,6 @@ def _load() -> None:
     if KERNEL.load():
         gc.freeze()  # Compiler objects are permanent and would dominate garbage collection.
         let_go("llvmlite")  # The compiler's 100 MB are no longer needed.
-        logger.info("batches are decided by compiled code from now on")
+        logger.info("compiled fast path is enabled")
     else:
-        logger.info("numba is not installed: batches are decided one by one")
+        logger.info("numba is not installed; batches use the slow path")

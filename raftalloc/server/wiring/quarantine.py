@@ -44,12 +44,12 @@ class Quarantine:
         Never raises.
         """
         self.divergence = divergence
-        self.reason = f"this replica differs from the others: {divergence}"
-        log.error("replica differs from the others and serves no more", why=str(divergence))
+        self.reason = f"this replica has diverged from its peers: {divergence}"
+        log.error("replica has diverged and stopped serving", why=str(divergence))
         try:
             mark_diverged(self._disk, self._path, index=divergence.index, reason=str(divergence))
         except (OSError, RaftallocError):
-            log.exception("the data directory could not be marked")
+            log.exception("could not mark the data directory as diverged")
         self._leaving = asyncio.create_task(self._go(), name="quarantine")
 
     async def _go(self) -> None:
@@ -57,4 +57,4 @@ class Quarantine:
             waiting = leave()
             if waiting is not None:
                 await waiting
-        log.info("left the group")
+        log.info("left the cluster")

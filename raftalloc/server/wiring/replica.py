@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 APPLY_LAG_MAX: Final = 1_000
 """Maximum number of committed but unapplied entries on a ready replica."""
 LEAD_POLL_SECONDS: Final = 0.002
-REMOVED: Final = "this replica was removed from the group"
+REMOVED: Final = "this replica was removed from the cluster"
 STRICT_OBSERVERS: Final = "RAFTALLOC_STRICT_OBSERVERS"
 """Environment variable for tests: if "1", an observer error stops the replica."""
 log = get_logger(__name__)
@@ -96,21 +96,21 @@ class RunningReplica:
             return f"{REMOVED}: stop it"
         if not self._consensus.has_seat:
             return (
-                "its data directory has no seat in the group: a new group begins when all its first replicas are up; "
-                f"one that lost its disk waits for `raftalloc replica replace {self.replica_id}`"
+                "this replica has not joined the cluster; for a new cluster, start all replicas; "
+                f"after data loss, run `raftalloc replica replace {self.replica_id}`"
             )
         if not self._consensus.leader_id:
             return "no leader is known"
         if self._gossip.skips.waits_for:
             index = self._gossip.skips.waits_for
-            return f"entry {index} is skipped here, and not yet by a majority of the replicas"
+            return f"waiting for a majority of the replicas to skip entry {index}"
         if self._consensus.leader_id == self.replica_id and not self._ticker.has_lead:
-            return "it is about to take the lead"
+            return "this replica is still becoming the leader"
         if self._consensus.is_paused:
-            return "it is taking its state from the leader"
+            return "installing a snapshot from the leader"
         lag = self._consensus.commit_index - self._consensus.applied_index
         if lag > APPLY_LAG_MAX:
-            return f"{lag} entries are still to be applied"
+            return f"{lag} committed entries are not applied yet"
         return ""
 
     async def led(self) -> None:
@@ -160,9 +160,9 @@ class RunningReplica:
         try:
             leader_id = await self._consensus.transfer("")
         except RaftallocError as error:
-            log.info("nobody took the lead over", why=str(error))
+            log.info("leadership transfer failed", why=str(error))
         else:
-            log.info("handed the lead over", leader=leader_id)
+            log.info("transferred leadership", leader=leader_id)
 
     def end_streams(self) -> None:
         """End all watch streams, which would otherwise block shutdown."""

@@ -79,7 +79,7 @@ class Reader:
                 return b""
             case "close_report":
                 report, self._report = self._report, None
-                assert report is not None, "no report was begun"
+                assert report is not None, "no report is in progress"
                 return report.close(*arguments).SerializeToString()
             case "digest":
                 return content_digest(self._rewound.state).encode()

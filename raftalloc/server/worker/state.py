@@ -48,4 +48,4 @@ class StillState:
         """Return None: finding a past decision needs the event log."""
 
     async def submit(self, asked: Sequence[Asked]) -> None:
-        raise AssertionError(f"{len(asked)} commands for a state that stands still")
+        raise AssertionError(f"cannot submit {len(asked)} commands to a read-only state")

@@ -91,13 +91,13 @@ class _Run:
         except InvalidRequest as error:
             raise InvalidRequest(f"{field}.{error.field}", error.problem, error.remedy) from error
         except TooMuch as error:
-            remedy = "advance by less, ask for less, or try fewer steps"
+            remedy = "use a shorter advance, smaller requests or fewer steps"
             raise InvalidRequest(field, str(error), remedy) from error
 
     def _answered(self, asked: Asked, taken: Taken) -> simulation_pb2.WhatIfOutcome:
         """Build a command's outcome, explaining a blocked allocation or migration."""
         message, outcome, state = self._told(taken), taken.outcome, self._fork.state
-        assert outcome is not None, "a command has an outcome"
+        assert outcome is not None, "a command step must have an outcome"
         if isinstance(asked.command, Allocate):
             granted = Grants.of(state, [[spoken_of(asked.command, outcome)]])
             answer = Answer((outcome,), taken.index, taken.at_ms, granted)
@@ -140,7 +140,7 @@ class _Run:
 
 def _length_ms(step: simulation_pb2.WhatIfStep) -> int:
     if step.advance_ms == 0:
-        raise InvalidRequest("advance_ms", "is 0", "give a length of time above 0")
+        raise InvalidRequest("advance_ms", "must not be 0", "use a positive duration")
     return validation.duration_ms("advance_ms", step.advance_ms)
 
 
