@@ -1,10 +1,10 @@
-"""Replaying a recorded workload, against the machine itself or against a running group.
+"""Replay recorded workloads to evaluate scheduling (see docs/guides/replay.md).
 
-    trace.py  fleet.py      the two CSV forms (docs/traces.md), read through `table.py`
-    workload.py             tasks -> the commands they become, in order of time
-    embedded.py             the pure machine, driven by the trace's own time
-    group.py                a live group, driven through the client at a chosen speed
-    report.py  picture.py   what came of it, for machines and for eyes
+    traces           read task and node CSV files and turn tasks into commands
+    offline          drive the state machine in simulated time (start here)
+    live             drive a running cluster through the client at a chosen speed
+    counterfactual   decide a cluster's own log again under different settings
+    report, chart    JSON and SVG output
 
-Both ways fold the events they see through the same `raftalloc.analytics`.
+All modes compute their statistics with `raftalloc.analytics`.
 """

@@ -1,4 +1,4 @@
-"""A small picture of the utilisation over time: SVG, written by hand, one line per kind."""
+"""Render utilization over time as an SVG chart with one line per resource kind."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ COLOURS: Final = (
     "#5d4037",
     "#455a64",
 )
-"""Told apart in both themes and by most eyes; they repeat after nine."""
+"""Chosen to be distinguishable in light and dark themes; reused after nine series."""
 _PLOT_WIDTH: Final = WIDTH - LEFT - RIGHT
 _PLOT_HEIGHT: Final = HEIGHT - TOP - BOTTOM
 _UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
 _TOPS: Final = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
-"""Where the axis may end: a fleet that is hardly used would else be a line along the bottom."""
+"""Candidate y-axis maxima, so that low utilization remains readable."""
 _TICKS_MAX: Final = 8
 _STEPS: Final = tuple(base * 10**power for power in range(9) for base in (1, 2, 5))
 
 
 def draw(title: str, step_s: float, kinds: Mapping[str, Sequence[float]]) -> str:
-    """The picture as a text. kinds: for each the shares (0..1) taken in equal steps of step_s."""
+    """Return SVG text. `kinds` maps each kind to its utilization (0..1) per `step_s` seconds."""
     steps = max((len(shares) for shares in kinds.values()), default=0)
     peak = max((share for shares in kinds.values() for share in shares), default=1.0)
     top = next((each for each in _TOPS if peak <= each), _TOPS[-1])
@@ -61,13 +61,13 @@ def _line(shares: Sequence[float], steps: int, top: float, colour: str) -> str:
     points = [
         f"{LEFT + _PLOT_WIDTH * edge / steps:.1f},{_height(share / top):.1f}"
         for step, share in enumerate(shares)
-        for edge in (step, step + 1)  # a mean holds from edge to edge: a stair, not a slope
+        for edge in (step, step + 1)  # Each mean covers a whole interval, so draw steps.
     ]
     return f'<polyline points="{" ".join(points)}" fill="none" stroke="{colour}"/>'
 
 
 def _height(part: float) -> float:
-    """The y of a part (0..1) of the axis."""
+    """Convert a fraction of the y-axis to an SVG coordinate."""
     return TOP + _PLOT_HEIGHT * (1 - min(max(part, 0.0), 1.0))
 
 

@@ -1,4 +1,4 @@
-"""What a replay has to say, under the names that machines read (docs/traces.md)."""
+"""Build the JSON report of a replay (see docs/guides/replay.md)."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ PERCENTS: Final = (50, 90, 99)
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What the driver knows besides the events.
+    """Report inputs that cannot be derived from events.
 
-    speed: trace seconds per second of the group's clock (1 embedded). acknowledged: grants that were
-    answered to us. wall_s: from the first submission to the last answer or grant.
+    Attributes:
+        speed: Trace seconds per second of cluster time; 1 for an offline replay.
+        acknowledged: Number of grants returned in responses.
+        wall_s: Time from the first submission to the last response or grant.
     """
 
     mode: str
@@ -37,7 +39,7 @@ class Facts:
 
 
 def report_of(tally: Tally, facts: Facts) -> dict[str, object]:
-    """The report as JSON values. Shares are 0..1, times seconds of the trace."""
+    """Return the report as JSON values, with shares in 0..1 and waits in trace seconds."""
     usage = tally.usage
     kinds = usage.kinds()
     rejected = tally.rejected + tally.withdrawn
@@ -81,7 +83,7 @@ def _waits(tally: Tally, speed: float) -> dict[str, dict[str, float]]:
 
 
 def _course(tally: Tally, speed: float) -> dict[str, object]:
-    """Means of equal steps, from the first submission on."""
+    """Return mean utilization over equal intervals, starting at the first submission."""
     usage = tally.usage
     step_ms = usage.course.step_ms if usage.course is not None else 0
     return {

@@ -1,1 +1,1 @@
-"""The counterfactual package."""
+"""Decide a recorded log again under different settings and compare. Start with `runner`."""

@@ -1,12 +1,12 @@
-"""What followed each grant of a log: how long after it its holder renewed it, gave it back, asked for more.
+"""Match the requests of a recorded log (the baseline) with those of a counterfactual run.
 
-One pass over the blocks, before they are decided again: a grant that comes earlier or later in another run is followed
-by the same things, as long after it. Also, which commands had no effect: retries that were answered from memory.
+`BaselineIndex` is built in a first pass. It records the follow-up commands of each grant (renewals,
+releases and so on), so that they can move in time with the grant. It also records which commands
+had no effect, such as deduplicated retries.
 
-Victims that wait again, in a log and in the run that decides it anew: which of the one is which of the other.
-
-In the log such a request is no arrival: it came of a preemption, and the other run has its own. What the log says of it
-is said of the allocation that was the victim there; and what is said of a victim of this run, of what it became.
+`RequeueTracker` handles requeued preemption victims. They are not arrivals, because each run makes
+its own preemptions. A baseline id is traced back to the original victim, and a counterfactual id
+forward to its latest replacement.
 """
 
 from __future__ import annotations
@@ -32,23 +32,22 @@ if TYPE_CHECKING:
     from raftalloc.core.model.events import Happened
 
 _ATTEMPTS: Final = ("KEY_EXPIRED", "KEY_REUSED", "KEYS_EXHAUSTED")
-"""Refusals of an attempt, not of what it asks."""
+"""Rejection codes that concern the idempotency key and not the request itself."""
 
 
 class Following:
-    """Fed with `take`, block by block."""
+    """Grant times, follow-up commands and no-ops of the baseline log."""
 
     def __init__(self) -> None:
-        """Of an empty log."""
         self.arrivals = 0
-        """Requests that came, retries apart; members of an array are one."""
+        """Number of requests, excluding retries. A job array counts once."""
         self._granted_ms: dict[int, int] = {}
         self._followed: dict[int, list[tuple[int, Asked]]] = {}
         self._idle: dict[tuple[int, int], None] = {}
         self._bases: list[int] = []
 
     def take(self, block: entries.Block) -> Sequence[Happened]:
-        """One entry and its events; answers these."""
+        """Index the next block and return its decoded events."""
         happened = entries.decode_events(block.events)
         effects: dict[int, bool] = {}
         for item in happened:
@@ -70,24 +69,24 @@ class Following:
         return happened
 
     def granted_ms(self, allocation_id: int) -> int:
-        """When the log granted it; 0: not in these blocks."""
+        """Return the baseline grant time, or 0 if it is outside the indexed blocks."""
         return self._granted_ms.get(allocation_id, 0)
 
     def of(self, allocation_id: int) -> Sequence[tuple[int, Asked]]:
-        """(time, command) of everything that was done with an allocation, in order."""
+        """Return the (time, command) pairs that acted on an allocation, in order."""
         return self._followed.get(allocation_id, ())
 
     def is_idle(self, index: int, row: int) -> bool:
-        """Whether a command of the log did nothing: a retry, or something about an allocation that was refused."""
+        """Return whether a baseline command was a retry or a rejected change."""
         return (index, row) in self._idle
 
     def base_of(self, number: int) -> int:
-        """The request (or reservation) that an id belongs to: the highest that is not above it."""
+        """Return the request or reservation that owns an id: the highest one not above it."""
         place = bisect_right(self._bases, number)
         return self._bases[place - 1] if place else number
 
     def _note_base(self, number: int) -> None:
-        # Ids rise, but a request that waited is granted after others were made.
+        # Ids increase, but a queued request reappears out of order when it is granted.
         if not self._bases or number > self._bases[-1]:
             self._bases.append(number)
 
@@ -113,36 +112,35 @@ class Following:
 
 
 def is_skipped(happened: Sequence[Happened]) -> bool:
-    """Whether the entry of these events was passed over: nobody could apply it, and perhaps nobody can read it."""
+    """Return whether the entry was skipped. Such an entry may not even be decodable."""
     return any(type(item.event) is EntrySkipped for item in happened)
 
 
 class Again:
-    """Fed with the events of both."""
+    """Tracks requeued victims in both the baseline and the counterfactual run."""
 
     def __init__(self) -> None:
-        """Of two empty logs."""
         self._victims_there: dict[int, int] = {}
         self._became: dict[int, int] = {}
         self._numbers: dict[int, int] = {}
         self._waiting: dict[int, int] = {}
 
     def lived(self, happened: Sequence[Happened]) -> None:
-        """Events of the log."""
+        """Record the requeues among baseline events."""
         for item in happened:
             if type(item.event) is Queued and item.event.again_of:
                 self._victims_there[item.event.request_id] = item.event.again_of
 
     def victim_of(self, number: int) -> int:
-        """Of an id of the log that came of a preemption there: the victim; else 0."""
+        """Return the victim that a baseline request was requeued from, or 0."""
         return self._victims_there.get(number, 0)
 
     def is_here(self, allocation_id: int, number: int) -> None:
-        """This allocation stands for that one of the log."""
+        """Associate a counterfactual allocation with its baseline id."""
         self._numbers[allocation_id] = number
 
     def waits(self, event: Queued, same_below: int) -> int:
-        """A victim of this run waits again; answers which of the log it stands for, 0 if for none or known already."""
+        """Record a counterfactual requeue; return its baseline id, or 0 if unknown or repeated."""
         if event.again_of in self._became:
             return 0
         self._became[event.again_of] = event.request_id
@@ -152,14 +150,14 @@ class Again:
         return number
 
     def started(self, event: Granted) -> int:
-        """Of a victim that has started again: which of the log it stands for; else 0."""
+        """Return the baseline id if this grant restarts a requeued victim, else 0."""
         number = self._waiting.pop(event.request_id, 0)
         if number:
             self._numbers[event.allocation_id] = number
         return number
 
     def latest(self, allocation_id: int) -> int:
-        """What an allocation of this run has become by waiting again, however often."""
+        """Follow a counterfactual allocation through all its requeues to its current id."""
         while allocation_id in self._became:
             allocation_id = self._became[allocation_id]
         return allocation_id

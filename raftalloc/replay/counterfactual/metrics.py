@@ -1,4 +1,4 @@
-"""The figures of one run of a log: waits, use, refusals, preemptions, and how evenly the fleet was shared out."""
+"""Statistics for one run: wait times, utilization, rejections, preemptions and fairness."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ ALL: Final = 1 << 62
 
 
 class Account:
-    """Fed with `add`, entry by entry, from the state it was begun with."""
+    """Accumulates the statistics of a run, one entry at a time."""
 
     def __init__(self, state: State) -> None:
-        """What there is at the beginning is not counted, but it is used."""
+        """Start from `state`. Its allocations count as usage but not as grants."""
         self._tally = Tally()
         self._shares = Shares()
         if state.now_ms:
@@ -38,7 +38,7 @@ class Account:
             self._shares.begin(each.allocation_id, each.agent_type, each.demand)
 
     def add(self, entry: Entry, happened: Sequence[Happened]) -> None:
-        """One entry, and what it came to. Of refusals those of requests count."""
+        """Count an entry's events, ignoring rejections of commands other than Allocate."""
         commands = [asked.command for asked in entry.asked]
         counts = [one.count if isinstance(one, Allocate) else 1 for one in commands]
         told = [
@@ -51,13 +51,13 @@ class Account:
         self._shares.add(entry.at_ms, happened)
 
     def finish(self, at_ms: int) -> None:
-        """The log ends here."""
+        """Close the measurement interval at `at_ms`."""
         self._tally.usage.advance(at_ms)
         self._tally.usage.close_mean()
         self._shares.advance(at_ms)
 
     def figures(self, state: State) -> dict[str, object]:
-        """As JSON has them: times in seconds, shares 0..1. `state`: at the end."""
+        """Return JSON statistics for the final `state`: times in seconds, shares in 0..1."""
         rows = views.waiting_requests(state, limit=ALL)
         tally, usage = self._tally, self._tally.usage
         dominant = self._shares.dominant_ppm(usage.capacity_ms())

@@ -1,4 +1,4 @@
-"""A rule that adjusts a quota, tried on a log that was lived without it: when it would have fired, and what of it."""
+"""Backtest a quota adjustment rule: when it would have fired, and with what effect."""
 
 from __future__ import annotations
 
@@ -24,30 +24,30 @@ if TYPE_CHECKING:
     from raftalloc.core.state.root import State
 
 TOLD_MAX: Final = 1_000
-"""Firings and ends that a report lists; the rest is counted."""
+"""Maximum adjustment events listed in a report. Further firings are only counted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """A rule, in the place of one of its name if there is one, and the quota that is to have it."""
+    """A rule to add to a quota, replacing any rule of the same name."""
 
     quota: str
     rule: Adjustment
 
     @classmethod
     def of(cls, quota: str, rule: quotas_pb2.Adjustment) -> Trial:
-        """From the message. Raises InvalidRequest."""
+        """Build a trial from an API message. Raise InvalidRequest if the rule is invalid."""
         return cls(quota, quotas.adjustments("rule", [rule])[0])
 
     def missing(self, state: State) -> ApplyQuotas | None:
-        """What gives the quota its rule; None: it has it, or there is no such quota yet."""
+        """Return a command that adds the rule; None if it is present or the quota is absent."""
         node = as_it_is(state, self.quota)
         if node is None or self.rule in node.allowance.adjustments:
             return None
         return ApplyQuotas((ruled(node, self.rule),))
 
     def changed(self, command: ApplyQuotas) -> ApplyQuotas:
-        """A change of the log, which does not take the rule away."""
+        """Rewrite a baseline quota change so that it keeps the rule."""
         nodes = (
             ruled(node, self.rule) if node.name == self.quota else node for node in command.nodes
         )
@@ -55,12 +55,11 @@ class Trial:
 
 
 class QuotaFigures:
-    """What one run did at and below a quota. Fed with `add`, entry by entry; asked once it is over."""
+    """Accumulates one run's statistics for a quota and its descendants."""
 
     def __init__(self, quota: str) -> None:
-        """Before the first entry."""
         self.seen = False
-        """Whether there ever was such a quota."""
+        """Whether the quota existed at any point."""
         self._quota = quota
         self._waits = Waits()
         self._used: dict[str, int] = {}
@@ -70,7 +69,7 @@ class QuotaFigures:
         self._fired = 0
 
     def add(self, state: State, happened: Sequence[Happened]) -> None:
-        """What happened in an entry, and the state after it."""
+        """Record an entry's events, given the state after it."""
         self.finish(state.now_ms)
         quotas = state.quotas
         row = quotas.row(self._quota)
@@ -95,14 +94,14 @@ class QuotaFigures:
                     )
 
     def finish(self, now_ms: int) -> None:
-        """Nothing happens until then."""
+        """Integrate the current usage up to `now_ms`."""
         self._since_ms = self._since_ms or now_ms
         for kind, amount in self._used.items():
             self._sums[kind] = self._sums.get(kind, 0) + amount * (now_ms - self._now_ms)
         self._now_ms = now_ms
 
     def figures(self, state: State) -> dict[str, Any]:
-        """As JSON has them: times in seconds, what was used on average in whole units."""
+        """Return JSON statistics: times in seconds, mean usage in whole units."""
         span_ms, waits = max(1, self._now_ms - self._since_ms), self._waits
         row = state.quotas.row(self._quota)
         waiting = [

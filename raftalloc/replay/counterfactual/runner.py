@@ -1,16 +1,14 @@
-"""What would have been: the arrivals of a log that was lived, decided again under other settings.
+"""Compare a recorded log (the baseline) with a counterfactual run under other settings.
 
-Both runs are counted alike, the lived one from its events. The other begins with the same state and is given the same
-entries at the same indices and times; as long as it has decided the same, it is the same log, to the last byte of the
-chain. From where it differs it goes its own way:
+Both runs start from the same state and use the same metrics. The baseline folds the recorded
+events. The counterfactual decides the same entries at the same indices and times, and its hash
+chain is identical until the first difference. After that:
 
-  arrivals        every request comes when it came, and from whom, with its conditions, but for what is to be changed
-  what follows    releases, renewals and the like of a grant come as long after it as in the log (following.py)
-  ids             of requests and reservations are those that this run gave to what the log asked then and there
-  time            what is due happens when it is due: the run ticks by itself
-  everything else nodes, quotas, lost nodes, changes of leader: as they came
-
-A log that was lived, and what it would have been under other settings, side by side.
+- Requests keep their arrival time, sender and constraints, apart from the overrides.
+- Releases, renewals and other follow-ups keep their delay after the grant (see `matching`).
+- Request and reservation ids are translated to those that this run assigned.
+- The run generates its own ticks, so timers fire when due.
+- Node, quota and leadership changes, including node losses, happen as recorded.
 """
 
 from __future__ import annotations
@@ -60,31 +58,37 @@ PROPOSER: Final = "evaluation"
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What is to be otherwise. policy: of placement; 0: as it was. queue: what is not LEAVE there. trial: a rule."""
+    """The settings that differ in the counterfactual run.
+
+    Attributes:
+        policy: Placement policy for all requests; 0 keeps the recorded ones.
+        queue: Queue settings. Fields left at their defaults keep the recorded values.
+        trial: A quota adjustment rule to backtest.
+    """
 
     policy: int = 0
     queue: SetQueue = field(default_factory=SetQueue)
     trial: Trial | None = None
 
     def wanted(self) -> dict[str, int]:
-        """Setting of the queue -> what it is to be."""
+        """Return the overridden queue settings by name."""
         names = (item.name for item in fields(self.queue) if item.name != "initial")
         given = {name: getattr(self.queue, name) for name in names}
         return {name: value for name, value in given.items() if value != LEAVE}
 
 
 class LivedRun:
-    """The log as it was, folded. `take` block by block; then `finish`."""
+    """Folds the recorded events. Call `add_block` for each block, then `finish`."""
 
     def __init__(self, state: State, chain: bytes, quota: str = "") -> None:
-        """`state` is used up. quota: of which figures of its own are wanted."""
+        """Take ownership of `state`. `quota` names a quota to report on separately."""
         self.state = state
         self.chain = chain
         self.account = Account(state)
         self.quota = QuotaFigures(quota)
 
     def take(self, block: entries.Block, happened: Sequence[Happened]) -> None:
-        """An entry and its events. Raises DataDirectoryError where the chain does not continue."""
+        """Fold one block. Raise DataDirectoryError if the hash chain is broken."""
         self.chain = entries.next_chain(self.chain, block.index, block.entry, block.events)
         if self.chain != block.chain:
             raise DataDirectoryError(f"the log is damaged or not whole at index {block.index}")
@@ -94,20 +98,20 @@ class LivedRun:
             self.quota.add(self.state, happened)
 
     def finish(self, at_ms: int) -> None:
-        """The log ends at this time."""
+        """Close the metrics at the log's end time."""
         self.account.finish(at_ms)
         self.quota.finish(at_ms)
 
 
 class OtherRun:
-    """The arrivals of a log, decided again. `take` block by block; then `finish`."""
+    """Decides the recorded commands again. Call `add_block` for each block, then `finish`."""
 
     def __init__(self, state: State, chain: bytes, change: Change, following: Following) -> None:
-        """`state` is used up."""
+        """Take ownership of `state`."""
         self.state = state
         self.chain = chain
         self.diverged_at = 0
-        """The index of the first entry that differs, or was decided otherwise; 0: none."""
+        """Index of the first entry whose commands or events differ from the baseline, or 0."""
         self.account = Account(state)
         self._change = change
         self._following = following
@@ -121,7 +125,7 @@ class OtherRun:
         self.quota = QuotaFigures(change.trial.quota if change.trial else "")
 
     def take(self, block: entries.Block, happened: Sequence[Happened]) -> None:
-        """An entry of the log, and what happened then."""
+        """Decide one baseline entry again, given the events that it originally produced."""
         if is_skipped(happened):
             if not self.diverged_at:
                 machine.fold(self.state, happened, index=block.index, at_ms=block.at_ms)
@@ -153,16 +157,16 @@ class OtherRun:
         self._learn(kept, applied, happened)
 
     def finish(self, at_ms: int) -> None:
-        """The log ends at this time."""
+        """Run up to the log's end time and close the metrics."""
         if self.diverged_at:
             self._until(at_ms + 1)
         self.account.finish(at_ms)
         self.quota.finish(at_ms)
 
-    # -- decide ------------------------------------------------------------------------------------
+    # Applying entries
 
     def _apply(self, entry: Entry, index: int) -> tuple[machine.Applied, bytes, bytes]:
-        """As on a replica, through the bytes; and count."""
+        """Apply an entry through the codec, as a replica does, and update the metrics."""
         data = entries.encode_entry(entry)
         applied = machine.apply(self.state, entries.decode_entry(data), index)
         self.account.add(entry, applied.happened)
@@ -172,14 +176,14 @@ class OtherRun:
         return applied, data, entries.encode_events(applied.happened)
 
     def _until(self, at_ms: int) -> None:
-        """Whatever is due before: what follows from grants that came at another time, and ticks."""
+        """Apply the rescheduled follow-ups and ticks that are due before `at_ms`."""
         while True:
             due_ms = machine.next_due_ms(self.state) or at_ms
             if self._later and self._later[0][0] <= min(due_ms, at_ms - 1):
                 later_ms, _, allocation_id, asked = heapq.heappop(self._later)
                 command = self._of_here(asked.command, allocation_id)
                 if command is None:
-                    continue  # it has ended meanwhile
+                    continue  # The allocation has already ended.
                 self._alone(max(later_ms, self.state.now_ms), Asked(command, _plain(asked.origin)))
             elif due_ms < at_ms:
                 self._alone(max(due_ms, self.state.now_ms), Asked(Tick()))
@@ -190,7 +194,7 @@ class OtherRun:
         self._apply(Entry(at_ms, PROPOSER, (asked,)), self.state.index + 1)
 
     def _set_up(self, index: int, entry: Entry) -> bool:
-        """Before requests come, let queue and quotas be as is asked, if they are not; answers whether they were not."""
+        """Apply missing queue and quota overrides ahead of requests; return whether any were."""
         if not any(isinstance(asked.command, Allocate) for asked in entry.asked):
             return False
         settings, wanted = self.state.queue.settings, self._change.wanted()
@@ -207,13 +211,13 @@ class OtherRun:
     def _diverge(self, index: int) -> None:
         self.diverged_at = self.diverged_at or index
 
-    # -- translate ---------------------------------------------------------------------------------
+    # Translating baseline commands
 
     def _changed(self, asked: Asked) -> Asked:
-        """With what is to be changed."""
+        """Rewrite a command to respect the overrides."""
         command = asked.command
         if isinstance(command, Allocate) and self._change.policy:
-            # Scorers of its own would stand in for any policy.
+            # Explicit scorers would take precedence over the policy.
             terms = replace(command.terms, scorers=())
             policy = self._change.policy
             return Asked(replace(command, policy=policy, terms=terms), asked.origin)
@@ -223,13 +227,14 @@ class OtherRun:
                 for name, value in self._change.wanted().items()
                 if getattr(command, name) not in (value, LEAVE)
             }
-            return Asked(replace(command, **other), asked.origin)  # type: ignore[arg-type]  # its numbers
+            # int fields only
+            return Asked(replace(command, **other), asked.origin)  # type: ignore[arg-type]
         if isinstance(command, ApplyQuotas) and self._change.trial:
             return Asked(self._change.trial.changed(command), asked.origin)
         return asked
 
     def _translated(self, index: int, row: int, asked: Asked) -> Asked | None:
-        """For a run that differs: None where the log's own run had no use for it, or it comes at another time."""
+        """Adapt a command to the diverged run; return None if it is unneeded or rescheduled."""
         asked = self._changed(asked)
         command: Command | None = asked.command
         if isinstance(command, Tick | OpenSession) or self._following.is_idle(index, row):
@@ -249,17 +254,17 @@ class OtherRun:
         return None if command is None else Asked(command, _plain(asked.origin))
 
     def _of_here(self, command: Command, allocation_id: int) -> Command | None:
-        """A command about an allocation of the log, for the one that this run has in its place, if that is live."""
+        """Point a command at this run's matching allocation; return None if it is not live."""
         live = views.allocation(self.state, self._id(allocation_id))
         if live is None:
             return None
         fields: dict[str, int] = {"allocation_id": live.allocation_id}
         if hasattr(command, "token"):
             fields["token"] = live.token
-        return replace(command, **fields)  # type: ignore[arg-type]  # of whatever speaks of an allocation
+        return replace(command, **fields)  # type: ignore[arg-type]  # the command has these fields
 
     def _id(self, number: int) -> int:
-        """The id that this run has for one of the log: 0 for what does not exist here."""
+        """Translate a baseline id to this run's id, or 0 if it has no counterpart."""
         if number < self._same_below:
             return self._again.latest(number)
         victim = self._again.victim_of(number)
@@ -275,7 +280,7 @@ class OtherRun:
         applied: machine.Applied,
         happened: Sequence[Happened],
     ) -> None:
-        """Which id of the log is which of ours; grants of this entry are then known for what they are."""
+        """Pair the ids that both runs assigned in an entry, then reschedule its follow-ups."""
         there = made_by(happened)
         for (row, asked), outcome in zip(kept, applied.outcomes, strict=True):
             if isinstance(asked.command, Allocate | Reserve) and row in there and _made(outcome):
@@ -285,7 +290,7 @@ class OtherRun:
             self._schedule(applied.happened, self.state.now_ms)
 
     def _schedule(self, happened: Sequence[Happened], at_ms: int) -> None:
-        """What follows from these grants, where they come at another time than in the log."""
+        """Reschedule the follow-ups of grants made at a different time than in the baseline."""
         for item in happened:
             event = item.event
             if type(event) is Queued and event.again_of:
@@ -300,7 +305,7 @@ class OtherRun:
             if event.request_id < self._same_below:
                 base = event.request_id
             if base is None:
-                continue  # not learned yet, or never granted in the log
+                continue  # Not mapped yet, or never granted in the baseline.
             number = base + event.allocation_id - event.request_id
             self._again.is_here(event.allocation_id, number)
             granted_ms = self._following.granted_ms(number)
@@ -309,7 +314,7 @@ class OtherRun:
                 self._follow(number, at_ms)
 
     def _follow(self, number: int, at_ms: int) -> None:
-        """What was done with an allocation of the log comes as long after this time as after its grant there."""
+        """Schedule an allocation's follow-ups at their recorded delays after `at_ms`."""
         granted_ms = self._following.granted_ms(number)
         for followed_ms, asked in self._following.of(number):
             self._later_count += 1
@@ -317,7 +322,7 @@ class OtherRun:
             heapq.heappush(self._later, (when, self._later_count, number, asked))
 
     def _waits_again(self, event: Queued) -> None:
-        """A victim of this run: what was to be done with it is to be done after it has started again."""
+        """Drop a victim's scheduled follow-ups. They are scheduled again when it restarts."""
         number = self._again.waits(event, self._same_below)
         if number:
             self._moved[number] = None
@@ -326,14 +331,14 @@ class OtherRun:
 
 
 def as_now(command: ApplyQuotas) -> ApplyQuotas:
-    """For whatever versions there are: those of the log are its indices, and here they are others."""
+    """Remove version preconditions: versions are log indices, which differ between runs."""
     nodes = tuple(replace(node, version=ANY_VERSION) for node in command.nodes)
     deleted = tuple((name, ANY_VERSION) for name, _ in command.deleted)
     return replace(command, nodes=nodes, deleted=deleted)
 
 
 def made_by(happened: Sequence[Happened]) -> dict[int, int]:
-    """Row of an entry -> the request or reservation that its command made."""
+    """Map each command's index to the id of the request or reservation that it created."""
     found: dict[int, int] = {}
     for item in happened:
         if item.cause >= 0 and item.cause not in found:
@@ -349,7 +354,7 @@ def _made(outcome: Outcome) -> bool:
 
 
 def _plain(origin: Origin) -> Origin:
-    """Who asked, without the attempt: retries of the log are left out already."""
+    """Keep only the principal. Baseline retries have already been filtered out."""
     return Origin(origin.principal)
 
 
@@ -369,10 +374,15 @@ async def evaluate(
     time_ms: int = 0,
     progress: Callable[[int, int], None] = lambda _index, _at_ms: None,
 ) -> dict[str, object]:
-    """The figures of both runs from a moment on (neither: from the oldest there is), as JSON values.
+    """Run the baseline and the counterfactual, and return their statistics as JSON values.
 
-    `progress` hears (index, time) from time to time. Reads the log twice. Raises Compacted, InvalidRequest; Rejected (a
-    rule is tried on a quota that there never was).
+    Both start at `index` or `time_ms`, by default at the oldest available state. The log is read
+    twice; the second pass calls `progress` with each block's index and time.
+
+    Raises:
+        Compacted: The starting point is no longer stored.
+        InvalidRequest: No entries follow the starting point.
+        Rejected: The trial's quota never exists in the log.
     """
     start = await history.start(index, time_ms)
     first_index, first_ms = start.state.index, start.state.now_ms

@@ -1,8 +1,4 @@
-"""Where a log that was lived is read from: a replica's data directory, or a running group.
-
-A HISTORY gives the state at an index, with its chain, and the blocks behind it, in pages. Nothing is changed by
-reading: a directory is opened for reading only, and a group is asked for what it has stored.
-"""
+"""Read-only access to a recorded log, in a data directory or a running cluster."""
 
 from __future__ import annotations
 
@@ -30,30 +26,30 @@ INDEX_MAX: Final = (1 << 63) - 1
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """A state to begin with, and the chain up to it."""
+    """A starting state and the chain hash at its index."""
 
     state: State
     chain: bytes
 
 
 class History(Protocol):
-    """A log that was lived."""
+    """Provides a past state and the blocks that follow it."""
 
     async def start(self, index: int, time_ms: int) -> Start:
-        """The state at an index, or at the last that is not later than a time; neither: the oldest there is."""
+        """Return the state at `index` or as of `time_ms`; the oldest state if both are 0."""
 
     def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
-        """Every block behind an index, in order."""
+        """Yield every block after an index, in order."""
 
     async def close(self) -> None:
-        """Let go."""
+        """Release the source's resources."""
 
 
 class DirectoryHistory:
-    """Of a replica's data directory: best of one that is stopped, or of a copy."""
+    """Reads a replica's data directory, preferably that of a stopped replica or a copy."""
 
     def __init__(self, path: str) -> None:
-        """Raises InvalidRequest where there is no event store, DataDirectoryError where it is damaged."""
+        """Open the event store. Raise InvalidRequest if absent, DataDirectoryError if corrupt."""
         disk = SystemDisk()
         events = f"{path}/events"
         if not disk.list(f"{events}/db"):
@@ -64,13 +60,13 @@ class DirectoryHistory:
         self._store = RocksStore(disk, events, read_only=True)
 
     async def end_ms(self) -> int:
-        """The time of the last entry: what counts back from now does so from there."""
+        """Return the last entry's time, which serves as "now" for relative times."""
         _, head = await self._store.bounds()
         last = await self._store.read(head, 1)
         return entries.decode_block(last[0][1]).at_ms if last else 0
 
     async def start(self, index: int, time_ms: int) -> Start:
-        """From the snapshots, and the blocks behind."""
+        """Rebuild the starting state from a snapshot and the blocks after it."""
         _, head = await self._store.bounds()
         if index > head:
             raise InvalidRequest(
@@ -97,7 +93,7 @@ class DirectoryHistory:
         return Start(rewound.state, rewound.chain)
 
     async def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
-        """Page by page."""
+        """Yield the blocks after an index, reading one page at a time."""
         position = after_index + 1
         while page := await self._store.read(position, PAGE_BLOCKS):
             for _, data in page:
@@ -105,11 +101,11 @@ class DirectoryHistory:
             position = page[-1][0] + 1
 
     async def close(self) -> None:
-        """Let go of the store."""
+        """Close the event store."""
         await self._store.close()
 
     async def _is_whole(self) -> bool:
-        """Whether the lowest block is the first there ever was."""
+        """Return whether the store still holds the log's first block."""
         lowest = await self._store.read(0, 1)
         if not lowest:
             return True
@@ -119,14 +115,13 @@ class DirectoryHistory:
 
 
 class GroupHistory:
-    """Of a running group: what one of its replicas has stored."""
+    """Reads the log that a replica of a running cluster has stored."""
 
     def __init__(self, client: Client) -> None:
-        """The client is the caller's, and stays open."""
         self._client = client
 
     async def start(self, index: int, time_ms: int) -> Start:
-        """The state before the first entry, or one that a replica makes again."""
+        """Return the genesis state, or download a past state that a replica rebuilds."""
         if index or time_ms:
             return await self._made_again(index, time_ms)
         page = await self._client.events.read_blocks(events_pb2.ReadBlocksRequest(page_size=1))
@@ -135,7 +130,7 @@ class GroupHistory:
         try:
             return await self._made_again(page.lowest_index, 0)
         except Compacted as gone:
-            # Nothing leads to the oldest events: the oldest snapshot lies somewhere behind them.
+            # No snapshot precedes the oldest events, so start at the oldest snapshot.
             return await self._made_again(gone.lowest_index, 0)
 
     async def _made_again(self, index: int, time_ms: int) -> Start:
@@ -154,7 +149,7 @@ class GroupHistory:
         return Start(entries.decode_state(b"".join(parts)), bytes.fromhex(answer.chain_digest))
 
     async def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
-        """Page by page, up to what was the head when the first was read."""
+        """Yield blocks up to the head index reported with the first page."""
         position, head = after_index + 1, INDEX_MAX
         while position <= head:
             request = events_pb2.ReadBlocksRequest(from_index=position, page_size=PAGE_BLOCKS)
@@ -166,4 +161,4 @@ class GroupHistory:
             position = page.next_index
 
     async def close(self) -> None:
-        """Nothing to let go of."""
+        """Do nothing: the caller owns the client."""

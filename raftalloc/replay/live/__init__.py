@@ -1,1 +1,1 @@
-"""The live package."""
+"""Replay a trace against a running cluster and verify its grants. Start with `runner`."""

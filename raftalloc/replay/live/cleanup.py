@@ -1,7 +1,8 @@
-"""What a replay brings into a running group, and takes back at its end: nodes, waiting requests, grants.
+"""Register a replay's nodes, and remove its nodes, requests and allocations afterwards.
 
-The group is others' too. A node that it has already is used as it is, or the replay does not begin; and nothing of
-others is ended: a node of ours that they have come to use stays.
+The cluster may be shared. An existing node is reused unchanged if it matches, and otherwise the
+replay does not start. Other clients' allocations are never ended: a replay node that hosts one is
+left in place.
 """
 
 from __future__ import annotations
@@ -20,9 +21,9 @@ from raftalloc.replay.traces.fleet import NodeSpec
 WAITING: Final = allocator_pb2.ListRequest(state=types_pb2.Allocation.STATE_WAITING)
 LIVE: Final = allocator_pb2.ListRequest(state=types_pb2.Allocation.STATE_LIVE)
 NAMED_MAX: Final = 3
-"""Nodes that a refusal names."""
+"""Maximum node ids listed in an error."""
 RELEASES_MAX: Final = 250
-"""Of one call. Each makes room, which is offered to all that waits."""
+"""Releases per call. Each one makes the scheduler reconsider pending requests."""
 _OVER: Final = (
     rejections.ALREADY_ENDED,
     rejections.LEASE_EXPIRED,
@@ -30,24 +31,23 @@ _OVER: Final = (
     rejections.UNKNOWN_ALLOCATION,
     rejections.UNKNOWN_NODE,
 )
-"""What is to be taken back has gone in the meantime, or never came to be."""
+"""Rejections meaning that the object to clean up is already gone or never existed."""
 
 Asked = Callable[[int], bool]
-"""Whether the request of this id is the replay's."""
+"""Returns whether a request id belongs to the replay."""
 
 
 class Belongings:
-    """`bring` the fleet, `take_back` at the end. nodes: those of ours that the group has, or may have."""
+    """The replay's objects in the cluster. `nodes` holds those it may have registered."""
 
     def __init__(self, connection: Connection, fleet: Sequence[NodeSpec]) -> None:
-        """Changes nothing yet."""
         self.nodes: dict[str, None] = {}
         self.foreign_nodes = 0
         self._connection = connection
         self._fleet = fleet
 
     async def bring(self, progress: Progress, stop: asyncio.Event) -> None:
-        """Register what the group does not have. Raises InvalidRequest, before that, where it has another of a name."""
+        """Register missing nodes. On a name conflict, raise InvalidRequest before any change."""
         known = {node.node_id: node async for node in self._connection.fleet.list_all_nodes()}
         check_names(self._fleet, known)
         self.foreign_nodes = len(known.keys() - {spec.node_id for spec in self._fleet})
@@ -55,9 +55,9 @@ class Belongings:
         await each(missing, self._register, progress, "registering nodes", stop)
 
     async def take_back(self, asked: Asked, progress: Progress) -> None:
-        """Our requests and grants, wherever they are, and then the nodes that nobody else uses.
+        """Cancel the replay's requests, release its allocations and remove its unused nodes.
 
-        Nodes are cordoned first: else others that wait would start on what is given back there.
+        Nodes are cordoned first, so that other clients' pending requests do not start on them.
         """
         await each(self.nodes, self._cordon, progress, "cordoning nodes")
         waiting = await self._ours(WAITING, asked)
@@ -74,7 +74,7 @@ class Belongings:
         return [one async for one in everything if asked(one.request_id)]
 
     async def _register(self, spec: NodeSpec) -> None:
-        self.nodes[spec.node_id] = None  # before the call: its answer may be lost
+        self.nodes[spec.node_id] = None  # Record it first, because the response may be lost.
         request = fleet_pb2.RegisterNodeRequest(
             node_id=spec.node_id, capacity=dict(spec.capacity), devices=spec.devices, static=True
         )
@@ -102,7 +102,7 @@ class Belongings:
                 _pass_over(answer, _OVER)
 
     async def _remove(self, node_id: str) -> None:
-        """Without force: the group itself says whether others are there."""
+        """Remove a node without force, so that the cluster keeps it if it is in use."""
         request = fleet_pb2.RemoveNodeRequest(node_id=node_id)
         removal = self._connection.fleet.remove_node(request)
         if await _unless((*_OVER, rejections.NODE_IN_USE), removal) != rejections.NODE_IN_USE:
@@ -110,7 +110,7 @@ class Belongings:
 
 
 async def _unless(codes: Sequence[str], call: Awaitable[object]) -> str:
-    """Make the call; answers which of these refusals it met, if any. Raises the others."""
+    """Await a call, tolerating the rejections in `codes`. Return the code seen, or ""."""
     try:
         await call
     except Rejected as error:
@@ -119,14 +119,14 @@ async def _unless(codes: Sequence[str], call: Awaitable[object]) -> str:
 
 
 def _pass_over(error: RaftallocError, codes: Sequence[str]) -> str:
-    """The code of the refusal, where it is one of these. Raises any other error."""
+    """Return the rejection's code if it is in `codes`; otherwise raise `error`."""
     if isinstance(error, Rejected) and error.code in codes:
         return error.code
     raise error
 
 
 def check_names(fleet: Sequence[NodeSpec], known: dict[str, fleet_pb2.Node]) -> None:
-    """Raises InvalidRequest where the group has nodes of these names with another capacity or other devices."""
+    """Raise InvalidRequest if a node of the same name has different capacity or devices."""
     others = [
         spec.node_id
         for spec in fleet
@@ -143,7 +143,7 @@ def check_names(fleet: Sequence[NodeSpec], known: dict[str, fleet_pb2.Node]) -> 
 
 
 def _is_as(node: fleet_pb2.Node, spec: NodeSpec) -> bool:
-    """Whether a node of the group has what the replay's would have."""
+    """Return whether an existing node has the spec's capacity and devices."""
     capacity = {kind: amount for kind, amount in node.capacity.items() if amount}
     models = sorted(device.model for device in node.devices)
     return not node.provider and capacity == dict(spec.capacity) and models == sorted(spec.devices)

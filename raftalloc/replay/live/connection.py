@@ -1,10 +1,7 @@
-"""The client of a replayed group: it counts the attempts that met a fault, and reads the log aside.
+"""The cluster connection and concurrency helpers of a live replay.
 
-A replay is made to go on through faults; how many there were is part of what it reports. The log is
-followed on a replica that does not lead, where there is one: showing a million grants is work that
-would be taken from the deciding of them.
-
-Calls made side by side: many of one sort, and tasks that end with the first fault.
+A replay retries through failures and reports how many attempts failed. It reads the event log from
+followers where possible, to keep that load off the leader.
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ ATTEMPT_TIMEOUT_S: Final = 5.0
 
 
 class Connection:
-    """The services that a replay needs, over one router. `async with` closes it."""
+    """The service stubs that a replay needs. Use it as an async context manager."""
 
     def __init__(
         self,
@@ -36,7 +33,11 @@ class Connection:
         tls: TlsFiles | None = None,
         connect: Callable[[str], Transport] | None = None,
     ) -> None:
-        """`timeout`: seconds for a call over all its attempts. `tls`: see Client. `connect` makes a transport."""
+        """Create the stubs.
+
+        `timeout` is in seconds per call, including retries. `tls` is as for `Client`. `connect`
+        replaces the transport factory.
+        """
         self._connect = connect or (lambda address: GrpcTransport(address, tls))
         self._callers: list[Caller] = []
         self._timeout = timeout
@@ -54,7 +55,7 @@ class Connection:
             await router.close()
 
     def events_aside(self) -> EventsService:
-        """The event log, for stale reads of replicas that do not lead now, in turns."""
+        """Return a stub for stale event reads that rotates over the current followers."""
         aside = [each for each in self._router.endpoints if each != self._router.leader]
         router = Router(aside or self._router.endpoints, self._connect, loop_time)
         self._routers.append(router)
@@ -62,7 +63,7 @@ class Connection:
 
     @property
     def faults(self) -> int:
-        """Attempts that met a fault so far."""
+        """Number of failed RPC attempts so far."""
         return sum(caller.faults for caller in self._callers)
 
     def _caller(self, router: Router) -> Caller:
@@ -76,7 +77,7 @@ CALLS_MAX: Final = 32
 Item = TypeVar("Item")
 
 Progress = Callable[[str, int, int], None]
-"""Told (what is done, so many, of so many) from time to time."""
+"""Progress callback: (phase, done, total)."""
 
 
 async def each(
@@ -86,7 +87,7 @@ async def each(
     what: str,
     stop: asyncio.Event | None = None,
 ) -> None:
-    """Call for every item, in order, CALLS_MAX at once, until told to stop."""
+    """Start `call` for each item in order, `CALLS_MAX` at a time, until `stop` is set."""
     pending = deque(items)
     total = len(pending)
 
@@ -102,7 +103,7 @@ async def each(
 
 @asynccontextmanager
 async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
-    """A task group that raises the first of its faults itself, not a group of them."""
+    """Open a task group that raises its first error instead of an exception group."""
     try:
         async with asyncio.TaskGroup() as tasks:
             yield tasks

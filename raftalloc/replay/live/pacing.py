@@ -1,7 +1,7 @@
-"""Sending the submissions of a workload when they are due, several calls under way at once.
+"""Send a workload's requests on schedule, with several calls in flight.
 
-What is due goes out in batches: while nothing is behind, that is what fell due since the last look;
-when the group is slower than the trace, batches grow to their limits, and time is lost, not order.
+Each batch holds the requests that became due since the last poll. If the cluster is slower than the
+trace, batches grow to their limits and are sent late, but still in order.
 """
 
 from __future__ import annotations
@@ -16,23 +16,26 @@ from raftalloc.replay.live.connection import Connection
 from raftalloc.replay.traces.workload import Submission, Workload
 
 COMMANDS_MAX: Final = 256
-"""Requests of one call: a fraction of the window of an idempotency session."""
+"""Requests per call; well below the window of an idempotency session."""
 MEMBERS_MAX: Final = 250
-"""Tasks of one request, and of one call. While an entry is applied a replica does nothing else:
-what it is given at once should not take it as long as an election."""
+"""Tasks per request and per call. Applying an entry blocks the replica, and must take less than an
+election timeout.
+"""
 CALLS_MAX: Final = 4
-"""Calls under way; the leader may make one entry of them."""
+"""Calls in flight. The leader may merge them into one entry."""
 LOOK_S: Final = 0.02
-"""Between two looks at what is due: what comes within it may share a call."""
+"""Minimum sleep between polls. Requests due within it may share a call."""
 
 Answered = Callable[[Submission, allocator_pb2.AllocateResponse], None]
-"""Told of each request that was answered."""
+"""Called with each submission and its response."""
 
 
 class Pacer:
-    """Sends one workload.
+    """Sends one workload at a given speed.
 
-    behind_s_max: by how much the latest call came after it was due. sent_ms: how far in the trace.
+    Attributes:
+        max_lag_s: The longest delay of a call past its due time.
+        sent_ms: Trace time of the last submission sent.
     """
 
     def __init__(
@@ -49,7 +52,10 @@ class Pacer:
         self._calls: set[asyncio.Task[None]] = set()
 
     async def send_all(self, stop: asyncio.Event) -> bool:
-        """Answers whether all was sent and answered; False: told to stop. Raises what a call met."""
+        """Send all requests and await the responses; return False if stopped early.
+
+        An error from any call propagates.
+        """
         began = asyncio.get_running_loop().time()
         position = 0
         try:
@@ -74,7 +80,7 @@ class Pacer:
         return position == len(self._submissions)
 
     def _batch_end(self, first: int, now_ms: float) -> int:
-        """Where the batch that begins at `first` ends: at what is not due, or at a limit."""
+        """Return the end of the batch at `first`, bounded by due time and the size limits."""
         end, members = first, 0
         while end < len(self._submissions) and end - first < COMMANDS_MAX:
             submission = self._submissions[end]
@@ -90,7 +96,7 @@ class Pacer:
         call.add_done_callback(lambda _: self._room.release())
 
     async def _send(self, batch: Sequence[Submission]) -> None:
-        """One call, repeated by the client with the same idempotency until it is answered."""
+        """Send one batch. The client retries it idempotently."""
         requests = [message_of(submission.command, self._speed) for submission in batch]
         if len(requests) == 1:
             responses = [await self._connection.allocator.allocate(requests[0])]
@@ -102,7 +108,7 @@ class Pacer:
             self._answered(submission, response)
 
     def _raise_failures(self) -> None:
-        """A call that found no answer in all its time ends the replay: the group is gone."""
+        """Raise the error of any call that exhausted its retries, which ends the replay."""
         for call in [call for call in self._calls if call.done()]:
             self._calls.discard(call)
             call.result()
@@ -114,7 +120,7 @@ class Pacer:
 
 
 async def pause(stop: asyncio.Event, seconds: float) -> None:
-    """Sleep, but no longer than until `stop`."""
+    """Sleep for `seconds` or until `stop` is set."""
     try:
         async with asyncio.timeout(seconds):
             await stop.wait()
@@ -123,18 +129,18 @@ async def pause(stop: asyncio.Event, seconds: float) -> None:
 
 
 def message_of(command: Allocate, speed: float) -> allocator_pb2.AllocateRequest:
-    """The request as the API has it, its duration at the speed of the replay."""
+    """Convert a command to an API request, scaling its duration by the replay speed."""
     duration_ms = max(1, round(command.duration_ms / speed)) if command.duration_ms else 0
     return allocator_pb2.AllocateRequest(
         agent_id=command.agent_id,
         agent_type=command.agent_type,
         workflow_id=command.workflow_id,
-        priority=command.priority,  # type: ignore[arg-type]  # the enum has the core's numbers
+        priority=command.priority,  # type: ignore[arg-type]  # same enum values as the core
         resources=dict(command.demand),
         gpu_models=command.gpu_models,
         count=command.count,
         gang=command.gang,
         duration_ms=duration_ms,
         wait_ms=command.wait_ms,
-        policy=command.policy,  # type: ignore[arg-type]  # likewise
+        policy=command.policy,  # type: ignore[arg-type]  # same enum values as the core
     )

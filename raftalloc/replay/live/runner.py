@@ -1,9 +1,9 @@
-"""A trace against a running group, through the client, at a chosen speed.
+"""Replay a trace against a running cluster at a chosen speed.
 
-    register the fleet -> follow the log -> send what is due -> wait for the queue -> count -> leave
-
-The group's own clock measures the waits; the log, not the answers, says what was granted. Faults on
-the way (a leader killed, an answer lost) are the client's to repeat and ours to report.
+The replay registers the nodes, follows the event log, sends requests on schedule, waits for the
+queue to drain and cleans up. Wait times use the cluster's clock, and grants are counted from the
+log, not from responses. The client retries through leader failures and lost responses; the report
+counts them.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from raftalloc.replay.traces.fleet import NodeSpec
 from raftalloc.replay.traces.workload import Workload
 
 FIT_S: Final = 600.0
-"""Without a speed, the last submission comes after so long at the latest."""
+"""At the default speed, all requests are due within this many seconds."""
 DRAIN_S: Final = 10.0
-"""How long the queue is waited for after the last submission."""
+"""Time allowed for the queue to drain after the last submission."""
 CATCH_UP_S: Final = 60.0
-"""How long the reading of the log may be behind at the end."""
+"""Time allowed for the log reader to catch up at the end."""
 LOOK_S: Final = 0.2
 
 
 def fitting_speed(workload: Workload) -> float:
-    """Trace seconds per second, so that the trace fits FIT_S; never slower than it was."""
+    """Return the speed-up, at least 1, that fits the trace into `TARGET_DURATION_S`."""
     return max(1.0, workload.span_ms / 1000 / FIT_S)
 
 
 class GroupReplay:
-    """One replay. After `run`, whichever way it ended, the figures may be read."""
+    """One live replay. Its statistics are available after `run`, even if that failed."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class GroupReplay:
         speed: float,
         keep: bool = False,
     ) -> None:
-        """`keep`: leave nodes, grants and waiting requests in the group."""
+        """Prepare a replay. `keep` leaves its nodes, allocations and requests in the cluster."""
         self.audit = Audit(submission.command.agent_id for submission in workload.submissions)
         self.pacer = Pacer(connection, workload, speed=speed, answered=self.audit.answered)
         self.wall_s = 0.0
@@ -62,10 +62,10 @@ class GroupReplay:
         self._belongings = Belongings(connection, fleet)
 
     async def run(self, progress: Progress, stop: asyncio.Event) -> bool:
-        """Answers whether it came to its end; False: told to stop.
+        """Run the replay and return True, or False if it was stopped early.
 
-        Raises InvalidRequest before it changes anything where the group has other nodes of the fleet's names, and what
-        the group met when it could not be reached for the whole timeout of a call; then nothing is taken back either.
+        Raises InvalidRequest, before changing anything, if node names conflict. If the cluster
+        stays unreachable for a whole call timeout, that error propagates and cleanup is skipped.
         """
         finished = False
         await self._belongings.bring(progress, stop)
@@ -88,7 +88,7 @@ class GroupReplay:
         return finished
 
     def facts(self, *, policy: str, finished: bool) -> Facts:
-        """What the report needs besides the tally."""
+        """Return the report inputs that do not come from events."""
         submitted_ms = self.pacer.sent_ms if not finished else self._workload.span_ms
         return Facts(
             mode="group",
@@ -116,12 +116,12 @@ class GroupReplay:
 
     @property
     def nodes_left(self) -> dict[str, str]:
-        """Nodes of the replay that are still there though they were to go, each with the command that removes it."""
+        """Nodes that cleanup did not remove, each with the command that removes it."""
         left = () if self._keep else self._belongings.nodes
         return {node_id: f"raftalloc node remove {quote(node_id)}" for node_id in left}
 
     async def _look(self) -> None:
-        """What the fleet has, whoever brought it."""
+        """Record the capacity of all nodes, including those of other clients."""
         async for node in self._connection.fleet.list_all_nodes():
             self.audit.tally.usage.register(node.node_id, vector_of(dict(node.capacity)))
 
@@ -145,7 +145,7 @@ class GroupReplay:
             await asyncio.sleep(LOOK_S)
 
     async def _drain(self, stop: asyncio.Event) -> None:
-        """Until nothing waits, but no longer than DRAIN_S."""
+        """Wait until no replay request is pending, for at most `DRAIN_TIMEOUT_S`."""
         clock = asyncio.get_running_loop().time
         until = clock() + DRAIN_S
         while self._waiting() > 0 and clock() < until and not stop.is_set():
@@ -157,7 +157,7 @@ class GroupReplay:
         return self.pacer.submitted - gone
 
     async def _catch_up(self) -> None:
-        """Until the log has been read up to where it is now."""
+        """Wait until the verifier has read the log up to its current head."""
         head = await self._head()
         try:
             async with asyncio.timeout(CATCH_UP_S):
@@ -168,6 +168,6 @@ class GroupReplay:
             ) from error
 
     async def _head(self) -> int:
-        """The leader's index."""
+        """Return the leader's current log index."""
         request = allocator_pb2.ListRequest(page_size=1)
         return (await self._connection.allocator.list(request)).index

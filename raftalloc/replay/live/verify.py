@@ -1,8 +1,8 @@
-"""What the event log has, against what we were told.
+"""Check the responses that a replay received against the event log.
 
-Grants are counted from the log. Each acknowledged grant must be in it (else it is lost), each grant
-of ours in it once, and of a request that we were told of. A request's members have consecutive ids,
-so a bit for each member is all that has to be kept.
+Every acknowledged grant must be in the log. Every logged grant of the replay must appear once and
+belong to an acknowledged request. A request's members have consecutive ids, so one bitmask per
+request suffices.
 """
 
 from __future__ import annotations
@@ -35,18 +35,18 @@ TYPES: Final = {
     kind.__name__: kind
     for kind in (Granted, Ended, Withdrawn, LeaderTook, NodeRegistered, NodeRemoved)
 }
-"""The events that the tally has a use for."""
+"""The event types that the statistics need."""
 PAGE_ENTRIES: Final = 8
-"""Entries read at once: some have thousands of events, and an answer has a size."""
+"""Entries per read. Kept small because one entry can hold thousands of events."""
 IDLE_S: Final = 0.2
-"""Between two looks at a log that has nothing new."""
+"""Poll interval once the reader has caught up."""
 
 
 class Audit:
-    """Fed with answers (`answered`) and with the log (`follow`); asked at the end."""
+    """Detects lost, duplicated and unacknowledged grants."""
 
     def __init__(self, users: Iterable[str]) -> None:
-        """`users`: the agents of the workload; grants of others are not ours to count."""
+        """Count only grants to `users`, the workload's agent ids."""
         self.tally = Tally()
         self.index = 0
         self.acknowledged = 0
@@ -58,7 +58,7 @@ class Audit:
         self._advanced = asyncio.Event()
 
     def answered(self, submission: Submission, response: allocator_pb2.AllocateResponse) -> None:
-        """One request's outcome, as it was told to us."""
+        """Record the outcome that the cluster returned for a request."""
         match response.WhichOneof("outcome"):
             case "granted":
                 for allocation in response.granted.allocations:
@@ -72,7 +72,7 @@ class Audit:
                 self.tally.rejected[response.rejected.code] += submission.command.count
 
     async def follow(self, log: EventsService, after_index: int) -> None:
-        """Read the log from there on, page by page, for ever."""
+        """Read the log after `after_index` until cancelled."""
         self.index = after_index
         wanted = events_pb2.EventFilter(types=list(TYPES))
         while True:
@@ -85,25 +85,25 @@ class Audit:
                 await asyncio.sleep(IDLE_S)
 
     def take(self, messages: Sequence[events_pb2.Event], index: int) -> None:
-        """Count events, whole entries in order, the last of which is `index`."""
+        """Count the events of complete entries, in order, up to and including `index`."""
         for _, together in groupby(messages, key=attrgetter("index")):
             entry = list(together)
             events = [event_of(message) for message in entry]
             ours = [event for event in events if self._is_ours(event)]
             self._log(ours)
             self.tally.add(entry[0].at_ms, [Happened(event, -1) for event in ours])
-        self.index = max(self.index, index)  # this replica may be behind the last
+        self.index = max(self.index, index)  # This replica may lag behind the previous one.
         self._advanced.set()
 
     async def reach(self, index: int) -> None:
-        """Wait until everything up to this index has been counted."""
+        """Wait until all entries up to `index` have been counted."""
         while self.index < index:
             self._advanced.clear()
             await self._advanced.wait()
 
     @property
     def lost(self) -> int:
-        """Grants that we were told of and the log does not have."""
+        """Number of acknowledged grants that are missing from the log."""
         return sum(
             (told & ~self._logged.get(request_id, 0)).bit_count()
             for request_id, told in self._told.items()
@@ -111,7 +111,7 @@ class Audit:
 
     @property
     def unacknowledged(self) -> int:
-        """Grants in the log, of requests that no answer named."""
+        """Number of logged grants whose request appeared in no response."""
         return sum(
             logged.bit_count()
             for request_id, logged in self._logged.items()
@@ -119,10 +119,11 @@ class Audit:
         )
 
     def asked(self, request_id: int) -> bool:
-        """Whether this request is surely the replay's: an answer to us named it, or what has migrated to it.
+        """Return whether a response named this request, or the request it migrated from.
 
-        Real agents may have the names of the workload's, so the log does not tell whose a request is. Answers do, lost
-        ones too: such a call is repeated until one comes, and that names the request of the first attempt.
+        Real agents may share the workload's agent ids, so the log cannot establish ownership.
+        Responses can: a call whose response is lost is retried, and the retry returns the original
+        request id.
         """
         return self._moved.get(request_id, request_id) in self._told
 
@@ -141,13 +142,13 @@ class Audit:
                     self._moved[event.request_id] = self._moved.get(first, first)
 
     def _request_of(self, allocation_id: int) -> int:
-        """The request of a grant that was logged; 0 for another. No two requests share a range of ids."""
+        """Return the request id of a logged grant, or 0. Requests have disjoint id ranges."""
         ids = range(allocation_id, max(0, allocation_id - COUNT_MAX), -1)
         return next((number for number in ids if number in self._logged), 0)
 
 
 def event_of(message: events_pb2.Event) -> Event:
-    """The core's event behind an event of the API. Fields that this build does not know are left."""
+    """Convert an API event to a core event, ignoring unknown fields."""
     kind: Callable[..., Event] = TYPES[message.type]
     names = TYPES[message.type].__dataclass_fields__
     detail = json.loads(message.detail_json)
@@ -155,7 +156,7 @@ def event_of(message: events_pb2.Event) -> Event:
 
 
 def _value(value: object) -> object:
-    """JSON's lists and objects as the core's tuples."""
+    """Convert JSON arrays and objects to tuples, recursively."""
     if isinstance(value, dict):
         return vector_of(value)
     if isinstance(value, list):
@@ -164,5 +165,5 @@ def _value(value: object) -> object:
 
 
 def vector_of(amounts: dict[str, int]) -> Vector:
-    """A map of the API as the core has it."""
+    """Convert an API resource map to a sorted vector."""
     return tuple(sorted(amounts.items()))

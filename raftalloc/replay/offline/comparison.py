@@ -1,7 +1,7 @@
-"""One trace under many settings, one thing changed at a time: what comes of waits, use, preemption.
+"""Compare scheduler settings on one trace, changing one setting at a time.
 
-Every run is an embedded replay from nothing, with the same tasks on the same fleet. The first is the default; the
-others differ from it in what their name says. Preemption is tried where the trace has more than one priority.
+Each variant is a fresh offline replay of the same tasks and fleet. The first is the baseline.
+Preemption is included only if the trace has more than one priority.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MS_PER_MINUTE: Final = 60_000
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """One way to serve a trace."""
+    """One combination of scheduler settings."""
 
     policy: int = BEST_FIT
     order: int = PRIORITY_WITH_FAIRSHARE
@@ -40,11 +40,11 @@ class Variant:
     preemption: int = NO_PREEMPTION
 
     def queue(self) -> SetQueue:
-        """As a command; the other settings are those of a new group."""
+        """Build the command that applies these queue settings and leaves the rest unchanged."""
         return SetQueue(order=self.order, backfill=self.backfill, preemption=self.preemption)
 
     def settings(self) -> dict[str, str]:
-        """By the names that people use."""
+        """Return the settings under their user-facing names."""
         return {
             "policy": POLICY_NAMES[self.policy],
             "order": ORDER_NAMES[self.order],
@@ -54,7 +54,7 @@ class Variant:
 
 
 def variants(priorities: int, *, base: Variant | None = None) -> Iterator[Variant]:
-    """The base, then what differs from it in one setting. priorities: how many the trace has."""
+    """Yield the baseline, then each variant that differs from it in one setting."""
     base = base or Variant()
     yield base
     for policy in POLICIES:
@@ -71,7 +71,7 @@ def variants(priorities: int, *, base: Variant | None = None) -> Iterator[Varian
 
 
 def row_of(variant: Variant, report: Mapping[str, Any]) -> dict[str, Any]:
-    """A run as a row of the table, from its report."""
+    """Build a comparison table row from a run's report."""
     placed = report["placed"]
     names = ("placed", "rejected", "waiting", "waits_s", "utilisation", "preempted", "wall_s")
     return {
@@ -83,7 +83,7 @@ def row_of(variant: Variant, report: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def wasted_minutes(report: Mapping[str, Any]) -> dict[str, float]:
-    """Kind -> units x minutes that victims had held, of a run in which somebody could be preempted."""
+    """Return the work lost to preemption, in unit-minutes per resource kind."""
     return {
         kind: round(amount / scale_of(kind) / MS_PER_MINUTE, 1)
         for kind, amount in sorted(report.get("wasted_ms", {}).items())
@@ -91,7 +91,7 @@ def wasted_minutes(report: Mapping[str, Any]) -> dict[str, float]:
 
 
 def changed(row: Mapping[str, Any], base: Mapping[str, Any]) -> str:
-    """What a row does otherwise than the first; of the first, all of it."""
+    """Describe the settings that differ from `base`, or all of them for the baseline itself."""
     names = ("policy", "order", "backfill", "preemption")
     differ: Sequence[str] = [name for name in names if row[name] != base[name]]
     return ", ".join(f"{name} {row[name]}" for name in differ) or ", ".join(

@@ -1,12 +1,12 @@
-"""The published GPU packing protocol: a workload too large for the fleet, and what share of its GPUs it gets.
+"""GPU packing benchmark of Weng et al., "Beware of Fragmentation", USENIX ATC'23, section 6.
 
-After Weng et al., "Beware of Fragmentation", USENIX ATC'23, section 6: the tasks of the trace shuffled by a seed, then
-tasks drawn with replacement appended until the GPUs asked for reach 1.3 x capacity; asked for one by one, nothing
-departs, what does not fit is dropped. The metric is the share of all device units that is allocated at the end.
+The trace is shuffled by seed, then extended by sampling with replacement until GPU demand reaches
+1.3 times capacity. Tasks arrive one at a time as ordinary Allocate commands and never leave; those
+that do not fit are dropped. The metric is the share of GPU capacity allocated at the end.
 
-Ties end at registration order (design 9.9), and nodes are registered in an order permuted once per seed, as in the
-published runs. Every task is an Allocate command that takes the way of any other through the machine. fgd is told the
-trace's own demands beforehand, as it was there; least_waste learns from what is live.
+Placement ties go to the earliest registered node, so registration order is shuffled per seed, as in
+the paper. Also as in the paper, `fgd` is given the trace's demand mix in advance; `least_waste`
+learns it from live allocations.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ PUBLISHED: Final = (
     ("BestFit", 93.08),
     ("FGD", 95.39),
 )
-"""Percent of 6,212 GPUs on the trace `default` of the paper, mean of ten seeds."""
+"""Published percentage of 6,212 GPUs allocated on the paper's `default` trace; mean of ten seeds."""
 
 _ASKED_OF_TEN: Final = 13
 _COVERED_PERCENT: Final = 95
@@ -52,7 +52,7 @@ _DRAW_MASK: Final = (1 << 64) - 1
 
 @dataclass(frozen=True, slots=True)
 class Packing:
-    """One run. percent: of the device units that were allocated at the end."""
+    """The result of one run. `percent` is the share of GPU capacity allocated at the end."""
 
     policy: int
     seed: int
@@ -62,13 +62,13 @@ class Packing:
 
 
 class _Draws:
-    """SplitMix64 (Steele et al., OOPSLA'14): the same draws for the same seed, everywhere."""
+    """SplitMix64 (Steele et al., OOPSLA'14), reproducible on every platform."""
 
     def __init__(self, seed: int) -> None:
         self._at = seed & _DRAW_MASK
 
     def below(self, limit: int) -> int:
-        """A number of 0 .. limit - 1; its bias is below 2^-40 for every limit in use."""
+        """Return an integer in [0, limit). Modulo bias is below 2^-40 for the limits used."""
         self._at = (self._at + 0x9E3779B97F4A7C15) & _DRAW_MASK
         mixed = self._at
         mixed = ((mixed ^ mixed >> 30) * 0xBF58476D1CE4E5B9) & _DRAW_MASK
@@ -76,7 +76,7 @@ class _Draws:
         return (mixed ^ mixed >> 31) % limit
 
     def shuffled(self, items: Iterable[int]) -> list[int]:
-        """Fisher-Yates."""
+        """Return a Fisher-Yates shuffle of the items."""
         order = list(items)
         for last in range(len(order) - 1, 0, -1):
             other = self.below(last + 1)
@@ -92,7 +92,7 @@ def packing(
     *,
     progress: Callable[[int, int], None] = lambda _done, _total: None,
 ) -> Packing:
-    """One run of one policy. Raises InvalidRequest for a fleet or a trace without GPUs."""
+    """Benchmark one policy and seed. Raise InvalidRequest if fleet or trace has no GPUs."""
     capacity = sum(dict(node.capacity).get(GPU, 0) for node in fleet)
     pods = [task for task in tasks if task.demand]
     if not capacity or not any(dict(task.demand).get(GPU) for task in pods):
@@ -118,7 +118,7 @@ def packing(
 
 
 def inflated(pods: Sequence[Task], capacity: int, draws: _Draws) -> list[int]:
-    """Places in `pods`: all of them in any order, then any until 1.3 x capacity is asked for."""
+    """Return indices into `pods`: a shuffle, then samples until demand is 1.3 x capacity."""
     gpu = [dict(pod.demand).get(GPU, 0) for pod in pods]
     order = draws.shuffled(range(len(pods)))
     asked = sum(gpu)
@@ -130,7 +130,7 @@ def inflated(pods: Sequence[Task], capacity: int, draws: _Draws) -> list[int]:
 
 
 def typical(pods: Iterable[Task]) -> tuple[Typical, ...]:
-    """The most frequent demands that together make up 95 % of the tasks, as the published FGD had them."""
+    """Return the most frequent demands that cover 95% of tasks, as in the published FGD."""
     counts = Counter(pod.demand for pod in pods)
     most, covered = [], 0
     for demand, count in sorted(counts.items(), key=lambda item: (-item[1], item[0])):
@@ -142,7 +142,7 @@ def typical(pods: Iterable[Task]) -> tuple[Typical, ...]:
 
 
 def row_of(runs: Sequence[Packing]) -> dict[str, Any]:
-    """Runs of one policy over several seeds, as a row of the table."""
+    """Summarize one policy's runs over several seeds as a table row."""
     percents = [run.percent for run in runs]
     return {
         "policy": POLICY_NAMES[runs[0].policy],
@@ -154,7 +154,7 @@ def row_of(runs: Sequence[Packing]) -> dict[str, Any]:
 
 
 def _register(state: State, fleet: Sequence[NodeSpec], draws: _Draws) -> int:
-    """Nodes in the order of the seed; answers the index."""
+    """Register the nodes in shuffled order and return the log index used."""
     order = draws.shuffled(range(len(fleet)))
     commands: Iterator[Command] = (_registration(fleet[at]) for at in order)
     apply(state, Entry(1, "replay", tuple(map(Asked, commands))), 1)

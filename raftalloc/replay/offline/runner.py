@@ -1,15 +1,12 @@
-"""A trace against the machine itself, in the trace's own time, as fast as it decides.
+"""Replay a trace on the state machine as a discrete-event simulation.
 
-A discrete-event loop: the next thing to happen is either the next submission or what the machine
-says is due (`next_due_ms`: ends of durations). Every step is an entry stamped with its time and
-takes the way it takes on a replica: encoded, decoded, applied, its events encoded, the chain
-extended. What the loop adds of its own is one pass of the tally over the events of each entry.
+Time jumps to the next submission or timer. Each entry follows the same path as on a replica: it is
+encoded, decoded and applied, and its events are encoded and hashed into the chain. The only extra
+work is one statistics pass over the events.
 
-What preemption costs: the work of victims, which begin again from nothing.
-
-A victim's agent asks anew in the moment in which it ends, for the whole duration, as the agents of the traces did; or
-the group puts it back into the queue, behind its preemptor; or nobody does. What it had held from its grant until then
-is WASTED, kind by kind.
+Preempted tasks lose their progress, so their usage since the grant counts as wasted. Depending on
+`on_preempt`, the agent resubmits at once for the full duration, as in the original traces ("ask");
+the cluster requeues the task behind its preemptor ("requeue"); or the task is dropped ("end").
 """
 
 from __future__ import annotations
@@ -47,7 +44,7 @@ END: Final = "end"
 
 
 class Losses:
-    """Fed with `add`, entry by entry. wasted_ms: kind -> amount x ms that victims had held."""
+    """Tracks work lost to preemption. `wasted_ms` holds amount x ms per resource kind."""
 
     def __init__(self, submissions: Iterable[Submission], on_preempt: OnPreempt = ASK) -> None:
         self.wasted_ms: Counter[str] = Counter()
@@ -61,7 +58,7 @@ class Losses:
             self._asked.setdefault(key, command)
 
     def add(self, at_ms: int, happened: Sequence[Happened]) -> list[Allocate]:
-        """The events of one entry; answers what the victims among them ask for again."""
+        """Record an entry's events and return the requests that its victims resubmit."""
         again: list[Allocate] = []
         for one in happened:
             event = one.event
@@ -79,7 +76,7 @@ class Losses:
 
 
 def _alone(command: Allocate) -> Allocate:
-    """One member of what was asked for, whatever became of the others."""
+    """Build a request for a single member of the original request."""
     return Allocate(
         agent_id=command.agent_id,
         agent_type=command.agent_type,
@@ -94,22 +91,25 @@ def _alone(command: Allocate) -> Allocate:
 
 
 ORIGIN_MS: Final = 1_000
-"""The group's time at which the trace begins; 0 would mean "none"."""
+"""Cluster time at the start of the trace. Not 0, which means "unset"."""
 COMMANDS_MAX: Final = 10_000
-"""Commands of one entry, as on a replica."""
+"""Commands per entry, as on a replica."""
 MEMBERS_MAX: Final = 20_000
-"""Tasks of one entry: how much is done between two looks at the keyboard."""
+"""Tasks per entry, which bounds the work between checks for an interrupt."""
 PROPOSER: Final = "replay"
 
 Progress = Callable[[int, int], None]
-"""Told (tasks submitted, ms of the trace) from time to time."""
+"""Progress callback: (tasks submitted, trace time in ms)."""
 
 
 class EmbeddedReplay:
-    """One replay. `run` goes to the end or until it is told to stop; the figures may be read then.
+    """One offline replay. Its statistics are available after `run`.
 
-    queue: how the queue is served; None: as in a new group. blocks: every entry with its events, where `keep_blocks`
-    asked for them. losses: what preemption cost, where it is on: victims ask again.
+    `queue` overrides the default queue settings.
+
+    Attributes:
+        blocks: Every encoded entry with its events, if `keep_blocks` is set.
+        preemptions: The cost of preemption; None if preemption is off.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class EmbeddedReplay:
         self.losses = Losses(workload.submissions, on_preempt) if preempts else None
 
     def run(self, progress: Progress, should_stop: Callable[[], bool]) -> bool:
-        """Answers whether it came to its end."""
+        """Run the replay and return True, or False if it was stopped early."""
         self._register()
         began = perf_counter()
         finished = True
@@ -155,7 +155,7 @@ class EmbeddedReplay:
         return finished
 
     def facts(self, *, policy: str, finished: bool) -> Facts:
-        """What the report needs besides the tally."""
+        """Return the report inputs that do not come from events."""
         extras: dict[str, object] = {
             "entries": self.index,
             "events": self.events,
@@ -187,7 +187,7 @@ class EmbeddedReplay:
         )
 
     def verify(self) -> list[str]:
-        """What does not hold: conservation, and that the kept blocks fold into this very state."""
+        """Check the invariants and that the blocks reproduce the state; return violations."""
         violations = invariants.check(self.state)
         folded, chain = State.genesis(), entries.CHAIN_START
         for data in self.blocks:
@@ -219,7 +219,7 @@ class EmbeddedReplay:
             self._submit(at_ms, block)
             yield
         self.tally.usage.close_mean()
-        # The last ones in the queue start as others end; who never ends is not waited for.
+        # Drain the queue as tasks finish, without waiting for tasks that never end.
         horizon_ms = ORIGIN_MS + WAIT_MS
         while self.state.waiting_count() or self._again:
             due_ms = self._next_ms()
@@ -229,7 +229,7 @@ class EmbeddedReplay:
             yield
 
     def _tick_until(self, at_ms: int) -> Iterator[None]:
-        """Everything due before the next submission happens at its own time, not at that."""
+        """Fire each timer due before `at_ms` at its own time."""
         while True:
             due_ms = self._next_ms()
             if not due_ms or due_ms >= at_ms:
@@ -238,11 +238,11 @@ class EmbeddedReplay:
             yield
 
     def _next_ms(self) -> int:
-        """When something happens without anybody submitting; 0: never."""
+        """Return the time of the next resubmission or timer, or 0 if there is none."""
         return self.at_ms if self._again else machine.next_due_ms(self.state)
 
     def _step(self, due_ms: int) -> None:
-        """Victims ask again, at once; else what is due happens."""
+        """Resubmit victims if there are any; otherwise fire the due timers."""
         again, self._again = self._again, []
         self._apply(max(due_ms, self.at_ms), again or [Tick()], ())
 

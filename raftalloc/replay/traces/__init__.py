@@ -1,1 +1,1 @@
-"""The traces package."""
+"""Read task and node CSV files and build workloads. Start with `tasks`, then `workload`."""

@@ -1,4 +1,4 @@
-"""CSV files with a header, read row by row; a complaint names the file, the line and the column."""
+"""Streaming CSV reader whose errors name the file, line and column."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from raftalloc.core.model.quantities import NAME_BYTES_MAX
 from raftalloc.errors import InvalidRequest
 
 MILLISECONDS_MAX = 1 << 50
-"""Of a time in a trace: far beyond any trace, far from overflow."""
+"""Upper bound on trace times: beyond any real trace, yet safe from int64 overflow."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line. Columns are found by name; a missing optional column reads as an empty cell."""
+    """One row, accessed by column name. A missing optional column reads as an empty cell."""
 
     path: str
     line: int
@@ -25,16 +25,16 @@ class Row:
     cells: Sequence[str]
 
     def bad(self, column: str, problem: str, remedy: str) -> InvalidRequest:
-        """The complaint about a cell, to be raised."""
+        """Build the error for an invalid cell."""
         return InvalidRequest(f"{self.path}, line {self.line}, column {column}", problem, remedy)
 
     def text(self, column: str) -> str:
-        """The cell without surrounding blanks."""
+        """Return the cell without surrounding whitespace."""
         at = self.columns.get(column)
         return "" if at is None else self.cells[at].strip()
 
     def name(self, column: str, default: str = "") -> str:
-        """An identifier of 1..256 bytes without control characters; `default` for an empty cell."""
+        """Parse a printable identifier of 1 to 256 bytes, using `default` for an empty cell."""
         value = self.text(column) or default
         if not value:
             raise self.bad(column, "is empty", "give a name of 1 to 256 bytes")
@@ -45,7 +45,7 @@ class Row:
         return value
 
     def integer(self, column: str, *, default: int | None = None, low: int, high: int) -> int:
-        """A whole number of low..high; a fraction is rounded up, as an imported demand is."""
+        """Parse an integer in [low, high], rounding fractions up as for any imported demand."""
         cell = self.text(column)
         if not cell and default is not None:
             return default
@@ -58,7 +58,7 @@ class Row:
         return value
 
     def milliseconds(self, column: str) -> int | None:
-        """A time in seconds, to the millisecond, rounded up; None where the cell is empty."""
+        """Parse seconds into milliseconds, rounding up. Return None for an empty cell."""
         cell = self.text(column)
         if not cell:
             return None
@@ -74,7 +74,7 @@ class Row:
             value = Decimal(cell)
         except InvalidOperation:
             value = Decimal("NaN")
-        # The exponent is looked at before anything is computed: 1e999999999 costs nothing.
+        # Check the exponent before any arithmetic, so that 1e999999999 is cheap to reject.
         if not value.is_finite() or value.adjusted() > 18:
             raise self.bad(column, f"{cell[:32]!r} is no number", "give a decimal number")
         return value
@@ -89,12 +89,11 @@ def _ceiling(value: Decimal) -> int:
 def reading(
     path: str, *, required: Sequence[str], optional: Sequence[str]
 ) -> Iterator[Iterator[Row]]:
-    """The rows of the file, as they are read; it is open while inside.
+    """Open a CSV file and provide a lazy iterator over its rows, ignoring unknown columns.
 
-    Columns that are in neither list are passed over.
-
-    Raises InvalidRequest for a file that cannot be read, a header without a required column or with
-    a column twice, and a row whose cells are not as many as the header's.
+    Raises:
+        InvalidRequest: The file is unreadable, the header lacks a required column or repeats one,
+            or a row's length differs from the header's.
     """
     try:
         with open(path, encoding="utf-8-sig", newline="") as file:
@@ -113,7 +112,7 @@ def _rows(
         header = next(reader, [])
         columns = _columns(path, [cell.strip() for cell in header], required, optional)
         for cells in reader:
-            line = reader.line_num  # the last of them, where a quoted cell has several
+            line = reader.line_num  # The row's last line, if a quoted cell spans several.
             if not cells:
                 continue
             if len(cells) != len(header):

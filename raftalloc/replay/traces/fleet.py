@@ -1,4 +1,4 @@
-"""The fleet a trace runs on: a CSV of nodes, or `uniform:N,cpu=64,memory=96` (docs/traces.md)."""
+"""Parse a replay's fleet from a node CSV file or a `uniform:N,cpu=64,memory=96` spec."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ OPTIONAL: Final = ("num_gpu", "gpu_model")
 NODES_MAX: Final = 1 << 20
 UNIFORM: Final = "uniform:"
 MODEL_UNKNOWN: Final = "gpu"
-"""The model of devices whose row names none."""
+"""The GPU model used when none is specified."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeSpec:
-    """One machine. capacity in canonical units, `gpu` included; devices: one model name per GPU."""
+    """One node. `capacity` is in canonical units, with `gpu`; `devices` has a model per GPU."""
 
     node_id: str
     capacity: Vector
@@ -39,7 +39,7 @@ class NodeSpec:
 
 
 def read_fleet(given: str) -> list[NodeSpec]:
-    """The nodes of a CSV file, in its order, or of a `uniform:` text. Raises InvalidRequest."""
+    """Read nodes in order from a CSV path or `uniform:` spec. Raise InvalidRequest if invalid."""
     nodes = _uniform(given) if given.startswith(UNIFORM) else _from_file(given)
     if not nodes:
         raise InvalidRequest(given, "has no nodes", "give at least one row")
@@ -111,7 +111,7 @@ def _whole(given: str, what: str, text: str, high: int) -> int:
 
 
 def _amount(given: str, kind: str, text: str) -> int:
-    """Whole units, rounded down to canonical ones, as a capacity is."""
+    """Convert whole units to canonical units, rounding down as for any capacity."""
     try:
         value = Decimal(text)
     except InvalidOperation:

@@ -1,10 +1,11 @@
-"""A trace made to fit: every n-th row or node of it, and arrivals closer together or further apart.
+"""Scale a trace by sampling tasks or nodes and by stretching or compressing arrivals.
 
-A sample is systematic, in order of time for tasks and in order of the file for nodes: it needs no seed, and whoever
-takes the same one has the same tasks. Durations and demands are never changed.
+Sampling is systematic (tasks in time order, nodes in file order), so it is reproducible without a
+seed. Durations and demands never change.
 
-LOAD is what is asked for of the scarcest kind in the mean over the time of the submissions, as a share of the fleet,
-if every task began when it was submitted: sum of count x demand x time until its end or the last submission.
+Offered load is the mean demand for the scarcest resource between the first and last submission, as
+a fraction of capacity. It assumes that tasks start on submission: each adds count x demand x the
+time until it ends or the last submission arrives.
 """
 
 from __future__ import annotations
@@ -19,23 +20,23 @@ from raftalloc.replay.traces.fleet import NodeSpec
 from raftalloc.replay.traces.tasks import Task
 
 FACTOR_ONE: Final = 1 << 30
-"""Factors of time are integers in this unit, so that the same load gives the same times everywhere."""
+"""Fixed-point 1.0 for time scale factors, which keeps scaled times the same on every platform."""
 _FACTOR_MAX: Final = FACTOR_ONE << 10
 Item = TypeVar("Item")
 
 
 def every(items: Sequence[Item], step: int) -> list[Item]:
-    """The first of the items, and each `step`-th after it."""
+    """Return every `step`-th item, starting with the first."""
     return list(items[::step])
 
 
 def in_time(tasks: Sequence[Task]) -> list[Task]:
-    """By time of submission; equal times in the order of the file."""
+    """Sort tasks by submission time, keeping file order for ties."""
     return sorted(tasks, key=attrgetter("submit_ms"))
 
 
 def load_of(tasks: Sequence[Task], fleet: Sequence[NodeSpec], factor: int = FACTOR_ONE) -> float:
-    """The load if times between submissions were `factor` times as long; 0 where there is no time between."""
+    """Return the offered load with arrival gaps scaled by `factor`; 0 if they span no time."""
     capacity = _totals(fleet)
     if not tasks or not capacity:
         return 0.0
@@ -54,9 +55,10 @@ def load_of(tasks: Sequence[Task], fleet: Sequence[NodeSpec], factor: int = FACT
 
 
 def at_load(tasks: Sequence[Task], fleet: Sequence[NodeSpec], percent: float) -> list[Task]:
-    """The tasks with their submissions moved together or apart so that the load is `percent`.
+    """Rescale submission times so that the offered load is `percent`.
 
-    Raises InvalidRequest where that cannot be: even all at once they ask for less, or they all come at one time.
+    Raises InvalidRequest if even simultaneous arrival gives a lower load, or if all tasks have the
+    same submission time.
     """
     most = load_of(tasks, fleet, 1) * 100
     if most < percent:
@@ -76,7 +78,7 @@ def at_load(tasks: Sequence[Task], fleet: Sequence[NodeSpec], percent: float) ->
 
 
 def _ends(tasks: Sequence[Task]) -> tuple[int, int]:
-    """The first and the last submission."""
+    """Return the first and last submission times."""
     times = [task.submit_ms for task in tasks]
     return min(times), max(times)
 

@@ -1,14 +1,12 @@
-"""The trace form: one CSV row per array of equal tasks (docs/traces.md).
+"""Parse a task trace: one CSV row per array of identical tasks (see docs/guides/replay.md).
 
-Priorities of published traces in ours (design 9.24).
+Published traces use different priority scales. The `qos` column selects the mapping:
 
-Each trace counts in its own way; its `qos` column tells which it is, so that nobody has to say:
+    Google clusterdata    class0..class3                  9-11 CRITICAL, 2-8 MEDIUM, 0-1 LOW
+    openb (Alibaba GPU)   LS, Guaranteed, Burstable, BE   100 HIGH, 50 MEDIUM, 0 LOW
+    Alibaba batch         batch                           MEDIUM
 
-    Google clusterdata    class0..class3                     9-11 CRITICAL, 2-8 MEDIUM, 0-1 LOW
-    openb (Alibaba GPU)   LS, Guaranteed, Burstable, BE      100 HIGH, 50 MEDIUM, 0 LOW
-    Alibaba batch         batch                              MEDIUM
-
-A trace of one's own names them: LOW, MEDIUM, HIGH, CRITICAL; an empty cell is MEDIUM.
+Other traces can use the names LOW, MEDIUM, HIGH and CRITICAL. An empty cell means MEDIUM.
 """
 
 from __future__ import annotations
@@ -42,19 +40,18 @@ OPTIONAL: Final = (
 )
 
 ARRAY_MAX: Final = 10_000_000
-"""Tasks of one row."""
+"""Maximum tasks per row."""
 MODELS_MAX: Final = 16
-"""GPU models one row may accept."""
+"""Maximum accepted GPU models per row."""
 NOBODY: Final = "trace"
-"""The user of a row that names none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """One row: `count` equal tasks of one job.
+    """One row: `count` identical tasks of a job.
 
-    Times in ms from the trace's own zero; duration_ms 0: it never ends. demand in canonical units,
-    empty where the trace measured nothing.
+    Times are in ms on the trace's clock, and a `duration_ms` of 0 means that the task never ends.
+    `demand` is in canonical units and is empty if the trace recorded none.
     """
 
     line: int
@@ -69,7 +66,7 @@ class Task:
 
 
 def read_trace(path: str, *, limit: int | None = None) -> Iterator[Task]:
-    """The tasks in the order of the file (of its first `limit` rows), as they are read."""
+    """Yield tasks in file order, from at most `limit` rows."""
     with reading(path, required=REQUIRED, optional=OPTIONAL) as rows:
         for row in islice(rows, limit):
             yield _task(row)
@@ -93,7 +90,7 @@ def _task(row: Row) -> Task:
         duration_ms=_duration(row),
         priority=priority_of(row),
         count=row.integer("count", default=1, low=1, high=ARRAY_MAX),
-        # A trace says 0 for what it did not measure: that is not asked for.
+        # Traces use 0 for resources that were not measured.
         demand=tuple((kind, amount) for kind, amount in demand if amount),
         gpu_models=models,
     )
@@ -107,12 +104,12 @@ def _duration(row: Row) -> int:
         raise row.bad(
             "duration_s", "is above ten years", "leave it empty for a task that never ends"
         )
-    # 0 is "never ends" to the machine, but a task of 0 s to the trace: it ends at once.
+    # To the core, 0 means "never ends", so a zero-length task gets 1 ms.
     return max(1, duration_ms)
 
 
 def _gpu(row: Row) -> tuple[int, tuple[str, ...]]:
-    """Canonical units, and the models accepted: a share of one device, or whole devices."""
+    """Return GPU units (a share of one device, or whole devices) and the accepted models."""
     devices = row.integer("num_gpu", default=0, low=0, high=DEVICES_PER_NODE_MAX)
     if not devices:
         return 0, ()
@@ -136,7 +133,7 @@ _OPENB_QOS: Final = ("LS", "Guaranteed", "Burstable", "BE")
 
 
 def priority_of(row: Row) -> int:
-    """The priority of a row. Raises InvalidRequest for a number that its trace does not have."""
+    """Map a row's priority. Raise InvalidRequest for a number outside its trace's scale."""
     cell = row.text("priority")
     qos = row.text("qos")
     if not cell or qos == "batch":
@@ -158,5 +155,5 @@ def priority_of(row: Row) -> int:
 def _scheme_of(qos: str) -> dict[int, int]:
     if qos in _OPENB_QOS:
         return _OPENB
-    # Without a qos column 0 is the lowest in both, and no other number is in both.
+    # Without a qos the scales can be merged: they share only 0, which is LOW in both.
     return _GOOGLE if qos.startswith("class") else _OPENB | _GOOGLE

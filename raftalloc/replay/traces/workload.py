@@ -1,4 +1,4 @@
-"""Tasks of a trace, put in order of time and into the commands they become."""
+"""Convert trace tasks to Allocate commands in submission order."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.replay.traces.tasks import Task
 
 NO_DEMAND: Final = "NO_DEMAND"
-"""Skipped: the trace measured nothing that the task took."""
+"""Skip reason: the trace recorded no resource demand for the task."""
 GANG_TOO_LARGE: Final = "GANG_TOO_LARGE"
-"""Skipped: more members than one request may have, and all or nothing."""
+"""Skip reason: the gang exceeds the member limit of one request and cannot be split."""
 WAIT_MS: Final = DURATION_MS_MAX
-"""A replayed request waits for as long as it takes, so that its wait is measured."""
+"""Replayed requests effectively never time out, so that their full wait is measured."""
 
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """One request, due `at_ms` after the first of the trace."""
+    """One request, due `at_ms` after the trace's first submission."""
 
     at_ms: int
     command: Allocate
@@ -31,9 +31,11 @@ class Submission:
 
 @dataclass(slots=True)
 class Workload:
-    """Everything to be asked, in order of time; equal times in the order of the file.
+    """A trace's submissions in time order, with ties in file order.
 
-    members: tasks in all submissions. skipped: tasks that cannot be asked for, by reason.
+    Attributes:
+        members: Total tasks in all submissions.
+        skipped: Number of tasks that cannot be submitted, by reason.
     """
 
     submissions: list[Submission] = field(default_factory=list)
@@ -43,11 +45,11 @@ class Workload:
 
     @property
     def span_ms(self) -> int:
-        """From the first submission to the last."""
+        """Time from the first submission to the last."""
         return self.submissions[-1].at_ms if self.submissions else 0
 
     def blocks(self, *, commands_max: int, members_max: int) -> Iterator[list[Submission]]:
-        """Submissions of one time, at most so many to a block; a larger one stands alone."""
+        """Yield bounded batches of simultaneous submissions. An oversized one gets its own."""
         for _, together in groupby(self.submissions, key=attrgetter("at_ms")):
             block: list[Submission] = []
             members = 0
@@ -69,9 +71,9 @@ def make_workload(
     members_max: int = COUNT_MAX,
     requeue: bool = False,
 ) -> Workload:
-    """Arrays larger than members_max become several requests; a gang of 1..COUNT_MAX stays whole.
+    """Build a workload, splitting job arrays above `members_max`. Gangs are never split.
 
-    requeue: the group puts victims of preemption back into the queue.
+    With `requeue`, the cluster requeues preempted tasks.
     """
     ordered = sorted(tasks, key=attrgetter("submit_ms"))
     workload = Workload(rows=len(ordered))
