@@ -91,7 +91,7 @@ class LivedRun:
         """Fold one block. Raise DataDirectoryError if the hash chain is broken."""
         self.chain = entries.next_chain(self.chain, block.index, block.entry, block.events)
         if self.chain != block.chain:
-            raise DataDirectoryError(f"the log is damaged or not whole at index {block.index}")
+            raise DataDirectoryError(f"the log is corrupt or incomplete at index {block.index}")
         machine.fold(self.state, happened, index=block.index, at_ms=block.at_ms)
         if not is_skipped(happened):
             self.account.add(entries.decode_entry(block.entry), happened)
@@ -359,10 +359,10 @@ def _plain(origin: Origin) -> Origin:
 
 
 ASSUMPTIONS: Final = (
-    "every request comes when it came, whatever became of the others",
-    "a grant is followed by the same releases and renewals, as long after it as in the log",
-    "a request that the log never granted holds what it is granted here for its duration, or until the log ends",
-    "nodes, quotas and changes of leader come as they came",
+    "requests arrive at their recorded times, regardless of other outcomes",
+    "releases and renewals follow each grant after their recorded delays",
+    "a request never granted in the log runs for its duration, or until the log ends",
+    "node, quota and leader changes happen as recorded",
 )
 
 
@@ -391,7 +391,9 @@ async def evaluate(
         following.take(block)
         last = block.index
     if not last:
-        raise InvalidRequest("since", "no entry comes behind it", "name an earlier moment")
+        raise InvalidRequest(
+            "since", "the log has no later entries", "use an earlier index or time"
+        )
     other = OtherRun(_copy(start.state), start.chain, change, following)
     quota = change.trial.quota if change.trial else ""
     lived = LivedRun(start.state, start.chain, quota)
@@ -405,8 +407,8 @@ async def evaluate(
         progress(block.index, block.at_ms)
     end_ms = lived.state.now_ms
     if quota and not lived.quota.seen:
-        message = f"there is no quota {quota} in this log"
-        raise Rejected(UNKNOWN_QUOTA, message, field="quota", remedy="set it first")
+        message = f"quota {quota} does not exist in this log"
+        raise Rejected(UNKNOWN_QUOTA, message, field="quota", remedy="create the quota first")
     lived.finish(end_ms)
     other.finish(end_ms)
     runs: dict[str, LivedRun | OtherRun] = {"lived": lived, "other": other}

@@ -54,7 +54,7 @@ class DirectoryHistory:
         events = f"{path}/events"
         if not disk.list(f"{events}/db"):
             raise InvalidRequest(
-                "directory", f"{path} holds no events", "name a replica's data directory"
+                "directory", f"{path} contains no event store", "use a replica's data directory"
             )
         self._snapshots = Snapshots(disk, f"{events}/snapshots")
         self._store = RocksStore(disk, events, read_only=True)
@@ -70,7 +70,7 @@ class DirectoryHistory:
         _, head = await self._store.bounds()
         if index > head:
             raise InvalidRequest(
-                "since", f"{index} is above the last index, {head}", "name another"
+                "since", f"{index} is beyond the last index, {head}", "use an earlier index"
             )
         if time_ms:
             index = max(0, await first_since(self._store, time_ms + 1) - 1)

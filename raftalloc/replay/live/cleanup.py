@@ -61,10 +61,10 @@ class Belongings:
         """
         await each(self.nodes, self._cordon, progress, "cordoning nodes")
         waiting = await self._ours(WAITING, asked)
-        await each(waiting, self._cancel, progress, "cancelling what waits")
+        await each(waiting, self._cancel, progress, "cancelling pending requests")
         live = await self._ours(LIVE, asked)
         blocks = [live[first : first + RELEASES_MAX] for first in range(0, len(live), RELEASES_MAX)]
-        await each(blocks, self._release, progress, "releasing grants")
+        await each(blocks, self._release, progress, "releasing allocations")
         await each(list(self.nodes), self._remove, progress, "removing nodes")
 
     async def _ours(
@@ -97,7 +97,7 @@ class Belongings:
                 for one in block
             ]
         )
-        for answer in unpack(packed, await self._connection.allocator.apply(packed), "the group"):
+        for answer in unpack(packed, await self._connection.allocator.apply(packed), "the cluster"):
             if isinstance(answer, RaftallocError):
                 _pass_over(answer, _OVER)
 
@@ -137,8 +137,9 @@ def check_names(fleet: Sequence[NodeSpec], known: dict[str, fleet_pb2.Node]) -> 
     more = f" and {len(others) - NAMED_MAX} more" if len(others) > NAMED_MAX else ""
     raise InvalidRequest(
         "nodes",
-        f"the group has {', '.join(others[:NAMED_MAX])}{more} with another capacity or other devices",
-        "give the nodes of the replay names of their own in a file, or replay against another group",
+        f"the cluster already has {', '.join(others[:NAMED_MAX])}{more} "
+        "with different capacity or devices",
+        "use a node file with unused names, or replay against another cluster",
     )
 
 

@@ -164,7 +164,7 @@ class GroupReplay:
                 await self.audit.reach(head)
         except TimeoutError as error:
             raise Unavailable(
-                f"the event log could be read up to index {self.audit.index} of {head} only"
+                f"timed out reading the event log at index {self.audit.index} of {head}"
             ) from error
 
     async def _head(self) -> int:

@@ -96,7 +96,11 @@ def packing(
     capacity = sum(dict(node.capacity).get(GPU, 0) for node in fleet)
     pods = [task for task in tasks if task.demand]
     if not capacity or not any(dict(task.demand).get(GPU) for task in pods):
-        raise InvalidRequest("protocol", "needs GPUs in the fleet and in the trace", "name others")
+        raise InvalidRequest(
+            "protocol",
+            "requires GPUs in both the fleet and the trace",
+            "use node and trace files that set num_gpu",
+        )
     draws = _Draws(seed)
     order = inflated(pods, capacity, draws)
     state = State.genesis()

@@ -194,11 +194,11 @@ class EmbeddedReplay:
             block = entries.decode_block(data)
             chain = entries.next_chain(chain, block.index, block.entry, block.events)
             if chain != block.chain:
-                violations.append(f"the chain breaks at index {block.index}")
+                violations.append(f"the hash chain is broken at index {block.index}")
             events = entries.decode_events(block.events)
             machine.fold(folded, events, index=block.index, at_ms=block.at_ms)
         if entries.content_digest(folded) != entries.content_digest(self.state):
-            violations.append("the events do not fold into the state that they left")
+            violations.append("replaying the events does not reproduce the final state")
         return violations
 
     def _register(self) -> None:

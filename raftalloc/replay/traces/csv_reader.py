@@ -37,10 +37,12 @@ class Row:
         """Parse a printable identifier of 1 to 256 bytes, using `default` for an empty cell."""
         value = self.text(column) or default
         if not value:
-            raise self.bad(column, "is empty", "give a name of 1 to 256 bytes")
+            raise self.bad(column, "is empty", "use a name of 1 to 256 bytes")
         if len(value.encode()) > NAME_BYTES_MAX or not value.isprintable():
             raise self.bad(
-                column, f"{value[:32]!r} is no name", "use 1 to 256 bytes, no control characters"
+                column,
+                f"{value[:32]!r} is not a valid name",
+                "use 1 to 256 bytes without control characters",
             )
         return value
 
@@ -54,7 +56,7 @@ class Row:
         else:
             value = _ceiling(self._decimal(column, cell))
         if not low <= value <= high:
-            raise self.bad(column, f"{cell} is out of range", f"give a number of {low} to {high}")
+            raise self.bad(column, f"{cell} is out of range", f"use a number from {low} to {high}")
         return value
 
     def milliseconds(self, column: str) -> int | None:
@@ -65,7 +67,9 @@ class Row:
         value = _ceiling(self._decimal(column, cell) * 1000)
         if not 0 <= value <= MILLISECONDS_MAX:
             raise self.bad(
-                column, f"{cell} s is out of range", "give seconds from 0 on, e.g. 12 or 12.345"
+                column,
+                f"{cell} s is out of range",
+                "use a non-negative number of seconds, e.g. 12 or 12.345",
             )
         return value
 
@@ -76,7 +80,7 @@ class Row:
             value = Decimal("NaN")
         # Check the exponent before any arithmetic, so that 1e999999999 is cheap to reject.
         if not value.is_finite() or value.adjusted() > 18:
-            raise self.bad(column, f"{cell[:32]!r} is no number", "give a decimal number")
+            raise self.bad(column, f"{cell[:32]!r} is not a valid number", "use a decimal number")
         return value
 
 
@@ -101,7 +105,7 @@ def reading(
     except OSError as error:
         raise InvalidRequest(path, error.strerror or str(error), "check the path") from error
     except UnicodeDecodeError as error:
-        raise InvalidRequest(path, "is not UTF-8 text", "give a CSV file in UTF-8") from error
+        raise InvalidRequest(path, "is not UTF-8 text", "save the CSV file as UTF-8") from error
 
 
 def _rows(
@@ -118,13 +122,13 @@ def _rows(
             if len(cells) != len(header):
                 raise InvalidRequest(
                     f"{path}, line {line}",
-                    f"{len(cells)} cells under a header of {len(header)}",
-                    "give every row the columns of the header; quote cells that hold a comma",
+                    f"expected {len(header)} cells, got {len(cells)}",
+                    "use one cell per header column, and quote cells that contain a comma",
                 )
             yield Row(path, line, columns, cells)
     except csv.Error as error:
         raise InvalidRequest(
-            f"{path}, line {reader.line_num}", f"is no CSV ({error})", "check the quotes"
+            f"{path}, line {reader.line_num}", f"is not valid CSV ({error})", "check the quotes"
         ) from error
 
 
@@ -137,10 +141,10 @@ def _columns(
         raise InvalidRequest(
             where,
             f"the header has no column {', '.join(missing)}",
-            f"the columns are {', '.join([*required, *optional])} (docs/traces.md)",
+            f"the columns are {', '.join([*required, *optional])} (see docs/guides/replay.md)",
         )
     known = [column for column in header if column in required or column in optional]
     for column in known:
         if known.count(column) > 1:
-            raise InvalidRequest(where, f"the column {column} stands there twice", "drop one")
+            raise InvalidRequest(where, f"duplicate column {column}", "remove one of them")
     return {column: header.index(column) for column in known}

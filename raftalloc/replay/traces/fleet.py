@@ -42,7 +42,7 @@ def read_fleet(given: str) -> list[NodeSpec]:
     """Read nodes in order from a CSV path or `uniform:` spec. Raise InvalidRequest if invalid."""
     nodes = _uniform(given) if given.startswith(UNIFORM) else _from_file(given)
     if not nodes:
-        raise InvalidRequest(given, "has no nodes", "give at least one row")
+        raise InvalidRequest(given, "has no nodes", "add at least one row")
     return nodes
 
 
@@ -54,7 +54,11 @@ def _from_file(path: str) -> list[NodeSpec]:
             spec = _node(row)
             first = lines.setdefault(spec.node_id, row.line)
             if first != row.line:
-                raise row.bad("node_id", f"{spec.node_id} is on line {first} too", "name each once")
+                raise row.bad(
+                    "node_id",
+                    f"{spec.node_id} is already defined on line {first}",
+                    "use unique node ids",
+                )
             nodes.append(spec)
     return nodes
 
@@ -84,7 +88,7 @@ def _uniform(given: str) -> list[NodeSpec]:
     for pair in pairs:
         kind, equals, value = pair.strip().partition("=")
         if kind in amounts or (kind == GPU and device_count):
-            raise InvalidRequest(given, f"{kind} stands there twice", "give each kind once")
+            raise InvalidRequest(given, f"duplicate resource {kind}", "list each resource once")
         if kind == "gpu_model" and value:
             model = value
         elif kind == GPU:
@@ -94,11 +98,13 @@ def _uniform(given: str) -> list[NodeSpec]:
         else:
             raise InvalidRequest(
                 given,
-                f"{pair!r} is no capacity of a node",
-                "write e.g. uniform:1300,cpu=64,memory=96,gpu=8,gpu_model=A100",
+                f"{pair!r} is not a valid node capacity",
+                "use a spec such as uniform:1300,cpu=64,memory=96,gpu=8,gpu_model=A100",
             )
     if not amounts and not device_count:
-        raise InvalidRequest(given, "the nodes have nothing", "add e.g. cpu=64,memory=96")
+        raise InvalidRequest(
+            given, "the nodes have no capacity", "add resources, e.g. cpu=64,memory=96"
+        )
     capacity = _capacity(list(amounts.items()), device_count)
     width = len(str(count - 1))
     return [NodeSpec(f"u-{n:0{width}d}", capacity, (model,) * device_count) for n in range(count)]
@@ -106,7 +112,9 @@ def _uniform(given: str) -> list[NodeSpec]:
 
 def _whole(given: str, what: str, text: str, high: int) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 10 and 1 <= int(text) <= high):
-        raise InvalidRequest(given, f"{what} is {text!r}", f"give a whole number of 1 to {high}")
+        raise InvalidRequest(
+            given, f"invalid value {text!r} for {what}", f"use an integer from 1 to {high}"
+        )
     return int(text)
 
 
@@ -120,4 +128,6 @@ def _amount(given: str, kind: str, text: str) -> int:
         amount = int(value * scale_of(kind))
         if 0 < amount <= AMOUNT_MAX:
             return amount
-    raise InvalidRequest(given, f"{kind}={text} is no amount", f"give e.g. {kind}=64")
+    raise InvalidRequest(
+        given, f"{kind}={text} is not a valid amount", f"use a positive number, e.g. {kind}=64"
+    )

@@ -62,8 +62,8 @@ def at_load(tasks: Sequence[Task], fleet: Sequence[NodeSpec], percent: float) ->
     """
     most = load_of(tasks, fleet, 1) * 100
     if most < percent:
-        problem = f"{percent:g} % cannot be reached: all at once the tasks ask for {most:.1f} %"
-        raise InvalidRequest("load", problem, "take fewer nodes (--nodes-every) or a lower load")
+        problem = f"{percent:g}% cannot be reached: this trace offers at most {most:.1f}%"
+        raise InvalidRequest("load", problem, "use fewer nodes (--nodes-every) or a lower load")
     low, high = 1, _FACTOR_MAX
     while high - low > 1:
         middle = (low + high) // 2

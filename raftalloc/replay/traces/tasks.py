@@ -75,7 +75,7 @@ def read_trace(path: str, *, limit: int | None = None) -> Iterator[Task]:
 def _task(row: Row) -> Task:
     submit_ms = row.milliseconds("submit_time_s")
     if submit_ms is None:
-        raise row.bad("submit_time_s", "is empty", "give the seconds since the trace began")
+        raise row.bad("submit_time_s", "is empty", "enter the seconds since the start of the trace")
     gpu, models = _gpu(row)
     demand = (
         ("cpu", row.integer("cpu_milli", low=0, high=AMOUNT_MAX)),
@@ -102,7 +102,7 @@ def _duration(row: Row) -> int:
         return 0
     if duration_ms > DURATION_MS_MAX:
         raise row.bad(
-            "duration_s", "is above ten years", "leave it empty for a task that never ends"
+            "duration_s", "exceeds ten years", "leave it empty for a task that never ends"
         )
     # To the core, 0 means "never ends", so a zero-length task gets 1 ms.
     return max(1, duration_ms)
@@ -116,7 +116,7 @@ def _gpu(row: Row) -> tuple[int, tuple[str, ...]]:
     share = row.integer("gpu_milli", default=DEVICE_UNITS, low=1, high=DEVICE_UNITS)
     models = tuple(dict.fromkeys(filter(None, map(str.strip, row.text("gpu_spec").split("|")))))
     if len(models) > MODELS_MAX:
-        raise row.bad("gpu_spec", f"{len(models)} models", f"give at most {MODELS_MAX}")
+        raise row.bad("gpu_spec", f"too many models ({len(models)})", f"list at most {MODELS_MAX}")
     if devices == 1 and share < DEVICE_UNITS:
         return share, models
     return devices * DEVICE_UNITS, models
@@ -146,8 +146,8 @@ def priority_of(row: Row) -> int:
         known = ", ".join(str(value) for value in sorted(scheme))
         raise row.bad(
             "priority",
-            f"{cell} is not known for qos {qos or '(none)'}, which has {known}",
-            "name it: LOW, MEDIUM, HIGH or CRITICAL",
+            f"{cell} is not valid for qos {qos or '(none)'}, which allows {known}",
+            "use LOW, MEDIUM, HIGH or CRITICAL",
         )
     return scheme[number]
 
