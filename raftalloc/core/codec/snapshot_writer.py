@@ -77,6 +77,10 @@ VALUES_A_STEP = 1 << 15
 
 Pieces = Iterator[bytes]
 """Fragments of msgpack output. An empty fragment only ends a step."""
+_PACKER = msgpack.Packer()
+_ZEROS, _NO_ROWS = (pack(0),), (pack(b""),)
+_BIN_32, _BIN_32_FROM = b"\xc6", 1 << 16
+"""Marker and minimum length of bin 32 (MessagePack specification, "bin format family")."""
 
 
 class Writing:
@@ -168,12 +172,6 @@ def _parts(state: State, still: Still, strings: Strings) -> dict[str, Pieces]:
         rest = _of(state.delegations.parts())
         parts["delegations"] = _list(_records(BudgetDelegated, made, strings), rest)
     return parts
-
-
-_PACKER = msgpack.Packer()
-_ZEROS, _NO_ROWS = (pack(0),), (pack(b""),)
-_BIN_32, _BIN_32_FROM = b"\xc6", 1 << 16
-"""Marker and minimum length of bin 32 (MessagePack specification, "bin format family")."""
 
 
 def _of(value: Any) -> Pieces:

@@ -33,6 +33,8 @@ _STAGGER_BYTES = 3 * 64
 """Page offset between columns, so that a row's values do not compete for one cache set."""
 ROWS_MAX = 1 << 26
 """A snapshot that declares more rows is corrupt."""
+_BLOCK: int = 4096
+"""Saved rows per block. Fixed-size blocks let a snapshot grow without copying."""
 
 
 class Table:
@@ -209,10 +211,6 @@ def grown(column: Column, rows: int, offset: int = 0) -> Column:
     for place in np.flatnonzero(column.any(axis=0)).tolist():
         longer[: len(column), place] = column[:, place]
     return longer
-
-
-_BLOCK: int = 4096
-"""Saved rows per block. Fixed-size blocks let a snapshot grow without copying."""
 
 
 @dataclass(slots=True, eq=False)

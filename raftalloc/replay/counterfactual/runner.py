@@ -54,6 +54,12 @@ if TYPE_CHECKING:
     from raftalloc.replay.counterfactual.source import History
 
 PROPOSER: Final = "evaluation"
+ASSUMPTIONS: Final = (
+    "requests arrive at their recorded times, regardless of other outcomes",
+    "releases and renewals follow each grant after their recorded delays",
+    "a request never granted in the log runs for its duration, or until the log ends",
+    "node, quota and leader changes happen as recorded",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -356,14 +362,6 @@ def _made(outcome: Outcome) -> bool:
 def _plain(origin: Origin) -> Origin:
     """Keep only the principal. Baseline retries have already been filtered out."""
     return Origin(origin.principal)
-
-
-ASSUMPTIONS: Final = (
-    "requests arrive at their recorded times, regardless of other outcomes",
-    "releases and renewals follow each grant after their recorded delays",
-    "a request never granted in the log runs for its duration, or until the log ends",
-    "node, quota and leader changes happen as recorded",
-)
 
 
 async def evaluate(

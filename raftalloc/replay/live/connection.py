@@ -20,6 +20,12 @@ from raftalloc.client.stubs.services import EventsService, FleetService
 from raftalloc.security.files import TlsFiles
 
 ATTEMPT_TIMEOUT_S: Final = 5.0
+CALLS_MAX: Final = 32
+
+Item = TypeVar("Item")
+
+Progress = Callable[[str, int, int], None]
+"""Progress callback: (phase, done, total)."""
 
 
 class Connection:
@@ -70,14 +76,6 @@ class Connection:
         caller = Caller(router, timeout=self._timeout, attempt_timeout=ATTEMPT_TIMEOUT_S)
         self._callers.append(caller)
         return caller
-
-
-CALLS_MAX: Final = 32
-
-Item = TypeVar("Item")
-
-Progress = Callable[[str, int, int], None]
-"""Progress callback: (phase, done, total)."""
 
 
 async def each(

@@ -41,6 +41,16 @@ OnPreempt = Literal["ask", "requeue", "end"]
 ASK: Final = "ask"
 REQUEUE: Final = "requeue"
 END: Final = "end"
+ORIGIN_MS: Final = 1_000
+"""Cluster time at the start of the trace. Not 0, which means "unset"."""
+COMMANDS_MAX: Final = 10_000
+"""Commands per entry, as on a replica."""
+MEMBERS_MAX: Final = 20_000
+"""Tasks per entry, which bounds the work between checks for an interrupt."""
+PROPOSER: Final = "replay"
+
+Progress = Callable[[int, int], None]
+"""Progress callback: (tasks submitted, trace time in ms)."""
 
 
 class Losses:
@@ -88,18 +98,6 @@ def _alone(command: Allocate) -> Allocate:
         wait_ms=WAIT_MS,
         policy=command.policy,
     )
-
-
-ORIGIN_MS: Final = 1_000
-"""Cluster time at the start of the trace. Not 0, which means "unset"."""
-COMMANDS_MAX: Final = 10_000
-"""Commands per entry, as on a replica."""
-MEMBERS_MAX: Final = 20_000
-"""Tasks per entry, which bounds the work between checks for an interrupt."""
-PROPOSER: Final = "replay"
-
-Progress = Callable[[int, int], None]
-"""Progress callback: (tasks submitted, trace time in ms)."""
 
 
 class EmbeddedReplay:

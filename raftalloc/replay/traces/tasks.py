@@ -44,6 +44,14 @@ ARRAY_MAX: Final = 10_000_000
 MODELS_MAX: Final = 16
 """Maximum accepted GPU models per row."""
 NOBODY: Final = "trace"
+_BY_NAME: Final = {name: value for value, name in PRIORITY_NAMES.items()}
+_GOOGLE: Final = {
+    **dict.fromkeys((0, 1), LOW),
+    **dict.fromkeys(range(2, 9), MEDIUM),
+    **dict.fromkeys((9, 10, 11), CRITICAL),
+}
+_OPENB: Final = {100: HIGH, 50: MEDIUM, 0: LOW}
+_OPENB_QOS: Final = ("LS", "Guaranteed", "Burstable", "BE")
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,16 +128,6 @@ def _gpu(row: Row) -> tuple[int, tuple[str, ...]]:
     if devices == 1 and share < DEVICE_UNITS:
         return share, models
     return devices * DEVICE_UNITS, models
-
-
-_BY_NAME: Final = {name: value for value, name in PRIORITY_NAMES.items()}
-_GOOGLE: Final = {
-    **dict.fromkeys((0, 1), LOW),
-    **dict.fromkeys(range(2, 9), MEDIUM),
-    **dict.fromkeys((9, 10, 11), CRITICAL),
-}
-_OPENB: Final = {100: HIGH, 50: MEDIUM, 0: LOW}
-_OPENB_QOS: Final = ("LS", "Guaranteed", "Burstable", "BE")
 
 
 def priority_of(row: Row) -> int:
