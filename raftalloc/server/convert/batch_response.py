@@ -49,6 +49,25 @@ _GRANTED: Final = {
 """Maps the per-grant columns of the allocation table to response fields."""
 _UNUSUAL: Final = ("preempt_ms", "replacement", "replaces")
 """Zero in a new grant unless it is already being preempted or is part of a migration."""
+Message = allocator_pb2.AllocationColumns
+_LENGTH_DELIMITED: Final = 2
+_COLUMNS: Final = {
+    "node_id": "node",
+    "devices": "devices",
+    "agent_id": "agent",
+    "agent_type": "agent_type",
+    "workflow_id": "workflow",
+    "principal": "principal",
+    "priority": "priority",
+    "request_id": "request_id",
+    "fencing_token": "token",
+    "granted_ms": "granted_ms",
+    "expires_ms": "expires_ms",
+    "ends_ms": "ends_ms",
+    "lease_ttl_ms": "lease_ttl_ms",
+    "index": "index",
+}
+"""Maps message fields to listing columns."""
 
 
 def answer_of(state: State, rows: Rows, answer: Answer | None) -> allocator_pb2.ApplyResponse:
@@ -209,27 +228,6 @@ def failure(error: Exception) -> allocator_pb2.Failure:
 
 def _failed(row: int, error: Exception) -> allocator_pb2.RowOutcome:
     return allocator_pb2.RowOutcome(row=row, failure=failure(error))
-
-
-Message = allocator_pb2.AllocationColumns
-_LENGTH_DELIMITED: Final = 2
-_COLUMNS: Final = {
-    "node_id": "node",
-    "devices": "devices",
-    "agent_id": "agent",
-    "agent_type": "agent_type",
-    "workflow_id": "workflow",
-    "principal": "principal",
-    "priority": "priority",
-    "request_id": "request_id",
-    "fencing_token": "token",
-    "granted_ms": "granted_ms",
-    "expires_ms": "expires_ms",
-    "ends_ms": "ends_ms",
-    "lease_ttl_ms": "lease_ttl_ms",
-    "index": "index",
-}
-"""Maps message fields to listing columns."""
 
 
 def fill_columns(

@@ -75,6 +75,8 @@ if TYPE_CHECKING:
 NODES_MAX: Final = 10_000
 """Maximum number of quotas set, and of quotas deleted, in one request."""
 _INDEX_MAX: Final = 1 << 62
+_WAITING_MAX: Final = 1 << 30
+_SHARE_MAX: Final = 100 * ONE
 
 
 def apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.ApplyQuotas:
@@ -246,10 +248,6 @@ def _budget(field: str, message: quotas_pb2.Budget) -> Budget:
         at_zero=message.at_zero or REFUSE,
         warnings=warnings if message.warnings else WARNINGS,
     )
-
-
-_WAITING_MAX: Final = 1 << 30
-_SHARE_MAX: Final = 100 * ONE
 
 
 def adjustments(field: str, messages: Sequence[quotas_pb2.Adjustment]) -> tuple[Adjustment, ...]:

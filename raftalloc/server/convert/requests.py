@@ -63,6 +63,8 @@ _OPERATORS: Final = {
     types_pb2.Constraint.OPERATOR_GT: commands.GT,
     types_pb2.Constraint.OPERATOR_LT: commands.LT,
 }
+SHARES_MAX: Final = 10_000
+"""Measurements per heartbeat: enough for ten kinds on each of 1,000 nodes."""
 
 
 def no_surplus(message: Message) -> None:
@@ -467,10 +469,6 @@ def _capacity(request: fleet_pb2.RegisterNodeRequest, devices: int) -> Vector:
             "capacity", "is empty", "add at least one resource, or cordon the node"
         )
     return offered
-
-
-SHARES_MAX: Final = 10_000
-"""Measurements per heartbeat: enough for ten kinds on each of 1,000 nodes."""
 
 
 def measured(request: fleet_pb2.HeartbeatRequest) -> dict[str, dict[str, int]]:

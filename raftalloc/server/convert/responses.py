@@ -47,6 +47,13 @@ _VERDICTS: Final = {
     records.NEVER_FITS: allocator_pb2.ExplainResponse.VERDICT_NEVER_FITS,
 }
 _PRIORITIES: Final = {value: types_pb2.Priority.ValueType(value) for value in range(5)}
+_IN_PLACE: Final = {
+    "ELSEWHERE": "{subject} is the source node or the only allowed destination",
+    "NOT_MIGRATABLE": "allocation {subject} cannot be migrated in its current state",
+    "UNKNOWN_NODE": "node {subject} not found",
+    "NO_ATTRIBUTE": "no node has the attribute {subject}",
+}
+"""Messages for blockers that are not described by a count of matching nodes."""
 
 
 def allocation(record: records.Allocation) -> types_pb2.Allocation:
@@ -332,15 +339,6 @@ def blocker(record: records.Blocker) -> allocator_pb2.Blocker:
         alternative=record.alternative,
         rule=record.rule,
     )
-
-
-_IN_PLACE: Final = {
-    "ELSEWHERE": "{subject} is the source node or the only allowed destination",
-    "NOT_MIGRATABLE": "allocation {subject} cannot be migrated in its current state",
-    "UNKNOWN_NODE": "node {subject} not found",
-    "NO_ATTRIBUTE": "no node has the attribute {subject}",
-}
-"""Messages for blockers that are not described by a count of matching nodes."""
 
 
 def _of_nodes(record: records.Blocker) -> str:

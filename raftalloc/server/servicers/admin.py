@@ -142,7 +142,7 @@ class AdminServicer(ReplicasServicer):
         requests.no_surplus(request)
         version = request.version
         if version < 1:
-            raise InvalidRequest("version", f"{version}", "use version 1 or higher")
+            raise InvalidRequest("version", f"{version} is out of range", "use version 1 or higher")
         own = self._leadership.replica_id
         members = (seat.replica_id for seat in self._consensus.members)
         others = (name for name in members if name != own)

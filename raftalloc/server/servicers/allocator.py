@@ -46,6 +46,11 @@ if TYPE_CHECKING:
     from raftalloc.service.reads.history import Queries
 
 EVENTS_MAX: Final = 1 << 30
+_STATES: Final = (
+    types_pb2.Allocation.STATE_UNSPECIFIED,
+    types_pb2.Allocation.STATE_LIVE,
+    types_pb2.Allocation.STATE_WAITING,
+)
 
 
 class AllocatorServicer:
@@ -244,13 +249,6 @@ class AllocatorServicer:
             message.estimate.CopyFrom(await self._estimate(number))
             return message
         return responses.past(number, found)
-
-
-_STATES: Final = (
-    types_pb2.Allocation.STATE_UNSPECIFIED,
-    types_pb2.Allocation.STATE_LIVE,
-    types_pb2.Allocation.STATE_WAITING,
-)
 
 
 def get_many(state: State, ids: Sequence[int]) -> allocator_pb2.GetResponse:

@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from raftalloc.server.servicers.historical import PastReads
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
+RATES_MAX: Final = 1_000
+LEVEL_DEFAULT: Final = 1
+SECOND_MS: Final = 1000
 
 
 class UsageServicer:
@@ -61,11 +64,6 @@ class UsageServicer:
         check_report(request)
         assert self._past is not None, "Usage.Report cannot be called on a historical state"
         return await self._past.report(request)
-
-
-RATES_MAX: Final = 1_000
-LEVEL_DEFAULT: Final = 1
-SECOND_MS: Final = 1000
 
 
 def check_report(request: ledger_pb2.ReportRequest) -> None:

@@ -34,6 +34,12 @@ if TYPE_CHECKING:
 OWN: Final = 512
 """Descriptors reserved for the Raft log, the store process, and Raft and HTTP connections."""
 CONNECTIONS_MAX: Final = 16_384
+ANSWER_BYTES_MAX: Final = 64 << 20
+HANDSHAKE_MS: Final = 3_000
+METADATA_BYTES_MAX: Final = 16 << 10
+_NAMES: Final = "peer_spiffe_id"
+"""The gRPC auth context key for a certificate's URI subject alternative name."""
+_Context = grpc.aio.ServicerContext[Any, Any]
 
 
 def take_descriptors() -> int:
@@ -46,14 +52,6 @@ def take_descriptors() -> int:
 def connections_of(descriptors: int) -> int:
     """Allow gRPC the unreserved descriptors, or half of all descriptors if that is more."""
     return min(CONNECTIONS_MAX, max(descriptors - OWN, descriptors // 2))
-
-
-ANSWER_BYTES_MAX: Final = 64 << 20
-HANDSHAKE_MS: Final = 3_000
-METADATA_BYTES_MAX: Final = 16 << 10
-_NAMES: Final = "peer_spiffe_id"
-"""The gRPC auth context key for a certificate's URI subject alternative name."""
-_Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class GrpcServer:

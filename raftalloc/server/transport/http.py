@@ -41,6 +41,8 @@ log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Page:
+    """A status code and body, before encoding."""
+
     code: int
     body: bytes
     content_type: str = _TEXT
@@ -114,13 +116,13 @@ class HttpServer:
         except asyncio.LimitOverrunError:
             return Page(431, f"request headers exceed {HEAD_BYTES_MAX} bytes\n".encode()), "GET"
         except asyncio.IncompleteReadError:
-            return Page(400, b"the request is not whole\n"), "GET"
+            return Page(400, b"incomplete request\n"), "GET"
         words = head.split(b"\r\n", 1)[0].split(b" ")
         if len(words) != 3 or not words[2].startswith(b"HTTP/1."):
-            return Page(400, b"this is no HTTP/1.x request\n"), "GET"
+            return Page(400, b"not a valid HTTP/1.x request\n"), "GET"
         method, path = words[0].decode("latin-1"), words[1].decode("latin-1").partition("?")[0]
         if method not in ("GET", "HEAD"):
-            return Page(405, b"GET or HEAD\n"), method
+            return Page(405, b"use GET or HEAD\n"), method
         make = self._pages.get(path)
         if make is None:
             return Page(404, f"not found; use one of: {', '.join(self._pages)}\n".encode()), method
@@ -128,7 +130,7 @@ class HttpServer:
             return make(), method
         except Exception:  # A handler error fails only this request.
             log.exception("HTTP handler failed", path=path)
-            return Page(500, b"internal error; the log has more\n"), method
+            return Page(500, b"internal error; see the replica's log\n"), method
 
 
 async def _linger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
