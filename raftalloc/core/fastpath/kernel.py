@@ -285,7 +285,7 @@ def charge(row: int, sign: int, live: Live, supply: Supply, limits: Limits, leav
 
 def is_first(row: int, place: int, live: Live) -> bool:
     """Return whether no earlier part of the allocation has the same supplier."""
-    for earlier in range(place):  # noqa: SIM110 - the compiler knows no `all`
+    for earlier in range(place):  # noqa: SIM110 - numba lacks `all`
         if live.suppliers[row, earlier] == live.suppliers[row, place]:
             return False
     return True

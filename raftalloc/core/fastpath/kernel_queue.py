@@ -59,7 +59,7 @@ def passes(grant: int, asked: Asked, told: Told, onlookers: Onlookers) -> bool:
         return False
     if onlookers.lasting and asked.duration_ms[grant] > 0:
         return True
-    for p in range(asked.starts[grant], asked.starts[grant + 1]):  # noqa: SIM110 - the compiler knows no `any`
+    for p in range(asked.starts[grant], asked.starts[grant + 1]):  # noqa: SIM110 - numba lacks `any`
         if onlookers.closed[told.suppliers[p]]:
             return True
     return False

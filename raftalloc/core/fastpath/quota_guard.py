@@ -81,7 +81,9 @@ def allowed(grant: int, asked: Asked, limits: Limits) -> bool:
                 return False
             if len(limits.most) > 0 and limits.allocations[quota] >= limits.most[quota]:
                 return False
-            if limits.lends:  # Mirrors `state.lending`. `spare` is unused private quota below, exempt from limits.
+            if limits.lends:
+                # Mirrors `state.lending`. `spare` is the unused private quota further down the
+                # path, which needs no borrowing.
                 load, beyond = limits.load[quota, kind], limits.borrowing[quota, kind]
                 if limits.parents[quota] < 0:
                     beyond = NO_LIMIT if limits.nominal[quota, kind] == UNSET else 0

@@ -42,7 +42,7 @@ PUBLISHED: Final = (
     ("BestFit", 93.08),
     ("FGD", 95.39),
 )
-"""Published percentage of 6,212 GPUs allocated on the paper's `default` trace; mean of ten seeds."""
+"""Percentage of 6,212 GPUs allocated on the paper's `default` trace; mean of ten seeds."""
 
 _ASKED_OF_TEN: Final = 13
 _COVERED_PERCENT: Final = 95
