@@ -1,11 +1,11 @@
-"""When rules of quotas fire, and when what they changed ends (`adjustments` says what they are).
+"""Fire and expire automatic quota adjustments (defined in `model.adjustments`).
 
-They are looked at once an entry, after its commands, by what the state says then; a condition that time alone makes
-true is due at that very moment, and a Tick comes for it. So they fire alike on every replica, after a restart and under
-a new leader, and never twice for one cause: the time of the last firing is in the state.
+Rules are evaluated once per log entry, after its commands. A condition that becomes true through
+time alone schedules a `Tick` for that instant. The last firing time is replicated state, so a rule
+fires identically on every replica and does not fire again after a restart or a leader change.
 
-It always comes to an end: a rule fires once in its cooldown at most, whoever pushes it, and only where that changes
-something, or lets what is in force last longer.
+Evaluation terminates because a rule fires at most once per cooldown, and only if that changes a
+value or extends an active adjustment.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _AS_IT_IS: Final[Mapping[str, int]] = {}
 
 
 def fire(state: State) -> Generator[Event, None, bool]:
-    """Every rule that is due by now, once; answers whether there was any."""
+    """Fire each due rule once and return whether any fired."""
     fired = False
     for row, rule in list(state.quotas.adjustments.in_order()):
         if 0 < due_ms(state, row, rule) <= state.now_ms:
@@ -59,18 +59,18 @@ def fire(state: State) -> Generator[Event, None, bool]:
 
 
 def next_ms(state: State) -> int:
-    """When the next rule is due if nothing else happens; 0: none."""
+    """Return the next time a rule is due if the state does not change, or 0 for never."""
     rules = state.quotas.adjustments.in_order()
     times = (due_ms(state, row, rule) for row, rule in rules)
     return min((at_ms for at_ms in times if at_ms), default=0)
 
 
 def due_ms(state: State, row: int, rule: Adjustment) -> int:
-    """When a rule fires if nothing else happens; 0: not as things are."""
+    """Return when this rule fires if the state does not change, or 0 for never."""
     force = state.quotas.adjustments.force(row, rule.name)
     at_ms = max(state.now_ms, force.fired_ms + rule.cooldown_ms if force else 0)
     until_ms = rule.expires_ms or _FOR_EVER
-    # Those about the queue last: they cost the most.
+    # Queue conditions are the most expensive, so evaluate them last.
     for condition in sorted(rule.conditions, key=lambda each: each.measure <= WAITING):
         if at_ms >= until_ms:
             return 0
@@ -83,7 +83,7 @@ def due_ms(state: State, row: int, rule: Adjustment) -> int:
 
 
 def uses(state: State, row: int) -> tuple[AdjustmentUse, ...]:
-    """What each rule of a node has done, and when it is due."""
+    """Return the applied steps and next due time of each rule on a quota."""
     adjustments = state.quotas.adjustments
     found = []
     for rule in adjustments.rules.get(row, ()):
@@ -94,7 +94,7 @@ def uses(state: State, row: int) -> tuple[AdjustmentUse, ...]:
 
 
 def end(state: State, name: str) -> Iterator[Event]:
-    """What is in force at a node and whose time is over."""
+    """End a quota's active adjustments that have expired."""
     row, adjustments = state.quotas.row(name), state.quotas.adjustments
     for rule in adjustments.rules[row]:
         force = adjustments.force(row, rule.name)
@@ -103,7 +103,7 @@ def end(state: State, name: str) -> Iterator[Event]:
 
 
 def ended(state: State, row: int, rule: Adjustment, reason: str) -> AdjustmentEnded:
-    """What a rule had changed is taken back."""
+    """Build the event that reverts a rule's adjustment."""
     now, then = amounts(state, row, rule.target), amounts(state, row, rule.target, {rule.name: 0})
     name = state.quotas.names[row]
     return AdjustmentEnded(name, rule.name, reason, rule.target, *differing(now, then))
@@ -112,7 +112,10 @@ def ended(state: State, row: int, rule: Adjustment, reason: str) -> AdjustmentEn
 def amounts(
     state: State, row: int, target: int, steps: Mapping[str, int] = _AS_IT_IS
 ) -> dict[str, int]:
-    """What holds of a target, by kind. steps: of rules by name, in place of those that are in force."""
+    """Return the adjusted value of `target`, by kind.
+
+    `steps` overrides the active step counts, by rule name.
+    """
     rules = state.quotas.adjustments.in_force(row, target, steps)
     return adjusted(
         as_set(state, row, target), rules, WEIGHT_MAX if target == WEIGHT else AMOUNT_MAX
@@ -120,7 +123,7 @@ def amounts(
 
 
 def as_set(state: State, row: int, target: int) -> dict[str, int]:
-    """What somebody has set of a target, by kind."""
+    """Return the value of `target` before adjustments, by kind."""
     quotas, names = state.quotas, state.kinds.names
     allowance = quotas.allowances.get(row, NO_ALLOWANCE)
     if target in (NOMINAL, BORROWING):
@@ -134,7 +137,7 @@ def _fired(state: State, row: int, rule: Adjustment) -> QuotaAdjusted:
     force = state.quotas.adjustments.force(row, rule.name)
     steps = _steps(state, row, rule)
     if force and not _changes(state, row, rule):
-        steps = force.steps  # it only lasts longer
+        steps = force.steps  # Only extend the expiry.
     until_ms = _until_ms(rule, state.now_ms)
     now, then = (
         amounts(state, row, rule.target),
@@ -147,28 +150,29 @@ def _fired(state: State, row: int, rule: Adjustment) -> QuotaAdjusted:
 
 
 def _until_ms(rule: Adjustment, at_ms: int) -> int:
-    """Until when it is in force if it fires at a time; 0: as long as it stands."""
+    """Return the expiry of an adjustment fired at `at_ms`, or 0 if it has none."""
     ends_ms = at_ms + rule.lasts_ms if rule.lasts_ms else rule.expires_ms
     return min(ends_ms, rule.expires_ms) if rule.expires_ms else ends_ms
 
 
 def _steps(state: State, row: int, rule: Adjustment) -> int:
-    """In force if it takes one more."""
     force = state.quotas.adjustments.force(row, rule.name)
     return min(force.steps + 1, STEPS_MAX) if force else 1
 
 
 def _changes(state: State, row: int, rule: Adjustment) -> bool:
-    """Whether one more step would make a difference."""
     then = amounts(state, row, rule.target, {rule.name: _steps(state, row, rule)})
     return then != amounts(state, row, rule.target)
 
 
-# -- what is measured ------------------------------------------------------------------------------
+# Conditions
 
 
 def _span(state: State, row: int, condition: Condition) -> tuple[int, int]:
-    """From when until when a condition holds if nothing else happens; nothing: (for ever, 0)."""
+    """Return the interval in which a condition holds if the state does not change.
+
+    The empty interval is `(_FOREVER, 0)`.
+    """
     if condition.measure == WAITS:
         since_ms, count = _waits(state, row)
         turns_ms = since_ms + condition.amount if count else _FOR_EVER
@@ -187,7 +191,10 @@ def _reason(state: State, row: int, condition: Condition) -> Reason:
 
 
 def _measured(state: State, row: int, condition: Condition) -> tuple[int, str]:
-    """(number, ''), or of a share (thousandths, the kind): '' where there is nothing to have a share of."""
+    """Return `(count, "")`, or `(thousandths, kind)` for a utilization condition.
+
+    The kind is empty if the utilization has no denominator.
+    """
     if condition.measure == WAITING:
         return _waits(state, row)[1], ""
     names = state.kinds.names
@@ -207,7 +214,7 @@ def _measured(state: State, row: int, condition: Condition) -> tuple[int, str]:
 
 
 def _whole(state: State, row: int, measure: int, column: int) -> int:
-    """What a share is one of; below 0: there is no such thing."""
+    """Return the denominator of a utilization measure, or -1 if it is undefined."""
     quotas = state.quotas
     if measure == FLEET:
         return state.fleet.totals[column] or -1
@@ -219,7 +226,7 @@ def _whole(state: State, row: int, measure: int, column: int) -> int:
 
 
 def _waits(state: State, row: int) -> tuple[int, int]:
-    """Since when the oldest request waits at and below a node, and how many do."""
+    """Return the oldest arrival time and the count of pending requests in a subtree."""
     adjustments = state.quotas.adjustments
     if adjustments.waits_version != state.queue.version:
         adjustments.waits = _all_waits(state)
@@ -228,7 +235,7 @@ def _waits(state: State, row: int) -> tuple[int, int]:
 
 
 def _all_waits(state: State) -> dict[int, tuple[int, int]]:
-    """By row. O(agent types that wait)."""
+    """Compute `_pending_stats` for all quota rows in O(agent types with pending requests)."""
     found: dict[int, tuple[int, int]] = {}
     for agent_type, waiting in state.queue.by_type().items():
         first_ms = next(iter(waiting.values()))
@@ -238,11 +245,11 @@ def _all_waits(state: State) -> dict[int, tuple[int, int]]:
     return found
 
 
-# -- laws ------------------------------------------------------------------------------------------
+# Invariants
 
 
 def flaws(state: State) -> Iterator[str]:
-    """For `invariants`: what holds at a node is what was set with what is in force laid over it, and nothing else."""
+    """Check that effective quota values equal configured values plus active adjustments."""
     quotas, adjustments = state.quotas, state.quotas.adjustments
     for row, forces in adjustments.forces.items():
         known = [rule.name for rule in adjustments.rules.get(row, ())]

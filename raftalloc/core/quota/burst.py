@@ -1,10 +1,11 @@
-"""Burst: a quota node may pass its limits for a while, by requests that are important enough.
+"""Let high-priority requests exceed a quota's limits for a bounded time.
 
-`burst` says how far, in thousandths of each limit; `burst_ms` for how long at a time. The time runs while more is held
-than a limit allows, and comes back as fast as it ran once that is over. When it is up, nothing more is granted beyond
-the limits, and the node is overrun (`overruns`): its holders have their grace.
+`burst` is the raised limit, in thousandths of the normal one, and `burst_ms` is the maximum
+duration. Burst time drains while usage is above a limit and refills at the same rate afterwards.
+Once it is exhausted, grants above the limit stop and the quota's grace period starts (see
+`preemption.over_quota`).
 
-Allocations in progress are what counts: windows are booked, and allocations resized, within the limits.
+Only new allocations can burst. Reservations and resizes must stay within the normal limits.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ ONE = 1000
 
 
 def limit_of(state: State, row: int, column: int) -> int:
-    """The limit as it is now, by what a burst that is open allows."""
+    """Return the limit, raised if a burst is in progress."""
     limit = state.quotas.limit.item(row, column)
     burst = state.quotas.bursts.get(row)
     if limit == NO_LIMIT or burst is None or burst.until_ms <= state.now_ms:
@@ -28,14 +29,14 @@ def limit_of(state: State, row: int, column: int) -> int:
 
 
 def allows(state: State, priority: int, row: int, column: int, charged: int) -> bool:
-    """Whether a request of this priority may take a node to so much, beyond its limit."""
+    """Return whether a request of this priority may burst to a total usage of `charged`."""
     limit = state.quotas.limit.item(row, column)
     most = most_of(state, priority, row, column)
     return most > limit and charged <= most and left_ms(state, row) > 0
 
 
 def most_of(state: State, priority: int, row: int, column: int) -> int:
-    """What a request of this priority may take a node to while time is left for it; its limit, without a burst."""
+    """Return the limit for this priority, assuming that burst time remains."""
     allowance = state.quotas.allowances.get(row, NO_ALLOWANCE)
     limit = state.quotas.limit.item(row, column)
     may = allowance.burst_ms > 0 and priority >= allowance.burst_priority
@@ -47,7 +48,7 @@ def _raised(state: State, row: int, limit: int) -> int:
 
 
 def left_ms(state: State, row: int) -> int:
-    """For how long the node may pass its limits from now on."""
+    """Return how much longer the quota may exceed its limits."""
     whole_ms = state.quotas.allowances.get(row, NO_ALLOWANCE).burst_ms
     burst = state.quotas.bursts.get(row)
     if burst is None:
@@ -60,9 +61,9 @@ def left_ms(state: State, row: int) -> int:
 
 
 def check(state: State) -> Iterator[QuotaBurst]:
-    """Bursts that begin, and those that are over."""
+    """Emit events for bursts that have started or finished."""
     quotas = state.quotas
-    for row in sorted({**quotas.bursting, **quotas.bursts}):  # as in a state that was read back
+    for row in sorted({**quotas.bursting, **quotas.bursts}):  # Same order after a restore.
         name, burst = quotas.names[row], quotas.bursts.get(row)
         passes = any(
             quotas.taken(row, column) > limit for column, limit in quotas.limits_of(row).items()
@@ -77,6 +78,6 @@ def check(state: State) -> Iterator[QuotaBurst]:
 
 
 def fall_due(state: State, name: str) -> QuotaBurst:
-    """The time of a burst is up; or all of it is there again, and who waits for it may try."""
+    """Mark burst time as exhausted, or as refilled so that pending requests are retried."""
     burst = state.quotas.bursts[state.quotas.row(name)]
     return QuotaBurst(name, spent=burst.until_ms > 0)

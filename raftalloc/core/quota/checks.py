@@ -1,12 +1,15 @@
-"""Whether quotas allow a charge: every rule of every node from the leaf up, each with its numbers.
+"""Check a charge against every rule on the path from its quota to the root.
 
-Rules, in the order in which they are asked:
-    limit              used + held + booked + asked <= limit, at the leaf and every ancestor
-    borrowing          asked <= what is own or may be borrowed, by every node on the way up (`lending`)
-    allocations        live allocations at and below a node
-    agent, agent_allocations    what one agent holds; the nearest node that says something decides (`holders`)
-    budget             asked x how long it may run <= what is left to spend in this period (`budgets`)
-Soft nodes forbid nothing: what passes their rules is granted, and marked afterwards (`passed`).
+Rules, in evaluation order:
+
+    limit              used + held + booked + requested <= limit
+    borrowing          requested <= available nominal and borrowable quota (`state.lending`)
+    allocations        number of live allocations in the subtree
+    agent              resources per agent; the nearest quota that sets a limit applies
+    agent_allocations  allocations per agent, likewise
+    budget             requested * duration <= budget remaining in this period
+
+Soft quotas never reject. `report_soft_violations` records their violations after the grant.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ AGENT_ALLOCATIONS: Final = "agent_allocations"
 BUDGET: Final = "budget"
 DELEGATION: Final = "delegation"
 IN_TIME: Final = (BUDGET, DELEGATION)
-"""Rules whose amounts are unit-seconds."""
+"""Rules measured in unit-seconds."""
 NEVER_MS: Final = 1 << 62
 COUNTED: Final = (ALLOCATIONS, AGENT_ALLOCATIONS)
 FIELDS: Final = {
@@ -43,15 +46,18 @@ FIELDS: Final = {
     AGENT: "agent_id",
     AGENT_ALLOCATIONS: "agent_id.count",
 }
-"""What a refusal by a rule names as its field; by a limit: resources.KIND."""
+"""The rejection field for each rule. Limits use `resources.KIND`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Charge:
-    """What would be charged, from when to when (0: for ever): parts are (column, amount) of one member.
+    """A proposed quota charge that starts now.
 
-    request_id: the request that waits for it, whose own claims do not stand in its way; 0: none.
-    priority: by which it may pass limits for a while (`bursts`); below 0: not at all.
+    Attributes:
+        parts: `(column, amount)` pairs for one member.
+        until_ms: End time, or 0 for no end.
+        request_id: The pending request, whose own preemption claim is ignored, or 0.
+        priority: Determines burst eligibility. A negative value disables bursting.
     """
 
     agent_type: str
@@ -66,9 +72,10 @@ class Charge:
 
 @dataclass(frozen=True, slots=True)
 class Short:
-    """A rule that does not allow a charge. column: -1 where allocations are counted. free: what it would allow.
+    """A quota rule that a charge would violate.
 
-    Of a budget asked, free and limit are unit-seconds.
+    `free` is the amount that the rule still allows. `column` is -1 for allocation counts. Budget
+    amounts are in unit-seconds.
     """
 
     rule: str
@@ -81,7 +88,7 @@ class Short:
 
 
 def shortages(state: State, charge: Charge) -> Iterator[Short]:
-    """Every rule that forbids it now, in order; nothing where it is allowed."""
+    """Yield every rule that currently blocks a charge, in evaluation order."""
     quotas = state.quotas
     chain = list(quotas.chain(quotas.charged_row(charge.agent_type)))
     yield from _over_limits(state, charge, chain)
@@ -107,7 +114,7 @@ def _over_limits(state: State, charge: Charge, chain: list[int]) -> Iterator[Sho
 
 
 def beyond_limits(state: State, charge: Charge, chain: list[int]) -> Iterator[Short]:
-    """The rules of allowances alone, at a chain from the leaf up. Empty where there are none."""
+    """Check all rules except resource limits along `chain` (leaf first)."""
     if state.quotas.lending.active:
         yield from _not_lent(state, charge, chain)
     yield from _too_many(state, charge, chain)
@@ -118,7 +125,7 @@ def beyond_limits(state: State, charge: Charge, chain: list[int]) -> Iterator[Sh
 
 
 def _not_lent(state: State, charge: Charge, chain: list[int]) -> Iterator[Short]:
-    """First the rule that leaves least; then each other one that does not leave enough, from the leaf up."""
+    """Yield the tightest violated borrowing bound, then the others from the leaf up."""
     for column, amount in charge.parts:
         asked = amount * charge.members
         found = available_until(state, chain, column, charge.until_ms, charge.request_id)
@@ -134,7 +141,7 @@ def _not_lent(state: State, charge: Charge, chain: list[int]) -> Iterator[Short]
 def available_until(
     state: State, chain: list[int], column: int, until_ms: int, request_id: int = 0
 ) -> Headroom:
-    """What the first of a chain may take from now to a time, windows ahead and claims left their share."""
+    """Return the leaf's headroom until `until_ms`, net of reservations and claims."""
     booked = booked_until(state, column, until_ms, request_id)
     return state.quotas.lending.available(chain, column, booked)
 
@@ -142,7 +149,10 @@ def available_until(
 def booked_until(
     state: State, column: int, until_ms: int, request_id: int = 0
 ) -> Callable[[int], int] | None:
-    """What windows ahead of a time, and claims of others, take at and below a row; None: there are none at all."""
+    """Return a function from quota row to the amount booked or claimed in its subtree.
+
+    The request's own claim is excluded. Return None if nothing is booked or claimed.
+    """
     if not state.reservations.any_booked() and not state.promises.held:
         return None
     return lambda row: (
@@ -152,7 +162,7 @@ def booked_until(
 
 
 def claimed(state: State, row: int, column: int, request_id: int) -> int:
-    """What preemptors have been promised of a quota, but for this one, beyond what their victims still hold of it."""
+    """Return the quota claimed by other preemptors, less the amount their victims hold."""
     quotas, leases, kind = state.quotas, state.leases, state.kinds.names[column]
     total = 0
     for preemptor in state.promises.held:
@@ -175,15 +185,17 @@ def claimed(state: State, row: int, column: int, request_id: int) -> int:
 def window_short(
     state: State, charge: Charge, busy: Callable[[int, int], int], ahead: Callable[[int], int]
 ) -> Short | None:
-    """The first rule of an allowance that forbids a window. busy: what is charged to (row, column) in it.
+    """Return the first borrowing or per-agent rule that blocks a reservation.
 
-    ahead: what the agent has booked besides of a column. Numbers of allocations are asked when it is drawn from.
+    `usage_in_window(row, column)` is the amount charged during the reservation, and
+    `agent_booked(column)` is the total of the agent's other bookings. Allocation counts are not
+    checked here.
     """
     quotas = state.quotas
     chain = list(quotas.chain(quotas.charged_row(charge.agent_type)))
     for column, amount in charge.parts:
         if quotas.lending.active:
-            # What is private is not known for times to come: all that is charged counts as load.
+            # Future private usage is unknown, so count every charge as load.
             load_of = partial(_of_column, busy, column)
             found = quotas.lending.available_with(chain, column, load_of)
             if found.amount < amount:
@@ -201,7 +213,7 @@ def _of_column(busy: Callable[[int, int], int], column: int, row: int) -> int:
 
 
 def unlent(state: State, found: Headroom, column: int, asked: int) -> Short:
-    """The shortage where so much is asked and only `found` may be had."""
+    """Describe a request that exceeds the borrowing headroom."""
     lending, row = state.quotas.lending, found.row
     own, borrowing = int(lending.quota[row, column]), int(lending.borrowing[row, column])
     limit = own if borrowing == NO_LIMIT else own + borrowing
@@ -218,7 +230,7 @@ def _too_many(state: State, charge: Charge, chain: list[int]) -> Iterator[Short]
 
 
 def too_much_for_an_agent(state: State, charge: Charge, chain: list[int]) -> Iterator[Short]:
-    """Limits for each agent that forbid it, at a chain from the leaf up."""
+    """Yield the violated per-agent limits along `chain` (leaf first)."""
     quotas, asked = state.quotas, dict(charge.parts)
     for row, column, limit in quotas.holders.deciding(chain):
         if column in asked and row not in quotas.soft:
@@ -233,9 +245,10 @@ def too_much_for_an_agent(state: State, charge: Charge, chain: list[int]) -> Ite
 
 
 def over_budget(state: State, charge: Charge, chain: list[int]) -> Iterator[Short]:
-    """Budgets that a charge would overrun by itself, or that are spent; of one for ever just the latter is known.
+    """Yield budgets that are exhausted, or that this charge alone would overrun.
 
-    What runs longer than a period asks for one: so the answer is the same until something happens.
+    A charge without an end is checked only for exhaustion. The duration is capped at one budget
+    period, which keeps the result stable between events.
     """
     yield from _over_delegation(state, charge, chain) if charge.token else ()
     delegation = state.delegations.open(charge.token)
@@ -254,7 +267,10 @@ def over_budget(state: State, charge: Charge, chain: list[int]) -> Iterator[Shor
 
 
 def _over_delegation(state: State, charge: Charge, chain: list[int]) -> Iterator[Short]:
-    """What is handed on and left must do until the end. One that is over, or another quota's, has nothing left."""
+    """Check that the delegated budget covers the whole duration.
+
+    A delegation that has ended or belongs to another quota has a balance of zero.
+    """
     one = state.delegations.open(charge.token)
     row = state.quotas.row(one.made.quota) if one else chain[0]
     span_ms = charge.until_ms - state.now_ms if charge.until_ms else NEVER_MS
@@ -269,7 +285,7 @@ def _over_delegation(state: State, charge: Charge, chain: list[int]) -> Iterator
 
 
 def held_by_agent(state: State, agent_id: str, row: int, column: int) -> int:
-    """What an agent holds at and below a quota row: of a kind, or with column -1 its live allocations."""
+    """Return an agent's usage in a subtree, or its allocation count if `column` is -1."""
     quotas = state.quotas
     holdings = [
         holding
@@ -282,10 +298,11 @@ def held_by_agent(state: State, agent_id: str, row: int, column: int) -> int:
 
 
 def booked_peak(state: State, row: int, column: int, from_ms: int, until_ms: int) -> int:
-    """The most that windows booked ahead charge to a quota at any moment of [from_ms, until_ms) (0: for ever).
+    """Return a subtree's peak booked amount in `[from_ms, until_ms)`; 0 means no end.
 
-    Allocations that end before a window opens are not credited: a quota may refuse what only just would fit.
-    Windows that all meet each other and that span share a moment of it, so none need be cut to the span.
+    Allocations that end before a reservation opens are not credited, so checks are conservative.
+    Reservations need no clipping: intervals that overlap each other and the range share a point
+    inside it.
     """
     if not state.reservations.any_booked():
         return 0
@@ -299,14 +316,14 @@ def booked_peak(state: State, row: int, column: int, from_ms: int, until_ms: int
         if state.quotas.is_below(state.quotas.row(made.agent_type), row):
             edges += [(made.start_ms, amount), (made.end_ms, -amount)]
     peak = level = 0
-    for _, change in sorted(edges):  # at one moment what ends (negative) comes first
+    for _, change in sorted(edges):  # On a tie, ends (negative) sort before starts.
         level += change
         peak = max(peak, level)
     return peak
 
 
 def never(state: State, charge: Charge) -> Short | None:
-    """A rule that would forbid it even with nothing charged anywhere; None: there is none."""
+    """Return a rule that would block the charge even with zero usage, if any."""
     quotas = state.quotas
     chain = list(quotas.chain(quotas.charged_row(charge.agent_type)))
     for short in shortages(state, charge):
@@ -326,7 +343,7 @@ def never(state: State, charge: Charge) -> Short | None:
 
 
 def rejection(state: State, short: Short) -> Rejection:
-    """QUOTA_EXCEEDED, with the numbers of the node that blocks."""
+    """Build a `QUOTA_EXCEEDED` or `BUDGET_EXCEEDED` rejection for a shortfall."""
     quotas = state.quotas
     name = quotas.names[short.row]
     if short.rule in IN_TIME:
@@ -364,7 +381,7 @@ def _budget_rejection(state: State, short: Short) -> Rejection:
 
 
 def blocker_of(state: State, short: Short) -> Blocker:
-    """The same for who asks why a request waits. kind: empty where allocations are counted."""
+    """Convert a shortfall for an explanation. The kind is empty for allocation counts."""
     kind = state.kinds.names[short.column] if short.column >= 0 else ""
     name, asked = state.quotas.names[short.row], min(short.asked, NUMBER_MAX)
     code = rejections.BUDGET_EXCEEDED if short.rule in IN_TIME else rejections.QUOTA_EXCEEDED
@@ -372,7 +389,7 @@ def blocker_of(state: State, short: Short) -> Blocker:
 
 
 def passed(state: State, granted: Granted) -> Iterator[QuotaPassed]:
-    """The rules of soft nodes that are passed now that this allocation is charged."""
+    """Emit an event for each soft quota rule that is exceeded after a grant."""
     quotas, agent = state.quotas, granted.agent_id
     chain = list(quotas.chain(quotas.charged_row(granted.agent_type)))
     columns = [state.kinds.column(kind) for kind, _ in granted.demand]
@@ -388,7 +405,7 @@ def passed(state: State, granted: Granted) -> Iterator[QuotaPassed]:
 def _figures(
     state: State, chain: list[int], row: int, agent_id: str, columns: Sequence[int]
 ) -> Iterator[tuple[str, int, int, int]]:
-    """(rule, column, limit, used) of one node."""
+    """Yield `(rule, column, limit, used)` for each rule of one quota."""
     quotas = state.quotas
     borrowing = adjustment.amounts(state, row, adjustments.BORROWING)
     for column in columns:

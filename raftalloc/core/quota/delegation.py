@@ -1,4 +1,4 @@
-"""Delegations of budgets: who may hand on how much, and what a grant under one takes and gives back."""
+"""Create and end budget delegations, and account for the amounts they set aside."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ Decision = Generator[Event, None, Outcome | Rejection]
 
 
 def token_of(state: State, row: int) -> str:
-    """The digest of the token that an allocation was asked for with; empty: none."""
+    """Return the digest of an allocation's budget token, or an empty string."""
     wish = state.leases.get(row, "wish")
     return wish_of_text(state.names.text(wish)).terms.budget if wish else ""
 
 
 def delegate(state: State, command: DelegateBudget, principal: str) -> Decision:
-    """Hand on a part of a budget, or say what is left of it."""
+    """Delegate part of a budget, or reject the command with the remaining balance."""
     table = state.delegations
     if len(table.by_id) >= DELEGATIONS_MAX:
         limit = (("limit", DELEGATIONS_MAX),)
@@ -49,7 +49,7 @@ def delegate(state: State, command: DelegateBudget, principal: str) -> Decision:
 
 
 def _nearest(state: State, command: DelegateBudget) -> str:
-    """The first quota from the agent's type up that has a budget of a kind that is handed on."""
+    """Return the nearest quota, from the agent type up, with a budget for a delegated kind."""
     quotas = state.quotas
     wanted = [state.kinds.column(kind) for kind, _ in command.amounts]
     for row in quotas.chain(quotas.charged_row(command.agent_type)):
@@ -61,7 +61,7 @@ def _nearest(state: State, command: DelegateBudget) -> str:
 def _short(
     state: State, command: DelegateBudget, parent: Delegation | None, quota: str
 ) -> Rejection | None:
-    """What there is less of than is to be handed on: in the delegation above, or in a budget from the quota up."""
+    """Reject amounts that exceed the parent delegation or any budget from `quota` up."""
     quotas, row = state.quotas, state.quotas.row(quota)
     leaf = quotas.charged_row(command.agent_type)
     if parent is None and (row < 0 or not quotas.is_below(leaf, row)):
@@ -90,13 +90,13 @@ def _short(
 
 
 def _left_of(state: State, row: int, column: int) -> list[int]:
-    """Of the tightest budget of a kind at a node, if it has any. In unit-ms."""
+    """Return the quota's lowest balance for a kind in unit-ms, as a list of 0 or 1 items."""
     accounts = [one for one in state.budgets.by_row.get(row, ()) if one.column == column]
     return [min(one.left_at(state.now_ms) for one in accounts)] if accounts else []
 
 
 def left_beside(state: State, row: int, column: int, left: int) -> int:
-    """What is left for who presents no token: without what is handed on of the budgets at and below a quota."""
+    """Subtract a subtree's delegations to get the balance available without a token."""
     if not state.delegations.by_id:
         return left
     quotas, below, pending = state.quotas, dict[str, None](), [row]
@@ -109,7 +109,7 @@ def left_beside(state: State, row: int, column: int, left: int) -> int:
 
 
 def give_back(state: State, command: ReturnBudget, principal: str) -> Decision:
-    """End one before its time."""
+    """End a delegation early at its owner's request."""
     one = state.delegations.by_id.get(command.delegation_id)
     subject = str(command.delegation_id)
     if one is None or one.closed:
@@ -121,7 +121,7 @@ def give_back(state: State, command: ReturnBudget, principal: str) -> Decision:
 
 
 def end(state: State, delegation_id: int, reason: str) -> Generator[Event, None, None]:
-    """It and all that were made of it are over, the parts first."""
+    """End a delegation and its descendants, children first."""
     for ident in state.delegations.below(delegation_id):
         one = state.delegations.by_id[ident]
         left = tuple((kind, amount // SECOND_MS) for kind, amount in one.left.items())
