@@ -254,11 +254,11 @@ def flaws(state: State) -> Iterator[str]:
     for row, forces in adjustments.forces.items():
         known = [rule.name for rule in adjustments.rules.get(row, ())]
         if any(name not in known for name in forces):
-            yield f"quota {quotas.names[row]}: {sorted(forces)} are in force, and there are {known}"
+            yield f"quota {quotas.names[row]}: rules {sorted(forces)} have fired, but only {known} exist"
     for row in quotas.rows_in_order():
         is_adjusted = any(force.steps for force in adjustments.forces.get(row, {}).values())
         if is_adjusted != (row in adjustments.as_set):
-            yield f"quota {quotas.names[row]}: {'nothing' if is_adjusted else 'something'} is known beneath"
+            yield f"quota {quotas.names[row]}: saved base values are {'missing' if is_adjusted else 'stale'}"
         holds = {
             LIMIT: quotas.limits_of(row),
             NOMINAL: _that_are(quotas.lending.nominal[row], UNSET),
@@ -269,7 +269,7 @@ def flaws(state: State) -> Iterator[str]:
             if now != then and not (target == BORROWING and row in quotas.soft):
                 yield f"quota {quotas.names[row]}: {TARGET_NAMES[target]} is {now}, should be {then}"
         if quotas.weights[row] != amounts(state, row, WEIGHT)[OF_WEIGHT]:
-            yield f"quota {quotas.names[row]}: weighs {quotas.weights[row]}"
+            yield f"quota {quotas.names[row]}: unexpected weight {quotas.weights[row]}"
 
 
 def _that_are(amounts_of_row: Column, unset: int) -> dict[int, int]:
