@@ -1,32 +1,27 @@
-"""Who is next by what is held of the fleet: dominant shares (DRF; Ghodsi et al., NSDI'11, section 4), over the tree.
+"""Hierarchical Dominant Resource Fairness (DRF; Ghodsi et al., NSDI'11, section 4).
 
-The dominant share of a node is the greatest, over kinds, of what is charged at and below it (used, and held for open
-reservations) by what the whole fleet has, divided by its weight.
+A quota's dominant share is the largest fraction of any fleet resource charged to its subtree (used,
+or held by open reservations), divided by its weight. Agent types are compared level by level from
+the root. Children of `root` and `default` have one level, so plain DRF applies among them. Usage
+charged directly to a group counts as an extra child of weight 1.
 
-Agent types are compared level by level from the top (`shares.Levels`): first what the children of root on their ways
-count for (`rescaling`), then their children, and last their own shares. Types that hang below root, and all that hang
-below `default`, which is no group but where those stand that nobody gave a place, have one level: among them it is
-plain DRF. What is charged at a node that has nodes below it stands beside them, with a weight of 1.
+A group's share is not the sum of its members: a member holding every GPU would starve a sibling
+that needs one core. Following Bhattacharya et al., "Hierarchical Scheduling for Diverse Datacenter
+Workloads" (SoCC'13), members are first scaled down. For a requester with share M and dominant kind
+d, with usage as a fraction of the fleet:
 
-All is kept until what it depends on changes: of a grant, only what is below the same child of root.
+    capped[k] = sum over members of min(usage[k], M * member weight)
+    share(group) = max(sum over members of usage[d], max over k of capped[k]) / weight
 
-What a group counts for in the order by share: hierarchical DRF without the starvation of the naive one.
+The requested kind counts in full, so a group cannot get ahead by having many small members. Two
+departures from the paper make the order total and a function of the state alone:
 
-Bhattacharya et al., "Hierarchical Scheduling for Diverse Datacenter Workloads" (SoCC'13). Naively a group's share is
-what all of it holds: then one member that holds all GPUs keeps its sibling, which wants nothing but a core, from ever
-having a turn. The paper scales every member down to the share of the one who asks, before it adds them up. So here, of
-the member who asks with share M, for a demand that is above all one of kind d:
+- M is the requester's share, not the minimum over unblocked members. A blocked request fails its
+  attempt and the next one uses its own share.
+- Usage is capped per kind instead of scaling whole vectors, which keeps sums exact.
 
-    share(group) = max( sum of what members hold of d,
-                        max over kinds k: sum over members of min(what each holds of k, M x its weight) ) / weight
-
-each as a part of the fleet. Of the kind that is asked for everything counts, so many members that hold little each do
-not push in before another group; of other kinds no member counts for more than the one who asks. There are two
-differences from the paper, so that the order is total and one of the state alone: M is the share of whoever asks, not
-the least of those that are not blocked (who is blocked is tried, fails, and the next asks with its own); and amounts
-are cut off kind by kind instead of whole vectors being scaled, so that sums stay exact.
-
-Members are kept in order of amount / weight, with sums: a share costs O(kinds log members).
+With members sorted by usage / weight and prefix sums, a share costs O(kinds log members). Results
+are cached, and a grant invalidates only its own top-level subtree.
 """
 
 from __future__ import annotations
@@ -53,11 +48,11 @@ from raftalloc.core.state.shares import NOTHING, Levels, Share, compare, greates
 
 ANY_KIND = -1
 Asker = tuple[str, int]
-"""An agent type, and the kind that its demand is above all one of; ANY_KIND: no matter."""
+"""An agent type and the dominant kind of its demand, or `ANY_KIND` if that is irrelevant."""
 
 
 def share_of(state: State, agent_type: str) -> Share:
-    """The weighted dominant share of one node, with all below it."""
+    """Return the weighted dominant share of a quota's subtree."""
     row = state.quotas.row(agent_type)
     if row < 0:
         return NOTHING
@@ -69,14 +64,14 @@ def share_of(state: State, agent_type: str) -> Share:
 
 
 def shown_share(state: State, agent_type: str) -> Share:
-    """The part of the fleet by which an agent type stands where it does: what it has used where that decides."""
+    """Return the share to display: historical under Fair Tree, current otherwise."""
     if state.queue.by_tree():
         return fair_tree.part_used(state, state.quotas.row(agent_type))
     return share_of(state, agent_type)
 
 
 def levels_of(state: State, asker: Asker) -> Levels:
-    """The shares by which an agent type stands in the order, from the top of the tree down."""
+    """Return a requester's share at each level of the tree, from the top down."""
     name, kind = asker
     row = state.quotas.row(name)
     if state.queue.by_tree():
@@ -94,7 +89,7 @@ def levels_of(state: State, asker: Asker) -> Levels:
 
 
 def named_levels(state: State, asker: Asker) -> list[tuple[str, Share]]:
-    """The same with the node of each level; a node that has others below it is named once more for what is its own."""
+    """Return `(quota name, share)` per level. A group appears again for its direct usage."""
     row = state.quotas.row(asker[0])
     if row < 0:
         return [(asker[0], NOTHING)]
@@ -120,9 +115,9 @@ def _levels(state: State, path: list[int], kind: int) -> Levels:
 
 
 def stand_together(state: State, one: str, other: str) -> bool:
-    """Whether what one of two agent types is given may change where the other stands."""
+    """Return whether a grant to one agent type can change the other's rank."""
     if state.queue.by_tree():
-        return True  # others may tie with it, or no longer
+        return True  # Any grant can create or break a tie.
     return one == other or _top(state, one) == _top(state, other)
 
 
@@ -148,7 +143,7 @@ def _members(state: State, row: int) -> Iterator[Member]:
 
 
 def _held_itself(state: State, row: int) -> dict[int, int]:
-    """What is charged at a node itself."""
+    """Return the usage charged to a quota itself, excluding its descendants."""
     held = counted(state, row)
     for child in state.quotas.below.get(row, ()):
         for kind, amount in counted(state, child).items():
@@ -157,12 +152,12 @@ def _held_itself(state: State, row: int) -> dict[int, int]:
 
 
 def minds_kinds(state: State) -> bool:
-    """Whether it matters to where an agent type stands what it asks for."""
+    """Return whether a request's dominant kind affects its rank."""
     return not (is_flat(state) or state.queue.by_tree())
 
 
 def asker_of(state: State, agent_type: str, demand: Vector) -> Asker:
-    """By what a request stands: its agent type, and where groups share the kind that it asks most of the fleet of."""
+    """Return the key by which a request is ranked."""
     if not minds_kinds(state):
         return agent_type, ANY_KIND
     known = state.shares.dominant.get(demand)
@@ -172,7 +167,7 @@ def asker_of(state: State, agent_type: str, demand: Vector) -> Asker:
 
 
 def _dominant_kind(state: State, demand: Vector) -> int:
-    """Of equals the first in the demand."""
+    """Return the kind with the largest fraction of the fleet; the first wins a tie."""
     found, most = ANY_KIND, NOTHING
     for name, amount in demand:
         kind = state.kinds.column(name)
@@ -183,7 +178,7 @@ def _dominant_kind(state: State, demand: Vector) -> int:
 
 
 def least_of(state: State, askers: Iterable[Asker]) -> list[Asker]:
-    """Those that stand first; several where they stand equally."""
+    """Return all requesters tied for the lowest share."""
     least: list[Asker] = []
     lowest: Levels = (NOTHING,)
     for asker in askers:
@@ -197,7 +192,7 @@ def least_of(state: State, askers: Iterable[Asker]) -> list[Asker]:
 
 
 def ranks_of(state: State, askers: Iterable[Asker]) -> dict[Asker, int]:
-    """The place of each, from 0; who stand equally have equal places."""
+    """Return dense ranks starting at 0. Equal shares get equal ranks."""
     found = [(levels_of(state, asker), asker) for asker in dict.fromkeys(askers)]
     found.sort(key=cmp_to_key(_compare))
     ranks: dict[Asker, int] = {}
@@ -213,12 +208,12 @@ def _compare(one: tuple[Levels, Asker], other: tuple[Levels, Asker]) -> int:
 
 
 Member = tuple[int, dict[int, int]]
-"""Its weight in thousandths, and what it holds by kind; never 0."""
+"""A member's weight in thousandths and its nonzero usage by kind."""
 
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """What members hold of one kind, least for its weight first, and the sums before and from each place on."""
+    """The members' usage of one kind, sorted by usage / weight, with cumulative sums."""
 
     total: int
     amounts: list[int]
@@ -228,11 +223,11 @@ class Column:
 
     @property
     def held(self) -> int:
-        """By all of them."""
+        """The total usage of all members."""
         return self.before[-1]
 
     def cut(self, most: Share) -> int:
-        """The first place whose share is above `most`."""
+        """Return the index of the first member whose share exceeds `cap`."""
         part, whole = most
         low, high = 0, len(self.amounts)
         while low < high:
@@ -247,13 +242,13 @@ class Column:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """The members of one node by kind. weight: of the node, in thousandths."""
+    """A quota's weight, in thousandths, and its members' usage by kind."""
 
     weight: int
     columns: dict[int, Column]
 
     def share(self, asks: Share, kind: int) -> Share:
-        """What the group counts for where a member with this share asks, above all for this kind (-1: for none)."""
+        """Return the group's share for a requester with this share and dominant kind."""
         return greatest(self._shares(asks, kind))
 
     def _shares(self, asks: Share, kind: int) -> Iterator[Share]:
@@ -270,7 +265,7 @@ class Group:
 
 
 def group_of(weight: int, members: Iterable[Member], totals: list[int], unit: int) -> Group:
-    """A group as its members are. totals: of the fleet by kind, in whole units of which amounts are parts."""
+    """Index members' usage by kind. `totals * unit` is fleet capacity on the same scale."""
     by_kind: dict[int, list[tuple[int, int]]] = {}
     for of_member, held in members:
         for kind, amount in held.items():
@@ -293,5 +288,5 @@ def _column(pairs: list[tuple[int, int]], total: int) -> Column:
     weights = [weight for _, weight in pairs]
     before = list(accumulate(amounts, initial=0))
     behind = list(accumulate(reversed(weights), initial=0))[::-1]
-    # A kind that the fleet has lost altogether counts as taken whole.
+    # A kind with no capacity left in the fleet counts as fully used.
     return Column(total or before[-1], amounts, weights, before, behind)

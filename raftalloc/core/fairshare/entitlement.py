@@ -1,24 +1,22 @@
-"""What every quota node is entitled to of each kind, by what is wanted now: max-min over the tree, level by level.
+"""Compute each quota's entitlement by hierarchical weighted max-min fairness.
 
-A node wants what is charged at and below it and what waits there, as far as its limit, and its own quota with its
-borrowing limit, allow. Root is entitled to the fleet, where it has a nominal to no more than that. What a node is
-entitled to is shared among its members (its children, and what is wanted at itself):
+A quota's demand is the usage plus the pending requests in its subtree, capped by its limit and by
+its nominal quota plus borrowing limit. The root is entitled to the fleet, capped by its nominal
+quota if set. Each entitlement is divided among the quota's children and its direct demand:
 
-1. each is first given of its own quota (nominal) what it wants; where that is more than there is, the nominals scale
-   down by ratio, and never up (HTCondor's group quotas);
-2. what a lending limit keeps private stays with its owner, idle or not;
-3. the rest goes to who wants more, by weight, exactly (`maxmin`). Where past use is to count (`past_weight`, k), the
-   weight W of each, as a part of all who want more, becomes max(0, W + k x (W - U)), U being the part of the fleet that
-   it has used (KAI's time-based fair share, docs/time-based-fairshare).
+1. Each receives its demand up to its nominal quota. Oversubscribed nominal quotas scale down
+   proportionally, and never up (as in HTCondor's group quotas).
+2. Quota kept private by a lending limit stays with its owner, even when idle.
+3. The remainder is shared by weight. With `past_weight` k, a normalized weight W becomes max(0, W +
+   k * (W - U)), where U is historical usage as a fraction of the fleet (KAI Scheduler's time-based
+   fair share).
 
-It says what is fair at this moment if everything could be divided and moved; what is received differs as long as what
-runs is not ended for it. A pure function of the state, worked out for who asks: O(nodes + waiting) a kind.
+Sharing uses water-filling (Bertsekas and Gallager, "Data Networks", 6.5.2) in exact fractions: no
+quota receives more than its demand, and nothing is left over while demand remains. Doorman
+documents the same algorithm as FAIR_SHARE but stops after two rounds.
 
-Exact max-min shares of something divisible: who wants less than its part gets that, and the rest is shared again.
-
-Water-filling (Bertsekas, Gallager, "Data Networks", 6.5.2) by weight: the level rises until all is given away, or all
-have what they want. It is exact, in fractions of integers: nobody is given more than was asked for, and nothing is left
-over where anybody wants more. Doorman's FAIR_SHARE is this in its document, and stops after two rounds in its code.
+Entitlements assume divisible, movable resources, so actual usage can differ until allocations end.
+They are computed on request in O(quotas + pending requests) per kind.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ from raftalloc.core.state.shares import NOTHING, Share
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One that shares in what a node is entitled to; itself: what is wanted at the very node, and not below it."""
+    """A recipient of a quota's entitlement: a child, or the quota itself if `is_direct`."""
 
     row: int
     weight: int
@@ -48,10 +46,10 @@ class Member:
 
 
 class Entitlements:
-    """Of one kind, for every node of the tree as it is now."""
+    """The current entitlement of every quota to one resource kind."""
 
     def __init__(self, state: State, kind: int, waiting: dict[int, int]) -> None:
-        """waiting: what waits at each row itself."""
+        """Compute entitlements. `waiting` maps quota rows to their direct pending demand."""
         self._state, self._kind, self._waiting = state, kind, waiting
         self._own: dict[int, int] = {}
         self._wants: dict[int, int] = {}
@@ -65,12 +63,12 @@ class Entitlements:
             self._share_out(row)
 
     def of(self, row: int) -> int:
-        """In canonical units, rounded down."""
+        """Return a quota's entitlement in canonical units, rounded down."""
         part, whole = self._of[row]
         return part // whole
 
     def _capacity(self, rows: list[int]) -> int:
-        """What there is to share: the fleet, or what all of a closed tree has, without what is kept and not wanted."""
+        """Return fleet capacity, capped by a closed root's quota, less idle private quota."""
         lending, kind = self._state.quotas.lending, self._kind
         capacity = self._state.fleet.totals[kind]
         if not lending.active:
@@ -81,7 +79,7 @@ class Entitlements:
         return capacity - sum(max(0, each) for each in kept)
 
     def _look_at(self, row: int) -> None:
-        """What a node has as its own with all below it, what it wants, and what of that is not met privately below."""
+        """Total a subtree's nominal quota, demand, and demand not met by private quota."""
         quotas, kind, lending = self._state.quotas, self._kind, self._state.quotas.lending
         below = quotas.below.get(row, {})
         wants = passes = self._at_itself(row)
@@ -104,7 +102,7 @@ class Entitlements:
         return quotas.taken(row, kind) - below + self._waiting.get(row, 0)
 
     def _members(self, row: int) -> list[Member]:
-        """Those of a node; where nothing bounds `default`, what hangs below that stands in its place."""
+        """List a quota's members, replacing an unbounded `default` with its children."""
         quotas = self._state.quotas
         found = [Member(row, WEIGHT_ONE, self._at_itself(row), itself=True)]
         for each in quotas.below.get(row, ()):
@@ -121,11 +119,11 @@ class Entitlements:
         return not quotas.lending.active or row not in quotas.lending.ruled
 
     def _share_out(self, row: int) -> None:
-        """Give the members of a node what they are entitled to."""
+        """Divide a quota's entitlement among its members."""
         if self._is_no_group(row):
-            return  # its members are among those of its parent
+            return  # Its members were handled with its parent's.
         members, (part, whole) = self._members(row), self._of[row]
-        # In parts of a unit so fine that what the node is entitled to is a whole number of them.
+        # Scale by the entitlement's denominator to stay in integers.
         own = [(min(each.own, each.wants) * whole, each.own) for each in members]
         left = part - sum(amount for amount, _ in own)
         if left <= 0:
@@ -144,7 +142,7 @@ class Entitlements:
             self._give(row, each, (amount, parts * whole))
 
     def _by_past_use(self, members: list[Member], more: list[Want]) -> list[Want]:
-        """The same wants, by weights that are less for who has used more than its part."""
+        """Reduce the weights of members whose historical usage exceeds their share."""
         state, factor = self._state, self._state.queue.settings.past_weight
         fleet = state.fleet.totals[self._kind]
         if not factor or not state.quotas.past.on or not fleet:
@@ -158,7 +156,7 @@ class Entitlements:
         return found
 
     def _used(self, member: Member) -> tuple[int, int]:
-        """What a member has used, and in how many parts of a unit that is."""
+        """Return a member's historical usage as `(numerator, denominator)`."""
         amounts, parts = past_use(self._state, member.row)
         used = amounts.get(self._kind, 0)
         if member.itself:
@@ -170,13 +168,13 @@ class Entitlements:
         if not member.itself:
             self._of[member.row] = share
         above = member.row if member.itself else self._state.quotas.parents[member.row]
-        if above != row:  # through `default`, which is entitled to what all of it is
+        if above != row:  # A transparent `default` gets the sum of its members.
             part, whole = self._of.get(above, NOTHING)
             self._of[above] = part * share[1] + share[0] * whole, whole * share[1]
 
 
 def _top_down(state: State) -> list[int]:
-    """All rows, parents before their children."""
+    """Return all quota rows, parents before children."""
     found = [state.quotas.row(ROOT)]
     for row in found:
         found += state.quotas.below.get(row, ())
@@ -184,7 +182,7 @@ def _top_down(state: State) -> list[int]:
 
 
 def entitlements(state: State) -> dict[str, Vector]:
-    """Of each quota node, by name: what it is entitled to of each kind that anybody wants."""
+    """Return each quota's entitlement to every kind in use or requested, by quota name."""
     found: dict[str, dict[str, int]] = {name: {} for name in state.quotas.names if name}
     for kind, waiting in _waiting(state).items():
         name = state.kinds.names[kind]
@@ -195,7 +193,7 @@ def entitlements(state: State) -> dict[str, Vector]:
 
 
 def _waiting(state: State) -> dict[int, dict[int, int]]:
-    """What waits, by kind and row; each kind that anything is charged of stands there too."""
+    """Return pending demand by kind and quota row, with an entry for every kind in use."""
     quotas = state.quotas
     taken = quotas.used[quotas.row(ROOT)] + quotas.held[quotas.row(ROOT)]
     found: dict[int, dict[int, int]] = {kind: {} for kind in range(len(state.kinds)) if taken[kind]}
@@ -208,27 +206,27 @@ def _waiting(state: State) -> dict[int, dict[int, int]]:
 
 
 Want = tuple[int, int]
-"""An amount, and the weight by which it counts; 0: of what nobody else wants."""
+"""`(amount, weight)`. A demand of weight 0 receives only leftover capacity."""
 
 
 def fill(capacity: int, wants: Sequence[Want]) -> list[Share]:
-    """What each is given, of a capacity that is not below 0. O(wants log wants)."""
+    """Divide a non-negative capacity by weighted max-min fairness in O(n log n)."""
     given: list[Share] = [(0, 1)] * len(wants)
     left = _share_out(capacity, wants, [p for p, (_, weight) in enumerate(wants) if weight], given)
-    # Who has no weight shares equally what the others leave.
+    # Zero-weight demands share the remainder equally.
     alike = [(amount, 1) for amount, _ in wants]
     _share_out(left, alike, [p for p, (_, weight) in enumerate(wants) if not weight], given)
     return given
 
 
 def _share_out(left: int, wants: Sequence[Want], places: list[int], given: list[Share]) -> int:
-    """Fill those at these places; answers what is left."""
+    """Fill `shares` at `indexes` and return the remaining capacity."""
 
     def by_weight(one: int, other: int) -> int:
         return wants[one][0] * wants[other][1] - wants[other][0] * wants[one][1]
 
     weights = sum(wants[place][1] for place in places)
-    # Least for its weight first: once one wants more than its part, so do all behind it.
+    # Sort by amount / weight: once one demand exceeds its share, all later ones do.
     order = sorted(places, key=cmp_to_key(by_weight))
     for number, place in enumerate(order):
         amount, weight = wants[place]

@@ -1,16 +1,17 @@
-"""Fair Tree: who is next by past use, level by level; and the classic fair-share factor. Both are Slurm's.
+"""Slurm's Fair Tree ordering and classic fair-share factor, based on historical usage.
 
-Source: slurm, doc/html/fair_tree.shtml. Of a node among its siblings, LF = S / U: its part of their weights by its part
-of what they have used. The tree is walked depth first, highest LF first, and users (here: agent types) are ranked as
-they are met. Of those that tie: users share a rank; a user has the rank of the best user of a group that it ties with;
-groups have their members merged. All of that is one comparison from the top down, of U / S, least first, in which a
-user that ties with groups goes on as the best of their members. (Slurm's code does not merge groups; its page does.)
+A quota's level fairshare is S / U: its fraction of its siblings' total weight over its fraction of
+their usage. Fair Tree ranks users (agent types here) depth first, highest value first. Tied users
+share a rank, a user tied with a group gets the rank of the group's best user, and tied groups merge
+their members. Slurm documents the merge but does not implement it.
 
-U is the dominant part: of what the kinds are of the whole fleet, the greatest. So with one kind it is Slurm's, and with
-several nobody pays twice for a task that takes much of two. What is charged at a node that has others below it stands
-beside those, with a weight of 1.
+This module gets the same order by comparing U / S lexicographically from the root, lowest first. A
+user tied with groups continues with the levels of their best member.
 
-Source of the classic factor: slurm, doc/html/classic_fair_share.shtml.
+U uses the dominant resource, which matches Slurm for one kind and avoids charging twice for a task
+that is heavy in two. Usage charged directly to a group counts as an extra child of weight 1.
+
+Sources: Slurm's doc/html/fair_tree.shtml and doc/html/classic_fair_share.shtml.
 """
 
 from __future__ import annotations
@@ -28,31 +29,31 @@ from raftalloc.core.state.shares import NOTHING, Levels, Share, compare, is_less
 from raftalloc.core.state.usage_history import ONE, power_of_two
 
 LAST: Final[Share] = (1, 0)
-"""Above all others: who has no weight, whatever it has used."""
+"""An infinite share, which ranks zero-weight quotas last regardless of usage."""
 MILLION: Final = 1_000_000
 Member = tuple[int, int]
-"""(the node above, the row); the same row twice: what is charged at the very node."""
+"""`(parent row, row)`. Equal rows denote usage charged directly to that quota."""
 
 
 def levels_of(state: State, row: int) -> Levels:
-    """U / S at each level on the way from the child of root down to an agent type; row -1: it is not known yet."""
+    """Return U / S at each level down to an agent type. `row` is -1 for an unknown type."""
     levels = tuple(_level(state, member) for member in _way_to(state, row)) or (NOTHING,)
     return levels + _best_below(state, _tied(state, levels))
 
 
 def named_levels(state: State, row: int) -> list[tuple[str, Share]]:
-    """The same with the node of each level, as far down as the agent type itself stands."""
+    """Return `(quota name, U / S)` per level, without the tie-breaking levels."""
     way = _way_to(state, row)
     return [(state.quotas.names[member[1]], _level(state, member)) for member in way]
 
 
 def part_used(state: State, row: int) -> Share:
-    """Of the kind of which it is the greatest, what part of the fleet was used at and below a node."""
+    """Return a subtree's dominant historical usage as a fraction of the fleet."""
     return _use(state, row) if row >= 0 else NOTHING
 
 
 def shown_factors(state: State) -> dict[str, int]:
-    """The factor by which people read how a node stands, in millionths; of nobody where nothing is remembered."""
+    """Return fair-share factors in millionths, or nothing if usage history is disabled."""
     quotas = state.quotas
     if not quotas.past.on:
         return {}
@@ -63,9 +64,9 @@ def shown_factors(state: State) -> dict[str, int]:
 
 
 def factors(state: State) -> dict[str, int]:
-    """Slurm's fair-share factor of each agent type, in millionths: 1 for the first, less for each that stands before.
+    """Return each agent type's Fair Tree factor in millionths; the top rank has factor 1.
 
-    An agent type is a node without others below it, or one that is itself charged. O(nodes log nodes).
+    Agent types are leaves and quotas with direct usage. O(quotas log quotas).
     """
     found = [(levels_of(state, row), row) for row in _users(state)]
     found.sort(key=cmp_to_key(_compare))
@@ -113,7 +114,7 @@ def _level(state: State, member: Member) -> Share:
 
 
 def _use(state: State, row: int) -> Share:
-    """The dominant part of the fleet that was used at and below a node."""
+    """Return a subtree's dominant historical usage, cached."""
     known = state.shares.past.get(row)
     if known is None:
         amounts, parts = past_use(state, row)
@@ -122,7 +123,7 @@ def _use(state: State, row: int) -> Share:
 
 
 def _own_use(state: State, row: int) -> Share:
-    """The same of what was charged at the node itself."""
+    """Return the dominant historical usage charged directly to a quota, cached."""
     known = state.shares.past.get(~row)
     if known is None:
         amounts, parts = past_use(state, row)
@@ -134,7 +135,6 @@ def _own_use(state: State, row: int) -> Share:
 
 
 def _weights(state: State, above: int) -> int:
-    """Of all members of a node together."""
     known = state.shares.weights.get(above)
     if known is None:
         known = sum(state.quotas.weights[each] for each in members_of(state, above))
@@ -143,7 +143,7 @@ def _weights(state: State, above: int) -> int:
 
 
 def _tied(state: State, levels: Levels) -> list[int]:
-    """The groups that stand where these levels end."""
+    """Return the groups whose path from the root has exactly these levels."""
     groups = [state.quotas.row(ROOT)]
     if len(levels) > _groups_depth(state):
         return []
@@ -153,7 +153,7 @@ def _tied(state: State, levels: Levels) -> list[int]:
 
 
 def _groups_at(state: State, above: int, level: Share) -> list[int]:
-    """The groups directly below a node that have this level. Between grants all are looked up at once."""
+    """Return the child groups with this U / S. The index is cached between grants."""
     known = state.shares.groups_at.get(above)
     if known is None:
         known = state.shares.groups_at[above] = {}
@@ -164,13 +164,13 @@ def _groups_at(state: State, above: int, level: Share) -> list[int]:
 
 
 def _bucket(level: Share) -> int:
-    """Equal for equal levels, and nearly always for no others."""
+    """Hash a fraction so that equal values collide and unequal ones rarely do."""
     part, whole = level
     return part * ONE // whole if whole else -1
 
 
 def _groups_depth(state: State) -> int:
-    """How many levels of groups there are."""
+    """Return the number of group levels in the tree."""
     if state.shares.groups_depth < 0:
         depth, groups = -1, [state.quotas.row(ROOT)]
         while groups:
@@ -189,7 +189,7 @@ def _groups_below(state: State, above: int) -> list[int]:
 
 
 def _best_below(state: State, groups: list[int]) -> Levels:
-    """How the best agent type among the merged members of some groups goes on below them; of none, not at all."""
+    """Merge the groups' members and return the remaining levels of the best agent type."""
     members = [(above, each) for above in groups for each in members_of(state, above)]
     members += [(group, group) for group in groups if _own_use(state, group)[0]]
     if not members:
@@ -210,11 +210,11 @@ def _is_equal(one: Share, other: Share) -> bool:
     return one[0] * other[1] == other[0] * one[1]
 
 
-# -- the classic factor ----------------------------------------------------------------------------
+# Classic fair-share factor
 
 
 def classic_factor(state: State, row: int) -> int:
-    """F = 2^(-U / S) of a node, in millionths, rounded: U its effective use, S its part by weight."""
+    """Return 2^(-U / S) in rounded millionths, for effective usage U and normalized weight S."""
     (part, whole), (share, of) = effective_use(state, row), _part_by_weight(state, row)
     if not share:
         return 0
@@ -223,14 +223,14 @@ def classic_factor(state: State, row: int) -> int:
 
 
 def effective_use(state: State, row: int) -> Share:
-    """U: its own part of all that was used, drawn towards what its parent has used by its weight among siblings."""
+    """Return normalized usage, pulled toward the parent's by the weight among siblings."""
     parent, root = _parent_of(state, row), state.quotas.row(ROOT)
     part, whole = _part_of_use(state, row)
     if parent == root:
         return part, whole
     above, of = effective_use(state, parent)
     weight, weights = state.quotas.weights[row], _weights(state, parent) or 1
-    # U + (U above - U) x weight / weights
+    # U + (parent's U - U) * weight / weights
     return part * of * (weights - weight) + above * whole * weight, whole * of * weights
 
 
@@ -249,6 +249,6 @@ def _part_by_weight(state: State, row: int) -> Share:
 
 
 def _parent_of(state: State, row: int) -> int:
-    """As the order has it: `default` is no group."""
+    """Return the parent row, skipping `default`."""
     path = list(path_of(state, row))
     return path[1] if len(path) > 1 else state.quotas.row(ROOT)

@@ -1,8 +1,7 @@
-"""Who is compared with whom: the quota tree as the order of the queue sees it.
+"""The shape and usage of the quota tree, as used for fair-share ordering.
 
-`root` is no party, and `default` no group: what hangs below it stands beside the teams.
-
-What the order of the queue counts of a quota node: what it holds, and what it has used (`past`).
+`root` does not compete, and `default` is transparent: its children compete directly with the
+top-level quotas.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from raftalloc.core.state.usage_history import Amounts
 
 
 def path_of(state: State, row: int) -> Iterator[int]:
-    """The nodes by which one stands in the order: itself first, the child of root last."""
+    """Yield the quotas that determine a rank, from `row` up to the top level."""
     quotas = state.quotas
     root, default = quotas.row(ROOT), quotas.row(DEFAULT)
     if row in (root, default):
@@ -31,7 +30,7 @@ def path_of(state: State, row: int) -> Iterator[int]:
 
 
 def members_of(state: State, row: int) -> Iterator[int]:
-    """The nodes that share what a node has: its children, and in the place of `default` those of that."""
+    """Yield a quota's children, replacing `default` with its own children."""
     default = state.quotas.row(DEFAULT)
     for child in state.quotas.below.get(row, ()):
         if child == default:
@@ -41,7 +40,7 @@ def members_of(state: State, row: int) -> Iterator[int]:
 
 
 def is_flat(state: State) -> bool:
-    """Whether all stand directly below root: then only their own shares count."""
+    """Return whether the tree has no groups, so that one level of shares decides."""
     quotas = state.quotas
     root, default = quotas.row(ROOT), quotas.row(DEFAULT)
     groups = len(quotas.below) - (root in quotas.below) - (default in quotas.below)
@@ -49,21 +48,21 @@ def is_flat(state: State) -> bool:
 
 
 def is_group(state: State, row: int) -> bool:
-    """Whether a node has members: what is charged at it stands beside them."""
+    """Return whether a quota has children and is neither `root` nor `default`."""
     quotas = state.quotas
     return row in quotas.below and row not in (quotas.row(ROOT), quotas.row(DEFAULT))
 
 
 def charged(state: State, row: int) -> Amounts:
-    """What is charged at and below a node now, by kind: used, and held for open reservations."""
+    """Return a subtree's usage by kind, including amounts held by open reservations."""
     taken = state.quotas.used[row] + state.quotas.held[row]
     return {kind: int(taken[kind]) for kind in np.flatnonzero(taken).tolist()}
 
 
 def past_use(state: State, row: int) -> tuple[Amounts, int]:
-    """What has been used at and below a node, as the order sees it, and in how many parts of a canonical unit that is.
+    """Return a subtree's historical usage for ordering, and its scale per canonical unit.
 
-    Where nothing is remembered, the present is all there is of the past.
+    Fall back to current usage if history is disabled.
     """
     past, amounts = state.quotas.past, charged(state, row)
     if not past.on:
@@ -73,7 +72,7 @@ def past_use(state: State, row: int) -> tuple[Amounts, int]:
 
 
 def used_until_now(state: State, row: int) -> Amounts:
-    """What has been used at and below a node until now, on average, in canonical units rounded down."""
+    """Return a subtree's average usage up to now, in canonical units rounded down."""
     past = state.quotas.past
     weight = past.weight(state.now_ms)
     used = past.all_used(row, charged(state, row), state.now_ms) if weight else {}
@@ -81,7 +80,7 @@ def used_until_now(state: State, row: int) -> Amounts:
 
 
 def counted(state: State, row: int) -> Amounts:
-    """What counts of a node where shares decide: what it holds and, by `past_weight`, has used. See `parts_of`."""
+    """Return current plus `past_weight` times historical usage, scaled by `usage_scale`."""
     part = state.queue.settings.past_weight
     if not part or not state.quotas.past.on:
         return charged(state, row)
@@ -91,7 +90,7 @@ def counted(state: State, row: int) -> Amounts:
 
 
 def parts_of(state: State) -> int:
-    """In how many parts of a canonical unit `counted` tells."""
+    """Return the value of one canonical unit in `blended_usage`."""
     past = state.quotas.past
     if not state.queue.settings.past_weight or not past.on:
         return 1
@@ -99,9 +98,9 @@ def parts_of(state: State) -> int:
 
 
 def dominant(state: State, amounts: Amounts, weight: int, parts: int) -> Share:
-    """Of amounts, in so many parts of a unit, the greatest part of the fleet of a kind; by weight, in thousandths."""
+    """Return the largest fleet fraction of `amounts / scale` over `weight` (thousandths)."""
     totals = state.fleet.totals
-    # A kind that the fleet has lost altogether counts as taken whole.
+    # A kind with no capacity left in the fleet counts as fully used.
     return greatest(
         (amount * WEIGHT_ONE, (totals[kind] * parts or amount) * weight)
         for kind, amount in amounts.items()
