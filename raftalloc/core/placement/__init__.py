@@ -1,23 +1,19 @@
-"""Filter, rank, choose: where one member of a request goes, if anywhere.
+"""Choose the node, GPU devices and providers for a request. Start with `pipeline`.
 
-A request asks a NODE for its node-bound kinds, all from one, and PROVIDERS for its cluster-wide kinds, each
-from any one. Read `pipeline` first: it is the algorithm.
+A member takes all its node resources from one node, and each cluster-wide kind from one provider.
 
-    ask        a demand by columns
-    room       what is free, as a decision sees it
-    filters    which nodes could take a member: the ordered filters
-    devices    GPUs: shares and whole devices
-    scorers    which of them is best: costs by policy
-    typical    what is typically asked for, counted from what is live
-    fragments  GPU capacity that is of no use to what is typically asked for
-    stranding  capacity that no member could use, because another kind runs out first
-    providers  which provider serves a cluster-wide kind
-    ahead      what windows booked ahead leave of a row
-    pipeline   filter, rank, choose
-    topology   spread over domains, affinity and its opposite
-    gang       all members or none, packed or spread
-    possible   what an empty fleet could hold
+    pipeline       filter, score and select
+    demand         a request compiled to matrix columns
+    free_capacity  the capacity visible to a decision
+    filters        node feasibility
+    topology       spread, affinity and anti-affinity
+    scorers        node costs for each policy
+    fragmentation  GPU capacity unusable by the typical workload
+    stranding      capacity unusable because another kind runs out first
+    devices        fractional and whole GPUs
+    timeline       future free capacity
+    lookahead      conflicts with reservations and planned starts
+    gang           all-or-nothing placement
 
-Everything here reads and nothing writes. Cost on the common path: a handful of numpy passes over (rows,), about
-1 us each per thousand nodes and kind.
+Placement never changes replicated state. The common path is a few NumPy passes over the fleet.
 """

@@ -1,4 +1,4 @@
-"""A demand by the columns of a state: what the pipeline works with."""
+"""Compile a resource request to the matrix columns used by placement."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from raftalloc.core.model.quantities import GPU, NODE, Vector, scope_of
 from raftalloc.core.state.root import CACHE_MAX, State
 
 _MINDING = (FGD, LEAST_WASTE)
-"""Policies that ask what a leftover is good for."""
+"""Policies that depend on the typical workload."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """A demand by columns: what one member asks of a node and of providers. gpu: units, 0 for none."""
+    """The requirements of one member, split into node and provider resources.
+
+    `gpu` is in thousandths of a device, or 0 for none.
+    """
 
     demand: Vector
     node_parts: tuple[tuple[int, int], ...]
@@ -28,26 +31,26 @@ class Ask:
 
     @property
     def parts(self) -> tuple[tuple[int, int], ...]:
-        """(column, amount) of every kind."""
+        """`(column, amount)` for every requested kind."""
         return self.node_parts + self.provider_parts
 
     @property
     def constraints_and_pool(self) -> tuple[Constraint, ...]:
-        """The constraints, the pool among them: it is an attribute of nodes."""
+        """The constraints, followed by the pool as a node attribute constraint."""
         if not self.terms.pool:
             return self.constraints
         return (*self.constraints, Constraint("pool", IN, (self.terms.pool,)))
 
     @property
     def scorers(self) -> tuple[tuple[int, int], ...]:
-        """(policy, weight) of what ranks nodes: the policy alone, or what the terms combine."""
+        """`(policy, weight)` pairs from the placement spec, or else the single policy."""
         if not self.terms.scorers:
             return ((self.policy, 1),)
         return tuple((POLICY_NUMBERS[name], weight) for name, weight in self.terms.scorers)
 
     @property
     def minds_fragments(self) -> bool:
-        """Whether the workload has a say in where it goes."""
+        """Whether scoring depends on the typical workload."""
         if not self.terms.scorers:
             return self.policy in _MINDING
         return any(policy in _MINDING for policy, _ in self.scorers)
@@ -61,7 +64,7 @@ def compile_ask(
     policy: int,
     terms: Terms = NO_TERMS,
 ) -> Ask | str:
-    """A demand by the columns of this state; or the first kind that nothing has registered."""
+    """Return the compiled demand (cached), or the name of the first unknown kind."""
     key = (demand, models, constraints, policy, terms)
     ask = state.asks.get(key)
     if ask is not None:

@@ -1,7 +1,7 @@
-"""GPUs of a node: shares of one device, and whole devices.
+"""Select GPU devices within a node, restricted to the requested models.
 
-An amount below 1000 is a share of one device, best fit: the device with the least free that suffices; else whole
-devices, the lowest numbers that are entirely free. Of the models named, or any.
+An amount below 1000 is a fraction of one device and uses best fit. Larger amounts take the
+lowest-numbered devices that are entirely free.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 
 FAR = 1 << 40
-"""More than all devices of a node."""
+"""A shortfall larger than any node's GPU capacity."""
 Devices = tuple[tuple[int, int], ...]
-"""(device number, units) of each device taken."""
+"""`(device number, units)` for each selected device."""
 
 
 def fits_devices(device_free: Column, models: Mask, gpu: int) -> Mask:
-    """(rows,): whether a share fits one device, or whole devices are free, among the devices of `models`."""
+    """Return a `(rows,)` mask of nodes whose matching devices can satisfy `gpu`."""
     fits: Mask
     if gpu < DEVICE_UNITS:
         fits = np.any((device_free >= gpu) & models, axis=1)
@@ -31,7 +31,10 @@ def fits_devices(device_free: Column, models: Mask, gpu: int) -> Mask:
 
 
 def short_of_devices(device_free: Column, models: Mask, gpu: int) -> Column:
-    """(rows,): how much must be given back, on the devices nearest to it, before it fits; FAR: there are too few."""
+    """Return the fewest GPU units that each node must free, shape `(rows,)`.
+
+    Nodes with too few matching devices get `INFEASIBLE`.
+    """
     each, count = (gpu, 1) if gpu < DEVICE_UNITS else (DEVICE_UNITS, gpu // DEVICE_UNITS)
     if count > device_free.shape[1]:
         return np.full(len(device_free), FAR, np.int64)
@@ -41,7 +44,7 @@ def short_of_devices(device_free: Column, models: Mask, gpu: int) -> Column:
 
 
 def choose_devices(free: NDArray[np.int64], models: Mask, gpu: int) -> Devices | None:
-    """Devices of one node: `free` and `models` are (devices,). None: they do not fit."""
+    """Select devices on one node, or return None. Both arrays have shape `(devices,)`."""
     if gpu < DEVICE_UNITS:
         candidates = [d for d in np.flatnonzero(models).tolist() if free[d] >= gpu]
         if not candidates:

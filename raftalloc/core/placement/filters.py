@@ -1,9 +1,7 @@
-"""Which nodes could take a member now: the filters, in order, cheapest first.
+"""Node feasibility filters, cheapest first, and the capacity of an empty fleet.
 
-A filter is a name and a mask over rows. `feasible` is where all hold; `explain` counts a node under the first that
-it falls to.
-
-What an empty fleet could hold: whether a request could ever start.
+A filter is a name and a mask over fleet rows. A node is feasible if it passes all of them. Future
+reservations are checked separately, in `lookahead`.
 """
 
 from __future__ import annotations
@@ -23,13 +21,13 @@ from raftalloc.core.state.root import CACHE_MAX, State
 
 
 def filters(state: State, room: Room, ask: Ask) -> Iterator[tuple[str, Mask]]:
-    """(name, (rows,) which nodes pass), windows booked ahead not looked at; lazily, in order."""
+    """Lazily yield each filter's name and `(rows,)` mask of passing nodes."""
     yield from _standing_filters(state, ask)
     yield from _room_filters(state, room, ask)
 
 
 def feasible(state: State, room: Room, ask: Ask) -> Mask:
-    """(rows,): nodes that could take the node-bound part now, windows booked ahead not looked at."""
+    """Return a `(rows,)` mask of nodes that can fit one member now."""
     mask = standing(state, ask).copy()
     for _, passes in _room_filters(state, room, ask):
         mask &= passes
@@ -37,7 +35,7 @@ def feasible(state: State, room: Room, ask: Ask) -> Mask:
 
 
 def _standing_filters(state: State, ask: Ask) -> Iterator[tuple[str, Mask]]:
-    """Where it could stand, whatever is free there: taken together they are `standing`."""
+    """Yield the usage-independent filters, whose conjunction is `eligible_nodes`."""
     fleet = state.fleet
     yield "state", fleet.is_ready
     if ask.terms.pool:
@@ -49,7 +47,7 @@ def _standing_filters(state: State, ask: Ask) -> Iterator[tuple[str, Mask]]:
 
 
 def _room_filters(state: State, room: Room, ask: Ask) -> Iterator[tuple[str, Mask]]:
-    """What is free there, and who lives beside."""
+    """Yield the capacity, device and topology filters."""
     for column, amount in ask.node_parts:
         yield f"capacity.{state.kinds.names[column]}", room.free[:, column] >= amount
     if ask.gpu:
@@ -60,9 +58,9 @@ def _room_filters(state: State, room: Room, ask: Ask) -> Iterator[tuple[str, Mas
 
 
 def possible_members(state: State, ask: Ask) -> int:
-    """How many members an empty fleet could hold at once, cordoned and lost nodes included.
+    """Count the members that an empty fleet could hold, including cordoned and lost nodes.
 
-    Exact: members are equal.
+    The count is exact because members are identical.
     """
     key = (ask.demand, ask.models, ask.constraints, ask.terms)
     known = state.possible.get(key)

@@ -1,15 +1,15 @@
-"""Fragments: GPU capacity of a node that is free, and of no use to what is typically asked for.
+"""Measure free GPU capacity that the typical workload cannot use.
 
-After Weng et al., "Beware of Fragmentation" (FGD), USENIX ATC'23, section 3: to a typical demand that the node cannot
-hold, all that is free of its devices is a fragment; to one that it can hold, the devices with less free than the demand
-takes of one; to one that takes no GPU, all. The node's fragments are the mean over typical demands, by frequency.
+This follows Weng et al., "Beware of Fragmentation" (FGD), USENIX ATC'23, section 3. The typical
+workload is the most frequent demands among live allocations. If a demand needs no GPU or does not
+fit a node, all the node's free GPU capacity is fragmented. Otherwise only devices with too little
+free are. A node's fragmentation is the frequency-weighted mean over the demands.
 
-Unit: thousandths of a device times 2^20 (the frequencies are 20-bit fractions); a node of 64 devices stays under 2^36.
+Values are thousandths of a device times 2^20, since frequencies are 20-bit fractions. A node with
+64 devices stays below 2^36.
 
-Results are kept row by row until the row changes (matrix.changed) or the workload does: a shape that is asked for again
-costs only the rows that changed since. Cold, one decision costs about 50 numpy operations over the nodes.
-
-What is typically asked for: the demands of live allocations, counted.
+Results are cached per row until the row or the workload changes, so a repeated demand recomputes
+only changed rows. A cold decision takes about 50 NumPy operations over the nodes.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from raftalloc.core.state.root import State
 
 FREQUENCY_BITS = 20
 _KEPT_MAX = 1 << 22
-"""Numbers kept for shapes that were asked for: 32 MB a state at most."""
+"""Maximum number of cached int64 values: 32 MB per state."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Shape:
-    """A typical demand: its frequency, what it takes of each of how many devices, and of other columns."""
+    """A typical demand: frequency, units per device, device count and other resources."""
 
     frequency: int
     units: int
@@ -46,7 +46,13 @@ class _Shape:
 
 @dataclass(slots=True)
 class _Kept:
-    """By row: fragments with a member there, what is free of the device that it would take, and as of which change."""
+    """Per-row results for one demand.
+
+    Attributes:
+        after: Fragmentation after placing a member.
+        level: Free units on the device that the member would use.
+        version: The row's change counter when the values were computed.
+    """
 
     after: Column
     level: Column
@@ -54,20 +60,19 @@ class _Kept:
 
 
 class Fragments:
-    """The fragments of one state's nodes under one workload."""
+    """A compiled workload and the cached fragmentation of each node under it."""
 
     def __init__(self, state: State) -> None:
-        """Bring the workload into columns."""
         self.key = key_of(state)
         self._always = 0
         self._shapes: list[_Shape] = []
         self.columns = self._compile(state)
         units = [shape.units for shape in self._shapes]
         levels = list(dict.fromkeys(units))
-        # (levels, 1): what is taken of a device; (levels,): where the shapes begin that take so much.
+        # Distinct units per device, (levels, 1), and the first shape of each level, (levels,).
         self._units = np.array(levels, np.int32).reshape(-1, 1)
         self._begin = [units.index(level) for level in levels]
-        # (shapes, 1) each but the first, which is (shapes,).
+        # `_level` is (shapes,); the next two are (shapes, 1).
         self._level = [levels.index(each) for each in units]
         self._devices = np.array([[shape.devices] for shape in self._shapes], np.int32)
         self._frequency = np.array([[shape.frequency] for shape in self._shapes], np.int32)
@@ -78,7 +83,7 @@ class Fragments:
         self.kept: dict[object, _Kept] = {}
 
     def _compile(self, state: State) -> list[int]:
-        """The typical demands, by what they take of a device; and the columns that they speak of."""
+        """Sort the GPU demands by units per device and return the other columns they use."""
         shapes = state.workload.shapes
         total = sum(shape.count for shape in shapes)
         place: dict[int, int] = {}
@@ -97,29 +102,29 @@ class Fragments:
         return list(place)
 
     def amount(self, free: Column, devices: Column) -> Column:
-        """(rows,) fragments of rows with free (len(self.columns), rows) and devices (devices, rows) units free.
+        """Return each row's fragmentation: free GPU capacity less the usable part.
 
-        All that is free, but for each typical demand that the row can hold what it could take: the devices that have
-        enough for it. A dozen numpy operations on arrays of (demands, rows).
+        `free` is `(len(self.columns), rows)`, `devices` is `(devices, rows)` and the result is
+        `(rows,)`.
         """
         devices = np.maximum(devices, 0)
         fragments: Column = devices.sum(axis=0) * self._always
         if not self._shapes:
             return fragments
-        # All that is counted here fits 32 bits, which take half as long; only the last products do not.
+        # Everything but the final products fits in int32, which is faster.
         devices = devices.astype(np.int32)
         large = devices[:, None, :] >= self._units
         fits = np.add.reduce(large, axis=0, dtype=np.int32)[self._level] >= self._devices
         for column, asked in zip(free, self._asked, strict=True):
             fits &= column >= asked
-        # Products, since `where` costs three times as much on what is now this and now that.
+        # Multiply by the mask: `np.where` is slower on unpredictable masks.
         often = np.add.reduceat(fits * self._frequency, self._begin, axis=0, dtype=np.int64)
         could = np.add.reduce(large * devices[:, None, :], axis=0, dtype=np.int32)
         fragments -= (could * often).sum(axis=0)
         return fragments
 
     def keep(self, ask: Ask) -> _Kept:
-        """What is kept for demands of this shape."""
+        """Return the cache entry for a demand, creating it if necessary."""
         key = (ask.node_parts, ask.gpu, ask.models)
         kept = self.kept.get(key)
         if kept is None:
@@ -132,7 +137,7 @@ class Fragments:
 
 
 def _asked(shapes: list[_Shape], columns: int) -> Column:
-    """(columns, shapes, 1): what each asks of each column."""
+    """Return the amount each shape requests, as `(columns, shapes, 1)`."""
     asked = np.full((columns, len(shapes), 1), np.iinfo(np.int64).min, np.int64)
     for number, shape in enumerate(shapes):
         for column, amount in shape.parts:
@@ -141,12 +146,12 @@ def _asked(shapes: list[_Shape], columns: int) -> Column:
 
 
 def key_of(state: State) -> tuple[int, ...]:
-    """What the columns of Fragments depend on."""
+    """Return a key that changes whenever the `FragmentationModel` must be rebuilt."""
     return state.workload.epoch, len(state.kinds), *state.fleet.device_free.shape
 
 
 def fragments_of(state: State) -> Fragments:
-    """Those of the state as it is."""
+    """Return the cached model, rebuilding it if stale."""
     fragments = state.fragments
     if not isinstance(fragments, Fragments) or fragments.key != key_of(state):
         fragments = state.fragments = Fragments(state)
@@ -154,9 +159,10 @@ def fragments_of(state: State) -> Fragments:
 
 
 def fragments_more(state: State, room: Room, ask: Ask, rows: Column) -> tuple[Column, Column]:
-    """(rows,), (rows,): the fragments with a member there less those now; what is free of the device it would take.
+    """Return the fragmentation that a member adds, and the free units on its device.
 
-    rows: nodes that could take it. The second is 0 where no share of a device is asked for.
+    `rows` must be feasible. Both results are `(rows,)`, and the second is 0 unless the demand is
+    for a fractional GPU.
     """
     fragments, changed = fragments_of(state), state.fleet.matrix.changed
     kept = fragments.keep(ask)
@@ -172,7 +178,7 @@ def fragments_more(state: State, room: Room, ask: Ask, rows: Column) -> tuple[Co
     more, level = kept.after[rows] - fragments.now[rows], kept.level[rows]
     own = _differs(state, room, rows)
     if own is not None and own.any():
-        # What a plan has changed is as the plan has it, and nobody else's.
+        # Rows changed by a tentative plan must bypass the shared cache.
         theirs = rows[own]
         after, level[own] = _after(state, fragments, room, ask, theirs)
         more[own] = after - _now(fragments, room, theirs)
@@ -180,7 +186,7 @@ def fragments_more(state: State, room: Room, ask: Ask, rows: Column) -> tuple[Co
 
 
 def _differs(state: State, room: Room, rows: Column) -> Mask | None:
-    """(rows,): where a plan's room is another than the state's; None: it is the state's own."""
+    """Return a `(rows,)` mask of rows that differ from the state, or None if not a copy."""
     fleet = state.fleet
     if room.free is fleet.matrix.free and room.device_free is fleet.device_free:
         return None
@@ -192,14 +198,17 @@ def _differs(state: State, room: Room, rows: Column) -> Mask | None:
 def least_fragmenting(
     state: State, room: Room, row: int, ask: Ask, device_free: NDArray[np.int64]
 ) -> int:
-    """The device of a node where a share leaves the least fragments, or -1; ties: the least free, then the lowest."""
+    """Return the device on which a fractional GPU leaves the least fragmentation, or -1.
+
+    Ties go to the fullest device, then the lowest number.
+    """
     models = state.fleet.model_mask(ask.models)[row]
     fits = [d for d in np.flatnonzero(models).tolist() if device_free[d] >= ask.gpu]
     if not fits:
         return -1
     levels = room.device_free[row].tolist()
     if device_free.tolist() == levels:
-        # Nothing is booked ahead there: the level was found when the node was ranked, and is kept.
+        # Nothing is booked on these devices, so reuse the level cached during scoring.
         _, (level,) = fragments_more(state, room, ask, np.array([row]))
         return next(device for device in fits if levels[device] == level)
     fragments = fragments_of(state)
@@ -215,7 +224,7 @@ def _now(fragments: Fragments, room: Room, rows: Column) -> Column:
 
 
 def _columns(room: Room, columns: Sequence[int], rows: Column) -> Column:
-    """(columns, rows): what is free of each; the matrix lies by columns."""
+    """Gather free capacity as `(columns, rows)` from the column-major matrix."""
     free = np.empty((len(columns), len(rows)), np.int64)
     for place, column in enumerate(columns):
         room.free[:, column].take(rows, out=free[place])
@@ -223,7 +232,7 @@ def _columns(room: Room, columns: Sequence[int], rows: Column) -> Column:
 
 
 def _devices(room: Room, rows: Column) -> Column:
-    """(devices, rows): a sum over the first axis is a few passes over (rows,), over the last it is as many as rows."""
+    """Gather free GPU units as `(devices, rows)`, since summing over axis 0 is faster."""
     return np.ascontiguousarray(room.device_free.take(rows, axis=0).T)
 
 
@@ -253,7 +262,10 @@ def _after(
 def _after_share(
     fragments: Fragments, free: Column, devices: Column, models: Mask, gpu: int
 ) -> tuple[Column, Column]:
-    """The least over the devices it fits; equally free ones are tried once, all of all rows in one pass."""
+    """Return the lowest fragmentation over the devices that fit, and that device's level.
+
+    All rows are evaluated in one pass, and equally free devices are tried once.
+    """
     levels = np.sort(np.where(models & (devices >= gpu), devices, -1), axis=0)
     tried = levels >= 0
     tried[1:] &= levels[1:] != levels[:-1]
@@ -262,7 +274,7 @@ def _after_share(
     after = devices.take(rows, axis=1)
     taken = (after == level).argmax(axis=0)
     after[taken, np.arange(len(rows))] -= gpu
-    # The level lies in the low ten bits: at most 1000.
+    # Pack the level (at most 1000) into the low ten bits.
     found = np.full(levels.shape, np.iinfo(np.int64).max, np.int64)
     found[places, rows] = (fragments.amount(free.take(rows, axis=1), after) << 10) | level
     best = found.min(axis=0)
@@ -273,10 +285,10 @@ _PRIMES = (0x9E3779B97F4A7C15, 0xC2B2AE3D27D4EB4F)
 
 
 def typical_shapes(state: State) -> tuple[Typical, ...]:
-    """The most frequent demands of what is live, most frequent first. O(live allocations), about 0.1 us each.
+    """Return the most frequent live demands, in descending order. O(live allocations).
 
-    Demands are told apart by a 64-bit mix of their kinds and amounts; two that met would be counted as one, the same on
-    every replica.
+    Demands are grouped by a 64-bit hash. A collision merges two demands, identically on every
+    replica.
     """
     table = state.leases.table
     live = np.flatnonzero(table.columns["kind_count"][: table.high])
@@ -296,7 +308,7 @@ def typical_shapes(state: State) -> tuple[Typical, ...]:
 
 
 def _most(first: list[int], counts: list[int]) -> list[tuple[int, int]]:
-    """Those that may be among the most frequent: a long tail of shapes is not put into words."""
+    """Keep the top `SHAPES_MAX` counts and their ties, to avoid decoding the long tail."""
     least = sorted(counts, reverse=True)[:SHAPES_MAX][-1:] or [0]
     return [(at, count) for at, count in zip(first, counts, strict=True) if count >= least[0]]
 

@@ -1,4 +1,4 @@
-"""What is free, as a decision sees it, and where a member goes."""
+"""The input and output of placement: free capacity and a member's assignment."""
 
 from __future__ import annotations
 
@@ -12,9 +12,13 @@ from raftalloc.core.state.root import State
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Where one member goes. node: row or -1. suppliers: row per column. devices: (device number, units).
+    """The rows and devices assigned to one member.
 
-    alternative: which of the request's it is placed by, from 1; 0: its first demand.
+    Attributes:
+        node: Fleet row, or -1 if only providers are used.
+        suppliers: Fleet row for each resource column.
+        devices: `(device number, units)` pairs.
+        alternative: The 1-based alternative used, or 0 for the primary demand.
     """
 
     node: int
@@ -24,27 +28,28 @@ class Placement:
 
 
 class Room:
-    """What is free, as a decision sees it: the state's own arrays, or a copy that a plan may take from."""
+    """A view of the fleet's free capacity, or a mutable copy for tentative placements."""
 
     __slots__ = ("ahead", "device_free", "free", "nodes", "planned", "score", "weights")
 
     def __init__(self, state: State) -> None:
-        """See the state as it is; nothing is copied. `ahead`: promises that must be kept.
+        """Reference the state's arrays without copying them.
 
-        None there says that the arrays have counted already what windows and promises will take.
+        `planned_starts` holds the starts that a placement must not delay. None means that the
+        arrays already account for reservations and planned starts.
         """
         self.ahead: Keeping | None = NOTHING_PROMISED
         self.free = state.fleet.matrix.free
         self.score = state.fleet.matrix.score
         self.weights = state.fleet.matrix.weights
         self.device_free = state.fleet.device_free
-        # How much a plan has taken, by column.
+        # Amounts tentatively placed, by column.
         self.planned: dict[int, int] = {}
-        # The nodes of the members that it has placed.
+        # The node of each tentatively placed member.
         self.nodes: list[int] = []
 
     def copy(self) -> Room:
-        """A room of one's own, to plan several members in."""
+        """Return a copy that is safe to modify."""
         twin = object.__new__(Room)
         twin.ahead = self.ahead
         twin.free = self.free.copy(order="F")
@@ -56,7 +61,7 @@ class Room:
         return twin
 
     def take(self, ask: Ask, placement: Placement) -> None:
-        """Take a placement out of a copied room."""
+        """Subtract a placement. Call this only on a copy."""
         for column, amount in ask.parts:
             self.free[placement.suppliers[column], column] -= amount
             self.planned[column] = self.planned.get(column, 0) + amount

@@ -1,15 +1,15 @@
-"""Where the members of a gang go: all of them, or as many as there is room for but at least so many, or none.
+"""Place a gang atomically: all members, or at least the minimum of an elastic gang.
 
-The layouts are Ray's placement strategies over domains (all nodes with the same value of an attribute; without a key,
-every node is one):
+Layouts apply Ray's placement strategies to topology domains. A domain is the nodes that share an
+attribute value, or a single node if no key is given.
 
-    pack           one domain if any holds all, the one with the least room to spare; else the roomiest, again and again
-    spread         as evenly over as many domains as can be (Kueue's balanced placement, KEP-2724)
-    strict_pack    one domain, or nothing
-    strict_spread  each member in a domain of its own, or nothing
+    pack           the tightest domain that fits all members, else the largest ones in turn
+    spread         evenly over as many domains as possible (Kueue's KEP-2724)
+    strict_pack    exactly one domain
+    strict_spread  a different domain for every member
 
-Room is counted in members, from what is free now; within a domain members go where the policy has them. O(rows x kinds)
-for the plan, and one placement a member.
+A domain's capacity is the number of members that fit now. The request's policy selects nodes within
+it. Choosing a domain costs O(rows * kinds), and each member needs one placement.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from raftalloc.core.state.root import State
 def place_gang(
     state: State, room: Room, ask: Ask, members: int, least: int, end_ms: int
 ) -> list[Placement] | None:
-    """Placements of `members`, or of as many as fit, at least `least`; None: there is no room for those."""
+    """Place up to `members` members, or return None if fewer than `min_members` fit."""
     if ask.node_parts:
-        # A gang that waits is tried whenever something is given back: mostly there is too little room by far.
+        # Fail early: a pending gang is retried on every release and is usually far from fitting.
         able = np.flatnonzero(feasible(state, room, ask))
         if members_free(state, room, ask, able).sum() < least:
             return None
@@ -53,10 +53,10 @@ def place_gang(
 
 
 class _Plan:
-    """Which domains are left, and how many members stand in each."""
+    """Tracks the usable domains and the number of members placed in each."""
 
     def __init__(self, state: State, ask: Ask) -> None:
-        """Number the domains by the node of each that was registered first: ties end there."""
+        """Number the domains by their earliest registered node, which breaks ties."""
         self.state, self.ask = state, ask
         self.layout = ask.terms.gang_layout
         self.domains: Column = np.zeros(0, np.int64)
@@ -76,7 +76,7 @@ class _Plan:
         self.closed = [False] * len(numbers)
 
     def next(self, room: Room, left: int, needed: int, end_ms: int) -> Placement | None:
-        """Where the next member goes; left: with all after it, needed: of which so many must find room."""
+        """Place the next of `remaining` members, of which `needed` are mandatory."""
         if self.layout == GANG_ANY:
             return place(self.state, room, self.ask, end_ms)
         while True:
@@ -87,7 +87,7 @@ class _Plan:
             if placement is not None:
                 self.members[domain] += 1
                 return placement
-            # Windows ahead, or rules about others, need what is free there now.
+            # A future reservation or a topology rule makes this domain unusable.
             self.closed[domain] = True
             self.chosen = -1
             if self.layout == GANG_STRICT_PACK and any(self.members):
@@ -124,7 +124,7 @@ class _Plan:
         return roomiest
 
     def _spare(self, room: Room, able: Mask) -> list[int]:
-        """How many more members each domain could hold now."""
+        """Return the number of additional members that fit in each domain."""
         rows = np.flatnonzero(able & (self.domains >= 0))
         counts = members_free(self.state, room, self.ask, rows)
         spare = np.zeros(len(self.members), np.int64)
@@ -133,7 +133,7 @@ class _Plan:
 
 
 def members_free(state: State, room: Room, ask: Ask, rows: Column) -> Column:
-    """(rows,): how many members each could hold by what is free of it now."""
+    """Return the number of members that fit on each node now, shape `(rows,)`."""
     counts = np.full(len(rows), 1 << 40, np.int64)
     for column, amount in ask.node_parts:
         counts = np.minimum(counts, np.maximum(room.free[rows, column], 0) // amount)

@@ -1,4 +1,4 @@
-"""What windows booked, and starts promised, ahead leave of a row, for as long as a member would run."""
+"""Check a placement against the reservations and planned starts that it would overlap."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftalloc.core.state.root import State
 
 
 def fit_in_time(state: State, room: Room, row: int, ask: Ask, end_ms: int) -> Devices | None:
-    """The devices to take on a feasible node, or None where a window booked ahead needs the room."""
+    """Select devices on a feasible node, or return None if it is needed before `end_ms`."""
     device_free = room.device_free[row]
     if room.ahead is not NOTHING_PROMISED or state.reservations.any_booked():
         if not ask.gpu:
@@ -35,9 +35,9 @@ def fit_in_time(state: State, room: Room, row: int, ask: Ask, end_ms: int) -> De
 
 
 def _holds_until(state: State, room: Room, row: int, ask: Ask, end_ms: int) -> bool:
-    """Whether what is asked of a feasible node, and no devices, is free there until then: `free_until` of few kinds."""
+    """Check a demand without GPUs. Unlike `free_until`, read only the requested kinds."""
     node_id, free_now = state.fleet.ids[row], state.fleet.matrix.free
-    # What the plan has taken from its own room so far is taken at every later moment too, until it is over.
+    # Tentatively placed members also occupy the node until `end_ms`.
     needs = [
         (
             column,
@@ -58,10 +58,13 @@ def _holds_until(state: State, room: Room, row: int, ask: Ask, end_ms: int) -> b
 
 
 def free_until(state: State, room: Room, row: int, end_ms: int) -> tuple[Column, Column]:
-    """(kinds,), (devices,): the least that is free of each on one row from now until end_ms (0: for ever)."""
+    """Return a row's minimum free capacity from now until `end_ms` (0 for no end).
+
+    The arrays have shapes `(kinds,)` and `(devices,)`.
+    """
     free, device_free = room.free[row], room.device_free[row]
     node_id = state.fleet.ids[row]
-    # As in `_holds_until`.
+    # Tentatively placed members also occupy the row until `end_ms`.
     taken = state.fleet.matrix.free[row] - free
     devices_taken = state.fleet.device_free[row] - device_free
     for free_then, devices_then, active, is_over in _moments(state, room, row, end_ms):
@@ -79,7 +82,7 @@ def free_until(state: State, room: Room, row: int, end_ms: int) -> tuple[Column,
 
 
 def _moments(state: State, room: Room, row: int, end_ms: int) -> Iterator[Moment]:
-    """Those of `profiles.moments_of`; none where the room has counted what is ahead already, or nothing is."""
+    """Yield the future points to check, unless `capacity` already accounts for them."""
     promised = room.ahead.on(state.fleet.ids[row]) if room.ahead is not None else ()
     if promised or (room.ahead is not None and state.reservations.any_booked()):
         yield from moments_of(state, row, promised, until_ms=end_ms)

@@ -1,8 +1,8 @@
-"""The algorithm: providers, then filter, rank and choose a node that has the room until the end.
+"""Place one member: choose providers, then filter, score and select a node.
 
-Which provider serves a cluster-wide kind: ranked by what is free of the kind.
-
-worst_fit and spread take the one with most free, first_fit the first, every other policy the one with least.
+The selected rows must have capacity for the whole duration. Among providers, `worst_fit` and
+`spread` choose the one with the most free capacity, `first_fit` the first, and other policies the
+one with the least.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ __all__ = ["choose", "fit_in_time", "free_until", "place"]
 def place(
     state: State, room: Room, ask: Ask, end_ms: int, among: Mask | None = None
 ) -> Placement | None:
-    """Where a member goes that runs from now to end_ms (0: for ever), or None. among: (rows,) the nodes looked at."""
+    """Place a member that runs until `end_ms` (0 for no end), or return None.
+
+    `allowed_nodes` is an optional `(rows,)` mask that restricts the search.
+    """
     suppliers: dict[int, int] = {}
     for column, amount in ask.provider_parts:
         row = choose_provider(state, room, column, amount, ask.policy, end_ms)
@@ -47,7 +50,7 @@ def place(
 
 
 def choose(state: State, room: Room, ask: Ask, mask: Mask) -> int:
-    """The best of the rows in `mask`, or -1. Ties: the row registered first."""
+    """Return the best row in `mask`, or -1. Ties go to the earliest registered."""
     rows = mask.nonzero()[0]
     if not len(rows):
         return -1
@@ -60,7 +63,7 @@ def choose(state: State, room: Room, ask: Ask, mask: Mask) -> int:
 def choose_provider(
     state: State, room: Room, column: int, amount: int, policy: int, end_ms: int
 ) -> int:
-    """The provider row for one cluster-wide kind, or -1. Providers are few: a plain loop."""
+    """Return the provider row for a kind, or -1. Providers are few, so a loop suffices."""
     best, best_free = -1, 0
     for row in state.fleet.providers():
         if not state.fleet.is_ready[row] or room.free[row, column] < amount:

@@ -1,16 +1,17 @@
-"""Which of the feasible nodes is best: a cost per node, the least of which wins.
+"""Score feasible nodes. The lowest cost wins, and ties go to the earliest registered.
 
-Costs are exact int64, and ties end at the node registered first (design 9.9).
+Costs are exact int64 values, so all replicas agree.
 
-    best_fit     what is free, weighted by kind, before placing (matrix.score, design 9.18): fills the fullest
-    worst_fit    the same, the other way round, without what nodes are busy with beyond it (`measures`)
-    first_fit    nothing: the node registered first
-    spread       the greatest share of a kind that would be in use, granted or measured: loads all alike
-    balanced     how far the shares in use of the node's kinds would lie from their mean
-    fgd          GPU fragments that placing makes, as a score of 0..100 (Weng et al., USENIX ATC'23)
-    least_waste  GPU fragments and stranded resources together that placing makes
+    best_fit     free capacity before placement, weighted by kind; prefers full nodes
+    worst_fit    the reverse, counting measured load above the granted amount as used
+    first_fit    constant
+    spread       highest utilization of any kind after placement, granted or measured
+    balanced     mean deviation of utilization across the node's kinds
+    fgd          added GPU fragmentation, scored 0..100 (Weng et al., USENIX ATC'23)
+    least_waste  added GPU fragmentation plus added stranded capacity
 
-Terms may combine several: each is then stretched to 0..2^20 over the feasible nodes, and weighted.
+When a placement spec combines scorers, each is normalized to 0..2^20 over the feasible nodes and
+then weighted.
 """
 
 from __future__ import annotations
@@ -39,19 +40,22 @@ from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import State
 
 Scorer = Callable[[State, Room, Ask, Column], Column]
-"""(state, room, ask, rows) -> the cost of each row; lower is better."""
+"""Maps `(state, capacity, demand, rows)` to a cost per row. Lower is better."""
 
 UNIT_BITS = 20
-"""Shares in use, and stretched costs, are 20-bit fractions."""
+"""Fixed-point precision of utilizations and normalized costs."""
 _LARGE = 1 << 41
-"""An amount of so much is shifted before it is made a fraction: its lowest bits do not matter then."""
+"""Amounts this large drop their low bits before scaling, to avoid overflow."""
 
 STRANDING_WEIGHT = 3
-"""In least_waste, of what is stranded against what is fragmented."""
+"""Weight of stranding relative to fragmentation in `least_waste`."""
 _GRAINS_PER_NODE = 128
-"""least_waste tells nodes apart by so much of the mean node; finer differences are noise, and fill nodes unevenly."""
+"""Resolution of `least_waste`, in steps per average node. Finer differences are noise and fill
+nodes unevenly.
+"""
 
-# Gains (2^-10 thousandths of a device) from which 100 x sigmoid(gain / 1000) is 51, 52, ... 99. Below 50 they mirror.
+# Gains (in 2^-10 thousandths of a device) at which 100 * sigmoid(gain / 1000) reaches 51, 52, ...
+# 99. The thresholds below 50 are symmetric.
 _SIGMOID = (
     40966, 81964, 123028, 164191, 205487, 246950, 288616, 330520, 372701, 415197, 458048, 501298, 544991, 589173,
     633897, 679214, 725182, 771863, 819323, 867634, 916874, 967129, 1018494, 1071072, 1124979, 1180344, 1237311,
@@ -62,7 +66,7 @@ _STEPS = np.array([*(-gain for gain in reversed(_SIGMOID)), 0, *_SIGMOID], np.in
 
 
 def cost_of(state: State, room: Room, ask: Ask, rows: Column) -> Column:
-    """(rows,): the cost of each by the request's policy, or by what its terms combine."""
+    """Return each node's cost under the demand's scorers, shape `(rows,)`."""
     scorers = ask.scorers
     if len(scorers) == 1:
         return SCORERS[scorers[0][0]](state, room, ask, rows)
@@ -73,18 +77,18 @@ def cost_of(state: State, room: Room, ask: Ask, rows: Column) -> Column:
 
 
 def best_of(state: State, rows: Column, cost: Column) -> int:
-    """The row of least cost, and of those the one registered first. rows: at least one."""
+    """Return the cheapest of the non-empty `rows`; the earliest registered wins a tie."""
     best = rows[cost == cost[cost.argmin()]]
     return int(best[state.fleet.serial[best].argmin()] if len(best) > 1 else best[0])
 
 
 def _stretched(cost: Column) -> Column:
-    """0 for the least, 2^20 for the greatest."""
+    """Rescale costs to the range 0..2^20."""
     over: Column = cost - cost.min()
     most = int(over.max())
     if not most:
         return over
-    # Costs are below 2^62: shifted until 2^20 times as much fits.
+    # Costs are below 2^62. Reduce them to 42 bits so that scaling cannot overflow.
     shift = max(0, most.bit_length() - 42)
     stretched: Column = ((over >> shift) << UNIT_BITS) // (most >> shift)
     return stretched
@@ -118,7 +122,7 @@ def _balanced(state: State, room: Room, ask: Ask, rows: Column) -> Column:
     uses = list(_in_use(state, room, ask, rows))
     kinds = reduce(np.add, (there.astype(np.int64) for _, there in uses))
     total = reduce(np.add, (share for share, _ in uses))
-    # Deviations from the mean, times the number of kinds so that they are whole; divided by it twice at the end.
+    # Scale deviations by the number of kinds to stay in integers, then divide by it twice.
     deviations = reduce(np.add, (np.abs(share * kinds - total) * there for share, there in uses))
     cost: Column = (deviations << 10) // (kinds * kinds)
     return cost
@@ -132,27 +136,27 @@ def _fgd(state: State, room: Room, ask: Ask, rows: Column) -> Column:
 
 def _least_waste(state: State, room: Room, ask: Ask, rows: Column) -> Column:
     more, level = fragments_more(state, room, ask, rows)
-    # Thousandths of a device -> shares of the fleet's devices; both factors are halved in bits to stay in int64.
+    # Convert device thousandths to a fleet share. Shift both factors to stay within int64.
     weight = int(room.weights[state.kinds.column(GPU)]) >> 8
     fragmented = ((more >> 10) * weight) >> (FREQUENCY_BITS - 10)
     wasted = fragmented + STRANDING_WEIGHT * stranded_more(state, room, ask, rows)
     grain = max(1, (1 << SHARE_BITS) // (_GRAINS_PER_NODE * max(1, state.fleet.node_count)))
-    # Among equals the device that is filled most: its level is at most 1000.
+    # Break ties toward the fullest device. The level is at most 1000.
     return ((wasted // grain) << 10) + level
 
 
 def _in_use(
     state: State, room: Room, ask: Ask, rows: Column, *, measured: bool = False
 ) -> Iterator[tuple[Column, Mask]]:
-    """Of each kind (rows,) 20-bit fractions of capacity in use with a member there, and whether the row has the kind.
+    """Yield, per kind, utilization after placement and a mask of nodes that have the kind.
 
-    measured: with what nodes are busy with beyond what was granted there; so it may be more than all, up to twice.
-    Column by column, as the matrix lies: over rows of it numpy takes twice as long.
+    Both are `(rows,)`, and utilization is a 20-bit fraction. `measured` adds load above the granted
+    amount, up to twice the capacity. Iterating by kind suits the column-major matrix.
     """
     asked, fleet = dict(ask.node_parts), state.fleet
     busy = fleet.measures.columns if measured else ()
     for column, kind in enumerate(state.kinds.names):
-        # Kinds that no node offers cost nothing here.
+        # Skip kinds that no node offers.
         if not fleet.totals[column] or scope_of(kind) != NODE:
             continue
         within = fleet.matrix.capacity[:, column].take(rows)
@@ -176,4 +180,3 @@ SCORERS: dict[int, Scorer] = {
     SPREAD: _spread,
     LEAST_WASTE: _least_waste,
 }
-"""By policy."""

@@ -1,12 +1,12 @@
-"""Stranding: what of a node no member could use, because another kind would run out first.
+"""Measure node capacity that is unusable because another resource runs out first.
 
-Members of the fleet's mix take kinds in the proportion in which they are taken now (before anything is: as the fleet
-has them). A node then holds u of the mix, where u is the least over kinds of free / mix, and strands what is left of
-each kind after that. Borg's placement minimises stranded resources and packs 3-5 % better than best fit (Verma et al.,
-EuroSys'15, section 3.2); the measure here is our own.
+The demand mix is the current fleet-wide ratio of usage between kinds, or of capacity if the fleet
+is idle. A node fits min(free / mix) units of the mix, and the remainder is stranded. Borg reports
+packing 3-5% better than best fit by minimizing stranded resources (Verma et al., EuroSys'15,
+section 3.2). The metric here is specific to this project.
 
-Unit: the share of the fleet's capacity of a kind, times 2^40, summed over kinds. int64 throughout: one row has at most
-2^41 of a kind, and 64 kinds of it stay under 2^47.
+Values are fractions of fleet capacity times 2^40, summed over kinds. They fit in int64: a row has
+at most 2^41 per kind, or 2^47 for 64 kinds.
 """
 
 from __future__ import annotations
@@ -21,18 +21,19 @@ from raftalloc.core.state.quotas import ROOT
 from raftalloc.core.state.root import State
 
 SHARE_BITS = 40
-"""All of the fleet's capacity of a kind is 2^40."""
+"""The fleet's total capacity of a kind is represented as 2^40."""
 _MIX_BITS = 20
 _WEIGHT_SHIFT = 8
-"""Weights are 2^48 over the fleet's capacity."""
+"""Matrix weights are 2^48 divided by fleet capacity."""
 _ROW_MAX = 1 << (SHARE_BITS + 1)
-"""A fleet that grew within one entry is weighed as it was: a row is then cut here."""
+"""Cap on a row's share, needed because weights lag when the fleet grows within one log entry."""
 
 
 def stranded_more(state: State, room: Room, ask: Ask, rows: Column) -> Column:
-    """(rows,): how much more would be stranded with a member there than is now; below 0: less. O(rows x kinds).
+    """Return the signed change in stranded capacity from placing a member, `(rows,)`.
 
-    Both at once, on (2, rows), and in place: of a thousand nodes, a call of numpy costs as much as what it does.
+    O(rows * kinds). The values before and after share one `(2, rows)` array, updated in place,
+    because NumPy's call overhead is significant at this size.
     """
     mix = mix_of(state, room)
     asked, weights = dict(ask.node_parts), room.weights.tolist()
@@ -55,7 +56,7 @@ def stranded_more(state: State, room: Room, ask: Ask, rows: Column) -> Column:
 
 
 def mix_of(state: State, room: Room) -> dict[int, int]:
-    """The mix by column: the largest proportion is 2^20, none is 0."""
+    """Return each column's nonzero proportion, scaled so that the largest is 2^20."""
     weights = state.fleet.matrix.weights.tolist()
     columns = [c for c, kind in enumerate(state.kinds.names) if scope_of(kind) == NODE]
     root = state.quotas.row(ROOT)
@@ -71,9 +72,9 @@ def mix_of(state: State, room: Room) -> dict[int, int]:
 
 
 def _share(free: Column, weight: int) -> Column:
-    """Like `free`: of the fleet's capacity of a kind.
+    """Convert free amounts of one kind to shares of fleet capacity.
 
-    Kind by kind, as they lie: numpy divides by a single number several times as fast as by an array.
+    Kinds are processed separately because NumPy divides faster by a scalar than by an array.
     """
     share: Column = np.maximum(free, 0)
     share *= weight

@@ -1,19 +1,12 @@
-"""What will be free: of one row at the start of each window booked on it, and of all rows over a window to be booked.
+"""Project free capacity into the future, for one row or the whole fleet.
 
-Between now and then, allocations that have a promised end give back, open reservations close, and booked windows take.
-What is free on a row falls only where a window starts, so looking at the starts is looking at every moment.
+Capacity returns when allocations reach their end time and when open reservations close. It falls
+only when a booked reservation starts, so checking those starts covers a whole interval.
 
-An allocation without an end is taken to stay. Leases are not counted on: a lease may be renewed. What is drawn from a
-window goes back to the window first, so it is free when that closes, and not before.
-
-What running allocations give back, in the order of time: what will be free of all rows, at many moments.
-
-Whoever looks for a start asks of one state at a hundred moments and more. The ends are put in order once; what is free
-at a moment is then made from the nearest earlier moment that was asked for, by what is given back in between. So a
-search costs about one pass over the allocations altogether, and a copy of the free columns a moment.
-
-An allocation without an end is taken to stay, and a lease is not counted on; what is drawn from a window is free when
-that closes (see `profiles`).
+Allocations without an end time are assumed to run forever. Lease expiry is ignored because leases
+can be renewed. Capacity drawn from a reservation is free only when the reservation closes. With
+`victims=True`, preemption deadlines also count as end times, although a preemption can still be
+cancelled.
 """
 
 from __future__ import annotations
@@ -32,23 +25,26 @@ from raftalloc.core.state.reservations import Reservation, amount_on, takes_devi
 from raftalloc.core.state.root import State
 
 Profile = list[tuple[int, Column, Column]]
-"""(start of a booked window, free (kinds,).
-
-Device_free (devices,) at that moment with all booked windows taken), by start.
+"""`(start_ms, free, device_free)` at each booked reservation's start, in time order, with bookings
+subtracted. The arrays are `(kinds,)` and `(devices,)`.
 """
 
 
 def profile_of(state: State, row: int) -> Profile:
-    """The profile of one row; not to be written to. O(windows on it), where they are known (`known_at`)."""
+    """Return a row's read-only profile. O(reservations on the row) when cached."""
     booked = state.reservations.booked_on(state.fleet.ids[row])
     starts = dict.fromkeys(reservation.made.start_ms for reservation in booked)
     return [(start, *known_at(state, row, start)) for start in starts]
 
 
 class Moment(NamedTuple):
-    """A moment that a run must look at on a row: (kinds,) and (devices,) free then, not to be written to.
+    """A row's capacity at a future time that a placement must check.
 
-    promises: those that take theirs then. is_over: whether the run, and all that starts and ends with it, has ended.
+    Attributes:
+        free: Read-only, `(kinds,)`.
+        device_free: Read-only, `(devices,)`.
+        planned_starts: Starts active at that time, not yet subtracted.
+        has_ended: Whether the members being placed have ended by then.
     """
 
     free: Column
@@ -60,10 +56,10 @@ class Moment(NamedTuple):
 def moments_of(
     state: State, row: int, promised: Sequence[Promise], *, until_ms: int
 ) -> Iterator[Moment]:
-    """What is free on a row at each moment that a run from now to until_ms (0: for ever) must look at.
+    """Yield a row's capacity at each reservation or planned start before `until_ms`.
 
-    The moments are the starts of windows booked on it, and of the promises given. What a held promise takes must be
-    free at its start beside even a run that is over by then; the victims are taken to have ended.
+    An `until_ms` of 0 means no end. A start held by a preemptor is checked even if it is later, and
+    assumes that its victims have ended.
     """
     booked = state.reservations.booked_on(state.fleet.ids[row])
     moments = [window.made.start_ms for window in booked]
@@ -78,9 +74,10 @@ def moments_of(
 
 
 def known_at(state: State, row: int, at_ms: int, *, victims: bool = False) -> tuple[Column, Column]:
-    """As `row_at`, kept until something else happens to the row than a start or an end; not to be written to.
+    """Return `project_row` from a cache. The arrays must not be modified.
 
-    What is asked for are starts of windows and promises on the row: with those, their moments go.
+    Allocation starts and ends update the cache in place. Other changes to the row, including its
+    reservations and planned starts, clear it.
     """
     known = state.profiles.setdefault(row, {})
     found: tuple[Column, Column] | None = known.get((at_ms, victims))
@@ -92,10 +89,10 @@ def known_at(state: State, row: int, at_ms: int, *, victims: bool = False) -> tu
 def charged(
     state: State, lease_row: int, rows: Iterable[int], parts: Sequence[Part], sign: int
 ) -> None:
-    """An allocation has started (+1) on these rows, or ended (-1): bring what is known of them up to date.
+    """Update cached projections after an allocation starts (`sign` +1) or ends (-1).
 
-    At a moment by which it ends by itself nothing changes: what it takes now it has given back then. So what starts is
-    no matter to promises that start later than it ends, and what ends is to none.
+    Projections at or after its end time are unaffected. A new allocation can invalidate only
+    planned starts before its end, and a release invalidates none.
     """
     leases = state.leases
     if leases.get(lease_row, "reservation_id"):
@@ -118,9 +115,9 @@ def charged(
 
 
 def row_at(state: State, row: int, at_ms: int, *, victims: bool = False) -> tuple[Column, Column]:
-    """(kinds,), (devices,): what is free on one row at a later moment. O(allocations and windows on the row).
+    """Return a row's free `(kinds,)` and `(devices,)` arrays at a future time.
 
-    victims: whether their grace counts as their end. It is no certain one: they may be spared.
+    O(allocations and reservations on the row).
     """
     free = state.fleet.matrix.free[row].copy()
     device_free = state.fleet.device_free[row].copy()
@@ -142,7 +139,7 @@ def row_at(state: State, row: int, at_ms: int, *, victims: bool = False) -> tupl
 
 
 def _free_ms(state: State, lease_row: int, *, victims: bool) -> int:
-    """When what an allocation holds is free for others; 0: never by itself."""
+    """Return when an allocation's resources become available to others, or 0 for never."""
     reservation = state.reservations.by_id.get(state.leases.get(lease_row, "reservation_id"))
     if reservation:
         return reservation.made.end_ms
@@ -151,7 +148,7 @@ def _free_ms(state: State, lease_row: int, *, victims: bool) -> int:
 
 
 def free_by(state: State, at_ms: int, *, victims: bool = False) -> Column:
-    """Rows of `leases` whose resources are free for others by a later moment."""
+    """Return the allocation rows whose resources are available to others by `at_ms`."""
     table = state.leases.table
     ends = state.leases.known_ends() if victims else table.columns["ends_ms"][: table.high]
     drawn = table.columns["reservation_id"][: table.high] != 0
@@ -173,7 +170,7 @@ def _account(
     free: Column,
     device_free: Column,
 ) -> None:
-    """Let one window take what is booked, or give back what it held, on one row at a later moment."""
+    """Adjust one row's arrays for a reservation that opens or closes by `at_ms`."""
     made = reservation.made
     if reservation.open and made.end_ms <= at_ms:
         for kind, supplier in zip(reservation.remaining, made.suppliers, strict=True):
@@ -192,10 +189,11 @@ def _account(
 def least_free(
     state: State, start_ms: int, end_ms: int, *, moving_id: int = 0
 ) -> tuple[Column, Column]:
-    """(rows, kinds), (rows, devices): the least free on every row over [start_ms, end_ms), booked windows taken.
+    """Return each row's minimum free capacity in `[start_ms, end_ms)`, net of bookings.
 
-    moving_id: a booked window that looks for another place, and so takes nothing where it is. O(live allocations
-    + rows x kinds for each booked window that starts within).
+    The arrays are `(rows, kinds)` and `(rows, devices)`. Reservation `moving_id` is being relocated
+    and is ignored. Costs O(live allocations), plus O(rows * kinds) per reservation that starts in
+    the interval.
     """
     starts = (reservation.made.start_ms for reservation in state.reservations.booked())
     moments = dict.fromkeys(moment for moment in starts if start_ms < moment < end_ms)
@@ -209,7 +207,7 @@ def least_free(
 
 
 def all_at(returns: Returns, at_ms: int, moving_id: int = 0) -> tuple[Column, Column]:
-    """(rows, kinds), (rows, devices): what is free at a later moment, booked windows taken but for one."""
+    """Return free `(rows, kinds)` and `(rows, devices)`, net of bookings but `moving_id`."""
     free, device_free = returns.free_at(at_ms)
     state = returns.state
     for ident, reservation in state.reservations.by_id.items():
@@ -219,7 +217,7 @@ def all_at(returns: Returns, at_ms: int, moving_id: int = 0) -> tuple[Column, Co
 
 
 def freed_by(returns: Returns, at_ms: int) -> tuple[Column, Column]:
-    """The same if nothing were booked: all that has ended by then, and open windows too. Never less later."""
+    """Project the fleet without bookings, so that the result never decreases with time."""
     free, device_free = returns.free_at(at_ms)
     state = returns.state
     for reservation in state.reservations.by_id.values():
@@ -237,28 +235,34 @@ def _account_all(
 
 
 _KEPT_MAX = 16
-"""Moments of which the free columns are kept: 2.6 MB each with 10,000 nodes."""
+"""Maximum number of cached fleet projections: 2.6 MB each at 10,000 nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Given:
-    """(items,) places in a flat array, and what comes back there; starts: (allocations + 1,) into them."""
+    """Amounts released by each allocation, in compressed sparse row form.
+
+    `starts` is `(allocations + 1,)` and holds offsets into `indexes` and `amounts`.
+    """
 
     starts: Column
     places: Column
     amounts: Column
 
     def add(self, flat: Column, begin: int, end: int) -> None:
-        """Give back what the allocations begin .. end - 1 hold."""
+        """Add the amounts of allocations `[begin, end)` to `flat`."""
         items = slice(self.starts.item(begin), self.starts.item(end))
         np.add.at(flat, self.places[items], self.amounts[items])
 
 
 class Returns:
-    """The ends of what runs in one state, which must not change meanwhile."""
+    """Allocations sorted by end time. Valid only while the state is unchanged.
+
+    A backfill search projects one state to many times. Each projection extends the nearest earlier
+    one, so a search costs about one pass over the allocations plus a matrix copy per time.
+    """
 
     def __init__(self, state: State, *, victims: bool) -> None:
-        """Put them in order. victims: whether their grace counts as their end. O(live allocations)."""
         self.state = state
         ends = _ends(state, victims=victims)
         rows = np.flatnonzero(ends > 0)
@@ -269,7 +273,7 @@ class Returns:
         self._kept: dict[int, tuple[Column, Column]] = {}
 
     def free_at(self, at_ms: int) -> tuple[Column, Column]:
-        """(rows, kinds), (rows, devices): what is free once all that ends by then has ended; the caller's own."""
+        """Return new `(rows, kinds)` and `(rows, devices)` arrays with releases applied."""
         ended = int(np.searchsorted(self._ends, at_ms, side="right"))
         if ended not in self._kept:
             if len(self._kept) >= _KEPT_MAX:
@@ -289,7 +293,7 @@ class Returns:
 
 
 def _ends(state: State, *, victims: bool) -> Column:
-    """(rows of leases,): when what each holds is free for others; 0: never by itself."""
+    """Return `_release_ms` for every row of the allocation table."""
     leases, table = state.leases, state.leases.table
     ends = leases.known_ends() if victims else table.columns["ends_ms"][: table.high]
     ends = np.where(table.columns["reservation_id"][: table.high] == 0, ends, 0)
@@ -301,7 +305,7 @@ def _ends(state: State, *, victims: bool) -> Column:
 
 
 def _amounts(state: State, rows: Column) -> _Given:
-    """What these hold of each kind; the flat array is the matrix by columns."""
+    """Index the allocations' amounts into the flattened column-major matrix."""
     columns = state.leases.table.columns
     counts = columns["kind_count"][rows]
     held = np.arange(columns["kinds"].shape[1]) < counts[:, None]
@@ -310,7 +314,7 @@ def _amounts(state: State, rows: Column) -> _Given:
 
 
 def _units(state: State, rows: Column) -> _Given:
-    """What these hold of each device; the flat array is the devices by rows."""
+    """Index the allocations' GPU units into the flattened row-major device array."""
     columns, devices = state.leases.table.columns, state.fleet.device_free.shape[1]
     counts = np.zeros(len(rows), np.int64)
     holders = np.flatnonzero(columns["devices"][rows])

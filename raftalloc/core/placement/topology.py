@@ -1,8 +1,8 @@
-"""Where a member may stand beside others: spread over domains, near to or away from allocations with a label.
+"""Topology spread, affinity and anti-affinity rules.
 
-A domain is all nodes with the same value of an attribute (fleet.domains). Counted are live allocations, and the members
-that the plan at hand has placed. Semantics after Kubernetes' PodTopologySpread and InterPodAffinity: the skew of a
-domain is its count, this member included, less the least count of the domains that the request could stand in at all.
+The semantics follow Kubernetes' PodTopologySpread and InterPodAffinity. A domain is the nodes that
+share an attribute value. Counts include live allocations and tentatively placed members. A domain's
+skew is its count, including the new member, minus the lowest count of any eligible domain.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftalloc.core.state.root import State
 def topology_filters(
     state: State, room: Room, ask: Ask, eligible: Mask
 ) -> Iterator[tuple[str, Mask]]:
-    """(name, (rows,) which nodes pass) for each hard rule. eligible: nodes that the request could stand on at all."""
+    """Yield the name and `(rows,)` mask of passing nodes for each hard rule."""
     for spread in ask.terms.spread:
         if not spread.soft:
             yield f"spread.{spread.key}", _within_skew(state, room, ask, spread, eligible)
@@ -33,7 +33,7 @@ def topology_filters(
 
 
 def displeasure(state: State, room: Room, ask: Ask, rows: Column) -> Column | None:
-    """(rows,): how many soft rules and soft taints each node would break; None: there are none."""
+    """Count violated soft rules and soft taints as `(rows,)`, or return None if none apply."""
     soft_rules = any(rule.soft for rule in ask.terms.spread + ask.terms.affinity)
     if not soft_rules and not state.fleet.is_tainted(soft=True):
         return None
@@ -51,12 +51,12 @@ def displeasure(state: State, room: Room, ask: Ask, rows: Column) -> Column | No
 
 
 def standing(state: State, ask: Ask) -> Mask:
-    """(rows,): nodes whose state, attributes and taints would let the request stand there, whatever they have free."""
+    """Return a `(rows,)` mask by node state, attributes and taints, ignoring capacity."""
     return state.fleet.standing_mask(ask.constraints_and_pool, ask.terms.tolerations)
 
 
 def unknown_attributes(state: State, terms: Terms) -> tuple[str, ...]:
-    """Attributes of which no node has any, though a hard rule asks for a place by them: so no node will do."""
+    """Return the attributes that a hard rule requires but no node has."""
     keys = [rule.key for rule in terms.spread if not rule.soft]
     keys += [rule.key for rule in terms.affinity if not (rule.soft or rule.anti)]
     named = (key for key in dict.fromkeys(keys) if key)
@@ -64,7 +64,7 @@ def unknown_attributes(state: State, terms: Terms) -> tuple[str, ...]:
 
 
 def is_alone(state: State, terms: Terms) -> bool:
-    """Whether it must stand near to allocations of which none lives: nothing of the fleet would help."""
+    """Return whether a hard affinity matches no allocation, which no fleet change can fix."""
     return any(
         not rule.anti
         and not rule.soft
@@ -102,7 +102,7 @@ def _stands_well(state: State, room: Room, ask: Ask, affinity: Affinity) -> Mask
 
 
 def _counts(state: State, room: Room, ask: Ask, label: Label, domains: Column) -> Column:
-    """(domains,): allocations with a label in each."""
+    """Count the allocations with a label in each domain, shape `(domains,)`."""
     nodes = state.leases.table.columns["node"][_rows_with(state, label)]
     if label in ask.terms.labels and room.nodes:
         nodes = np.concatenate([nodes, np.array(room.nodes, np.int64)])
@@ -112,7 +112,7 @@ def _counts(state: State, room: Room, ask: Ask, label: Label, domains: Column) -
 
 
 def _rows_with(state: State, label: Label) -> Column:
-    """Rows of the table of leases. O(live allocations) for the labels that every allocation has."""
+    """Return the allocation rows with a label. O(live allocations) for implied labels."""
     key, value = label
     if key not in IMPLIED_LABELS:
         return np.array(state.labelled.rows(label), np.int64)
