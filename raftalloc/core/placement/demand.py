@@ -68,7 +68,7 @@ def compile_ask(
     key = (demand, models, constraints, policy, terms)
     ask = state.asks.get(key)
     if ask is not None:
-        assert isinstance(ask, Ask), "only asks are kept there"
+        assert isinstance(ask, Ask), "the demand cache contains an unexpected type"
         return ask
     node_parts: list[tuple[int, int]] = []
     provider_parts: list[tuple[int, int]] = []

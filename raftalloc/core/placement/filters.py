@@ -65,7 +65,7 @@ def possible_members(state: State, ask: Ask) -> int:
     key = (ask.demand, ask.models, ask.constraints, ask.terms)
     known = state.possible.get(key)
     if known is not None:
-        assert isinstance(known, int), "only counts are kept there"
+        assert isinstance(known, int), "the member count cache contains an unexpected type"
         return known
     fleet = state.fleet
     counts = [
