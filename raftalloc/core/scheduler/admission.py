@@ -1,16 +1,15 @@
-"""Whether a request may start now: quota first, then room; and the queue of those that may not.
+"""The scheduling loop: grant new and pending requests that have quota and capacity.
 
-A decision here is a generator of events: `machine` evolves each event before the generator goes on, so that the second
-member of an array is decided against a state in which the first one already runs. The generator itself never writes.
+Decisions are generators that yield events instead of changing replicated state. `machine` applies
+each event before resuming the generator, so each member of a job array sees the grants before it.
 
-Lines are tried in their order (`ordering`). A later request may start while an earlier one does not fit, where that
-delays no start promised ahead of it (`promising`). Within a line first come is first served.
+Pending requests that differ only in duration share a queue bucket. Buckets are tried in policy
+order (`ordering`), and a later request may overtake a blocked one if it delays no planned start
+(`backfill`).
 
-Whose turn it is in a line, where windows booked ahead or budgets tell its requests apart.
-
-Requests of one line differ only in how long they run. Without windows ahead that makes no difference, and it is always
-the first's turn. With windows ahead, or a budget, a long run may be blocked by what a shorter run, further back, would
-not reach: then it is the turn of the next that runs shorter than any that was blocked, at its own place in the queue.
+A bucket is first come, first served unless a reservation, planned start or budget blocks only its
+longer requests. The next request shorter than all blocked ones is then tried at its own queue
+position.
 """
 
 from __future__ import annotations
@@ -46,16 +45,16 @@ from raftalloc.core.state.quotas import DEFAULT, QUOTAS_MAX
 from raftalloc.core.state.root import State
 
 ADMITTED_MAX = 1_000
-"""Grants from the queue in one settle; what is left goes on at the next entry."""
+"""Maximum grants from the queue per settle. The rest continue in the next log entry."""
 FREED_ROWS_MAX = 64
-"""With more rows freed at once, looking at every line is quicker than comparing each row with all of them."""
+"""Above this many freed rows, retrying every bucket is cheaper than matching rows to buckets."""
 
 
-# -- granting --------------------------------------------------------------------------------------
+# Grants
 
 
 def quota_limit(state: State, agent_type: str) -> Rejection | None:
-    """Why an agent type that nobody set a quota for may hold nothing: it is refused, or one quota node too many."""
+    """Reject an unconfigured agent type if those are disallowed or the quota tree is full."""
     if state.quotas.allowances and state.quotas.refuses_unknown():
         row = state.quotas.row(agent_type)
         if row < 0 or state.quotas.implicit[row]:
@@ -66,13 +65,13 @@ def quota_limit(state: State, agent_type: str) -> Rejection | None:
 
 
 def ensure_quota(state: State, agent_type: str) -> Generator[Event, None, None]:
-    """The implicit quota node of an agent type that is seen for the first time."""
+    """Create the implicit quota for a new agent type."""
     if state.quotas.row(agent_type) < 0:
         yield QuotaSet(agent_type, DEFAULT, (), implicit=True)
 
 
 def ensure_workload(state: State) -> Generator[Event, None, None]:
-    """What is typically asked for, counted again when it may have changed."""
+    """Recompute the typical workload if it is stale."""
     if state.workload.is_stale(state.live_count()):
         yield WorkloadSet(state.live_count(), typical_shapes(state))
 
@@ -80,7 +79,7 @@ def ensure_workload(state: State) -> Generator[Event, None, None]:
 def grant(
     state: State, queued: Queued, placement: Placement, member: int, waited_ms: int
 ) -> Granted:
-    """The event that starts one member."""
+    """Build the `Granted` event for one member."""
     end_ms = ends_at(state, queued)
     if queued.reservation_id:
         window_end = state.reservations.by_id[queued.reservation_id].made.end_ms
@@ -119,9 +118,9 @@ def grant(
 def start_members(
     state: State, queued: Queued, ask: Ask, started: int, waited_ms: int, most: int = COUNT_MAX
 ) -> Generator[Event, None, tuple[int, Blocked | None]]:
-    """Grant members until none is left, one is blocked, or `most` (or one gang) have started.
+    """Grant members until all run, one is blocked, or `limit` (or one gang) have started.
 
-    Answers how many run by now, and what stopped it.
+    Return the total number started and the blocker, if any.
     """
     enough = started + most
     while started < min(queued.count, enough):
@@ -141,21 +140,22 @@ def start_members(
                 yield from checks.passed(state, granted)
             started += 1
         if ask.minds_fragments:
-            # After a grant, never at a try: a state that was restored tries more, and must not tell more.
+            # Refresh only after a grant. A restored replica makes more failed attempts but must
+            # emit the same events.
             yield from ensure_workload(state)
         if queued.gang:
             break
     return started, None
 
 
-# -- the queue -------------------------------------------------------------------------------------
+# Pending requests
 
 
 def admit(state: State) -> Generator[Event, None, tuple[dict[int, Blocked], bool]]:
-    """Start what can start of what waits. Answers the blocked slots, and by what; and whether all were looked at.
+    """Start pending requests, stopping after `ADMITTED_MAX` grants.
 
-    Bounded by ADMITTED_MAX grants. Only the one whose turn it is in each line is tried, and only of lines that
-    what was freed could help.
+    Only the current request of each bucket that freed resources could help is tried. Return the
+    blockers by bucket slot, and whether the pass completed.
     """
     blocked: dict[int, Blocked] = {}
     turns = Turns(state)
@@ -175,7 +175,7 @@ def admit(state: State) -> Generator[Event, None, tuple[dict[int, Blocked], bool
             continue
         waited_ms = state.now_ms - waiting.queued_ms
         promised = len(state.promises.by_id)
-        # Where shares count, each member that starts may hand the turn to another agent type.
+        # Under fair share, each grant can move another agent type to the front.
         most = 1 if state.queue.by_share() else queued.count
         started, stop = yield from start_members(state, queued, ask, before, waited_ms, most)
         if queued.gang and before < started < queued.count:
@@ -192,10 +192,10 @@ def admit(state: State) -> Generator[Event, None, tuple[dict[int, Blocked], bool
                 blocked.clear()
                 turns.end()
                 turns = Turns(state)
-            # What was granted took room that other lines were counting on.
+            # The grant consumed capacity, so recompute the candidates.
             admitted += started - before
             candidates = worth_trying(state)
-            # Where they live may let others start that look at it.
+            # A new allocation can satisfy a topology rule, so those buckets stay candidates.
             others = [one for one, found in blocked.items() if not found.by_others]
             candidates[others] = False
     turns.end()
@@ -203,7 +203,7 @@ def admit(state: State) -> Generator[Event, None, tuple[dict[int, Blocked], bool
 
 
 def _changes_ahead(state: State, queued: Queued, promised: int) -> bool:
-    """Whether a grant lets others past promises that blocked them: one was taken, or its holder fell behind."""
+    """Return whether a grant consumed a planned start or may have demoted its owner."""
     requests = state.queue.requests
     return len(state.promises.by_id) < promised or any(
         stand_together(state, requests[ident].queued.agent_type, queued.agent_type)
@@ -212,7 +212,7 @@ def _changes_ahead(state: State, queued: Queued, promised: int) -> bool:
 
 
 def worth_trying(state: State) -> Slots:
-    """(slots,): lines for which what blocked them may have changed. May be wrong towards yes, never towards no."""
+    """Return a `(slots,)` mask of possibly unblocked buckets, with no false negatives."""
     table, freed = state.queue.lines, state.freed
     if freed.everything or len(freed.rows) > FREED_ROWS_MAX:
         return table.all_slots()
@@ -229,7 +229,7 @@ def worth_trying(state: State) -> Slots:
 
 
 def _could_help(state: State, slot: int, ask: Ask) -> bool:
-    """A closer look at one line that was short of room: whether devices and constraints of a freed row suit it too."""
+    """Check a capacity-blocked bucket against the freed rows' devices and constraints."""
     if state.freed.everything or state.queue.lines.status[slot] != queue_buckets.ROOM:
         return True
     return any(_row_suits(state, row, ask) for row in state.freed.rows)
@@ -252,12 +252,12 @@ def _row_suits(state: State, row: int, ask: Ask) -> bool:
 
 _FOR_EVER = 1 << 62
 _BY_THIS_AND_THAT = Blocked(queue_buckets.UNKNOWN, 1)
-"""One was blocked by this and another by that: the line is looked at whenever anything is freed."""
+"""Marks a bucket whose requests have different blockers. Any release retries it."""
 
 
 @dataclass(slots=True)
 class _Walk:
-    """One line being walked down. behind: what stands after request_id; shortest_ms: of the runs blocked so far."""
+    """A position in one bucket. `shortest_ms` is the shortest duration blocked so far."""
 
     line: Line
     request_id: int
@@ -266,20 +266,19 @@ class _Walk:
 
 
 class Turns:
-    """The lines that are being walked down, within one pass over the queue."""
+    """Tracks the request to try next in each bucket during one scheduling pass."""
 
     def __init__(self, state: State) -> None:
-        """Begin with the first of every line."""
         self._state = state
         self._walks: dict[int, _Walk] = {}
 
     def of(self, line: Line) -> int:
-        """The request whose turn it is."""
+        """Return the ID of the bucket's next request to try."""
         walk = self._walks.get(line.slot)
         return walk.request_id if walk else line.first
 
     def go_on(self, line: Line, queued: Queued, ask: Ask, stop: Blocked | None) -> Blocked | None:
-        """After a try: what blocks the line by now, or None while there is another of it to try."""
+        """Record an attempt. Return the bucket's blocker, or None to keep trying it."""
         walk = self._walks.get(line.slot)
         if stop is None and walk is None:
             return None
@@ -294,7 +293,7 @@ class Turns:
         return self._step(walk)
 
     def end(self) -> None:
-        """Every line stands where its first does again."""
+        """Point every bucket back at its first request."""
         for walk in self._walks.values():
             if walk.line.requests:
                 self._state.queue.lines.set_turn(walk.line.slot, walk.line.first)
@@ -302,7 +301,7 @@ class Turns:
     def _stop_of_a_short_run(
         self, line: Line, queued: Queued, ask: Ask, stop: Blocked
     ) -> Blocked | None:
-        """What blocks the line where none behind can do better; None where a run that ends at once would fit now."""
+        """Return the blocker of the whole bucket, or None if a 1 ms request would fit."""
         state = self._state
         ahead = (
             state.reservations.any_booked() or bool(state.promises.by_id) or state.tell_runs_apart

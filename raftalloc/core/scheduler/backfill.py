@@ -1,18 +1,18 @@
-"""Backfill: a later request starts early only where that delays no start that is promised ahead of it.
+"""Backfill: let a request overtake others only if it delays none of their planned starts.
 
-When a request fits now while others that stand ahead of it in the queue do not, each of those is first promised the
-earliest start that is known: where and when it would fit, going by the ends of what runs, windows, and promises ahead
-of it. The request is then tried again, around the promises. So a promise is made when somebody would pass, not before,
-and it stands until its holder starts, leaves, or can no longer be given it.
+Planning is lazy. When a request would overtake blocked ones, each of them first gets its earliest
+known start time and placement, and the request is retried around those plans. A plan lasts until
+its request starts or leaves, or until it becomes infeasible.
 
-- Known ends are those of durations, windows and promises. Who runs without a duration runs for ever; a request that
-  does not fit even after every known end is promised nothing, and passed.
-- Of each line the first is protected, of the first `depth` lines that are short of room: conservative backfill with a
-  bounded depth (Slurm's, backfill.c); easy backfill is a depth of 1.
-- Requests that a quota blocks are promised nothing: room would not help them. Nor are alternatives that one blocks.
-- A start is looked for at the ends of what runs, at most SCAN_MAX of them behind the first at which all that ends
-  until then would make room. Where none is found (Unpromised) the request may be passed, and a start is looked for
-  again when somebody would pass it LOOK_EVERY_MS later: one entry looks for `depth` starts at most, and most for none.
+- Plans rely on the end times of allocations, reservations and earlier plans. An allocation without
+  a duration never ends. A request that does not fit after all known ends gets no plan and can be
+  overtaken.
+- The heads of the first `depth` capacity-blocked buckets are protected. This is conservative
+  backfill with bounded depth, as in Slurm's backfill.c. Depth 1 is EASY backfill.
+- Requests and alternatives blocked by quota get no plan, since capacity would not help.
+- A search tries at most `SCAN_MAX` end times, from the first that frees enough capacity. After a
+  failure (`Unpromised`), the request can be overtaken and is not planned again for
+  `REPLAN_INTERVAL_MS`.
 """
 
 from __future__ import annotations
@@ -37,25 +37,25 @@ from raftalloc.core.state.planned_starts import PROMISES_MAX, Promise, promise_o
 from raftalloc.core.state.root import State
 
 SCAN_MAX = 32
-"""Ends at which a start is looked for."""
+"""Maximum candidate start times per search."""
 _KEPT_MAX = 32
-"""Moments of which the room is kept in a search: each is looked at for every start that is tried."""
+"""Maximum projections cached per search. Every candidate start reuses them."""
 _NEVER_MS = 1 << 62
 LOOK_EVERY_MS = 15_000
-"""How often a start is looked for of a request for which none was found."""
+"""Minimum delay before repeating a failed search."""
 LOOK_MAX = 128
-"""Lines ahead that are looked at for one that has no promise."""
+"""Maximum buckets scanned for requests that need a plan."""
 
 Ahead = tuple[Promise, ...]
 
 
-# -- making promises -------------------------------------------------------------------------------
+# Planning
 
 
 def protections(state: State, queued: Queued) -> list[Promised | Unpromised]:
-    """What must be promised to those ahead before this request may pass them, in their order.
+    """Plan starts for the requests that `queued` would overtake, in queue order.
 
-    At most `depth` starts are looked for, and for one request none again before LOOK_EVERY_MS have passed.
+    At most `depth` searches run.
     """
     depth = state.queue.depth()
     if not state.queue.requests or not depth or not _anything_ends(state):
@@ -76,16 +76,17 @@ def protections(state: State, queued: Queued) -> list[Promised | Unpromised]:
             found.append(promised)
             made.append(promise_of(promised))
         elif waiting.request_id not in state.hopeless:
-            # Not of the hopeless: a state that was restored does not know them, and must not tell more.
+            # Emit nothing for a request that can never fit: a restored replica lacks that cache and
+            # must emit the same events.
             found.append(Unpromised(waiting.request_id, state.now_ms + LOOK_EVERY_MS))
     if not found and key is not None and is_covered(state, depth):
-        # Derived: until the order or the promises change.
+        # Cached until the queue order or the plans change.
         state.covered = key
     return found
 
 
 def owed(state: State) -> list[Queued]:
-    """Firsts of lines to whom somebody who passes them might have to promise a start, whatever the order is by then."""
+    """Return the bucket heads that may need a plan if overtaken, under any queue order."""
     depth, table = state.queue.depth(), state.queue.lines
     if not depth or not _anything_ends(state):
         return []
@@ -95,7 +96,7 @@ def owed(state: State) -> list[Queued]:
     found = []
     for slot in np.flatnonzero(table.all_slots() & (table.status != queue_buckets.QUOTA)).tolist():
         first = state.queue.requests[table.at(slot).first].queued
-        # Who has just come may wait for a quota: that is as good as known while nothing is given back.
+        # A new request blocked by quota stays blocked until something is released.
         is_new = table.status[slot] == queue_buckets.UNKNOWN
         if _is_to_look(state, first.request_id) and not (is_new and not _may_start(state, first)):
             found.append(first)
@@ -103,18 +104,18 @@ def owed(state: State) -> list[Queued]:
 
 
 def has_nothing_to_go_by(state: State) -> bool:
-    """Whether a start could be promised as soon as anything runs that ends."""
+    """Return whether backfill is enabled but has no end time to plan from."""
     return state.queue.depth() > 0 and not _anything_ends(state)
 
 
 def is_covered(state: State, depth: int) -> bool:
-    """Whether the firsts of all lines that are protected have promises: then nobody who passes makes another."""
+    """Return whether every protected bucket head already has a planned start."""
     firsts = (state.queue.lines.at(slot).first for slot in ordering.in_turn(state, depth))
     return all(first in state.promises.by_id for first in islice(firsts, depth))
 
 
 def _order_key(state: State) -> tuple[object, ...] | None:
-    """What the order of the lines, and the promises, are as of; None where shares may change it with each grant."""
+    """Return a cache key for the order and plans, or None if any grant can reorder them."""
     queue = state.queue
     if queue.by_share() and (queue.lines.agent_types() > 1 or not is_flat(state)):
         return None
@@ -122,19 +123,18 @@ def _order_key(state: State) -> tuple[object, ...] | None:
 
 
 def _is_to_look(state: State, request_id: int) -> bool:
-    """Whether nothing is promised to a waiting request, and a start may be found."""
+    """Return whether a request has no plan and is due for a search."""
     if request_id in state.promises.by_id or request_id in state.hopeless:
         return False
     return state.queue.requests[request_id].look_ms <= state.now_ms
 
 
 def _anything_ends(state: State) -> bool:
-    """Whether any start could be promised at all."""
     return bool(state.leases.ending or state.reservations.by_id or state.promises.by_id)
 
 
 def _short_of_room(state: State, queued: Queued, depth: int) -> Iterator[Queued]:
-    """The firsts of lines ahead of a request that only room keeps from starting, next first, at most `depth`."""
+    """Yield up to `depth` bucket heads ahead of `queued` that lack only capacity."""
     table, requests = state.queue.lines, state.queue.requests
     found, standpoint = 0, ordering.Standpoint(state, queued)
     for slot in islice(ordering.in_turn(state, LOOK_MAX), LOOK_MAX):
@@ -153,7 +153,7 @@ def _short_of_room(state: State, queued: Queued, depth: int) -> Iterator[Queued]
 
 
 def _is_freed(state: State, slot: int) -> bool:
-    """Whether the quota that blocked a line may allow it by now: then what the line remembers is old."""
+    """Return whether a bucket's cached quota blocker may be stale."""
     freed = state.freed
     return freed.everything or int(state.queue.lines.quota_row[slot]) in freed.quotas
 
@@ -163,28 +163,27 @@ def _members(queued: Queued) -> int:
 
 
 def _may_start(state: State, queued: Queued) -> bool:
-    """Whether quotas allow it, or one of its alternatives."""
+    """Return whether quotas allow the request or one of its alternatives."""
     return any(True for _ in _allowed(state, queued))
 
 
 def _allowed(state: State, queued: Queued) -> Iterator[tuple[Queued, Ask]]:
-    """What it asks for, and its alternatives, each as a request of its own, but for those that a quota blocks."""
+    """Yield the primary demand and alternatives that quotas allow, as separate requests."""
     for option, ask in known_options(state, queued):
         if quota_blocker(state, option, ask, _members(option)) is None:
             yield option, ask
 
 
 class Outlook:
-    """What running allocations will give back, put in order when it is first asked for; of one state as it is."""
+    """Lazily built release schedules. Valid only while the state is unchanged."""
 
     def __init__(self, state: State) -> None:
-        """Nothing is looked at yet."""
         self.state = state
         self._returns: dict[bool, Returns] = {}
         self._ends: Column | None = None
 
     def ends(self) -> Column:
-        """Moments to come at which an allocation ends by its duration, in order."""
+        """Return the distinct future end times of allocations, sorted."""
         if self._ends is None:
             table = self.state.leases.table
             ends = table.columns["ends_ms"][: table.high]
@@ -192,7 +191,7 @@ class Outlook:
         return self._ends
 
     def returns(self, *, victims: bool) -> Returns:
-        """victims: whether their grace counts as their end."""
+        """Return the schedule. `victims` treats preemption deadlines as end times."""
         victims = victims and bool(self.state.leases.victims)
         if victims not in self._returns:
             self._returns[victims] = Returns(self.state, victims=victims)
@@ -200,16 +199,15 @@ class Outlook:
 
 
 def _distinct(moments: Column) -> Column:
-    """In order, each once."""
     ordered = np.sort(moments)
     distinct: Column = ordered[np.diff(ordered, prepend=-1) != 0]
     return distinct
 
 
 def earliest_start(outlook: Outlook, queued: Queued, besides: Ahead) -> Promised | None:
-    """The earliest start of a waiting request that is known, promises ahead of it respected; None: there is none.
+    """Find a request's earliest start that respects the plans ahead of it, if any.
 
-    Of a request with alternatives the earliest of any; of equal ones the first in its order.
+    All alternatives are considered, and the first listed wins a tie.
     """
     state = outlook.state
     ahead = ordering.promises_ahead(state, queued) + besides
@@ -227,11 +225,11 @@ def _promise_option(
 ) -> Promised | None:
     state = outlook.state
     earliest = _first_that_fits(outlook, queued, ask, times)
-    # With terms it may depend on where others live, or be one of several: it is looked for again each time.
+    # A placement spec can add topology rules or alternatives, so do not cache its failure.
     waiting = state.queue.requests.get(queued.request_id)
     is_plain = waiting is not None and waiting.queued.terms == NO_TERMS
     if earliest == len(times) and is_plain and not _fits_in_the_end(outlook, queued, ask):
-        # Derived: until something gives more room for ever.
+        # Cached until long-term capacity increases.
         state.hopeless[queued.request_id] = None
     spans = _Spans(outlook, ahead)
     for start_ms in times[earliest : earliest + SCAN_MAX].tolist():
@@ -243,7 +241,7 @@ def _promise_option(
 
 
 def _known_ends(outlook: Outlook, ahead: Ahead) -> Column:
-    """Moments to come at which something is given back, in order."""
+    """Return the sorted future times at which capacity is released."""
     state, ends = outlook.state, outlook.ends()
     others = [r.made.end_ms for r in state.reservations.by_id.values()]
     others += [promise.made.end_ms for promise in ahead]
@@ -254,7 +252,7 @@ def _known_ends(outlook: Outlook, ahead: Ahead) -> Column:
 
 
 def _first_that_fits(outlook: Outlook, queued: Queued, ask: Ask, times: Column) -> int:
-    """Of the moments the first at which it would fit if nothing but what runs now were ever there; by bisection."""
+    """Bisect for the first index in `times` that fits, ignoring bookings and plans."""
     state = outlook.state
     low, high = 0, len(times)
     while low < high:
@@ -268,20 +266,20 @@ def _first_that_fits(outlook: Outlook, queued: Queued, ask: Ask, times: Column) 
 
 
 def _fits_in_the_end(outlook: Outlook, queued: Queued, ask: Ask) -> bool:
-    """Whether it would fit once all that is known to end has ended.
+    """Return whether the request fits after every known end.
 
-    That may be at none of the moments that are looked at: the grace of a victim may end after all of them, and what is
-    due now may not have ended yet. Then a start is found as soon as any later moment is known, so there is hope.
+    This can hold when no candidate time fits: a preemption deadline may follow all of them, or an
+    allocation due now may not have ended yet. Any later end time will then yield a start.
     """
     ended = timeline.freed_by(outlook.returns(victims=True), _NEVER_MS)
     return place_members(outlook.state, _room(outlook.state, *ended), queued, ask, 0) is not None
 
 
 class _Spans:
-    """The least that is free of every row over spans of time, windows and promises ahead taken."""
+    """Minimum free capacity over time intervals, net of reservations and earlier plans."""
 
     def __init__(self, outlook: Outlook, ahead: Ahead) -> None:
-        """What is free falls only where a window or a promise starts: those are the moments to look at."""
+        """Collect reservation and plan starts, the only times at which capacity falls."""
         self._outlook, self._ahead = outlook, ahead
         windows = outlook.state.reservations.booked()
         starts = [r.made.start_ms for r in windows] + [each.made.start_ms for each in ahead]
@@ -290,7 +288,7 @@ class _Spans:
         self._kept: dict[int, tuple[Column, Column]] = {}
 
     def room(self, start_ms: int, end_ms: int) -> Room:
-        """Over [start_ms, end_ms) (0: for ever)."""
+        """Return the capacity free throughout `[start_ms, end_ms)`; 0 means no end."""
         free, device_free = self._at(start_ms)
         for moment in self._starts:
             if moment > start_ms and (not end_ms or moment < end_ms):
@@ -320,7 +318,7 @@ def _take(state: State, promise: Promise, free: Column, device_free: Column) -> 
 
 
 def _room(state: State, free: Column, device_free: Column) -> Room:
-    """A room of its own with these arrays, in which what is ahead is counted already."""
+    """Wrap projected arrays, disabling further lookahead."""
     room = Room(state)
     room.free, room.device_free = np.asfortranarray(free), device_free
     room.score = scores_of(room.free, room.weights)
@@ -337,7 +335,7 @@ def promise_event(
     *,
     held: bool,
 ) -> Promised:
-    """Placements by names, as the event has them."""
+    """Build the `Promised` event, converting fleet rows to node IDs."""
     ids = state.fleet.ids
     columns = [state.kinds.column(kind) for kind, _ in queued.demand]
     return Promised(
@@ -353,13 +351,13 @@ def promise_event(
     )
 
 
-# -- keeping and dropping --------------------------------------------------------------------------
+# Invalidation
 
 
 def mend(state: State) -> Iterator[Event]:
-    """Drop what can no longer be given: its rows have changed since it was promised."""
+    """Drop planned starts made infeasible by changes to their rows."""
     while state.promises.unchecked:
-        ident = min(state.promises.unchecked)  # which is derived, and so is its order
+        ident = min(state.promises.unchecked)  # Insertion order differs between replicas.
         promise = state.promises.by_id[ident]
         if not _can_be_kept(state, promise):
             yield PromiseDropped(ident)
@@ -367,14 +365,14 @@ def mend(state: State) -> Iterator[Event]:
 
 
 def late(state: State) -> Iterator[Event]:
-    """Drop what was not taken when its time had come: a quota, or someone ahead, stood in the way."""
+    """Drop planned starts that were missed because of a quota or an earlier request."""
     for ident, promise in state.promises.by_id.items():
         if promise.made.start_ms < state.now_ms:
             yield PromiseDropped(ident)
 
 
 def _can_be_kept(state: State, promise: Promise) -> bool:
-    """Whether what runs, and windows, leave its rows to it from its start on."""
+    """Return whether allocations and reservations still leave capacity for a plan."""
     made = promise.made
     start_ms = max(made.start_ms, state.now_ms)
     for node_id, amounts in promise.takes.items():

@@ -1,9 +1,8 @@
-"""What stands in a request's way, with its numbers: quotas, what the fleet could ever hold, what is free now.
+"""Check whether a request can start now, or ever: quota first, then capacity.
 
-A request with alternatives, taken apart: what it asks for first, and each alternative, as a request of its own.
-
-It may start as soon as one of them may. So it is blocked as long as each of them is, may be promised the earliest start
-that one of them could have, and finds victims for the first of them, in its order, that victims can make room for.
+A request's options are its primary demand followed by its alternatives. It starts as soon as any
+option can. Backfill plans the earliest option, and preemption uses the first for which victims
+suffice.
 """
 
 from __future__ import annotations
@@ -32,12 +31,16 @@ from raftalloc.core.state.root import State
 
 @dataclass(frozen=True, slots=True)
 class Blocked:
-    """Why members may not start now. line: lines.ROOM, or lines.QUOTA and then the quota's row and the column.
+    """The reason a request cannot start now.
 
-    booked: what windows ahead will take of that quota. by_others: something else may have been in the way as well, of
-    which a line takes no note: an alternative's blocker, or where others live.
-    short: the rule of an allowance that forbids it, where it is no plain limit.
-    The numbers are put together only when someone is to be told (`rejection_of`): most blocked requests just wait on.
+    Most blocked requests just keep waiting, so `build_rejection` computes the details on demand.
+
+    Attributes:
+        reason: The `queue_buckets` status. A quota blocker also sets `quota_row` and `column`.
+        booked: The amount of that quota booked by future reservations.
+        has_other_causes: Whether an alternative or a topology rule may have a blocker that the
+            bucket does not track.
+        shortfall: The violated quota rule, unless it is a resource limit.
     """
 
     line: int
@@ -50,12 +53,12 @@ class Blocked:
 
 
 def ends_at(state: State, queued: Queued) -> int:
-    """When an allocation that starts now ends by itself; 0: never."""
+    """Return the end time of an allocation that starts now, or 0 for no end."""
     return state.now_ms + queued.duration_ms if queued.duration_ms else 0
 
 
 def ask_of(state: State, queued: Queued) -> Ask | str:
-    """The request's demand by columns, or the unknown kind."""
+    """Return the request's compiled demand, or the name of an unknown kind."""
     return compile_ask(
         state,
         queued.demand,
@@ -67,7 +70,7 @@ def ask_of(state: State, queued: Queued) -> Ask | str:
 
 
 def terms_of(queued: Queued) -> Terms:
-    """Its terms, the labels that every allocation has among its own where rules about others may speak of them."""
+    """Return the placement spec, adding the implied labels if it has topology rules."""
     if not queued.terms.follows_others:
         return queued.terms
     given = (queued.agent_id, queued.agent_type, queued.workflow_id)
@@ -76,7 +79,7 @@ def terms_of(queued: Queued) -> Terms:
 
 
 def options_of(state: State, queued: Queued, ask: Ask) -> list[Ask]:
-    """The request's demand, and its alternatives in order; of one whose kinds nothing offers, the demand again."""
+    """Compile all options in order, using the primary demand for any with an unknown kind."""
     found = [ask]
     for each in queued.terms.alternatives:
         terms = terms_of(queued)
@@ -88,7 +91,7 @@ def options_of(state: State, queued: Queued, ask: Ask) -> list[Ask]:
 
 
 def rejection_of(state: State, ask: Ask, blocked: Blocked) -> Rejection:
-    """The refusal, with its numbers as they are now."""
+    """Convert a blocker to a rejection with the current amounts."""
     if blocked.short is not None:
         return checks.rejection(state, blocked.short)
     if blocked.line == queue_buckets.QUOTA:
@@ -102,9 +105,9 @@ def rejection_of(state: State, ask: Ask, blocked: Blocked) -> Rejection:
 def try_start(
     state: State, queued: Queued, ask: Ask, besides: tuple[Promise, ...] = ()
 ) -> list[Placement] | Blocked:
-    """Placements of the next member (of all members, for a gang), or what stands in the way.
+    """Place the next member (or a whole gang), or return the blocker.
 
-    besides: promises to keep that are not in the state.
+    `extra_starts` are planned starts to respect in addition to those in the state.
     """
     room = Room(state)
     if state.promises.by_id or besides:
@@ -122,7 +125,7 @@ def try_start(
 def try_elsewhere(
     state: State, queued: Queued, ask: Ask, among: Mask | None
 ) -> Placement | Blocked:
-    """The place of one member among these nodes, beside every promise; or what stands in the way (see `moving`)."""
+    """Place a migrating allocation around all planned starts, or return the blocker."""
     blocked = quota_blocker(state, queued, ask, 1)
     if blocked is not None:
         return blocked
@@ -141,7 +144,7 @@ def _try_option(state: State, room: Room, queued: Queued, ask: Ask) -> list[Plac
 
 
 def members_allowed(state: State, queued: Queued, ask: Ask) -> int | Blocked:
-    """How many members quotas allow to start at once: one, all of a gang, or of an elastic one as many as they do."""
+    """Return how many members quotas allow at once, bisecting for an elastic gang."""
     members = queued.count if queued.gang else 1
     blocked = quota_blocker(state, queued, ask, members)
     least = queued.terms.gang_min if queued.gang else 0
@@ -163,9 +166,9 @@ def members_allowed(state: State, queued: Queued, ask: Ask) -> int | Blocked:
 def place_members(
     state: State, room: Room, queued: Queued, ask: Ask, end_ms: int, members: int = 0
 ) -> list[Placement] | None:
-    """Where the next member goes, or all members of a gang, that run from now to end_ms; None: there is no room.
+    """Place the next member (or a whole gang) until `end_ms`, or return None.
 
-    members: of a gang, at most so many; 0: all.
+    A nonzero `members` caps the gang size.
     """
     if not queued.gang:
         placement = place(state, room, ask, end_ms)
@@ -175,7 +178,7 @@ def place_members(
 
 
 def quota_blocker(state: State, queued: Queued, ask: Ask, members: int) -> Blocked | None:
-    """The first quota, from the leaf up, that does not allow it."""
+    """Return the first quota that blocks the request, from the leaf up."""
     quotas = state.quotas
     for row, column, booked, charged in passed_limits(state, queued, ask, members):
         if not burst.allows(state, queued.priority, row, column, charged):
@@ -195,7 +198,7 @@ def quota_blocker(state: State, queued: Queued, ask: Ask, members: int) -> Block
 def passed_limits(
     state: State, queued: Queued, ask: Ask, members: int
 ) -> Iterator[tuple[int, int, int, int]]:
-    """(row of the quota, column, what is booked there, what it would come to) of limits that it does not keep."""
+    """Yield `(quota row, column, booked, resulting usage)` for each exceeded hard limit."""
     quotas, until_ms = state.quotas, ends_at(state, queued)
     for row in quotas.chain(quotas.charged_row(queued.agent_type)):
         for column, amount in ask.parts:
@@ -208,7 +211,6 @@ def passed_limits(
 
 
 def charge_of(queued: Queued, ask: Ask, members: int, until_ms: int) -> Charge:
-    """What so many members would be charged."""
     return Charge(
         queued.agent_type,
         queued.agent_id,
@@ -222,7 +224,7 @@ def charge_of(queued: Queued, ask: Ask, members: int, until_ms: int) -> Charge:
 
 
 def never(state: State, queued: Queued, ask: Ask) -> Rejection | None:
-    """Why the request could not start even with nothing else running; None: it could."""
+    """Return a rejection if no option could start even on an idle fleet."""
     refusals = [_never(state, queued, option) for option in options_of(state, queued, ask)]
     return refusals[0] if all(refusals) else None
 
@@ -246,7 +248,7 @@ def _never(state: State, queued: Queued, ask: Ask) -> Rejection | None:
 
 
 def options(state: State, queued: Queued) -> Iterator[tuple[int, Queued, Ask | str]]:
-    """(number, request, its demand by columns or the kind that is unknown) of each; 0 is what it asks for first."""
+    """Yield `(number, request, demand or unknown kind)` per option; 0 is the primary."""
     if not queued.terms.alternatives:
         yield 0, queued, ask_of(state, queued)
         return
@@ -259,7 +261,7 @@ def options(state: State, queued: Queued) -> Iterator[tuple[int, Queued, Ask | s
 
 
 def known_options(state: State, queued: Queued) -> Iterator[tuple[Queued, Ask]]:
-    """Those of which every kind is known."""
+    """Yield the options whose resource kinds are all registered."""
     for _, option, ask in options(state, queued):
         if isinstance(ask, Ask):
             yield option, ask

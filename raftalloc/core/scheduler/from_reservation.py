@@ -1,7 +1,7 @@
-"""Whether a request can be drawn from an open window, and from what of it.
+"""Allocate from an open reservation.
 
-A window holds its demand on its own rows and devices; a draw takes part of that, from where it is held. It asks neither
-quota nor room: both were set aside when the window opened.
+A draw takes part of the capacity held on the reservation's rows and devices. It needs no quota or
+fleet capacity check, because both were set aside when the reservation opened.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftalloc.core.state.root import State
 
 
 def draw_blocker(state: State, queued: Queued, ask: Ask) -> Rejection | None:
-    """Why not all members of a request can be drawn from its reservation; None: they can."""
+    """Return a rejection unless the reservation can supply every member of the request."""
     ident = str(queued.reservation_id)
     reservation = state.reservations.by_id.get(queued.reservation_id)
     if reservation is None:
@@ -40,7 +40,7 @@ def draw_blocker(state: State, queued: Queued, ask: Ask) -> Rejection | None:
 
 
 def _row_blocker(state: State, reservation: Reservation, ask: Ask, count: int) -> Rejection | None:
-    """What is wrong with the rows and devices of an open window that has enough left."""
+    """Check the constraints, node states and devices of a reservation with enough left."""
     node = state.fleet.row(reservation.made.node_id)
     if ask.node_parts and not state.fleet.constraint_mask(ask.constraints)[node]:
         column, amount = ask.node_parts[0]
@@ -48,7 +48,7 @@ def _row_blocker(state: State, reservation: Reservation, ask: Ask, count: int) -
     for column, _ in ask.parts:
         supplier = reservation.supplier(state.kinds.names[column])
         if state.fleet.states[state.fleet.row(supplier)] not in SERVING:
-            # Lost or draining: nothing new starts there.
+            # Lost and draining nodes accept no new allocations.
             return Rejection(rejections.NODE_STATE, "reservation_id", supplier)
     if ask.gpu and not _devices_suffice(state, reservation, ask, count):
         ident = str(reservation.made.reservation_id)
@@ -58,7 +58,7 @@ def _row_blocker(state: State, reservation: Reservation, ask: Ask, count: int) -
 
 
 def draw_placement(state: State, queued: Queued, ask: Ask) -> Placement:
-    """The reservation's own rows, and of its devices what suffices for one member."""
+    """Place one member on the reservation's rows and devices."""
     reservation = state.reservations.by_id[queued.reservation_id]
     suppliers = {
         column: state.fleet.row(reservation.supplier(state.kinds.names[column]))
@@ -84,7 +84,7 @@ def _devices_suffice(state: State, reservation: Reservation, ask: Ask, count: in
 def _held_devices(
     state: State, reservation: Reservation, left: dict[int, int], ask: Ask
 ) -> tuple[tuple[int, int], ...] | None:
-    """Devices for one member out of what is left of the held ones."""
+    """Select one member's devices from the reservation's remaining units."""
     if not ask.gpu:
         return ()
     row = state.fleet.row(reservation.made.node_id)

@@ -1,18 +1,18 @@
-"""Whose turn it is: the order of the queue, by the policy that is set.
+"""Order pending requests by the configured queue policy.
 
-    fifo                      arrival
+    fifo                      arrival (request ID)
     priority                  class, then arrival
-    fair_share                shares from the top of the quota tree down (`fairness`), then arrival
-    priority_with_fairshare   class, then shares, then arrival                             (the default)
-    fair_tree, priority_with_fair_tree    the same by past use (`fair_tree`) in place of what is held
+    fair_share                hierarchical DRF share, then arrival
+    priority_with_fairshare   class, then DRF share, then arrival (the default)
+    fair_tree                 historical usage, then arrival
+    priority_with_fair_tree   class, then historical usage, then arrival
 
-CLASS is the request's priority, and one more for each `ageing_ms` that it has waited (an Aged event each time), up to
-OVERDUE, one above CRITICAL. Under fair_share and fair_tree all begin as CRITICAL. Among what is OVERDUE only arrival
-counts: so at most (5 - priority) x ageing_ms after it arrived nothing that came later stands before a request, whatever
-its share and priority. Arrival is the request's id.
+A request's class starts at its priority, or at `CRITICAL` under `fair_share` and `fair_tree`. It
+rises by one per `ageing_ms` waited (an `Aged` event), up to `OVERDUE`, one above `CRITICAL`.
+Overdue requests are ordered by arrival alone. This bounds starvation: after `(5 - priority) *
+ageing_ms`, no later request ranks ahead.
 
-Only the first of each line ages, since it stands for the others of its shape; the next has its age at once when it
-comes to the front.
+Only the head of each bucket is aged. Its successor catches up when it reaches the front.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.shares import compare
 
 Key = tuple[int, int, int]
-"""(-class, place by share, id): lower is next."""
+"""`(-class, share rank, request ID)`. The lowest key is served first."""
 
 
 def next_of(state: State, slots: Slots) -> int:
-    """Of these slots the one whose turn is next; -1: there is none. O(lines + agent types in the highest class)."""
+    """Return the slot to serve next, or -1. O(buckets + agent types in the top class)."""
     slot = _first_of(state, slots)
     while slot >= 0 and _comes_again(state, slot) is not None:
-        # A victim has its turn after its preemptor's, wherever its own class and share would have it.
+        # A requeued victim follows its preemptor, regardless of its own class and share.
         rest = slots.copy()
         rest[slot] = False
         other = _first_of(state, rest)
@@ -54,7 +54,7 @@ def _turn_of(state: State, slot: int) -> Waiting:
 
 
 def _comes_again(state: State, slot: int) -> Waiting | None:
-    """Where it is the turn of a victim: its preemptor, if that waits."""
+    """Return the pending preemptor of the bucket's current request, if any."""
     behind = _turn_of(state, slot).queued.behind
     return state.queue.requests.get(behind) if behind else None
 
@@ -64,7 +64,7 @@ def _first_of(state: State, slots: Slots) -> int:
 
 
 def _front(state: State, slots: Slots) -> Slots:
-    """Those of the slots, which must be some, that only arrival tells apart, and that stand before all others."""
+    """Narrow a non-empty mask to the slots tied for the best class and share."""
     table, settings = state.queue.lines, state.queue.settings
     if settings.order == FIFO:
         return slots
@@ -78,9 +78,10 @@ def _front(state: State, slots: Slots) -> Slots:
 
 
 def in_turn(state: State, most: int) -> Iterator[int]:
-    """Lines in use by their slots, next first, at least so many; the state must not change meanwhile.
+    """Yield at least `count` bucket slots (or all) in order. The state must not change.
 
-    As `next_of` of what is left each time, but where no victim comes again the order is found once for a whole front.
+    This equals repeated calls to `next_slot`, but sorts tied slots together when there are no
+    requeued victims.
     """
     table = state.queue.lines
     left = table.all_slots()
@@ -103,7 +104,7 @@ def in_turn(state: State, most: int) -> Iterator[int]:
 
 
 def _least_share(state: State, slots: Slots) -> Slots:
-    """Those of the slots whose agent type has the least share."""
+    """Narrow a mask to the slots with the lowest share."""
     table = state.queue.lines
     askers = table.agent_type
     if not drf.minds_kinds(state):
@@ -128,7 +129,7 @@ def _asker(state: State, number: int) -> drf.Asker:
 
 
 def _look_up_dominant(state: State, slots: Slots) -> None:
-    """Fill `dominant` of these slots, which is derived."""
+    """Fill in the cached dominant kind of these slots."""
     table = state.queue.lines
     if table.dominant_version != state.fleet.version:
         table.dominant[:] = -1
@@ -139,13 +140,13 @@ def _look_up_dominant(state: State, slots: Slots) -> None:
 
 
 def keys(state: State) -> dict[int, Key]:
-    """Where every waiting request stands now, by what is known now. O(waiting + agent types log agent types)."""
+    """Return every pending request's sort key. O(pending + types log types)."""
     ranks: dict[drf.Asker, int] = {}
     requests = state.queue.requests
     if state.queue.by_share():
         ranks = drf.ranks_of(state, (asker_of(state, one.queued) for one in requests.values()))
     found = {ident: _key(state, one, ranks) for ident, one in requests.items()}
-    for ident, one in requests.items():  # a preemptor's id is lower, so its key is final
+    for ident, one in requests.items():  # A preemptor has a lower ID, so its key is final.
         if one.queued.behind in found:
             standing, rank, _ = found[one.queued.behind]
             found[ident] = max(found[ident], (standing, rank, ident))
@@ -153,7 +154,7 @@ def keys(state: State) -> dict[int, Key]:
 
 
 def asker_of(state: State, queued: Queued) -> drf.Asker:
-    """By what a request stands among its class; who waits by what it first asks for, whichever alternative is tried."""
+    """Return the fair-share key. A pending request always ranks by its primary demand."""
     waiting = state.queue.requests.get(queued.request_id)
     demand = waiting.queued.demand if waiting else queued.demand
     return drf.asker_of(state, queued.agent_type, demand)
@@ -168,33 +169,32 @@ def _key(state: State, waiting: Waiting, ranks: dict[drf.Asker, int]) -> Key:
 
 
 def in_order(state: State) -> list[int]:
-    """Ids of all waiting requests, next first. O(waiting log waiting)."""
+    """Return all pending request IDs in service order. O(n log n)."""
     standing = keys(state)
     return sorted(standing, key=standing.__getitem__)
 
 
 def position(state: State, request_id: int) -> int:
-    """The place of a waiting request in the order as it is now; 1 is next. O(waiting)."""
+    """Return a pending request's 1-based queue position. O(pending requests)."""
     standing = keys(state)
     mine = standing[request_id]
     return 1 + sum(1 for key in standing.values() if key < mine)
 
 
 def is_ahead(state: State, one: Waiting, queued: Queued) -> bool:
-    """Whether a waiting request stands before another, or one that has just come."""
+    """Return whether `pending` ranks before `queued`, which may be new or pending."""
     return Standpoint(state, queued).is_behind(one)
 
 
 class Standpoint:
-    """Where one request stands that waits or has just come, to compare others with it; the state must not change."""
+    """The rank of a new or pending request. Valid only while the state is unchanged."""
 
     def __init__(self, state: State, queued: Queued) -> None:
-        """Find it."""
         self._state, self._queued = state, queued
         self._place, self._asker = _place_of(state, queued)
 
     def is_behind(self, one: Waiting) -> bool:
-        """Whether a waiting request stands before it."""
+        """Return whether this request ranks after `pending`."""
         state, mine = self._state, self._place
         if one.queued.behind:
             theirs, other = _place_of(state, one.queued)
@@ -214,7 +214,7 @@ class Standpoint:
 
 
 def _place_of(state: State, queued: Queued) -> tuple[int, drf.Asker]:
-    """The class, and by what it stands in that: by its own, or by those of the preemptor it is behind."""
+    """Return the class and fair-share key, or the preemptor's if those rank later."""
     standing, asker = _standing_of(state, queued), asker_of(state, queued)
     ahead = state.queue.requests.get(queued.behind) if queued.behind else None
     if ahead is None:
@@ -227,37 +227,36 @@ def _place_of(state: State, queued: Queued) -> tuple[int, drf.Asker]:
 
 
 def _standing_of(state: State, queued: Queued) -> int:
-    """The class of a request now: who waits stands as high as the first of its line."""
-    # Of what waits `queued` may be but one alternative.
+    """Return a request's class. A pending request shares that of its bucket's head."""
+    # Look up by ID, because `queued` may be just one alternative of the request.
     return class_of(state, queued.priority, state.queue.requests.get(queued.request_id))
 
 
 def class_of(state: State, priority: int, waiting: Waiting | None) -> int:
-    """That of a priority; of who waits, with those it has risen by."""
+    """Return the class for a priority, including ageing if the request is pending."""
     level = state.queue.lines.level.item(waiting.slot) if waiting is not None else 0
     return min(state.queue.base_class(priority) + level, OVERDUE)
 
 
 def promises_ahead(state: State, queued: Queued) -> tuple[Promise, ...]:
-    """The promises that a request must keep: those of who stands before it, and whatever is held."""
+    """Return the planned starts of higher-ranked requests and of all other preemptors."""
     ahead = Ahead(state, queued)
     return tuple(promise for promise in state.promises.by_id.values() if ahead.has(promise))
 
 
 class Ahead:
-    """The promises that a request must keep, found for the rows that are asked for, in a state that does not change.
+    """The planned starts that a request must not delay, looked up lazily by node.
 
-    besides: promises to keep that are not in the state.
+    `extra_starts` adds plans that are not in the state. The state must not change during use.
     """
 
     def __init__(self, state: State, queued: Queued, besides: tuple[Promise, ...] = ()) -> None:
-        """Nothing is looked up yet."""
         self._state, self._queued, self._besides = state, queued, besides
         self._standpoint: Standpoint | None = None
         self._found: dict[str, Sequence[Promise]] = {}
 
     def on(self, node_id: str) -> Sequence[Promise]:
-        """Those that take something of a row."""
+        """Return the protected starts that use a node or provider."""
         found = self._found.get(node_id)
         if found is None:
             there = self._state.promises.on(node_id)
@@ -267,7 +266,7 @@ class Ahead:
         return found
 
     def has(self, promise: Promise) -> bool:
-        """Whether this promise, which is in the state, is one of them."""
+        """Return whether the request must respect this stored planned start."""
         ident = promise.made.request_id
         if ident == self._queued.request_id or promise.made.held:
             return ident != self._queued.request_id

@@ -1,6 +1,6 @@
-"""Refusals with the numbers that explain them: which kind, device, quota or moment is short, and by how much.
+"""Build quota and capacity rejections that identify the shortage and its size.
 
-Made only when someone is to be told. The field of a refusal says what is short; `rejections` puts it into words.
+The rejection's field names the cause. `model.rejections` formats the message.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftalloc.core.state.root import State
 
 
 def quota_rejection(state: State, row: int, column: int, asked: int, used: int) -> Rejection:
-    """QUOTA_EXCEEDED with its numbers. used: with what is held, and what is booked for the fullest moment."""
+    """Build `QUOTA_EXCEEDED`. `used` includes held amounts and the peak booked amount."""
     quotas, kind = state.quotas, state.kinds.names[column]
     numbers = (
         (f"asked.{kind}", min(asked, NUMBER_MAX)),
@@ -31,10 +31,15 @@ def quota_rejection(state: State, row: int, column: int, asked: int, used: int) 
 
 
 def unsatisfiable(state: State, ask: Ask, members: int) -> Rejection:
-    """UNSATISFIABLE. Its field says what no empty fleet could meet.
+    """Build `UNSATISFIABLE` for a demand that would not fit an empty fleet.
 
-    resources.KIND: the largest row has less; constraints: rows that have more do not satisfy them; gpu_models: no node
-    has such devices; count: one member would fit, the gang not; resources: no one node has all kinds.
+    The field gives the cause:
+
+        resources.KIND  the largest node or provider is too small
+        constraints     the nodes that are large enough fail the constraints
+        gpu_models      no node has enough matching devices
+        count           one member fits, but not the gang
+        resources       no single node has every kind
     """
     fleet = state.fleet
     may = fleet.is_node & fleet.constraint_mask(ask.constraints_and_pool)
@@ -72,7 +77,7 @@ def unsatisfiable(state: State, ask: Ask, members: int) -> Rejection:
 
 
 def _kept_away(state: State, ask: Ask, may: Mask) -> Rejection | None:
-    """UNSATISFIABLE for the pool, which has no nodes, or for taints, which all nodes that would do have."""
+    """Return `UNSATISFIABLE` if the pool is empty or taints exclude every matching node."""
     fleet, pool = state.fleet, ask.terms.pool
     numbers = (("nodes_matching", int(may.sum())),)
     if pool and not np.any(fleet.is_node & fleet.constraint_mask(ask.constraints_and_pool[-1:])):
@@ -85,7 +90,7 @@ def _kept_away(state: State, ask: Ask, may: Mask) -> Rejection | None:
 def off_constraints(
     state: State, column: int, amount: int, *, largest: int, matching: int
 ) -> Rejection:
-    """UNSATISFIABLE for the constraints: `matching` nodes satisfy them, the largest of which has less."""
+    """Build `UNSATISFIABLE` for constraints that match no node of sufficient size."""
     kind = state.kinds.names[column]
     numbers = (
         (f"asked.{kind}", amount),
@@ -96,11 +101,15 @@ def off_constraints(
 
 
 def no_capacity(state: State, ask: Ask, members: int, among: Mask | None = None) -> Rejection:
-    """NO_CAPACITY. Its field says what is short now. among: (rows,) the nodes that come into question; None: all.
+    """Build `NO_CAPACITY`, optionally restricted to the `(rows,)` mask `allowed_nodes`.
 
-    resources.KIND: no row has so much free; gpu_models: not on such devices; resources: each kind is free
-    somewhere, but not all on one node; count: not for all members of the gang; duration_ms: windows booked
-    ahead need the room before the request would end.
+    The field gives the cause:
+
+        resources.KIND  no node or provider has enough free
+        gpu_models      too little is free on matching devices
+        resources       each kind is free somewhere, but not all on one node
+        count           the whole gang does not fit
+        duration_ms     a reservation needs the capacity before the request would end
     """
     fleet = state.fleet
     ready = standing(state, ask) if among is None else standing(state, ask) & among
@@ -134,9 +143,9 @@ def no_capacity(state: State, ask: Ask, members: int, among: Mask | None = None)
 
 
 def most_on_devices(free: Column, models: Mask, gpu: int) -> int:
-    """The most that any one node could give of a GPU demand: of one device for a share, else in whole devices.
+    """Return the most GPU units on any node: on one device for a fraction, else whole ones.
 
-    free: (rows, devices) units; models: (rows, devices), which are suitable.
+    `free` and `models` have shape `(rows, devices)`.
     """
     if gpu < DEVICE_UNITS:
         return int(np.where(models, free, 0).max(initial=0))

@@ -1,12 +1,12 @@
-"""A victim's request, made again: it goes back to the queue as a new request of one member, behind its preemptor.
+"""Requeue a preempted allocation as a new single-member request.
 
-What a grant does not show of its request (device models, constraints, terms ...) is kept with the allocation only where
-the request said that it is to be made again. The new request asks for what was asked first, for the whole duration, may
-wait as long as the first could, and begins to age anew: with an age kept, a victim would come back overdue, and before
-all who came after its first try. It never stands before its preemptor (`ordering`): that has waited longer and has the
-higher class; where shares decide among equals, it stands by the preemptor's share for as long as that waits.
+An allocation saves its original request only if it opted into requeueing. The new request has the
+original demand, full duration and wait timeout. Its age restarts; otherwise it would return overdue
+and overtake every request made since. It never ranks ahead of its pending preemptor (see
+`ordering`).
 
-Only who is ended when its grace is over comes back: who gives back within the grace says that it is done.
+Only victims ended at their grace deadline are requeued. A release during the grace period means
+that the work is finished.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftalloc.core.state.root import State
 
 
 def again_of(state: State, queued: Queued, waited_ms: int) -> Again:
-    """What is kept of a request with its allocation."""
+    """Capture the request fields needed to requeue an allocation."""
     return Again(
         wait_ms=queued.deadline_ms - state.now_ms + waited_ms,
         demand=queued.demand,
@@ -32,7 +32,7 @@ def again_of(state: State, queued: Queued, waited_ms: int) -> Again:
 
 
 def asked_again(state: State, row: int) -> Queued | None:
-    """The request that a victim makes as it ends; None: it makes none, or too many wait."""
+    """Build a victim's new request, or return None if it opted out or the queue is full."""
     leases, names = state.leases, state.names
     kept = leases.get(row, "again")
     if not kept or state.waiting_count() >= queue.WAITING_MAX:
@@ -59,5 +59,5 @@ def asked_again(state: State, row: int) -> Queued | None:
         terms=again.terms,
         requeue=True,
         again_of=leases.get(row, "id"),
-        behind=max(0, leases.get(row, "preemptor")),  # below 0: a quota, which is nobody's turn
+        behind=max(0, leases.get(row, "preemptor")),  # Negative IDs denote quotas.
     )
