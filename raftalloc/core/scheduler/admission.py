@@ -169,7 +169,7 @@ def admit(state: State) -> Generator[Event, None, tuple[dict[int, Blocked], bool
         waiting = state.queue.requests[turns.of(line)]
         queued, before = waiting.queued, waiting.started
         ask = ask_of(state, queued)
-        assert isinstance(ask, Ask), "a waiting request asks for known kinds"
+        assert isinstance(ask, Ask), "a pending request has an unknown resource kind"
         if not _could_help(state, slot, ask):
             candidates[slot] = False
             continue
@@ -287,7 +287,7 @@ class Turns:
             if apart is not None:
                 return apart
             walk = self._walks[line.slot] = self._walk(line, queued)
-        assert walk is not None, "a line is walked down from here on"
+        assert walk is not None, "the bucket has no cursor"
         if stop is not None:
             walk.shortest_ms = min(walk.shortest_ms, _run_ms(queued))
         return self._step(walk)

@@ -66,7 +66,7 @@ def draw_placement(state: State, queued: Queued, ask: Ask) -> Placement:
     }
     node = state.fleet.row(reservation.made.node_id) if ask.node_parts else -1
     devices = _held_devices(state, reservation, reservation.devices, ask)
-    assert devices is not None, "the devices were checked before the first member"
+    assert devices is not None, "the reservation's devices were checked but do not fit"
     return Placement(node, suppliers, devices)
 
 
