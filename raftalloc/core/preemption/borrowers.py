@@ -1,19 +1,13 @@
-"""Who has how much beyond its own quota, while a plan to take some of it back is made.
+"""Track borrowed quota while planning a preemption, without changing the state.
 
-The share by which borrowers are compared is Kueue's dominant resource share (`pkg/cache/scheduler/fair_sharing.go`), as
-an exact fraction: of all kinds, the most that a node has beyond its own, by what its parent could have at all, by its
-weight. Who borrows nothing has a share of 0. Two that have no weight are compared without it.
+Borrowers are compared by Kueue's dominant resource share (`pkg/cache/scheduler/fair_sharing.go`),
+as an exact fraction: the maximum over kinds of usage above nominal quota, divided by the parent's
+potential capacity and by the weight. A quota that borrows nothing has share 0. Two zero-weight
+quotas are compared unweighted.
 
-A PLACE is where somebody stands among others: a quota node, or what is charged at a node that has others below it,
-which stands beside those with a weight of 1. `default` is no group as long as it has no rules of lending: those below
-it stand beside the teams. A WAY is the places from below root down to an agent type. Two are compared where their ways
-part.
-
-What a plan would change is kept aside and never written to the state.
-
-In which order quotas give back what they borrow: always who has most, by share, from the top of the tree down.
-
-Priorities beside quotas that are reclaimed: what is an owner's own is not ended for who borrows.
+Two agent types are compared where their paths from the root diverge. Usage charged directly to a
+group counts as an extra child of weight 1. The children of `default` count as top-level quotas
+unless it has lending rules.
 """
 
 from __future__ import annotations
@@ -35,17 +29,16 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.shares import NOTHING, Levels, Share, compare, greatest
 
 Place = tuple[int, bool]
-"""(row of `quotas`, whether only what is charged at the very node is meant)."""
+"""`(quota row, is_direct)`. A direct position excludes the usage of descendants."""
 Way = tuple[Place, ...]
 Parts = Iterable[tuple[int, int]]
-"""(column, amount)."""
+"""`(column, amount)` pairs."""
 
 
 class Borrowing:
-    """The quota tree as it would be with other charges than it has."""
+    """An overlay of hypothetical charges on the quota tree."""
 
     def __init__(self, state: State) -> None:
-        """As it is."""
         self._state = state
         self._loads: dict[tuple[int, int], int] = {}
         self._shares: dict[Place, Levels] = {}
@@ -53,16 +46,16 @@ class Borrowing:
         self._ways: dict[int, Way] = {}
 
     def fork(self) -> Borrowing:
-        """Another that begins as this one is."""
+        """Return an independent copy of the overlay."""
         twin = Borrowing(self._state)
         twin._loads, twin._shares = dict(self._loads), dict(self._shares)
         twin._lendable, twin._ways = self._lendable, self._ways
         return twin
 
-    # -- where somebody stands -----------------------------------------------------------------------------------------
+    # Tree paths
 
     def way(self, row: int) -> Way:
-        """From the top of the tree down to a row."""
+        """Return the positions from the top of the tree down to a quota."""
         known = self._ways.get(row)
         if known is None:
             known = self._ways[row] = tuple(reversed(list(self._upwards(row))))
@@ -78,10 +71,10 @@ class Borrowing:
             if above not in no_groups:
                 yield above, False
 
-    # -- what is there ------------------------------------------------------------------------------------------------
+    # Usage and shares
 
     def load(self, row: int, kind: int) -> int:
-        """What counts at a node (see `lending`)."""
+        """Return a quota's load, as defined in `state.lending`."""
         known = self._loads.get((row, kind))
         if known is not None:
             return known
@@ -91,7 +84,7 @@ class Borrowing:
         return quotas.taken(row, kind)
 
     def beyond(self, place: Place, kind: int) -> int:
-        """What somebody has beyond its own quota; below 0: what of its own it does not have."""
+        """Return usage minus nominal quota, which is negative if some quota is unused."""
         row, itself = place
         lending = self._state.quotas.lending
         if not itself:
@@ -102,7 +95,7 @@ class Borrowing:
         return self.load(row, kind) - passed
 
     def share(self, place: Place) -> Levels:
-        """By how much it is beyond its own, to be compared by `shares.compare`."""
+        """Return the weighted borrowing share and the tie-breaker for zero weights."""
         known = self._shares.get(place)
         if known is None:
             row, itself = place
@@ -123,7 +116,7 @@ class Borrowing:
         )
 
     def _could_have(self, row: int, kind: int) -> int:
-        """What a node could have if nothing at all were charged; of an open root, what the fleet has."""
+        """Return a quota's headroom in an idle tree, or fleet capacity if unbounded."""
         known = self._lendable.get((row, kind))
         if known is None:
             quotas = self._state.quotas
@@ -133,7 +126,7 @@ class Borrowing:
         return known
 
     def left(self, row: int, kind: int, until_ms: int, request_id: int) -> Headroom:
-        """What a request may still take at a node until a time, and whose rule says so (see `lending.available`)."""
+        """Return a request's headroom until `until_ms` and the quota that bounds it."""
         quotas = self._state.quotas
         if not quotas.lending.active:
             return Headroom(NO_LIMIT, -1)
@@ -143,10 +136,10 @@ class Borrowing:
             chain, kind, lambda above: self.load(above, kind), booked
         )
 
-    # -- what would be ------------------------------------------------------------------------------------------------
+    # Hypothetical changes
 
     def charge(self, row: int, parts: Parts, sign: int) -> None:
-        """So much more (or less) would be charged at a node."""
+        """Add (`sign` +1) or remove (-1) a charge on a quota and its ancestors."""
         quotas = self._state.quotas
         chain = list(quotas.chain(row))
         for kind, amount in parts:
@@ -162,10 +155,10 @@ class Borrowing:
             self._shares.pop((above, True), None)
 
     def foresee(self, request_id: int, sign: int = +1) -> None:
-        """Count the preemptions that are under way, but for a request's own, as if they were done; -1: no longer.
+        """Treat other requests' preemptions as complete. A `sign` of -1 undoes this.
 
-        Their victims go, and they themselves start: who looked at what is charged now would take a quota for an owner
-        whose own is promised to another already.
+        Their victims are removed and the preemptors charged. Otherwise nominal quota already
+        claimed by another preemptor would appear unused.
         """
         state = self._state
         for preemptor in state.promises.held:
@@ -181,7 +174,6 @@ class Borrowing:
 
 
 def parting(one: Sequence[Place], other: Sequence[Place]) -> int:
-    """How many places two ways have in common."""
     count = 0
     for mine, theirs in zip(one, other, strict=False):
         if mine != theirs:
@@ -191,10 +183,13 @@ def parting(one: Sequence[Place], other: Sequence[Place]) -> int:
 
 
 class Givers:
-    """Candidates by quota; who has most by share gives first. Shares only fall while they give."""
+    """Victim candidates grouped by quota, highest borrowing share first.
+
+    Shares only fall as victims are taken, so heap entries can be refreshed lazily.
+    """
 
     def __init__(self, borrowing: Borrowing, quotas: Column, rows: Iterable[int]) -> None:
-        """quotas: (rows of leases,) what each is charged to."""
+        """Group `rows` using `quotas`, the quota column of the allocation table."""
         self._rows: dict[int, deque[int]] = {}
         for row in rows:
             self._rows.setdefault(quotas.item(row), deque()).append(row)
@@ -202,7 +197,7 @@ class Givers:
         heapify(self._heap)
 
     def quotas(self, borrowing: Borrowing) -> Iterator[tuple[int, deque[int]]]:
-        """(row of quotas, its candidates) of who has most now, again and again; without candidates it is left out."""
+        """Repeatedly yield the top borrower's row and candidates, until none remain."""
         while self._heap:
             first = heappop(self._heap)
             now = _Standing(borrowing, first.quota, first.at)
@@ -215,7 +210,7 @@ class Givers:
 
 
 class _Standing:
-    """Where a quota stands among those that give: by its shares from the top of the tree down."""
+    """A heap entry ordered by descending share, compared from the root down."""
 
     def __init__(self, borrowing: Borrowing, quota: int, at: int) -> None:
         self.quota, self.at = quota, at
@@ -231,11 +226,12 @@ class _Standing:
 def spare_owners(
     state: State, queued: Queued, ask: Ask, rows: Column, *, all_at_once: bool = False
 ) -> Column:
-    """Of candidates of lower priority those that a request may end: of other quotas what they have beyond their own.
+    """Drop candidates whose loss would put another quota below its nominal amount.
 
-    That holds for every kind that the request takes: an owner who lost any of that would take it back, and if another
-    of its own then had to go, without end. Each of these may go alone, and `is_safe` is to be asked of those that are
-    chosen; all_at_once: all of them may go together, lowest priority first, youngest first.
+    This applies to every requested kind, since the owner would reclaim the loss and could start an
+    endless preemption cycle. By default candidates are tested separately, so check the chosen set
+    with `preserves_nominal_quotas`. With `cumulative`, they are taken lowest priority and youngest
+    first, and all results can be preempted together.
     """
     borrowing, quota = Borrowing(state), state.quotas.charged_row(queued.agent_type)
     borrowing.foresee(queued.request_id)
@@ -250,7 +246,7 @@ def spare_owners(
 
 
 def is_safe(state: State, queued: Queued, ask: Ask, victims: Sequence[int]) -> bool:
-    """Whether no other quota has less than its own without all of these, of any kind that the request takes."""
+    """Return whether other quotas keep their nominal amount of every requested kind."""
     borrowing, quota = Borrowing(state), state.quotas.charged_row(queued.agent_type)
     borrowing.foresee(queued.request_id)
     for row in victims:
@@ -271,12 +267,12 @@ def _in_order(state: State, rows: Column) -> list[int]:
 
 
 def _apart(state: State, borrowing: Borrowing, quota: int, row: int) -> Way:
-    """Where who holds an allocation stands, from where its way parts from that of a quota; of the same one nowhere."""
+    """Return the part of an allocation's quota path that it does not share with `quota`."""
     mine, theirs = borrowing.way(quota), borrowing.way(state.leases.get(row, "quota"))
     return theirs[parting(mine, theirs) :]
 
 
 def _parts(state: State, row: int, ask: Ask) -> list[tuple[int, int]]:
-    """(column, amount) of what an allocation holds of the kinds that are asked for."""
+    """Return an allocation's `(column, amount)` pairs for the requested kinds."""
     asked = dict(ask.parts)
     return [(kind, amount) for kind, amount, _ in state.leases.parts(row) if kind in asked]

@@ -1,12 +1,12 @@
-"""What budgets call for by themselves: thresholds and ends of periods told, holders ended when all is spent.
+"""Emit budget events and preempt allocations that use an exhausted budget.
 
-`tell` runs before anything else in `settle`: what is used must not change between the end of a period and the event
-that says so, or the two periods could not be told apart.
+`emit_due_events` must run first in `settle`. If usage changed between the end of a period and its
+event, it could be charged to the wrong period.
 
-Who uses a kind on below a budget that is spent, and says PREEMPT, becomes a victim: a Preempting event, the grace, the
-end. Its preemptor is a number below 0 that stands for the quota (`cutter_of`), which tells the victims of a budget from
-those of a request; they are spared as soon as there is something to spend again. What is protected runs on, as Slurm's
-"safe" jobs do (GrpTRESMins), and so does all that is charged below where the node itself is soft.
+When a budget with the `PREEMPT` action runs out, allocations of that kind in its subtree get a
+`Preempting` event and a grace period. Their preemptor ID is negative and encodes the quota. They
+are spared if budget becomes available again. Soft quotas never preempt, and protected allocations
+keep running, like Slurm's "safe" jobs under GrpTRESMins.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from raftalloc.core.preemption.priority import preempting, spared
 from raftalloc.core.state.root import State
 
 CUT_MAX = 1_000
-"""Holders that one settle has end; what is left goes on at the next entry."""
+"""Maximum victims per settle. The rest continue in the next log entry."""
 
 
 def tell(state: State) -> Generator[Event, None, None]:
-    """What there is to tell of budgets by now."""
+    """Emit the threshold and end-of-period events that are due."""
     budgets = state.budgets
     while (item := budgets.deadlines.due(state.now_ms)) is not None:
         row = item[2]
@@ -33,12 +33,13 @@ def tell(state: State) -> Generator[Event, None, None]:
 
 
 def cut(state: State) -> Generator[Event, None, None]:
-    """Spare who may go on, then have those end that may not. What is to be looked at is derived, and written here.
+    """Spare victims whose budget has recovered, then preempt for exhausted budgets.
 
-    Who is spared at one quota may have to end for another, which is then to be looked at as well.
+    This consumes the derived set of quotas to check. Sparing comes first because it can add to that
+    set: another quota may need to preempt the same allocation.
     """
     budgets = state.budgets
-    for row in sorted(budgets.to_look):  # which is derived, and so is its order
+    for row in sorted(budgets.to_look):  # Insertion order differs between replicas.
         for allocation_id in state.leases.victims_of(cutter_of(row)):
             if not _uses(state, state.leases.row(allocation_id), _spent(state, row)):
                 yield spared(state, allocation_id)
@@ -54,17 +55,17 @@ def cut(state: State) -> Generator[Event, None, None]:
 
 
 def _spent(state: State, row: int) -> list[int]:
-    """Columns that nobody may go on to use at and below a quota."""
+    """Return the resource columns that a quota's subtree must stop using."""
     return [] if row in state.quotas.soft else state.budgets.cuts(row)
 
 
 def cutter_of(row: int) -> int:
-    """The preemptor of those that end because a budget of a quota row is spent."""
+    """Encode a quota row as a negative preemptor ID."""
     return -1 - row
 
 
 def quota_of(cutter: int) -> int:
-    """The row that a preemptor below 0 stands for."""
+    """Decode a negative preemptor ID to its quota row."""
     return -1 - cutter
 
 
@@ -73,7 +74,7 @@ def _uses(state: State, row: int, columns: Sequence[int]) -> bool:
 
 
 def _holders(state: State, quota: int, columns: Sequence[int]) -> list[int]:
-    """Rows of `leases` that use some of these kinds below a quota, and are not to end yet; lowest id first.
+    """Return the subtree's preemptible allocation rows that use `columns`, ordered by ID.
 
     O(live allocations).
     """

@@ -1,12 +1,11 @@
-"""Quotas that hold more than their rules allow: holders have a grace, and then some of them must go.
+"""Preempt allocations from quotas that remain over their limits after a grace period.
 
-A limit, own quota or borrowing limit may be lowered under what is used. Where quotas are reclaimed (`reclaim` of the
-queue), the node is OVERRUN from then on: its holders have the grace of the nearest node that names one to give back by
-themselves. Then victims are told, as preemption tells them: who borrows most first, in it lowest priority, youngest
-first, none of them superfluous. Whoever would end when enough has gone already is spared. Where some may not go yet
-(`min_run_ms`, protected), it is looked at again.
+Lowering a limit, nominal quota or borrowing limit below current usage causes an overrun if reclaim
+is enabled. Grants respect the rules, so overruns are detected only when the rules change.
 
-That rules are passed is found where rules change: nothing that is granted passes them.
+Holders can release voluntarily during the grace period. A minimal set of victims is then chosen:
+largest borrower first, then lowest priority, then youngest. A victim is spared if the overrun ends
+before its deadline. The check repeats while protection or `min_run_ms` prevents enough preemptions.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ from raftalloc.core.state.quotas import ROOT
 from raftalloc.core.state.root import State
 
 Amounts = Mapping[int, int]
-"""By column."""
+"""Amounts by resource column."""
 
 
 def grace_of(state: State, row: int) -> int:
-    """How long holders have: what the nearest node says, from the very node up."""
+    """Return the grace period of the quota or its nearest ancestor that sets one."""
     for above in state.quotas.chain(row):
         allowance = state.quotas.allowances.get(above)
         if allowance is not None and allowance.grace_ms != GRACE_UNSET:
@@ -40,20 +39,19 @@ def grace_of(state: State, row: int) -> int:
 
 
 def check(state: State) -> Iterator[Event]:
-    """Quotas that are overrun from now on, and those that are no longer."""
+    """Emit events for overruns that have started or ended."""
     quotas = state.quotas
     reclaims = state.queue.settings.reclaim != NO_RECLAIM
     for row in _passed(state) if reclaims and quotas.unchecked else ():
         if row not in quotas.overruns:
             yield QuotaOverrun(quotas.names[row], state.now_ms + grace_of(state, row))
-    quotas.unchecked = False  # derived: what follows from rules is known until they change
-    for row in sorted(quotas.overruns):  # as in a state that was read back
+    quotas.unchecked = False  # Derived flag, set again when a rule changes.
+    for row in sorted(quotas.overruns):  # Same order after a restore.
         if not reclaims or not _Tally(state).excess(row):
             yield QuotaOverrun(quotas.names[row])
 
 
 def _passed(state: State) -> list[int]:
-    """Rows that hold more than their own rules allow."""
     quotas, lending, tally = state.quotas, state.quotas.lending, _Tally(state)
     over = quotas.used + quotas.held > quotas.limit
     if lending.active:
@@ -63,7 +61,7 @@ def _passed(state: State) -> list[int]:
 
 
 class _Tally:
-    """What nodes would hold if some allocations were gone."""
+    """Hypothetical quota usage with some allocations removed."""
 
     def __init__(self, state: State) -> None:
         self.borrowing = Borrowing(state)
@@ -71,7 +69,7 @@ class _Tally:
         self._gone: dict[tuple[int, int], int] = {}
 
     def change(self, lease: int, sign: int) -> None:
-        """An allocation would be gone (-1), or there after all (+1)."""
+        """Remove an allocation (`sign` -1) or restore it (+1)."""
         quota = self._state.leases.get(lease, "quota")
         parts = [(kind, amount) for kind, amount, _ in self._state.leases.parts(lease)]
         self.borrowing.charge(quota, parts, sign)
@@ -80,7 +78,7 @@ class _Tally:
                 self._gone[above, kind] = self._gone.get((above, kind), 0) - sign * amount
 
     def excess(self, row: int) -> Amounts:
-        """What a node holds beyond its rules, by kind."""
+        """Return a quota's usage above its limit or borrowing bound, by kind."""
         quotas, found = self._state.quotas, {}
         for kind in range(len(self._state.kinds)) if row not in quotas.soft else ():
             taken = quotas.taken(row, kind) - self._gone.get((row, kind), 0)
@@ -93,7 +91,7 @@ class _Tally:
         return found
 
     def _bound(self, row: int, kind: int) -> int:
-        """Own quota, and what may be borrowed."""
+        """Return the nominal quota plus the borrowing limit."""
         quotas, lending = self._state.quotas, self._state.quotas.lending
         if not lending.active:
             return NO_LIMIT
@@ -105,14 +103,14 @@ class _Tally:
 
 
 def is_excused(state: State, lease: int) -> bool:
-    """Whether a victim of an overrun may stay: enough has gone already."""
+    """Return whether every overrun on a victim's quota path has been resolved."""
     tally, overruns = _Tally(state), state.quotas.overruns
     chain = state.quotas.chain(state.leases.get(lease, "quota"))
     return not any(row in overruns and tally.excess(row) for row in chain)
 
 
 def enforce(state: State, name: str) -> Iterator[Event]:
-    """The grace of a node is over: victims are told, and it is looked at again when theirs is."""
+    """Notify victims after a quota's grace period and schedule another check."""
     deadline_ms = state.now_ms + state.queue.settings.grace_ms
     for lease in _victims(state, state.quotas.row(name)):
         yield preempting(state, lease, 0, deadline_ms, name)
@@ -120,7 +118,7 @@ def enforce(state: State, name: str) -> Iterator[Event]:
 
 
 def _victims(state: State, row: int) -> list[int]:
-    """Rows of `leases`, by their ids."""
+    """Return the allocation rows to preempt, ordered by ID."""
     leases, tally = state.leases, _Tally(state)
     below = _held_below(state, row)
     for lease in below:
@@ -149,7 +147,7 @@ def _victims(state: State, row: int) -> list[int]:
 
 
 def _held_below(state: State, row: int) -> list[int]:
-    """Allocations charged at and below a node: lowest priority first, youngest first."""
+    """Return a subtree's allocation rows, lowest priority first, then youngest."""
     columns, quotas = state.leases.table.columns, state.quotas
     live = np.array(sorted(state.leases.rows.values()), np.int64)
     is_below = np.array([bool(name) for name in quotas.names], np.bool_)
@@ -162,7 +160,6 @@ def _held_below(state: State, row: int) -> list[int]:
 
 
 def _may_go(state: State, lease: int) -> bool:
-    """As in `preemption`."""
     get = state.leases.get
     if get(lease, "protected") or get(lease, "reservation_id") or get(lease, "replacement"):
         return False
@@ -171,7 +168,7 @@ def _may_go(state: State, lease: int) -> bool:
 
 
 def _is_due(state: State, lease: int, left: Amounts, budget: dict[str, int]) -> bool:
-    """Whether a candidate holds what is too much, and its agent type has not had its share of victims."""
+    """Count a candidate if it reduces the excess and its type is under the hourly cap."""
     agent_type = state.names.text(state.leases.get(lease, "agent_type"))
     most = state.queue.settings.per_hour
     if most and budget.get(agent_type, 0) >= most:

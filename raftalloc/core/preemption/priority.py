@@ -1,25 +1,28 @@
-"""Preemption: what runs makes room for a waiting request of strictly higher priority.
+"""Preempt allocations for a pending request of strictly higher priority.
 
-A request that may wait, and that only room keeps from starting, looks for VICTIMS when it comes to the front of its
-line, and every SEEK_EVERY_MS from then on. Victims are told (a Preempting event) and have `grace_ms` to give back by
-themselves; the request is promised their room, held: nobody else may take it. If the request goes away, or can no
-longer be given the place, its victims are spared.
+A request blocked only by capacity searches when it reaches the head of its bucket, and every
+`SEARCH_INTERVAL_MS` afterwards. Victims get a `Preempting` event and `grace_ms` to release. Their
+capacity is held exclusively for the request. They are spared if the request leaves or its placement
+becomes infeasible.
 
-Who may be a victim: what runs at a lower priority, for at least `min_run_ms`, is not protected, is no draw from a
-reservation and no victim yet, and whose agent type has not had `per_hour` victims in this hour.
+A candidate must have run for `min_run_ms` and must not be protected, drawn from a reservation,
+migrating or already a victim. Each agent type loses at most `per_hour` allocations per hour.
 
-Which: on each node the least set, and of all nodes the one whose set is best by, in this order (the Kubernetes rules of
-pickOneNodeForPreemption, without disruption budgets):
-    1. the lowest highest priority      2. the fewest      3. the lowest sum of priorities
-    4. the latest start among those of highest priority     5. the node registered first
-On a node with at most EXACT_MAX candidates all sets are compared, by the same rules. With more, victims are added
-lowest priority first, youngest first, until the request fits, and then given back, highest priority and oldest first,
-where it still fits without: then none is superfluous, though another set might be smaller.
+Victim sets are ranked as in Kubernetes' pickOneNodeForPreemption, without disruption budgets:
 
-A gang of up to GANG_MAX members is placed member by member: where there is room without victims first, then wherever
-the next member costs least. Bounds: ROWS_MAX nodes (those registered first) are looked at for a member. Nodes with
-windows booked or starts promised on them are left alone. Of providers what is asked must be free: nobody is preempted
-for it.
+1. Lowest maximum priority.
+2. Fewest victims.
+3. Lowest sum of priorities.
+4. Latest start among the highest-priority victims.
+5. Earliest registered node.
+
+The search is exhaustive on nodes with up to `victims.EXACT_MAX` candidates. Otherwise it adds
+victims, lowest priority and youngest first, until the request fits, then drops unneeded ones in
+reverse order. That set is minimal but may not be the smallest.
+
+Gangs of up to `GANG_MAX` members are placed one member at a time, using free capacity first. Each
+member considers the `ROWS_MAX` earliest registered nodes, excluding those with bookings or planned
+starts. Provider resources must already be free.
 """
 
 from __future__ import annotations
@@ -53,9 +56,12 @@ GANG_MAX = 64
 
 @dataclass(slots=True)
 class Plan:
-    """Where the members go, and which rows of `leases` end for it. option: which of its demands they are given.
+    """A request's placements and the allocations to preempt for them.
 
-    quotas: by victim, the quota that has more than its own, of those that are reclaimed.
+    Attributes:
+        option: The chosen primary demand or alternative.
+        victims: Rows of the allocation table.
+        quotas: For reclaim, the borrowing quota's name by victim row.
     """
 
     option: Queued
@@ -67,27 +73,27 @@ class Plan:
 def preempting(
     state: State, row: int, preemptor: int, deadline_ms: int, quota: str = ""
 ) -> Preempting:
-    """An allocation becomes a victim; quota: the one that has more than its own."""
+    """Build a victim's notice. `quota` names the borrowing or overrun quota, if any."""
     ident = state.leases.get(row, "id")
     return Preempting(ident, preemptor, deadline_ms, *_whose(state, row), quota)
 
 
 def spared(state: State, allocation_id: int) -> Spared:
-    """A victim that is none any more."""
+    """Build the event that cancels an allocation's preemption."""
     return Spared(allocation_id, *_whose(state, state.leases.row(allocation_id)))
 
 
 def _whose(state: State, row: int) -> tuple[str, str, str]:
-    """Agent, workflow and node."""
+    """Return an allocation's agent, workflow and node IDs."""
     leases, names, node = state.leases, state.names, state.leases.get(row, "node")
     agent, workflow = leases.get(row, "agent"), leases.get(row, "workflow")
     return names.text(agent), names.text(workflow), state.fleet.ids[node] if node >= 0 else ""
 
 
 def find(state: State, queued: Queued) -> Plan | None:
-    """The victims that make room for a request, or None: it fits now, a quota blocks it, or nothing suffices.
+    """Plan a preemption for the first option that quotas allow and victims can satisfy.
 
-    Of a request with alternatives the first of them, in its order, that a quota allows and that victims suffice for.
+    Return None if there is no such option or the request already fits.
     """
     ask = ask_of(state, queued)
     assert isinstance(ask, Ask), "a waiting request asks for known kinds"
@@ -115,7 +121,7 @@ def find(state: State, queued: Queued) -> Plan | None:
 
 
 def _candidates(state: State, queued: Queued) -> Column:
-    """Rows of `leases` that may become victims of this request, but for the budget of their agent type."""
+    """Return the allocation rows that the request may preempt, ignoring the hourly cap."""
     table, settings = state.leases.table, state.queue.settings
     columns = {name: column[: table.high] for name, column in table.columns.items()}
     may = (columns["id"] > 0) & (columns["priority"] < queued.priority)
@@ -128,7 +134,7 @@ def _candidates(state: State, queued: Queued) -> Column:
 
 
 def _plan(state: State, option: Queued, ask: Ask, members: int, candidates: Column) -> Plan | None:
-    """Member by member: without victims where there is room, else where they cost least."""
+    """Place each member on free capacity if possible, else on the cheapest victims."""
     room = Room(state).copy()
     room.ahead = state.promises
     plan, left = Plan(option, [], []), _by_node(state, candidates)
@@ -146,7 +152,7 @@ def _plan(state: State, option: Queued, ask: Ask, members: int, candidates: Colu
 
 
 def _by_node(state: State, candidates: Column) -> dict[int, list[int]]:
-    """Candidates by node, on nodes without windows and promises; lowest priority first, then youngest."""
+    """Group candidates on uncommitted nodes by node, lowest priority and youngest first."""
     columns, fleet = state.leases.table.columns, state.fleet
     candidates = candidates[standing_alone(state)[columns["node"][candidates]]]
     nodes = columns["node"][candidates]
@@ -159,7 +165,7 @@ def _by_node(state: State, candidates: Column) -> dict[int, list[int]]:
 
 
 def standing_alone(state: State) -> Mask:
-    """(rows,): those that are ready, and on which nothing is booked or promised."""
+    """Return a `(rows,)` mask of ready rows without bookings or planned starts."""
     fleet = state.fleet
     alone = fleet.is_ready.copy()
     taken = [node_id for promise in state.promises.by_id.values() for node_id in promise.takes]
@@ -170,7 +176,7 @@ def standing_alone(state: State) -> Mask:
 
 
 def budget_of(state: State) -> dict[str, int]:
-    """Victims of each agent type in this hour."""
+    """Return the number of victims in the current hour, by agent type."""
     hour = state.now_ms // HOUR_MS
     return {name: count for name, (of, count) in state.preemptions.items() if of == hour}
 
@@ -184,7 +190,7 @@ def _with_victims(
     budget: dict[str, int],
     search: Search,
 ) -> Placement | None:
-    """The next member on the node where it costs least; takes its victims out of the room and of `left`."""
+    """Place one member on the cheapest node, updating the plan, capacity and candidates."""
     suppliers = _free_providers(state, room, ask)
     if suppliers is None:
         return None
@@ -204,7 +210,7 @@ def _with_victims(
 
 
 def _free_providers(state: State, room: Room, ask: Ask) -> dict[int, int] | None:
-    """Providers of the cluster-wide kinds, which must be free."""
+    """Choose providers from free capacity, or return None if any kind is short."""
     if not ask.provider_parts:
         return {}
     kinds = tuple((state.kinds.names[column], amount) for column, amount in ask.provider_parts)
@@ -214,7 +220,7 @@ def _free_providers(state: State, room: Room, ask: Ask) -> dict[int, int] | None
 
 
 def _affordable(state: State, rows: list[int], budget: dict[str, int]) -> list[int]:
-    """Those of the candidates that the budgets of their agent types still allow, in their order."""
+    """Keep the candidates that fit their agent type's hourly cap, preserving order."""
     most = state.queue.settings.per_hour
     if not most or max(budget.values(), default=0) + len(rows) <= most:
         return rows
@@ -229,7 +235,7 @@ def _affordable(state: State, rows: list[int], budget: dict[str, int]) -> list[i
 
 
 def give_back(state: State, room: Room, row: int) -> None:
-    """Count a victim's resources as free in a plan's room."""
+    """Add a victim's node resources to a copy of the free capacity."""
     leases, node = state.leases, state.leases.get(row, "node")
     for kind, amount, supplier in leases.parts(row):
         if supplier == node:

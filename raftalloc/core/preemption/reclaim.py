@@ -1,21 +1,21 @@
-"""Reclaim: what is lent comes back to its owner, and who borrows much makes way for who borrows less.
+"""Preempt borrowers to return lent quota to its owner or to even out borrowing.
 
-A waiting request may take from allocations of other quotas where those have more than their own, of a kind that it is
-short of. It looks where the ways of both through the quota tree part (`borrowing`), with itself counted in:
+A pending request may preempt other quotas that borrow a kind it lacks. The two sides are compared
+where their paths in the quota tree diverge, with the request already charged:
 
-    own    its side stays within its own quota of every kind that it asks for: it takes back what is lent, from anybody
-    fair   else it may only take from lower or equal priorities, and only where its side has, by share, less than the
-           other before, and no more than the other afterwards (or the other has a weight of 0)
+- `own`: a side within its nominal quota for every requested kind may preempt any priority.
+- `fair`: otherwise it may preempt only equal or lower priorities. Its share must be below the
+  victim's share before, and at most that share afterwards unless the victim's weight is 0.
 
-Whose turn it is to give: always who has most by share, from the top of the tree down; of one quota lowest priority
-first, youngest first, and nobody whose side would fall below its own. Only where that does not suffice, and only for an
-owner, a last one goes that is greater than what was borrowed. None is superfluous: who could stay stays.
+Victims come from the highest share first, then by lowest priority and youngest. Their side must not
+fall below its nominal quota. Only an owner, as a last resort, may take a final victim larger than
+the borrowed amount. Unneeded victims are then dropped.
 
-This is fair preemption of Kueue (keps/1714-fair-sharing) by its rule LessThanOrEqualToFinalShare; docs/quotas.md says
-where it differs, and why no victim can take back from its preemptor what that took.
+This is Kueue's fair preemption (keps/1714-fair-sharing) with the LessThanOrEqualToFinalShare
+strategy. See also docs/concepts/quotas.md.
 
-First room is made for each member, on the row where it costs least by the rules of `preemption`; then whoever else must
-go for what the quotas lend. Bounds: ROWS_MAX rows are looked at for a member, those first that lack least.
+The search first frees capacity for each member, comparing the `ROWS_MAX` rows with the smallest
+shortfall by the cost rules of `priority`. It then frees any quota still needed.
 """
 
 from __future__ import annotations
@@ -52,13 +52,16 @@ from raftalloc.core.state.shares import Levels, compare
 ROWS_MAX = 64
 
 Parts = Sequence[tuple[int, int]]
-"""(column, amount)."""
+"""`(column, amount)` pairs."""
 Kinds = tuple[int, ...]
-"""Columns."""
+"""Resource columns."""
 
 
 def find(state: State, queued: Queued) -> Plan | None:
-    """Whom to take from for a request, or None: it can start now, another rule forbids it, or nothing suffices."""
+    """Plan a reclaim for a request.
+
+    Return None if it already fits, a rule other than borrowing blocks it, or no victims suffice.
+    """
     ask = ask_of(state, queued)
     assert isinstance(ask, Ask), "a waiting request asks for known kinds"
     members = queued.count if queued.gang else 1
@@ -79,7 +82,7 @@ def find(state: State, queued: Queued) -> Plan | None:
 
 
 def _candidates(state: State, queued: Queued) -> Column:
-    """Rows of `leases` of other quotas that may be ended at all: lowest priority first, youngest first."""
+    """Return other quotas' preemptible allocation rows, lowest priority and youngest first."""
     table, settings = state.leases.table, state.queue.settings
     columns = {name: column[: table.high] for name, column in table.columns.items()}
     may = (columns["id"] > 0) & (columns["quota"] != state.quotas.charged_row(queued.agent_type))
@@ -94,17 +97,17 @@ def _candidates(state: State, queued: Queued) -> Column:
 
 
 def _has_less(share: Levels, before: Levels, after: Levels) -> bool:
-    """Whether who would have `share` may take from who goes from `before` to `after`."""
+    """Return whether a side with `share` may reduce another from `before` to `after`."""
     if compare(share, before) >= 0:
         return False
     (_, finite), (_, finite_too) = before[0], share[0]
-    # Who has no weight borrows only what nobody else wants.
+    # A zero-weight quota may borrow only uncontended capacity.
     return compare(share, after) <= 0 or (not finite and bool(finite_too))
 
 
 @dataclass(slots=True)
 class _Taken:
-    """What a plan has taken so far. because: by victim, the row of the quota that has more than its own."""
+    """The victims chosen so far. `victim_quotas` maps each to its borrowing quota's row."""
 
     borrowing: Borrowing
     budget: dict[str, int]
@@ -115,7 +118,7 @@ class _Taken:
 
 
 class _Search:
-    """The search for one request. gentle: nobody falls below its own quota."""
+    """The search for one request. `keep_nominal` keeps victims' nominal quota intact."""
 
     def __init__(
         self,
@@ -139,7 +142,7 @@ class _Search:
         self._taken.borrowing.charge(self._quota, self._request, +1)
 
     def plan(self) -> Plan | None:
-        """Victims for all members, and where those go."""
+        """Return victims and placements for all members, or None."""
         placements = []
         for _ in range(self._members):
             placement = self._place()
@@ -153,10 +156,10 @@ class _Search:
         reasons = {row: names[quota] for row, quota in because.items()}
         return Plan(self._queued, placements, list(because), reasons) if because else None
 
-    # -- room ----------------------------------------------------------------------------------------------------------
+    # Freeing capacity
 
     def _place(self) -> Placement | None:
-        """The next member, with victims where there is no room without."""
+        """Place the next member, selecting victims if necessary."""
         state, room, ask = self._state, self._room, self._ask
         placement = place(state, room, ask, 0)
         if placement is not None:
@@ -174,7 +177,7 @@ class _Search:
         return place(state, room, ask, 0) if freed else None
 
     def _free_row(self, may: Mask, parts: Parts) -> bool:
-        """Make room for so much on the row where it costs least; whether there is one."""
+        """Free `parts` on the cheapest row and return whether that was possible."""
         best: tuple[tuple[int, ...], _Taken, list[int]] | None = None
         for row in self._rows_that_could(may, parts):
             found = self._taken_on(row, parts)
@@ -190,7 +193,7 @@ class _Search:
         return True
 
     def _rows_that_could(self, may: Mask, parts: Parts) -> list[int]:
-        """Rows that would have enough if all candidates were gone; those first that lack least."""
+        """Return rows that would fit without their candidates, smallest shortfall first."""
         columns = self._state.leases.table.columns
         candidates = self._candidates
         kinds, suppliers = columns["kinds"][candidates], columns["suppliers"][candidates]
@@ -209,7 +212,7 @@ class _Search:
         return found
 
     def _taken_on(self, row: int, parts: Parts) -> tuple[_Taken, list[int]] | None:
-        """Who goes so that a row has so much."""
+        """Select a minimal set of victims that frees `parts` on one row."""
         here = self._state.leases.served.rows(row)
         rows = [each for each in here if each in self._ranks and each not in self._taken.because]
         rows.sort(key=self._ranks.__getitem__)
@@ -218,9 +221,7 @@ class _Search:
         for victim in self._givers(taken, rows, lacks.of):
             victims.append(victim)
             lacks.change(victim, +1)
-        if (
-            lacks.of() or not victims
-        ):  # a row that lacks nothing: what keeps the request from it is elsewhere
+        if lacks.of() or not victims:  # No victims means that capacity is not the blocker.
             return None
         for victim in victims[-2::-1]:
             lacks.change(victim, -1)
@@ -232,7 +233,7 @@ class _Search:
         return taken, victims
 
     def _cost(self, row: int, victims: Sequence[int]) -> tuple[int, ...]:
-        """As in `preemption`."""
+        """Rank a victim set by the rules in `priority`. Lower is better."""
         get = self._state.leases.get
         highest = max(get(each, "priority") for each in victims)
         started = [get(each, "granted_ms") for each in victims if get(each, "priority") == highest]
@@ -240,10 +241,10 @@ class _Search:
         serial = int(self._state.fleet.serial[row])
         return highest, len(victims), total, -min(started), serial
 
-    # -- quotas --------------------------------------------------------------------------------------------------------
+    # Freeing quota
 
     def _free_quota(self) -> bool:
-        """Take until the quotas lend what is asked; whether they do."""
+        """Add victims until the borrowing rules allow the request; return whether they do."""
         victims: list[int] = []
         while (blocked := self._not_lent()) is not None:
             kind, above = blocked
@@ -267,11 +268,11 @@ class _Search:
         return (kind,) if self._not_lent() == (kind, above) else ()
 
     def _not_lent(self) -> tuple[int, int] | None:
-        """(kind, row of the quota that says so) of the first kind of which too little may be had."""
+        """Return `(kind, limiting quota row)` for the first kind without enough headroom."""
         borrowing = self._taken.borrowing
         until_ms = ends_at(self._state, self._queued)
         borrowing.charge(self._quota, self._request, -1)
-        borrowing.foresee(self._queued.request_id, -1)  # `left` counts them by itself
+        borrowing.foresee(self._queued.request_id, -1)  # `headroom` counts these itself.
         found = None
         for kind, amount in self._request:
             left = borrowing.left(self._quota, kind, until_ms, self._queued.request_id)
@@ -282,12 +283,12 @@ class _Search:
         borrowing.charge(self._quota, self._request, +1)
         return found
 
-    # -- who gives -----------------------------------------------------------------------------------------------------
+    # Victim selection
 
     def _givers(
         self, taken: _Taken, rows: Sequence[int], short: Callable[[], Kinds]
     ) -> Iterator[int]:
-        """Take one after the other as long as something is short."""
+        """Select and yield victims until `missing_kinds()` is empty."""
         if not (kinds := short()):
             return
         givers = Givers(taken.borrowing, self._state.leases.table.columns["quota"], rows)
@@ -301,7 +302,7 @@ class _Search:
                     break
 
     def _gives(self, taken: _Taken, quota: int, victim: int, short: Kinds) -> bool:
-        """Take from a candidate, if that is right; whether it was."""
+        """Select a candidate if the reclaim rules allow it, and return whether they did."""
         borrowing, state = taken.borrowing, self._state
         mine, theirs = borrowing.way(self._quota), borrowing.way(quota)
         at = parting(mine, theirs)
@@ -325,7 +326,7 @@ class _Search:
         return right
 
     def _may_ask(self, victim: int) -> bool:
-        """Whether it may take what is not its own from somebody."""
+        """Return whether the mode and priorities let a borrower preempt this victim."""
         is_fair = self._state.queue.settings.reclaim == FAIR
         return is_fair and self._state.leases.get(victim, "priority") <= self._queued.priority
 
@@ -353,7 +354,7 @@ class _Search:
 
 
 class _Lacks:
-    """What one row lacks for a member, while candidates there give back."""
+    """Tracks the resources that a row lacks for one member as victims are selected."""
 
     def __init__(self, state: State, room: Room, ask: Ask, row: int, parts: Parts) -> None:
         self._state, self._ask, self._row, self._parts = state, ask, row, parts
@@ -362,7 +363,6 @@ class _Lacks:
         self._gpu = ask.gpu if state.fleet.is_node[row] else 0
 
     def of(self) -> Kinds:
-        """The kinds that are short."""
         short = tuple(column for column, amount in self._parts if self._free[column] < amount)
         if self._gpu and not short:
             models = self._state.fleet.model_mask(self._ask.models)[self._row : self._row + 1]
@@ -371,7 +371,7 @@ class _Lacks:
         return short
 
     def change(self, victim: int, sign: int) -> None:
-        """A victim gives back, or not."""
+        """Release a victim's resources (`sign` +1) or undo the release (-1)."""
         leases = self._state.leases
         for kind, amount, supplier in leases.parts(victim):
             if supplier == self._row:

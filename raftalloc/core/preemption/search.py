@@ -1,4 +1,4 @@
-"""A waiting request looks for victims, by what is lent to others first, then by priority; and they are told."""
+"""Run preemption for a pending request: quota reclaim first, then priority."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from raftalloc.core.state.queue import Waiting
 from raftalloc.core.state.root import State
 
 SEEK_EVERY_MS = 15_000
-"""How often the first of a line looks for victims again."""
+"""Delay between victim searches for the head of a bucket."""
 
 
 def seek(state: State, waiting: Waiting) -> Iterator[Event]:
-    """A waiting request looks for victims; the outcome, and when it looks again."""
+    """Notify any victims found, hold their capacity, and schedule the next search."""
     queued, settings = waiting.queued, state.queue.settings
     deadline_ms = state.now_ms + settings.grace_ms
     plan = None

@@ -1,8 +1,8 @@
-"""The best set of victims of all nodes: see `preemption` for the rules.
+"""Vectorized victim selection. See `priority` for the ranking rules.
 
-Nodes with the same number of candidates are looked at together, all sets of all of them in a few numpy operations on
-(nodes, sets) arrays. What was found on a node is kept until its candidates or its room change: the next member of a
-gang has only the node searched that the last one was given, so that a gang costs about as much as one member.
+Nodes with the same number of candidates are evaluated together in `(nodes, sets)` arrays. A node's
+result is cached until its candidates or capacity change, so each further gang member searches only
+the node used by the previous one.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import State
 
 EXACT_MAX = 10
-"""Candidates of one node up to which every set of them is compared: at most 1,023."""
+"""Maximum candidates per node for exhaustive search (1,023 subsets)."""
 _CELLS_MAX = 1 << 16
-"""Sets times nodes that are compared at once: what they are compared by stays in the processor's cache."""
+"""Maximum nodes * sets per batch, so that the arrays fit in the CPU cache."""
 
 Cost = tuple[int, int, int, int, int]
-"""The rules as numbers: lower is better."""
+"""The five ranking criteria, compared lexicographically. Lower is better."""
 Devices = tuple[tuple[int, int], ...]
 Total = Callable[[Column], Column]
-"""(nodes, candidates, ...) -> (nodes, sets, ...): the sums over sets of candidates."""
+"""Sums candidates by set: `(nodes, candidates, ...)` to `(nodes, sets, ...)`."""
 _NEVER = np.iinfo(np.int64).max
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """The best set, and the devices that the member takes on its node. victims: rows of `leases`."""
+    """The allocation rows to preempt on one node, and the devices for the new member."""
 
     row: int
     cost: Cost
@@ -45,21 +45,24 @@ class Found:
 
 
 class Search:
-    """The search for one request. searched: how many nodes were looked at, those looked at again among them."""
+    """The search for one request. `searched` counts node evaluations, including repeats."""
 
     def __init__(self, state: State, room: Room, ask: Ask) -> None:
-        """Nothing is looked at yet. room: the plan's own; `forget` a node when it changes."""
+        """Search the plan's `capacity`. Call `invalidate` for each node that changes."""
         self._state, self._room, self._ask = state, room, ask
-        # By node: its candidates, what the best set of them costs, and which of them that is.
+        # Node -> (candidates, cost of the best set, indexes of its members).
         self._kept: dict[int, tuple[list[int], Cost | None, list[int]]] = {}
         self.searched = 0
 
     def forget(self, node: int) -> None:
-        """What is free of a node has changed."""
+        """Discard a node's cached result after its free capacity changes."""
         self._kept.pop(node, None)
 
     def best(self, offered: Mapping[int, list[int]]) -> Found | None:
-        """The best set of all nodes, by node -> its candidates, lowest priority first, then youngest."""
+        """Return the cheapest victim set on any node, or None.
+
+        Each node's candidates must be sorted lowest priority first, then youngest.
+        """
         by_count: dict[int, list[int]] = {}
         for node, rows in offered.items():
             kept = self._kept.get(node)
@@ -75,7 +78,7 @@ class Search:
         return self._found(min(found, key=found.__getitem__)) if found else None
 
     def _search(self, nodes: list[int], offered: Mapping[int, list[int]]) -> None:
-        """Nodes of as many candidates each."""
+        """Evaluate and cache nodes that have the same number of candidates."""
         rows = np.array([offered[node] for node in nodes], np.int64)
         some = _Candidates(self._state, self._room, self._ask, nodes, rows)
         chosen = some.best() if rows.shape[1] <= EXACT_MAX else some.built()
@@ -102,13 +105,13 @@ class Search:
 
 
 class _Candidates:
-    """What the candidates of some nodes would give back of the kinds that are short there.
+    """The resources that candidates would free on a batch of nodes.
 
-    rows, priority, started: (nodes, candidates). _gains: the same for each kind. _units: (nodes, candidates, devices).
+    `rows`, `priority`, `started` and each array in `_gains` are `(nodes, candidates)`. `_units` is
+    `(nodes, candidates, devices)`.
     """
 
     def __init__(self, state: State, room: Room, ask: Ask, nodes: list[int], rows: Column) -> None:
-        """Read it off the table of leases."""
         columns, at = state.leases.table.columns, np.array(nodes, np.int64)
         self.rows, self._serials = rows, state.fleet.serial[at]
         self.priority, self.started = columns["priority"][rows], columns["granted_ms"][rows]
@@ -129,7 +132,7 @@ class _Candidates:
             self._units = held * columns["device_amount"][rows][:, :, None]
 
     def fits(self, total: Total) -> NDArray[np.bool_]:
-        """(nodes, sets): whether a member fits once the candidates of a set have ended."""
+        """Return a `(nodes, sets)` mask of the sets that free enough for one member."""
         fits = np.ones(total(self.priority).shape, np.bool_)
         for column, short in self._short.items():
             fits &= total(self._gains[column]) >= short[:, None]
@@ -142,14 +145,17 @@ class _Candidates:
         return fits
 
     def best(self) -> NDArray[np.bool_]:
-        """(nodes, candidates): the best of all sets that suffice; of equal ones the first; empty: none does."""
+        """Return each node's cheapest sufficient set as a `(nodes, candidates)` mask.
+
+        The first set wins a tie. A node without a sufficient set is all false.
+        """
         fits = self.fits(over_sets)
         fits[:, 0] = False
         highest = over_sets(self.priority, np.maximum)
         for values in (highest, over_sets(np.ones_like(self.rows)), over_sets(self.priority)):
             fits &= values == np.where(fits, values, _NEVER).min(axis=1)[:, None]
         if (fits.sum(axis=1) > 1).any():
-            # All that are left of a node have the same highest priority.
+            # A node's remaining sets all have the same maximum priority.
             of_highest = self.priority == np.where(fits, highest, 0).max(axis=1)[:, None]
             latest = over_sets(np.where(of_highest, self.started, _NEVER), np.minimum, _NEVER)
             fits &= latest == np.where(fits, latest, -1).max(axis=1)[:, None]
@@ -159,7 +165,7 @@ class _Candidates:
         return chosen
 
     def built(self) -> NDArray[np.bool_]:
-        """(nodes, candidates): a set that suffices, none of it superfluous (`preemption`); empty: none does."""
+        """Return minimal sets as a `(nodes, candidates)` mask, all false if none suffices."""
         fits = self.fits(partial(np.cumsum, axis=1))
         last = np.where(fits.any(axis=1), fits.argmax(axis=1), -1)
         chosen = np.arange(self.rows.shape[1]) <= last[:, None]
@@ -171,7 +177,7 @@ class _Candidates:
         return chosen
 
     def costs(self, chosen: NDArray[np.bool_]) -> Column:
-        """(nodes, 5): what ending these costs, lower is better."""
+        """Return the cost of each node's chosen set, shape `(nodes, 5)`."""
         highest = np.where(chosen, self.priority, 0).max(axis=1)
         of_highest = chosen & (self.priority == highest[:, None])
         latest = np.where(of_highest, self.started, _NEVER).min(axis=1)
@@ -180,9 +186,9 @@ class _Candidates:
 
 
 def over_sets(values: Column, join: np.ufunc = np.add, of_none: int = 0) -> Column:
-    """(nodes, candidates, ...) -> (nodes, 2^candidates, ...): the values of each set joined.
+    """Reduce every subset: `(nodes, candidates, ...)` to `(nodes, 2^candidates, ...)`.
 
-    The number of a set has bit n for candidate n; number 0 is the empty one.
+    Bit n of a subset's index selects candidate n, so index 0 is the empty set.
     """
     nodes, count, *more = values.shape
     joined = np.full((nodes, 1 << count, *more), of_none, np.int64)
@@ -194,7 +200,7 @@ def over_sets(values: Column, join: np.ufunc = np.add, of_none: int = 0) -> Colu
 
 @cache
 def _ranks(count: int) -> Column:
-    """(2^count,): of each set its place in the order of size, then of its members; the empty one is the last."""
+    """Rank all 2^count subsets by size, then lexicographically, with the empty set last."""
     sets = [each for size in range(1, count + 1) for each in combinations(range(count), size)]
     ranks = np.full(1 << count, len(sets), np.int64)
     for rank, each in enumerate(sets):
@@ -204,7 +210,7 @@ def _ranks(count: int) -> Column:
 
 
 def _sum_of(values: Column, chosen: NDArray[np.bool_]) -> Column:
-    """(nodes, candidates, ...) -> (nodes, 1, ...): the sum over one set of each."""
+    """Sum one set per node: `(nodes, candidates, ...)` to `(nodes, 1, ...)`."""
     mask = chosen if values.ndim == 2 else chosen[:, :, None]
     total: Column = np.where(mask, values, 0).sum(axis=1, keepdims=True)
     return total
