@@ -28,7 +28,7 @@ def tell(state: State) -> Generator[Event, None, None]:
     budgets = state.budgets
     while (item := budgets.deadlines.due(state.now_ms)) is not None:
         row = item[2]
-        assert isinstance(row, int), "budgets are known by their row"
+        assert isinstance(row, int), "a budget deadline must be keyed by quota row"
         yield from budgets.due(row, state.quotas.names[row], state.now_ms)
 
 

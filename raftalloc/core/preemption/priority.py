@@ -96,7 +96,7 @@ def find(state: State, queued: Queued) -> Plan | None:
     Return None if there is no such option or the request already fits.
     """
     ask = ask_of(state, queued)
-    assert isinstance(ask, Ask), "a waiting request asks for known kinds"
+    assert isinstance(ask, Ask), "a pending request has an unknown resource kind"
     members = queued.count if queued.gang else 1
     if members > GANG_MAX or queued.terms.follows_others:
         return None

@@ -91,7 +91,7 @@ class Search:
 
     def _found(self, node: int) -> Found:
         rows, cost, places = self._kept[node]
-        assert cost is not None, "a set was found to suffice"
+        assert cost is not None, "the selected node has no victim set"
         victims, devices = tuple(rows[place] for place in places), None
         free = self._room.device_free[node].copy()
         for row in victims:
@@ -100,7 +100,7 @@ class Search:
         if self._ask.gpu:
             models = self._state.fleet.model_mask(self._ask.models)[node]
             devices = choose_devices(free, models, self._ask.gpu)
-            assert devices is not None, "the set was found to suffice"
+            assert devices is not None, "the selected victims do not free enough devices"
         return Found(node, cost, victims, devices or ())
 
 
