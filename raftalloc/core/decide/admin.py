@@ -1,7 +1,4 @@
-"""Decisions of operators: nodes and providers come, change and go; quotas and queue are set; sessions are opened.
-
-Decisions are generators of events, as in `requests`.
-"""
+"""Handle administrative commands for nodes, quotas, the queue, sessions and rules."""
 
 from __future__ import annotations
 
@@ -56,13 +53,13 @@ from raftalloc.core.state.sessions import SESSIONS_MAX
 from raftalloc.core.state.usage_history import HALF_LIFE_MS
 
 ROWS_MAX = 1 << 20
-"""Nodes and providers."""
+"""Maximum number of nodes and providers combined."""
 
 
 def define(
     state: State, kinds: Iterable[str], field: str
 ) -> Generator[Event, None, Rejection | None]:
-    """Give columns to kinds that have none yet."""
+    """Register new resource kinds, or return a rejection if there would be too many."""
     new = [kind for kind in kinds if state.kinds.column(kind) < 0]
     if len(state.kinds) + len(new) > KINDS_MAX:
         return Rejection(rejections.LIMIT_REACHED, field, "kinds", (("limit", KINDS_MAX),))
@@ -71,11 +68,11 @@ def define(
     return None
 
 
-# -- the fleet -------------------------------------------------------------------------------------
+# Nodes and providers
 
 
 def register_node(state: State, command: RegisterNode) -> Decision:
-    """Add a row, or bring it up to date; the same registration twice is no event."""
+    """Add or update a node or provider. An identical registration is not recorded again."""
     wanted = PROVIDER if command.provider else NODE
     for kind, _ in command.capacity:
         if scope_of(kind) != wanted:
@@ -110,10 +107,10 @@ def register_node(state: State, command: RegisterNode) -> Decision:
 
 
 def _too_much(state: State, command: RegisterNode, row: int) -> Rejection | None:
-    """Sums over the fleet have to stay within FLEET_AMOUNT_MAX.
+    """Reject a capacity increase that could push fleet totals past `FLEET_AMOUNT_MAX`.
 
-    Use may stand above a capacity that was lowered, so it is counted besides. The sum over rows of the greater of
-    capacity and use is then bounded whenever a capacity rises, and no grant makes it greater.
+    Usage is added because it can exceed a lowered capacity. This bounds the sum over rows of
+    max(capacity, usage), which no grant increases.
     """
     fleet, quotas = state.fleet, state.quotas
     root = quotas.row(ROOT)
@@ -132,7 +129,7 @@ def _too_much(state: State, command: RegisterNode, row: int) -> Rejection | None
 def change_node(
     state: State, command: Cordon | Uncordon | Drain | MarkLost | MarkReturned
 ) -> Decision:
-    """Cordon, uncordon, drain, lose and find again; what is so already is no event."""
+    """Apply a node state transition. An unchanged state is not recorded again."""
     row = state.fleet.row(command.node_id)
     if row < 0:
         return Rejection(rejections.UNKNOWN_NODE, "node_id", command.node_id)
@@ -153,7 +150,7 @@ def change_node(
     if now == LOST and not isinstance(command, MarkLost | MarkReturned):
         return Rejection(rejections.NODE_STATE, "node_id", command.node_id)
     if isinstance(command, MarkLost) and now != READY:
-        # A cordoned or draining node that falls silent keeps its state: it gets nothing new anyway.
+        # A cordoned or draining node keeps its state, since it already accepts no allocations.
         return Outcome(DONE)
     if (then, deadline_ms) != (now, state.fleet.deadlines_ms[row]):
         yield NodeStateChanged(command.node_id, then, deadline_ms)
@@ -166,7 +163,7 @@ def change_node(
 
 
 def remove_node(state: State, command: RemoveNode) -> Decision:
-    """Forget a row; by force also what is on it."""
+    """Remove a node or provider. `force` also evicts its allocations and reservations."""
     row = state.fleet.row(command.node_id)
     if row < 0:
         return Rejection(rejections.UNKNOWN_NODE, "node_id", command.node_id)
@@ -175,7 +172,7 @@ def remove_node(state: State, command: RemoveNode) -> Decision:
     if (ids or windows) and not command.force:
         numbers = (("allocations", len(ids)), ("reservations", len(windows)))
         return Rejection(rejections.NODE_IN_USE, "node_id", command.node_id, numbers)
-    # A removed row offers nothing, so windows find another or break.
+    # Drain first so that reservations cannot be placed on this row again.
     yield NodeStateChanged(command.node_id, DRAINING)
     for allocation_id in ids:
         yield ended(state, state.leases.row(allocation_id), NODE_REMOVED)
@@ -185,11 +182,11 @@ def remove_node(state: State, command: RemoveNode) -> Decision:
     return Outcome(DONE, count=len(ids))
 
 
-# -- quotas ----------------------------------------------------------------------------------------
+# Quotas
 
 
 def set_quota(state: State, command: SetQuota) -> Decision:
-    """Replace limits and parent of a quota node, and leave the rest; see `quota_changes` for more."""
+    """Set one quota's limits, parent and weight. `decide.quotas` handles full updates."""
     quotas = state.quotas
     row = quotas.row(command.name)
     parent_name = "" if command.name == ROOT else command.parent or ROOT
@@ -224,7 +221,7 @@ def set_quota(state: State, command: SetQuota) -> Decision:
 
 
 def _height(state: State, row: int) -> int:
-    """Levels below a quota node."""
+    """Return the number of levels below a quota."""
     quotas = state.quotas
     if row < 0 or not quotas.children[row]:
         return 0
@@ -234,7 +231,7 @@ def _height(state: State, row: int) -> int:
 
 
 def delete_quota(state: State, command: DeleteQuota) -> Decision:
-    """Forget a quota node that nothing is charged to and nothing stands under."""
+    """Delete a quota that has no allocations, reservations or children."""
     quotas = state.quotas
     row = quotas.row(command.name)
     if row < 0:
@@ -249,11 +246,11 @@ def delete_quota(state: State, command: DeleteQuota) -> Decision:
     return Outcome(DONE)
 
 
-# -- the queue -------------------------------------------------------------------------------------
+# Queue settings
 
 
 def set_queue(state: State, command: SetQueue) -> Decision:
-    """Serve the queue otherwise; what is so already is no event."""
+    """Update the queue settings. Repeating an update emits no event."""
     queue = state.queue
     if command.initial and queue.was_set:
         return Outcome(DONE)
@@ -269,7 +266,10 @@ def set_queue(state: State, command: SetQueue) -> Decision:
 
 
 def _memory(queue: Queue, command: SetQueue) -> dict[str, int]:
-    """What follows for past use: a half-life and a reset put each other off, and Fair Tree wants one of them."""
+    """Return the usage history settings implied by a command.
+
+    A half-life and a periodic reset are mutually exclusive, and Fair Tree needs one of them.
+    """
     if command.half_life_ms > 0:
         return {"reset": 0}
     if command.reset > 0:
@@ -281,11 +281,11 @@ def _memory(queue: Queue, command: SetQueue) -> dict[str, int]:
     return {"half_life_ms": HALF_LIFE_MS}
 
 
-# -- sessions and rules ----------------------------------------------------------------------------
+# Sessions and rules versions
 
 
 def open_session(state: State, origin: Origin) -> Decision:
-    """A new idempotency session."""
+    """Open an idempotency session."""
     if len(state.sessions.sessions) >= SESSIONS_MAX:
         limit = (("limit", SESSIONS_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "session", "sessions", limit)
@@ -295,7 +295,11 @@ def open_session(state: State, origin: Origin) -> Decision:
 
 
 def switch_rules(state: State, command: SwitchRules) -> Decision:
-    """Decide by other rules from here on. What is refused must not depend on what this build knows."""
+    """Raise the rules version.
+
+    Rejections must be the same on every build, so an unsupported version raises `NewerRules`
+    instead.
+    """
     if command.version < state.rules_version:
         numbers = (("now", state.rules_version),)
         return Rejection(rejections.RULES_UNKNOWN, "version", str(command.version), numbers)

@@ -1,7 +1,4 @@
-"""Decisions on allocations: allocate, draw, renew, release, cancel.
-
-A decision is a generator of events that answers an Outcome or a Rejection (see `admission`); it reads and never writes.
-"""
+"""Handle the `Allocate`, `Renew`, `Release` and `Cancel` commands."""
 
 from __future__ import annotations
 
@@ -40,7 +37,7 @@ Decision = Generator[Event, None, Outcome | Rejection]
 
 
 def as_queued(state: State, command: Allocate, origin: Origin) -> Queued:
-    """The request as it would wait, under the next free id."""
+    """Convert a command to a request with the next free ID."""
     return Queued(
         request_id=state.next_id,
         count=command.count,
@@ -67,9 +64,10 @@ def as_queued(state: State, command: Allocate, origin: Origin) -> Queued:
 def allocate(
     state: State, command: Allocate, origin: Origin, started: int = 0, most: int = COUNT_MAX
 ) -> Decision:
-    """Grant what fits, let the rest wait if it may, or say no.
+    """Grant the members that fit and queue the rest if allowed, or reject the request.
 
-    An array may come in parts: `started` members run already, the last that were granted; `most` more are to start.
+    A job array can be decided in chunks. The latest `started` grants are its earlier members, and
+    at most `limit` more start in this call.
     """
     queued = as_queued(state, command, origin)
     if started:
@@ -96,9 +94,10 @@ def allocate(
 
 
 def _blocked_like_others(state: State, queued: Queued, ask: Ask) -> Blocked | None:
-    """What blocks equal requests that wait, where nothing has changed since they were tried; None: it must be tried.
+    """Skip placement if an identical request is pending and nothing was freed since.
 
-    Windows, promises ahead and budgets tell equal requests apart by their duration, so then each is tried.
+    Return the blocker, or None if placement must run. It always must when reservations, planned
+    starts or budgets make the duration matter.
     """
     if not state.queue.requests:
         return None
@@ -109,14 +108,14 @@ def _blocked_like_others(state: State, queued: Queued, ask: Ask) -> Blocked | No
     if state.queue.lines.like(queued) is None:
         return None
     members = queued.count if queued.gang else 1
-    # Asked again of the state, not of the line, whose memory of what blocked it is older and not in a snapshot.
+    # Recompute the blocker: the bucket's cached one may be stale and is not in snapshots.
     return quota_blocker(state, queued, ask, members) or Blocked(queue_buckets.ROOM, members)
 
 
 def _wait(
     state: State, queued: Queued, started: int, rejection: Rejection, *, may_wait: bool
 ) -> Decision:
-    """Queue the members that did not start; an array that may not, or cannot, wait keeps those that did."""
+    """Queue the unstarted members. An array that cannot wait keeps its partial grant."""
     full = state.waiting_count() >= queue.WAITING_MAX
     if started and (full or not may_wait):
         return _granted(state, queued.request_id, started)
@@ -131,16 +130,16 @@ def _wait(
 
 
 def _granted(state: State, request_id: int, count: int) -> Outcome:
-    """The outcome for members request_id .. request_id + count - 1, all granted by this command."""
+    """Build the outcome for `count` consecutive allocations starting at `request_id`."""
     first = state.leases.row(request_id)
     return Outcome(GRANTED, request_id, count, state.leases.get(first, "token"))
 
 
-# -- drawing from a reservation --------------------------------------------------------------------
+# Drawing from a reservation
 
 
 def _draw(state: State, queued: Queued, ask: Ask) -> Decision:
-    """Take members out of an open window. All of them, or the request is refused: nothing waits for a reservation."""
+    """Grant all members from an open reservation, or reject. A draw never waits."""
     blocked = draw_blocker(state, queued, ask)
     if blocked is not None:
         return blocked
@@ -149,13 +148,13 @@ def _draw(state: State, queued: Queued, ask: Ask) -> Decision:
     return _granted(state, queued.request_id, queued.count)
 
 
-# -- keeping and giving back -----------------------------------------------------------------------
+# Renewal, release and cancellation
 
 
 def find_held(
     state: State, allocation_id: int, token: int, agent_id: str, origin: Origin
 ) -> int | Rejection:
-    """The row of a live allocation that this caller holds by this token; or why not."""
+    """Return a live allocation's row after checking its owner and fencing token."""
     subject = str(allocation_id)
     row = state.leases.row(allocation_id)
     if row < 0:
@@ -170,7 +169,7 @@ def find_held(
 
 
 def gone(state: State, allocation_id: int) -> Rejection:
-    """Why there is no live allocation of this id."""
+    """Build the rejection for an allocation that has expired, has ended or never existed."""
     subject = str(allocation_id)
     ended = state.leases.ended.get(allocation_id)
     if ended is not None and ended.reason == LEASE_EXPIRED:
@@ -184,7 +183,7 @@ def gone(state: State, allocation_id: int) -> Rejection:
 
 
 def renew(state: State, command: Renew, origin: Origin) -> Decision:
-    """A longer lease, and where asked a longer duration."""
+    """Renew the lease and optionally extend the duration."""
     row = find_held(state, command.allocation_id, command.token, command.agent_id, origin)
     if isinstance(row, Rejection):
         return row
@@ -203,7 +202,7 @@ def renew(state: State, command: Renew, origin: Origin) -> Decision:
 
 
 def _extension_blocker(state: State, row: int, ends: int, new_ends: int) -> Rejection | None:
-    """What a longer run would take from a window booked for that time, or from the window it was drawn from."""
+    """Check an extension against budgets, its own reservation and future bookings."""
     if state.tell_runs_apart:
         short = next(_extension_over_budget(state, row, new_ends - ends), None)
         if short is not None:
@@ -236,7 +235,7 @@ def _extension_blocker(state: State, row: int, ends: int, new_ends: int) -> Reje
 
 
 def _extension_over_budget(state: State, row: int, longer_ms: int) -> Iterator[Short]:
-    """Budgets that the longer run alone would overrun."""
+    """Yield the budgets that the extra time alone would overrun."""
     leases = state.leases
     parts = tuple((kind, amount) for kind, amount, _ in leases.parts(row))
     charge = Charge("", "", parts, 1, state.now_ms + longer_ms, token=token_of(state, row))
@@ -244,7 +243,10 @@ def _extension_over_budget(state: State, row: int, longer_ms: int) -> Iterator[S
 
 
 def _extension_over_quota(state: State, row: int, new_ends: int) -> Rejection | None:
-    """The allocation is charged already; what it must leave room for are the windows it would now run into."""
+    """Check that limits still cover the reservations that the extension would overlap.
+
+    The allocation itself is already charged.
+    """
     for quota in state.quotas.chain(state.leases.get(row, "quota")):
         for kind, amount, _ in state.leases.parts(row):
             if state.quotas.limit[quota, kind] == NO_LIMIT or quota in state.quotas.soft:
@@ -259,7 +261,7 @@ def _extension_over_quota(state: State, row: int, new_ends: int) -> Rejection | 
 
 
 def _extension_over_lent(state: State, row: int, new_ends: int) -> Rejection | None:
-    """The same of what is lent: with this one charged, and the windows that it would run into, none may be short."""
+    """Check that borrowing headroom covers the reservations the extension would overlap."""
     chain = list(state.quotas.chain(state.leases.get(row, "quota")))
     for kind, amount, _ in state.leases.parts(row):
         found = checks.available_until(state, chain, kind, new_ends)
@@ -270,17 +272,17 @@ def _extension_over_lent(state: State, row: int, new_ends: int) -> Rejection | N
 
 
 def release(state: State, command: Release, origin: Origin) -> Decision:
-    """Give it back."""
+    """End an allocation at its owner's request."""
     row = find_held(state, command.allocation_id, command.token, command.agent_id, origin)
     if isinstance(row, Rejection):
         return row
-    # Who gives back what migrates has moved.
+    # Releasing a migrating allocation completes its migration.
     yield ended(state, row, MIGRATED if state.leases.get(row, "replacement") else RELEASED)
     return Outcome(DONE, command.allocation_id, 1)
 
 
 def ended(state: State, row: int, reason: str) -> Ended:
-    """The event that ends a live allocation."""
+    """Build the `Ended` event for a live allocation."""
     leases, names = state.leases, state.names
     node = leases.get(row, "node")
     return Ended(
@@ -293,7 +295,7 @@ def ended(state: State, row: int, reason: str) -> Ended:
 
 
 def cancel(state: State, command: Cancel, origin: Origin) -> Decision:
-    """Withdraw what still waits."""
+    """Withdraw the members of a request that are still pending."""
     waiting = state.queue.requests.get(command.request_id)
     subject = str(command.request_id)
     if waiting is None:

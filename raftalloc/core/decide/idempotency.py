@@ -1,4 +1,4 @@
-"""Answering an attempt that was answered before: the rules over what `sessions` remembers."""
+"""Deduplicate retried commands by idempotency key, or by session and sequence number."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from raftalloc.core.state.sessions import KEYS_MAX
 
 
 def recall(state: State, asked: Asked) -> Outcome | None:
-    """The outcome of an earlier attempt, or the refusal of one too old to tell; None: this is the first."""
+    """Return a retry's stored outcome, or None for a first attempt.
+
+    An expired or reused key, or a full key table, yields a rejected outcome.
+    """
     origin = asked.origin
     if origin.key:
         return _recall_key(state, asked)
@@ -76,7 +79,7 @@ def _refusal(
 
 
 def answered(asked: Asked, outcome: Outcome) -> Answered | None:
-    """The event that keeps an outcome; None where the attempt did not name itself."""
+    """Build the event that stores an outcome, or return None without a key or session."""
     origin = asked.origin
     if not origin.key and not origin.session:
         return None
@@ -98,9 +101,10 @@ def answered(asked: Asked, outcome: Outcome) -> Answered | None:
 
 
 def digest_of(asked: Asked) -> int:
-    """An int64 that tells commands apart, and of a free-form key who asks: another's answer is nobody else's business.
+    """Return an int64 digest that detects reuse of a key for a different command.
 
-    A session has one principal, which `recall` has compared.
+    For a free-form key it covers the principal, so that callers cannot read each other's outcomes.
+    `lookup_outcome` checks a session's principal directly.
     """
     command = asked.command
     layout = COMMANDS.layouts[COMMANDS.numbers[type(command)]]

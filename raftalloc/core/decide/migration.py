@@ -1,13 +1,12 @@
-"""Migration: a live allocation is given another place before it loses the one it has.
+"""Migrate allocations make-before-break, individually or to drain a node.
 
-First the REPLACEMENT is granted: a whole allocation of its own, under the terms that the old one was asked under, away
-from the node that it leaves, with a higher fencing token, and to the same end. Room and quotas must allow both at a
-time; if they do not, nothing happens. The old one is MIGRATING from then on: its holder is told (an event), moves, and
-gives it back; at the deadline it ends in any case, reason MIGRATED.
+A replacement is granted first, on another node, with the same placement spec and end time and a
+higher fencing token. Capacity and quota must cover both allocations at once, or nothing changes.
+The holder receives a `Migrating` event, moves its work and releases the original. At the deadline
+the original ends regardless, with reason `MIGRATED`.
 
-Until the old one has ended the migration can come to nothing, and then it stays where it is: its replacement ends
-first, or stands on a node that is lost when the deadline comes. A holder that has a lease has until the deadline, and
-one lease beyond, to take the replacement up.
+The migration is aborted and the original kept if the replacement ends first or its node is lost at
+the deadline. The replacement's lease lasts until one TTL after the deadline.
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import State
 
 MOVES_MAX = 1_000
-"""Allocations that one drain moves; the same drain again moves the next."""
+"""Maximum migrations per drain attempt. Later attempts move the rest."""
 
 
 def migrate(state: State, command: Migrate) -> Decision:
-    """A replacement, and the notice to the one that it replaces; or why there is none. Asked twice it is answered."""
+    """Grant a replacement and notify the holder. A repeat returns the same replacement."""
     row = state.leases.row(command.allocation_id)
     if row < 0:
         return gone(state, command.allocation_id)
@@ -62,7 +61,7 @@ def migrate(state: State, command: Migrate) -> Decision:
 
 
 def drain_now(state: State, row: int, deadline_ms: int) -> Generator[Event, None, int]:
-    """The moves of a drain that is asked for, and when it tries again; answers how many moved."""
+    """Migrate allocations off a row, schedule any retry, and return the number moved."""
     moved = yield from _move_off(state, row, deadline_ms)
     tried = next_try(state.fleet.ids[row], state.now_ms, 0, moved=moved, left=_standing(state, row))
     if tried.retry_ms or row in state.fleet.drains:
@@ -71,7 +70,7 @@ def drain_now(state: State, row: int, deadline_ms: int) -> Generator[Event, None
 
 
 def drain_again(state: State, node_id: str) -> Generator[Event, None, None]:
-    """The time has come: what finds room by now moves."""
+    """Retry migrating the allocations left on a draining node."""
     row = state.fleet.row(node_id)
     waited_ms = state.fleet.drains[row].wait_ms
     moved = yield from _move_off(state, row, state.fleet.deadlines_ms[row])
@@ -80,16 +79,16 @@ def drain_again(state: State, node_id: str) -> Generator[Event, None, None]:
 
 
 def _standing(state: State, row: int) -> int:
-    """Allocations on a row that do not migrate yet."""
+    """Count the allocations on a row that are not migrating."""
     leases = state.leases
     return sum(not leases.get(leases.row(ident), "replacement") for ident in leases.on(row))
 
 
 def _move_off(state: State, leaving: int, deadline_ms: int) -> Generator[Event, None, int]:
-    """Migrate what stands on a row, or is supplied by it, and finds another place now; answers how many that were.
+    """Migrate a node's or provider's allocations that fit elsewhere; return the count.
 
-    Highest priority first, so that if room is short it is those that have it; of one priority the oldest. What finds
-    none stays, for another try or the end of the drain; so do those like it, which would find none either.
+    Scarce capacity goes to the highest priority, then the oldest. After a failure, equivalent
+    allocations are skipped until the next attempt.
     """
     leases, moved = state.leases, 0
     in_vain: dict[Hashable, None] = {}
@@ -115,13 +114,13 @@ def _move_off(state: State, leaving: int, deadline_ms: int) -> Generator[Event, 
 
 
 def _likeness(state: State, row: int) -> Hashable:
-    """What two allocations have in common of which neither finds room where the other does not."""
+    """Return a key shared by allocations with the same placement requirements."""
     names = ("agent", "agent_type", "workflow", "wish", "labels", "ends_ms", "node")
     return (*(state.leases.get(row, name) for name in names), tuple(state.leases.parts(row)))
 
 
 def stayed(state: State, allocation_id: int) -> Stayed:
-    """The event that ends a migration without a move."""
+    """Build the event that aborts a migration."""
     leases, names = state.leases, state.names
     row = leases.row(allocation_id)
     return Stayed(
@@ -133,7 +132,7 @@ def stayed(state: State, allocation_id: int) -> Stayed:
 
 
 def find_place(state: State, row: int, among: Mask | None) -> tuple[Queued, Placement] | Rejection:
-    """A live allocation as a request of its own, and where it would go; or what stands in the way, with its numbers."""
+    """Return the request and placement for an allocation's replacement, or a rejection."""
     queued = as_request(state, row)
     ask = ask_of(state, queued)
     assert isinstance(ask, Ask), "what is live has known kinds"
@@ -146,12 +145,12 @@ def find_place(state: State, row: int, among: Mask | None) -> tuple[Queued, Plac
 
 
 def hindrance(state: State, row: int, to: str) -> Rejection | None:
-    """What is in the way however much room there is: of the allocation itself, or of the node that is named."""
+    """Check the allocation and the target node, regardless of capacity."""
     return _immovable(state, row) or _not_there(state, row, to)
 
 
 def _immovable(state: State, row: int) -> Rejection | None:
-    """What keeps it where it is, however much room there were elsewhere."""
+    """Reject reserved, preempted, already migrating and strictly placed gang allocations."""
     leases, ident = state.leases, str(state.leases.get(row, "id"))
     for column, field in (
         ("reservation_id", "reservation_id"),
@@ -170,7 +169,7 @@ def _immovable(state: State, row: int) -> Rejection | None:
 
 
 def _not_there(state: State, row: int, to: str) -> Rejection | None:
-    """What is wrong with the way itself: it stands on no node, or cannot go to the one that is named."""
+    """Reject an allocation without a node, or an unknown, identical or unready target."""
     ident, target = str(state.leases.get(row, "id")), state.fleet.row(to)
     if state.leases.get(row, "node") < 0:
         return Rejection(rejections.NOT_MIGRATABLE, "allocation_id", ident)
@@ -186,7 +185,7 @@ def _not_there(state: State, row: int, to: str) -> Rejection | None:
 
 
 def others(state: State, leaving: int, to: str) -> Mask:
-    """(rows,): the node that is named, or all but the one that is left."""
+    """Return a `(rows,)` mask of the target node if given, else all but the source."""
     others: Mask = np.full(len(state.fleet.is_node), not to, np.bool_)
     others[state.fleet.row(to) if to else leaving] = bool(to)
     return others
@@ -211,7 +210,10 @@ def _move(
 def _replacement(
     state: State, row: int, queued: Queued, placement: Placement, deadline_ms: int
 ) -> Granted:
-    """The grant, with a lease that outlasts the migration, since the holder may take it up no sooner."""
+    """Build the grant, with a lease that outlasts the migration deadline.
+
+    The holder may not start renewing it before then.
+    """
     made = grant(state, queued, placement, 0, 0)
     expires_ms = made.expires_ms
     if expires_ms:
@@ -223,7 +225,7 @@ def _replacement(
 
 
 def as_request(state: State, row: int) -> Queued:
-    """What would be asked to have it again: its demand as it is now, until its end."""
+    """Build a request for an allocation's current resources and remaining duration."""
     leases, names = state.leases, state.names
     wish, ends_ms = _wish(state, row), leases.get(row, "ends_ms")
     labels = labels_of_text(names.text(leases.get(row, "labels")))

@@ -1,4 +1,4 @@
-"""The rule of what nodes measure: what is taken in of a report, and when it has faded (see `measures`)."""
+"""Handle node load reports. See `state.node_load` for their storage and expiry."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from raftalloc.core.state.root import State
 
 
 def measure_node(state: State, command: MeasureNode) -> Decision:
-    """Take a report in, of the kinds that the node has. Nothing that waits is looked at: it makes no room."""
+    """Record the load of the kinds that a node has.
+
+    A report frees no capacity, so pending requests are not retried.
+    """
     fleet = state.fleet
     row = fleet.row(command.node_id)
     if row < 0:

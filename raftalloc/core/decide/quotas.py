@@ -1,9 +1,8 @@
-"""Decisions on the quota tree: a change of many nodes at once, all of them or none.
+"""Apply a batch of quota changes atomically.
 
-Everything is checked against the tree as it would be afterwards, before the first event: parents are known, nothing
-stands above itself, levels and numbers are bounded, what is deleted is not in use, and every node is at the version
-that the change was made for. Then the nodes are set from root downwards, so that no step is without its parent, and
-nothing that is charged is ever without its chain. A node that is already as it is to be is no event.
+The resulting tree is validated before the first event: versions match, parents exist, there are no
+cycles, size and depth are bounded, and deleted quotas are unused. Quotas are then set from the root
+down, so every intermediate tree is connected. Unchanged quotas emit no event.
 """
 
 from __future__ import annotations
@@ -31,14 +30,14 @@ from raftalloc.core.state.root import State
 
 @dataclass(slots=True)
 class _Tree:
-    """The tree as it would be: the parent of each name ('' of root), and the nodes that change, by name."""
+    """The parent of each quota after the change (empty for root), and the changed quotas."""
 
     parents: dict[str, str]
     changed: dict[str, QuotaNode]
 
 
 def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
-    """Change the tree, or say what forbids it."""
+    """Apply all changes in the command, or reject it as a whole."""
     if command.initial and _was_set(state):
         return Outcome(DONE)
     tree = _tree_after(state, command)
@@ -67,7 +66,7 @@ def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
 
 
 def as_it_is(state: State, name: str) -> QuotaNode | None:
-    """What would leave a quota as it is set; None: there is none."""
+    """Return a quota's configuration as a no-op update, or None if it does not exist."""
     quotas = state.quotas
     row = quotas.row(name)
     if row < 0:
@@ -82,7 +81,7 @@ def as_it_is(state: State, name: str) -> QuotaNode | None:
 
 
 def ruled(node: QuotaNode, rule: Adjustment) -> QuotaNode:
-    """With a rule that adjusts it, in the place of one of its name if there is one."""
+    """Return `node` with an adjustment rule added, replacing any of the same name."""
     others = (each for each in node.allowance.adjustments if each.name != rule.name)
     allowance = replace(node.allowance, adjustments=(*others, rule))
     return replace(node, allowance=allowance, version=ANY_VERSION)
@@ -95,7 +94,7 @@ def _kinds(command: ApplyQuotas) -> list[str]:
 
 
 def _was_set(state: State) -> bool:
-    """Whether anyone has set a quota before, with versions or without."""
+    """Return whether any quota has been configured, with or without a version."""
     quotas = state.quotas
     known = [row for row in quotas.rows_in_order() if not quotas.implicit[row]]
     return bool(quotas.version) or len(known) > 2 or any(map(quotas.limits_of, known))
@@ -116,7 +115,7 @@ def _tree_after(state: State, command: ApplyQuotas) -> _Tree:
 
 
 def _other_version(state: State, command: ApplyQuotas) -> Rejection | None:
-    """Someone else was there first."""
+    """Reject the change if a quota was modified concurrently."""
     quotas = state.quotas
     expected = [(node.name, node.version) for node in command.nodes] + list(command.deleted)
     for name, version in expected:
@@ -129,7 +128,7 @@ def _other_version(state: State, command: ApplyQuotas) -> Rejection | None:
 
 
 def _unfit(tree: _Tree) -> Rejection | None:
-    """Parents that are not there, circles, and too many levels."""
+    """Reject missing parents, cycles and excessive depth."""
     for name, node in tree.changed.items():
         if name == ROOT and node.parent:
             return Rejection(rejections.QUOTA_CYCLE, "parent", ROOT)
@@ -152,7 +151,7 @@ def _unfit(tree: _Tree) -> Rejection | None:
 
 
 def _in_use(state: State, command: ApplyQuotas, tree: _Tree) -> Rejection | None:
-    """What is to be deleted must be there, with nothing charged to it and nothing left below it."""
+    """Reject deleting a quota that is unknown, built in, charged or still a parent."""
     quotas = state.quotas
     left = dict.fromkeys(tree.parents.values())
     for name, _ in command.deleted:
@@ -168,7 +167,7 @@ def _in_use(state: State, command: ApplyQuotas, tree: _Tree) -> Rejection | None
 
 
 def _charged_directly(state: State, row: int) -> int:
-    """Allocations and windows charged to a node itself."""
+    """Count the allocations and reservations of a quota, excluding its descendants."""
     quotas = state.quotas
     below = [quotas.allocations[other] for other, up in enumerate(quotas.parents) if up == row]
     name = quotas.names[row]
@@ -177,7 +176,7 @@ def _charged_directly(state: State, row: int) -> int:
 
 
 def _too_many(state: State, command: ApplyQuotas, tree: _Tree) -> Rejection | None:
-    """Bounds: nodes of the tree, and the sum of all nominals of a kind, which has to fit int64 with all else."""
+    """Bound the quota and rule counts, and nominal totals so that sums fit in int64."""
     if len(tree.parents) > QUOTAS_MAX:
         return Rejection(rejections.LIMIT_REACHED, "name", "quotas", (("limit", QUOTAS_MAX),))
     if _rules_after(state, command) > RULES_MAX:
@@ -201,7 +200,7 @@ def _too_many(state: State, command: ApplyQuotas, tree: _Tree) -> Rejection | No
 
 
 def _rules_after(state: State, command: ApplyQuotas) -> int:
-    """Adjustments in the whole tree."""
+    """Count the adjustment rules in the resulting tree."""
     rules = {
         state.quotas.names[row]: len(each) for row, each in state.quotas.adjustments.rules.items()
     }
@@ -210,7 +209,7 @@ def _rules_after(state: State, command: ApplyQuotas) -> int:
 
 
 def _replaced(state: State, node: QuotaNode) -> Iterator[AdjustmentEnded]:
-    """What is in force at a node by rules that it has no more."""
+    """End the active adjustments whose rules are removed or changed."""
     adjustments, row = state.quotas.adjustments, state.quotas.row(node.name)
     for rule in adjustments.rules.get(row, ()):
         force = adjustments.force(row, rule.name)
@@ -230,7 +229,7 @@ def _depth_now(state: State, name: str) -> int:
 
 
 def _event(state: State, node: QuotaNode, parent: str) -> QuotaSet | None:
-    """The change of one node; None where it is so already."""
+    """Build the event for one quota, or return None if it is unchanged."""
     quotas = state.quotas
     row = quotas.row(node.name)
     weight = node.weight

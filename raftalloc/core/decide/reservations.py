@@ -1,4 +1,4 @@
-"""Decisions on reservations: book a window, open it, move it, end it."""
+"""Book, open, relocate and end reservations."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from raftalloc.core.state.root import State
 
 
 def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
-    """Book a window on the rows that have most reason to take it; or say which moment or limit forbids it."""
+    """Book a reservation on the best-fitting rows if quota and capacity allow it."""
     if command.start_ms < state.now_ms:
         late = (("late_ms", state.now_ms - command.start_ms),)
         return Rejection(rejections.WINDOW_PAST, "start_ms", "", late)
@@ -85,7 +85,7 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
 def _over_quota(
     state: State, agent_type: str, ask: Ask, start_ms: int, end_ms: int
 ) -> Rejection | None:
-    """The first quota that cannot promise it: limit less what runs into the window less what is booked there."""
+    """Check limits against overlapping bookings and usage that lasts into the window."""
     quotas = state.quotas
     for row in quotas.chain(quotas.charged_row(agent_type)):
         for column, amount in ask.parts:
@@ -100,7 +100,7 @@ def _over_quota(
 
 
 def _over_allowance(state: State, command: Reserve, ask: Ask, end_ms: int) -> Rejection | None:
-    """The first rule beyond limits that does not promise it: what may be lent then, and what the agent may hold."""
+    """Check borrowing and per-agent limits for the reservation's window."""
     if not state.quotas.allowances:
         return None
 
@@ -119,7 +119,7 @@ def _over_allowance(state: State, command: Reserve, ask: Ask, end_ms: int) -> Re
 
 
 def _charged_at(state: State, quota: int, column: int, at_ms: int) -> int:
-    """What of a quota's present use is still there at a later moment. O(live allocations)."""
+    """Return the part of a quota's usage that remains at `at_ms`. O(live allocations)."""
     busy = int(state.quotas.used[quota, column] + state.quotas.held[quota, column])
     for row in free_by(state, at_ms).tolist():
         if state.quotas.is_below(state.leases.get(row, "quota"), quota):
@@ -134,9 +134,9 @@ def _charged_at(state: State, quota: int, column: int, at_ms: int) -> int:
 def place_window(
     state: State, ask: Ask, start_ms: int, end_ms: int, *, moving_id: int = 0
 ) -> Placement | None:
-    """Rows and devices that have the demand free at every moment of a window, or None. Ranked as best_fit.
+    """Find the best-fit placement that is free throughout a window, or return None.
 
-    moving_id: the booked window that this is for, where it is booked already.
+    `moving_id` is the reservation being relocated, whose current booking is ignored.
     """
     room = Room(state).copy()
     room.free, room.device_free = least_free(state, start_ms, end_ms, moving_id=moving_id)
@@ -168,7 +168,7 @@ def place_window(
 def _names(
     state: State, demand: tuple[tuple[str, int], ...], placement: Placement
 ) -> tuple[str, tuple[str, ...], tuple[tuple[str, int], ...]]:
-    """A placement by names, as events have it."""
+    """Convert a placement to the node, supplier and device IDs used in events."""
     ids = state.fleet.ids
     suppliers = tuple(ids[placement.suppliers[state.kinds.column(kind)]] for kind, _ in demand)
     devices = tuple((str(device), amount) for device, amount in placement.devices)
@@ -176,7 +176,7 @@ def _names(
 
 
 def can_hold(state: State, reservation: Reservation) -> bool:
-    """Whether the rows that a window was booked on can hold it now."""
+    """Return whether a reservation's booked rows can supply it now."""
     made, fleet = reservation.made, state.fleet
     for (kind, amount), supplier in zip(made.demand, made.suppliers, strict=True):
         row = fleet.row(supplier)
@@ -189,7 +189,7 @@ def can_hold(state: State, reservation: Reservation) -> bool:
 
 
 def open_window(state: State, reservation: Reservation) -> Generator[Event, None, None]:
-    """The window begins: where it was booked, elsewhere, or not at all."""
+    """Open a reservation, first relocating it if necessary. Failing that, it breaks."""
     ident = reservation.made.reservation_id
     if not can_hold(state, reservation):
         yield from rebind(state, reservation)
@@ -198,7 +198,7 @@ def open_window(state: State, reservation: Reservation) -> Generator[Event, None
 
 
 def rebind(state: State, reservation: Reservation) -> Generator[Event, None, None]:
-    """Find other rows for a window whose own can no longer serve it; an open one, or one that finds none, breaks."""
+    """Move a reservation to other rows, or end it as `BROKEN` if open or unplaceable."""
     made = reservation.made
     placement = None
     if not reservation.open:
@@ -213,7 +213,7 @@ def rebind(state: State, reservation: Reservation) -> Generator[Event, None, Non
 
 
 def end_window(state: State, reservation: Reservation, reason: str) -> Generator[Event, None, None]:
-    """End what was drawn, then the window itself."""
+    """End the allocations drawn from a reservation, then the reservation itself."""
     made = reservation.made
     for allocation_id in state.leases.drawn_from(made.reservation_id):
         yield ended(state, state.leases.row(allocation_id), RESERVATION_ENDED)
@@ -221,12 +221,12 @@ def end_window(state: State, reservation: Reservation, reason: str) -> Generator
 
 
 def complete_window(state: State, reservation: Reservation) -> Generator[Event, None, None]:
-    """The window is over."""
+    """End a reservation that has reached its end time."""
     yield from end_window(state, reservation, COMPLETED)
 
 
 def cancel_reservation(state: State, command: CancelReservation, origin: Origin) -> Decision:
-    """End a reservation before its time."""
+    """End a reservation early at its owner's request."""
     reservation = state.reservations.by_id.get(command.reservation_id)
     ident = str(command.reservation_id)
     if reservation is None:

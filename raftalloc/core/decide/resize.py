@@ -1,8 +1,8 @@
-"""Resizing a live allocation: up or down, in one step or not at all, where it is.
+"""Resize a live allocation atomically and in place.
 
-What it has it keeps: its node, its devices as far as they are still asked for, its providers, its fencing token, its
-end. What it gives back is free at once; what it wants more of must be free where it is, until its end, beside windows
-and promised starts, and within its quotas. Devices that come are of the models it has.
+The allocation keeps its node, providers, fencing token, end time and the devices it still needs.
+Decreases are freed immediately. Increases must be within quota and free until the end time, net of
+reservations and planned starts. Added devices must match the models already held.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Devices = tuple[tuple[int, int], ...]
 
 
 def resize(state: State, command: Resize, origin: Origin) -> Decision:
-    """Another demand for a live allocation, or why it cannot be."""
+    """Replace an allocation's demand, or reject the command without changing it."""
     row = find_held(state, command.allocation_id, command.token, command.agent_id, origin)
     if isinstance(row, Rejection):
         return row
@@ -69,7 +69,7 @@ def _resized(
 
 
 def _not_resizable(state: State, row: int, demand: Vector) -> Rejection | None:
-    """What no room would help: an unknown kind, a draw, a victim, node kinds that come or go altogether."""
+    """Reject a resize that is invalid regardless of capacity."""
     leases, ident = state.leases, str(state.leases.get(row, "id"))
     for kind, _ in demand:
         if state.kinds.column(kind) < 0:
@@ -87,14 +87,14 @@ def _not_resizable(state: State, row: int, demand: Vector) -> Rejection | None:
 
 
 def _more(state: State, row: int, demand: Vector) -> list[tuple[int, int]]:
-    """(column, amount) of what it would hold more of."""
+    """Return `(column, increase)` for each kind that grows."""
     held = dict(_held(state, row))
     grown = [(kind, amount - held.get(kind, 0)) for kind, amount in demand]
     return [(state.kinds.column(kind), more) for kind, more in grown if more > 0]
 
 
 def _over_quota(state: State, row: int, demand: Vector) -> Rejection | None:
-    """The first quota, from its own up, that does not allow the rest."""
+    """Check the increases against quotas, from the leaf up."""
     ends_ms = state.leases.get(row, "ends_ms")
     for quota in state.quotas.chain(state.leases.get(row, "quota")):
         for column, more in _more(state, row, demand):
@@ -109,7 +109,7 @@ def _over_quota(state: State, row: int, demand: Vector) -> Rejection | None:
 
 
 def _over_allowance(state: State, row: int, demand: Vector) -> Rejection | None:
-    """The first rule beyond limits that does not allow the rest; the number of allocations stays as it is."""
+    """Check borrowing, agent and budget rules. A resize leaves allocation counts unchanged."""
     leases, text = state.leases, state.names.text
     names = text(leases.get(row, "agent_type")), text(leases.get(row, "agent"))
     more, ends_ms = tuple(_more(state, row, demand)), leases.get(row, "ends_ms")
@@ -122,7 +122,7 @@ def _over_allowance(state: State, row: int, demand: Vector) -> Rejection | None:
 
 
 def _suppliers(state: State, room: Room, row: int, demand: Vector) -> tuple[str, ...] | Rejection:
-    """Who gives each kind: who gives it now, its node, or for a cluster-wide kind that is new the first that can."""
+    """Return each kind's supplier. A new cluster-wide kind uses the first provider that fits."""
     leases, ids = state.leases, state.fleet.ids
     now = {state.kinds.names[kind]: supplier for kind, _, supplier in leases.parts(row)}
     more, ends_ms = dict(_more(state, row, demand)), leases.get(row, "ends_ms")
@@ -143,7 +143,7 @@ def _suppliers(state: State, room: Room, row: int, demand: Vector) -> tuple[str,
 def _no_room(
     state: State, room: Room, supplier: int, column: int, wanted: int, ends_ms: int
 ) -> Rejection | None:
-    """Why a row cannot give so much more until then; None: it can."""
+    """Return a rejection unless the supplier can provide the increase until `ends_ms`."""
     kind = state.kinds.names[column]
     free = int(free_until(state, room, supplier, ends_ms)[0][column]) if supplier >= 0 else 0
     if supplier >= 0 and state.fleet.states[supplier] != READY:
@@ -160,7 +160,7 @@ def _no_room(
 
 
 def _devices(state: State, room: Room, row: int, gpu: int) -> Devices | None:
-    """Devices that make up a GPU demand, its own first; None: they are not free."""
+    """Select devices for the new GPU amount, current ones first, or return None."""
     if not gpu:
         return ()
     leases, node = state.leases, state.leases.get(row, "node")
@@ -180,7 +180,7 @@ def _devices(state: State, room: Room, row: int, gpu: int) -> Devices | None:
 
 
 def _candidates(state: State, node: int, own: list[int]) -> list[int]:
-    """Its own devices, then the others of their models; all of the node's where it has none."""
+    """List the held devices, then others of the same models (any model if none is held)."""
     event = state.fleet.registered[node]
     models = event.devices if event else ()
     of_own = dict.fromkeys(models[device] for device in own if device < len(models))
