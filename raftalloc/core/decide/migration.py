@@ -135,7 +135,7 @@ def find_place(state: State, row: int, among: Mask | None) -> tuple[Queued, Plac
     """Return the request and placement for an allocation's replacement, or a rejection."""
     queued = as_request(state, row)
     ask = ask_of(state, queued)
-    assert isinstance(ask, Ask), "what is live has known kinds"
+    assert isinstance(ask, Ask), "a live allocation has an unknown resource kind"
     found = try_elsewhere(state, queued, ask, among)
     if not isinstance(found, Blocked):
         return queued, found

@@ -161,7 +161,7 @@ def place_window(
         return Placement(row, suppliers, ())
     models = state.fleet.model_mask(ask.models)[row]
     devices = choose_devices(room.device_free[row], models, ask.gpu)
-    assert devices is not None, "a feasible node has the devices"
+    assert devices is not None, "a feasible node lacks the requested devices"
     return Placement(row, suppliers, devices)
 
 
@@ -203,7 +203,7 @@ def rebind(state: State, reservation: Reservation) -> Generator[Event, None, Non
     placement = None
     if not reservation.open:
         ask = compile_ask(state, made.demand, made.gpu_models, made.constraints, BEST_FIT)
-        assert isinstance(ask, Ask), "a booked window asks for known kinds"
+        assert isinstance(ask, Ask), "a reservation has an unknown resource kind"
         start_ms = max(made.start_ms, state.now_ms)
         placement = place_window(state, ask, start_ms, made.end_ms, moving_id=made.reservation_id)
     if placement is None:
