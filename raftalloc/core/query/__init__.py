@@ -1,1 +1,4 @@
-"""The query package."""
+"""Read-only queries over the state.
+
+Start with `views` for lookups and listings, or `explain` for the reasons a request cannot start.
+"""

@@ -1,6 +1,6 @@
-"""What each agent holds under a quota node: the leaves of the tree, read from what is live.
+"""Report per-agent usage in a quota subtree.
 
-Nothing of this is kept: one pass over the columns of live allocations, and the open windows besides.
+Usage is computed on demand from live allocations and open reservations.
 """
 
 from __future__ import annotations
@@ -20,10 +20,13 @@ NO_RULE = -1
 
 @dataclass(frozen=True, slots=True)
 class AgentUse:
-    """What one agent holds of what is charged to one quota node itself.
+    """One agent's usage charged directly to one quota.
 
-    limits: what it may hold, by the nearest node that says so, which is named kind by kind in `limited_by`; it
-    counts all that the agent holds below that node. allocations_max: NO_RULE where any number may live.
+    Attributes:
+        limits: The nearest per-agent limit for each kind. It covers the agent's usage in the whole
+            subtree of the quota that sets it.
+        limited_by: `(kind, quota name)` for each limit.
+        allocations_max: The allocation count limit, or `NO_RULE` if unlimited.
     """
 
     agent_id: str
@@ -37,7 +40,7 @@ class AgentUse:
 
 @dataclass(slots=True)
 class _Found:
-    """Holdings by (agent, quota row), in the order in which they were found."""
+    """Usage by `(agent ID, quota row)`, in insertion order."""
 
     by_leaf: dict[tuple[str, int], Holding] = field(default_factory=dict)
 
@@ -46,9 +49,9 @@ class _Found:
 
 
 def agents(state: State, under: str, *, limit: int) -> tuple[list[AgentUse], int]:
-    """Agents that hold something at and below a quota node, and how many were left out.
+    """Return up to `limit` agents' usage in a subtree, and the number omitted.
 
-    By quota in the order of the tree's rows, most allocations first. O(live allocations), in numpy but for those found.
+    Results are sorted by quota, then by descending allocation count. O(live allocations).
     """
     quotas = state.quotas
     top = quotas.row(under)
@@ -66,7 +69,7 @@ def agents(state: State, under: str, *, limit: int) -> tuple[list[AgentUse], int
 
 
 def _of_allocations(state: State, below: list[int], found: _Found) -> None:
-    """Amounts added up by agent, quota and kind, without a Python loop over what is live."""
+    """Sum live allocations by agent, quota and kind, using NumPy."""
     table = state.leases.table
     columns = {name: column[: table.high] for name, column in table.columns.items()}
     wanted = np.flatnonzero((columns["id"] > 0) & np.isin(columns["quota"], below))
@@ -88,7 +91,7 @@ def _of_allocations(state: State, below: list[int], found: _Found) -> None:
 
 
 def _of_windows(state: State, below: dict[int, None], found: _Found) -> None:
-    """What remains of open windows is held by whom they belong to."""
+    """Add the undrawn capacity of open reservations to their owners' usage."""
     for reservation in state.reservations.by_id.values():
         made = reservation.made
         row = state.quotas.row(made.agent_type)

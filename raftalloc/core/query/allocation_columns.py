@@ -1,9 +1,8 @@
-"""Live allocations copied out of their table at one moment: one pass per column however many there are.
+"""Columnar copies of live allocations, for command results and bulk listings.
 
-What a caller is told of its grant is copied when the entry is decided, since the next entry may change it; records are
-made of the copy only for who asks for them.
-
-Live allocations as columns, for who reads thousands: what many of them share is made once, and no object for any.
+Results are copied when their log entry is applied, since the next entry may change the table. A
+copy takes one pass per column, shared values are stored once, and `Allocation` objects are built
+only on demand.
 """
 
 from __future__ import annotations
@@ -29,13 +28,14 @@ _FLAT = (
     "reservation_id", "index", "protected", "preempt_ms", "preemptor", "again", "replacement", "migrate_ms", "replaces",
     *_TEXTS,
 )  # fmt: skip
-"""Columns with one number a row that callers are told of."""
+"""The scalar columns reported to callers."""
 
 
 class Held:
-    """Allocations by position, as they were.
+    """A point-in-time copy of selected allocations, indexed by position.
 
-    places: where they stand, each once. place: (allocations,), which of these.
+    `locations` lists the distinct locations, and `location_index`, shape `(allocations,)`, points
+    into it.
     """
 
     __slots__ = (
@@ -49,9 +49,9 @@ class Held:
     )
 
     def __init__(self, state: State, rows: Column) -> None:
-        """`rows` of the table of allocations, in the order of the positions."""
+        """Copy `rows` of the allocation table, in the given order."""
         columns = state.leases.table.columns
-        if len(rows) == 1:  # as most often
+        if len(rows) == 1:  # The common case.
             row = rows.item(0)
             self._numbers = np.array([columns[name].item(row) for name in _FLAT])[:, None]
         else:
@@ -72,7 +72,7 @@ class Held:
         self.places: list[Place] = list(map(state.fleet.places.__getitem__, as_bytes))
 
     def column(self, name: str) -> Column:
-        """(allocations,): one of the table of leases."""
+        """Return a copied column, shape `(allocations,)`."""
         found: Column = self._numbers[_FLAT.index(name)]
         return found
 
@@ -80,7 +80,7 @@ class Held:
         return len(self.place)
 
     def record(self, position: int) -> Allocation:
-        """One of them, whole."""
+        """Build the full record of the allocation at `position`."""
         numbers = dict(zip(_FLAT, self._numbers[:, position].tolist(), strict=True))
         place, count = self.places[self.place.item(position)], numbers["kind_count"]
         kinds, amounts = self._kinds[:count, position], self._amounts[:count, position]
@@ -90,7 +90,7 @@ class Held:
 
 
 def record_of(state: State, row: int) -> Allocation:
-    """One as it is now, without copying a column for one number."""
+    """Build one allocation's record directly from the table, without copying columns."""
     columns, parts = state.leases.table.columns, state.leases.parts(row)
     numbers = {name: columns[name].item(row) for name in _FLAT}
     where = array(
@@ -136,26 +136,27 @@ NONE_HELD: Final = Held(State.genesis(), np.zeros(0, np.int64))
 
 
 class Grants:
-    """The allocations that outcomes speak of, as they were when the outcomes were given.
+    """The allocations that command outcomes refer to, copied when they were decided.
 
-    `grants[i]`: those of outcome i, of a grant all that live, of a renewal the one; made when asked for.
+    `grants[i]` builds the records for outcome i: a grant's live members, or the renewed allocation.
     """
 
     __slots__ = ("_ends", "_firsts", "held")
 
     def __init__(self, held: Held, firsts: Column, ends: Column) -> None:
-        """firsts, ends: (outcomes,), the positions in `held` of each, [first, end)."""
+        """Assign positions `[firsts[i], ends[i])` of `batch` to outcome i."""
         self.held = held
         self._firsts = firsts
         self._ends = ends
 
     @classmethod
     def of(cls, state: State, parts: Sequence[Column | Sequence[range]]) -> Grants:
-        """parts: in order, the ids that each outcome speaks of: one or none (0), or ranges of them.
+        """Copy the allocations for a sequence of outcomes, skipping any that have ended.
 
-        Those that do not live are left out.
+        Each part is an array with one ID per outcome (0 for none), or a sequence with one ID range
+        per outcome.
         """
-        if len(parts) == 1 and len(parts[0]) == 1:  # an entry with one command, as most are
+        if len(parts) == 1 and len(parts[0]) == 1:  # Most entries have one command.
             ids = parts[0].tolist() if isinstance(parts[0], np.ndarray) else parts[0][0]
             live = [row for row in map(state.leases.row, ids) if row >= 0]
             held = Held(state, np.array(live, np.int64)) if live else NONE_HELD
@@ -175,7 +176,7 @@ class Grants:
         each = np.concatenate([*counts, np.zeros(0, np.int64)])
         ends = each.cumsum()
         firsts = ends - each
-        # Of releases, refusals and ticks nobody is told anything: half of all entries.
+        # Releases, rejections and ticks return no allocations, so skip the copy.
         held = Held(state, np.concatenate(rows)) if len(ends) and ends[-1] else NONE_HELD
         return cls(held, firsts, ends)
 
@@ -190,12 +191,15 @@ class Grants:
         return map(self.__getitem__, range(len(self)))
 
     def only(self, first: int, end: int) -> Column:
-        """(end - first,): the position in `held` of the one allocation of each outcome, or -1 where it is not one."""
+        """Return the `batch` position of each outcome in `[first, end)`.
+
+        The position is -1 unless the outcome has exactly one allocation.
+        """
         firsts, ends = self._firsts[first:end], self._ends[first:end]
         return np.where(ends == firsts + 1, firsts, -1)
 
     def part(self, first: int, end: int) -> Grants:
-        """Those of outcomes first .. end - 1."""
+        """Return the grants of outcomes `[first, end)`."""
         return Grants(self.held, self._firsts[first:end], self._ends[first:end])
 
 
@@ -222,12 +226,12 @@ UNUSUAL: Final = (
     "migrate_ms",
     "replaces",
 )
-"""Columns of core.leases that are 0 in nearly all allocations, and that a listing does not have."""
+"""Allocation columns that are almost always 0 and are omitted from a `Listing`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """What an allocation holds. providers: of the kinds that its node does not give."""
+    """An allocation's resources, with `(kind, provider ID)` for the cluster-wide ones."""
 
     demand: Vector
     providers: tuple[tuple[str, str], ...]
@@ -235,9 +239,13 @@ class Holding:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Listing:
-    """columns: (allocations,) each, by the names of NUMBERS and TEXTS; a text is its place in `texts`, or -1.
+    """A dictionary-encoded list of allocations.
 
-    holdings: each once. holding: (allocations,), which of these.
+    Attributes:
+        columns: An `(allocations,)` array per name in `NUMERIC_COLUMNS` and `STRING_COLUMNS`. A
+            string is an index into `strings`, or -1.
+        holdings: The distinct resource sets.
+        holding: Each allocation's index into `holdings`.
     """
 
     columns: dict[str, Column]
@@ -247,7 +255,7 @@ class Listing:
 
 
 def is_usual(state: State, rows: Column) -> Mask:
-    """(rows,): of which allocations a listing says all there is to say."""
+    """Return a `(rows,)` mask of the allocations that a `Listing` describes completely."""
     usual: Mask = np.ones(len(rows), np.bool_)
     for name in UNUSUAL:
         usual &= state.leases.table.columns[name][rows] == 0
@@ -255,14 +263,14 @@ def is_usual(state: State, rows: Column) -> Mask:
 
 
 def listing(state: State, rows: Column) -> Listing:
-    """Of `rows` of the table of allocations, in their order."""
+    """Encode `rows` of the allocation table, in the given order."""
     table = state.leases.table.columns
     columns = {name: table[name][rows] for name in NUMBERS}
     texts: list[str] = []
     for name in TEXTS:
         name_of = state.fleet.ids.__getitem__ if name == "node" else state.names.text
         its = table[name][rows]
-        there = its >= 0  # an allocation that only providers serve is on no node
+        there = its >= 0  # Provider-only allocations have no node.
         numbers, places = present(np.maximum(its, 0), int(its.max(initial=0)) + 1)
         columns[name] = np.where(there, places + len(texts), -1)
         texts += map(name_of, numbers.tolist())
@@ -270,7 +278,7 @@ def listing(state: State, rows: Column) -> Listing:
 
 
 def _holdings(state: State, rows: Column) -> tuple[list[Holding], Column]:
-    """Each once, and which of them each row has."""
+    """Return the distinct holdings and each row's index into them."""
     table = state.leases.table.columns
     nodes, counts = table["node"][rows], table["kind_count"][rows]
     parts = [counts]
@@ -283,7 +291,6 @@ def _holdings(state: State, rows: Column) -> tuple[list[Holding], Column]:
 
 
 def _each_holding(state: State, rows: Column) -> list[Holding]:
-    """What the allocations in these rows hold."""
     names, ids, table = state.kinds.names, state.fleet.ids, state.leases.table.columns
     columns = ("node", "kind_count", "kinds", "amounts", "suppliers")
     holdings = []

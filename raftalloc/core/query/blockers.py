@@ -1,17 +1,15 @@
-"""Why a request cannot start now, as a proof: sets of blockers of which each alone suffices, and the least change.
+"""Find the minimal blocker sets of a request and the smallest change that unblocks it.
 
-What must hold is a conjunction: every quota from the leaf up, a provider for each cluster-wide kind, and a node that
-passes every filter. So each quota or provider that fails is a set of its own. Of the nodes the set is the smallest
-one of filters such that every node falls to one of them (a minimum hitting set; exact, filters are few).
+A request needs every quota on its path, a provider for each cluster-wide kind, and a node that
+passes all filters. Each failing quota or provider is therefore a blocker set by itself. For nodes,
+the set is the fewest filters that together exclude every node: a minimum hitting set, solved
+exactly because filters are few.
 
-The least change lifts every set: each quota by what is short; and for the nodes what is short on the one where the
-fewest filters stand in the way; of those one that is ready, then where the least share of its capacity is short, then
-the one registered first. Windows booked ahead are not looked at where something else is in the way already.
+The suggested change clears every set. It raises each quota by its shortfall and fixes one node,
+chosen by fewest failing filters, readiness, smallest relative shortfall, then registration order.
+Future reservations are considered only if some node passes all filters.
 
-A request with alternatives may start as one of them, so the sets are told of each, and each set keeps the alternative
-from starting that its blockers name; the least change is that of one of them (`_effort`, then their order).
-
-Cluster-wide kinds that no provider has enough of, for certificates: the blocker, and the least change.
+With alternatives, blocker sets are reported for each option and the change for the easiest one.
 """
 
 from __future__ import annotations
@@ -55,11 +53,11 @@ from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import State
 
 PROMISED: Final = "PROMISED"
-"""There is room, but for starts that are promised to others: who waits for them is told by the queue, not changed."""
+"""Blocker code for capacity needed by other requests' planned starts. No change is suggested."""
 MEMBERS_TRIED_MAX: Final = 1_000
-"""Of a larger gang it is not told how many of it would fit."""
+"""The largest gang for which the number of members that fit is computed."""
 SHORT_MAX: Final = 1 << 42
-"""What is short beyond this counts as this: a million times it still is an int64."""
+"""Cap on shortfalls, so that multiplying by a million fits in int64."""
 _CODES: Final = {
     "state": explain.NODE_STATE,
     "constraint": explain.CONSTRAINTS,
@@ -71,9 +69,10 @@ Filters = list[tuple[str, Mask]]
 
 
 def certify(state: State, queued: Queued, among: Mask | None = None) -> Certificate:
-    """The proof that it cannot start now, or an empty one. Of a draw there is none: it asks its window alone.
+    """Return a request's blocker sets and suggested changes.
 
-    among: (rows,) where it may go, of what migrates.
+    The result is empty if it can start now or draws from a reservation. `allowed_nodes` is the
+    `(rows,)` mask of migration targets.
     """
     if not queued.terms.alternatives or queued.reservation_id or among is not None:
         return _certify_option(state, queued, among)
@@ -91,7 +90,6 @@ def certify(state: State, queued: Queued, among: Mask | None = None) -> Certific
 
 
 def _of_alternative(proof: Certificate, number: int) -> Certificate:
-    """With the number of the alternative that it speaks of."""
     return Certificate(
         tuple(
             tuple(replace(each, alternative=number) for each in blockers) for blockers in proof.sets
@@ -101,12 +99,12 @@ def _of_alternative(proof: Certificate, number: int) -> Certificate:
 
 
 def _effort(changes: tuple[Change, ...]) -> tuple[bool, int]:
-    """Of the changes that would let one alternative start: without new hardware first, then the fewest."""
+    """Return a sort key that prefers no new hardware, then fewer changes."""
     return any(each.what in (ADD, GROW) for each in changes), len(changes)
 
 
 def _unknown(queued: Queued, kind: str) -> Certificate:
-    """Nothing in the fleet has ever had a kind that it asks for."""
+    """Report a resource kind that has never been registered."""
     amount = dict(queued.demand)[kind]
     blocker = Blocker(rejections.UNKNOWN_KIND, kind, kind, amount, 0)
     return Certificate(((blocker,),), tuple(Change(ADD, "", *each) for each in queued.demand))
@@ -132,7 +130,7 @@ def _certify_option(state: State, queued: Queued, among: Mask | None) -> Certifi
         sets.append(_smallest_set(state, ask, room, steps, nodes))
         changes += _least_change(state, ask, room, steps, nodes)
     elif ask.node_parts or not providers:
-        # Which providers lack is told already, of one member; else they bound the number of members too.
+        # Leave out providers if already reported above. Otherwise they also bound the gang size.
         rest = replace(ask, provider_parts=()) if providers else ask
         found = _of_time_and_number(state, queued, rest, members, among)
         sets += [each for each, _ in found]
@@ -140,16 +138,16 @@ def _certify_option(state: State, queued: Queued, among: Mask | None) -> Certifi
     is_held_back = not sets and bool(state.queue.requests)
     if is_held_back and explain.explain_queued(state, queued, among=among).verdict != FITS_NOW:
         sets.append((Blocker(PROMISED, "", "", 1, 0),))
-    # Who must stand near to others that are not there is helped by no change of the fleet.
+    # No fleet change helps a request whose affinity target does not exist.
     is_in_vain = bool(ask.node_parts) and is_alone(state, ask.terms)
     return Certificate(tuple(sets), () if is_in_vain else tuple(changes))
 
 
-# -- quotas ----------------------------------------------------------------------------------------
+# Quotas
 
 
 def _quotas(state: State, queued: Queued, ask: Ask, members: int) -> list[tuple[Blocker, Change]]:
-    """Every rule of a quota, from the leaf up, that does not allow it."""
+    """Return a blocker and a remedy for each violated quota rule, from the leaf up."""
     charge = charge_of(queued, ask, members, ends_at(state, queued))
     found = []
     for short in checks.shortages(state, charge):
@@ -161,7 +159,7 @@ def _quotas(state: State, queued: Queued, ask: Ask, members: int) -> list[tuple[
     return found
 
 
-# -- nodes -----------------------------------------------------------------------------------------
+# Nodes
 
 
 def _any_passes(steps: Filters, nodes: np.ndarray[tuple[int], np.dtype[np.int64]]) -> bool:
@@ -178,7 +176,7 @@ def _smallest_set(
     steps: Filters,
     nodes: np.ndarray[tuple[int], np.dtype[np.int64]],
 ) -> tuple[Blocker, ...]:
-    """The fewest filters such that every node falls to one of them; of equals the first in filter order."""
+    """Return the fewest filters that exclude every node, preferring earlier filters."""
     if not len(nodes):
         return (Blocker(explain.NODE_STATE, "", "", 1, 0),)
     patterns = np.zeros(len(nodes), np.int64)
@@ -204,7 +202,7 @@ def _blocker(
     bit: int,
     chosen: tuple[int, ...],
 ) -> Blocker:
-    """One filter of a set. available: what nodes have at most that pass the others of the set."""
+    """Describe one filter. Free capacity is the maximum on nodes passing the set's others."""
     name, passes = steps[bit]
     kind = name.partition("capacity.")[2]
     if not kind:
@@ -230,14 +228,14 @@ def _least_change(
     steps: Filters,
     nodes: np.ndarray[tuple[int], np.dtype[np.int64]],
 ) -> list[Change]:
-    """What would have to be otherwise on one node; where none could do, a node to add."""
+    """Return the smallest fix to an existing node, or else a node to add."""
     fleet, matrix = state.fleet, state.fleet.matrix
     able, count = np.ones(len(nodes), bool), np.zeros(len(nodes), np.int64)
     unknown = unknown_attributes(state, ask.terms)
     by_them = [f"{sort}.{key}" for sort in ("spread", "affinity") for key in unknown]
     short = {column: _short(state, ask, room, nodes, column) for column, _ in ask.node_parts}
     for name, passes in steps:
-        # Where GPUs are short, devices are: one thing in the way, which devices tell.
+        # A GPU shortage also fails the device filter, so count it once.
         count += ~passes[nodes] & (name != "capacity.gpu")
         if name == "device":
             able &= short[state.kinds.column(GPU)] < FAR
@@ -272,7 +270,7 @@ def _short(
     nodes: np.ndarray[tuple[int], np.dtype[np.int64]],
     column: int,
 ) -> Column:
-    """(nodes,): what is missing of a kind on each; of GPUs, on devices that are accepted."""
+    """Return a kind's shortfall as `(nodes,)`. GPUs count only on matching devices."""
     if column == state.kinds.column(GPU):
         models = state.fleet.model_mask(ask.models)[nodes]
         return short_of_devices(room.device_free[nodes], models, ask.gpu)
@@ -280,13 +278,13 @@ def _short(
     return missing
 
 
-# -- members and time ------------------------------------------------------------------------------
+# Gang size, duration and providers
 
 
 def _of_time_and_number(
     state: State, queued: Queued, ask: Ask, members: int, among: Mask | None
 ) -> list[tuple[tuple[Blocker, ...], Change]]:
-    """A node could take a member at this moment: but not until its end, or not all of a gang."""
+    """Find blockers when one member fits now, but not the whole gang or duration."""
     if members > MEMBERS_TRIED_MAX:
         return []
     end_ms = ends_at(state, queued)
@@ -307,14 +305,14 @@ def _of_time_and_number(
 
 
 def _possible(state: State, ask: Ask, members: int, end_ms: int, among: Mask | None) -> int:
-    """How many of so many members would find room until then, one after the other, as the layout has them."""
+    """Count the members that can be placed until `end_ms` under the gang's layout."""
     if among is not None:
         return 1 if place(state, Room(state), ask, end_ms, among) else 0
     return len(place_gang(state, Room(state), ask, members, 1, end_ms) or ())
 
 
 def lacking(state: State, ask: Ask) -> list[tuple[int, int]]:
-    """(column, amount) of every cluster-wide kind that no provider has enough of."""
+    """Return `(column, amount)` for each cluster-wide kind that no provider can supply."""
     return [
         (column, amount)
         for column, amount in ask.provider_parts
@@ -329,13 +327,16 @@ def _most_provided(state: State, column: int) -> int:
 
 
 def blocker_of(state: State, column: int, amount: int) -> Blocker:
-    """That none has so much, with what there is at most."""
+    """Build a `NO_PROVIDER` blocker with the largest free amount."""
     most = _most_provided(state, column)
     return Blocker(explain.NO_PROVIDER, "", state.kinds.names[column], amount, most)
 
 
 def changes_of(state: State, kinds: list[tuple[int, int]]) -> list[Change]:
-    """What is short on the nearest provider of each kind; the fewest are made ready, as one may have several kinds."""
+    """Suggest changes to each kind's closest provider.
+
+    A provider can supply several kinds, so as few as possible are made ready.
+    """
     fleet, free = state.fleet, state.fleet.matrix.free
     nearest = {column: _nearest_provider(state, column, amount) for column, amount in kinds}
     away = [row for row in dict.fromkeys(nearest.values()) if row >= 0 and not fleet.is_ready[row]]
@@ -349,7 +350,7 @@ def changes_of(state: State, kinds: list[tuple[int, int]]) -> list[Change]:
 
 
 def _nearest_provider(state: State, column: int, amount: int) -> int:
-    """Of those that offer the kind: where the fewest things are in the way, then one that is ready; -1: none does."""
+    """Return the kind's provider with the fewest problems, preferring ready ones, or -1."""
     fleet, free = state.fleet, state.fleet.matrix.free
 
     def distance(row: int) -> tuple[int, bool, int, int]:
@@ -361,7 +362,10 @@ def _nearest_provider(state: State, column: int, amount: int) -> int:
 
 
 def more_on(state: State, row: int, column: int, amount: int, short: int = 0) -> Change:
-    """What is short of a kind on one row: to be given back there, or never there before. short: 0: what is not free."""
+    """Suggest freeing or growing capacity on a row, or adding one if `row` is -1.
+
+    A `shortfall` of 0 is computed from the row's free capacity.
+    """
     fleet, kind = state.fleet, state.kinds.names[column]
     if row < 0:
         return Change(ADD, "", kind, amount)

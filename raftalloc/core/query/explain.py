@@ -1,7 +1,7 @@
-"""Why a request waits, or what would become of one that is not made: every blocker, not only the first.
+"""Explain a pending or hypothetical request, reporting every blocker.
 
-A node is counted under the first filter it falls to, in the order in which placement filters: state,
-constraint, capacity of each kind in the order of the demand, device, and windows booked ahead (`reserved`).
+Each excluded node is counted under the first placement filter that it fails (see
+`placement.filters`). Conflicts with future reservations come last, as `reserved`.
 """
 
 from __future__ import annotations
@@ -59,16 +59,16 @@ CONSTRAINTS = "CONSTRAINTS"
 NO_ATTRIBUTE = "NO_ATTRIBUTE"
 NODE_STATE = "NODE_STATE"
 RESERVED = "RESERVED"
-"""Codes of blockers, besides QUOTA_EXCEEDED, NO_CAPACITY and UNKNOWN_KIND of `rejections`."""
+"""Blocker codes used in addition to the rejection codes."""
 
 
 def explain(state: State, command: Allocate, *, principal: str = "local") -> Explanation:
-    """What would become of this request now, if this principal made it. Changes nothing."""
+    """Predict the result of submitting a request now as `principal`."""
     return _with_levels(state, as_queued(state, command, Origin(principal)))
 
 
 def explain_waiting(state: State, request_id: int) -> Explanation | None:
-    """Why this request waits; None where nothing of that id waits."""
+    """Explain a pending request, or return None if the ID is not pending."""
     waiting = state.queue.requests.get(request_id)
     if waiting is None:
         return None
@@ -87,7 +87,7 @@ def _with_levels(state: State, queued: Queued, *, position: int = 0) -> Explanat
 
 
 def _rules(state: State, agent_type: str) -> Iterator[tuple[str, AdjustmentUse]]:
-    """What adjusts the quotas that an agent type is charged to, now or soon."""
+    """Yield the active and upcoming adjustments on an agent type's quota path."""
     for row in state.quotas.chain(state.quotas.charged_row(agent_type)):
         for use in adjustment.uses(state, row):
             if use.steps or use.due_ms:
@@ -97,7 +97,7 @@ def _rules(state: State, agent_type: str) -> Iterator[tuple[str, AdjustmentUse]]
 def explain_queued(
     state: State, queued: Queued, *, position: int = 0, among: Mask | None = None
 ) -> Explanation:
-    """The same of a request as it waits, or would. among: (rows,) where it may go, of what migrates (see `moving`)."""
+    """Explain a request. `allowed_nodes` is the `(rows,)` mask of migration targets."""
     ask = ask_of(state, queued)
     nodes = state.fleet.node_count
     if not isinstance(ask, Ask):
@@ -129,7 +129,7 @@ def explain_queued(
         return replace(found, bursts=_bursts(state, queued, ask, result))
     impossible = never(state, queued, ask) or _nowhere(state, ask)
     if not blockers:
-        # One member would fit, but not all of a gang, or not all parts of one member for the whole time.
+        # One member fits now, but not the whole gang or not for the whole duration.
         kind, amount = queued.demand[0]
         asked = min(amount * members, NUMBER_MAX)
         possible = min(amount * feasible, NUMBER_MAX)
@@ -142,7 +142,7 @@ def explain_queued(
 
 
 def _nowhere(state: State, ask: Ask) -> Rejection | None:
-    """Why no node will do whatever runs, though the request is let wait: for an attribute that none has yet."""
+    """Report a required attribute that no node has. Such a request may still queue."""
     unknown = unknown_attributes(state, ask.terms)
     if not unknown or not ask.node_parts or ask.terms.alternatives:
         return None
@@ -152,7 +152,7 @@ def _nowhere(state: State, ask: Ask) -> Rejection | None:
 def _bursts(
     state: State, queued: Queued, ask: Ask, placements: list[Placement]
 ) -> tuple[tuple[str, int], ...]:
-    """The quotas whose limits it passes where it starts now, and until when that may last."""
+    """Return `(quota name, burst deadline)` for the limits that starting now would exceed."""
     if not state.quotas.bursting:
         return ()
     option = options_of(state, queued, ask)[placements[0].alternative]
@@ -162,7 +162,6 @@ def _bursts(
 
 
 def _of_alternatives(state: State, queued: Queued) -> list[Blocker]:
-    """What stands in the way of each alternative."""
     return [
         replace(blocker, alternative=number)
         for number, option, _ in options(state, queued)
@@ -172,7 +171,7 @@ def _of_alternatives(state: State, queued: Queued) -> list[Blocker]:
 
 
 def _explain_draw(state: State, queued: Queued, ask: Ask) -> Explanation:
-    """A draw asks its window and nobody else. It does not wait: MUST_WAIT says that it could be asked again."""
+    """Explain a draw from a reservation. Draws never queue: `MUST_WAIT` means retry later."""
     nodes = state.fleet.node_count
     blocked = draw_blocker(state, queued, ask)
     if blocked is None:
@@ -208,10 +207,10 @@ def _provider_blockers(state: State, ask: Ask) -> list[Blocker]:
 def _in_the_way(
     state: State, ask: Ask, among: Mask | None, fallen: tuple[tuple[str, int], ...]
 ) -> list[tuple[str, int]]:
-    """Filters with the nodes that fell to them; and those that no node passes, though all fell to others before."""
+    """Extend the exclusion counts with filters that fail all nodes but were never first."""
     counts, nodes = dict(fallen), np.flatnonzero(state.fleet.is_node)
     for name, passes in steps(state, Room(state), ask, among):
-        # Where no node has enough GPUs free, none has them on devices of any model either.
+        # The device filter is redundant if no node has enough free GPU capacity.
         is_told = name == "device" and not ask.models and counts["capacity.gpu"] == len(nodes)
         if not counts[name] and not is_told and not passes[nodes].any():
             counts[name] = len(nodes)
@@ -219,7 +218,7 @@ def _in_the_way(
 
 
 def _node_blockers(state: State, ask: Ask, fallen: list[tuple[str, int]]) -> list[Blocker]:
-    """One blocker for each filter that nodes fell to."""
+    """Build one blocker for each filter that excluded nodes."""
     found, fleet = [], state.fleet
     ready = np.flatnonzero(standing(state, ask))
     amounts = dict(ask.node_parts)
@@ -249,9 +248,9 @@ def _node_blockers(state: State, ask: Ask, fallen: list[tuple[str, int]]) -> lis
 
 
 def named(state: State, name: str, ask: Ask) -> tuple[str, str]:
-    """(code, subject) of a filter of the terms: `spread.zone` is SPREAD of `zone`, the pool is told by name.
+    """Map a filter name to `(code, subject)`, such as `spread.zone` to `SPREAD`, `zone`.
 
-    NO_ATTRIBUTE where that is because no node has a `zone`.
+    The code is `NO_ATTRIBUTE` if no node has the attribute. A pool's subject is its name.
     """
     sort, _, key = name.partition(".")
     if sort in ("spread", "affinity") and key in unknown_attributes(state, ask.terms):
@@ -260,7 +259,7 @@ def named(state: State, name: str, ask: Ask) -> tuple[str, str]:
 
 
 def steps(state: State, room: Room, ask: Ask, among: Mask | None) -> Iterator[tuple[str, Mask]]:
-    """The filters, in order; before them, of what migrates, where it may go at all."""
+    """Yield the migration target mask, if any, then the placement filters."""
     if among is not None:
         yield "elsewhere", among
     yield from filters(state, room, ask)
@@ -269,7 +268,7 @@ def steps(state: State, room: Room, ask: Ask, among: Mask | None) -> Iterator[tu
 def _filters(
     state: State, queued: Queued, ask: Ask, among: Mask | None
 ) -> tuple[tuple[tuple[str, int], ...], int]:
-    """(filter, nodes that fell to it) in filter order, and how many are left."""
+    """Return `(filter, nodes excluded)` in filter order, and the number of feasible nodes."""
     if not ask.node_parts:
         return (), 0
     fleet, room = state.fleet, Room(state)
@@ -284,7 +283,7 @@ def _filters(
 
 
 def _reserved(state: State, room: Room, left: Mask, queued: Queued, ask: Ask) -> int:
-    """Nodes that have room now but not until the request would end."""
+    """Count the nodes that fit now but are reserved before the request would end."""
     if not state.reservations.any_booked():
         return 0
     rows = [state.fleet.row(node_id) for node_id in state.reservations.booked_rows()]

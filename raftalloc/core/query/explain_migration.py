@@ -1,8 +1,7 @@
-"""Why a live allocation moves to where it does, or why it cannot: `explain` and `certificates`, of a migration.
+"""Explain where an allocation would migrate, or why it cannot.
 
-What migrates asks for its demand once more, away from the node that it leaves; so beside the filters of every request
-there is one more, ELSEWHERE. Where the allocation itself, or the node that is named, rules a migration out, no room
-would help: the proof is that one reason.
+A migration is explained as a new request with one extra filter, `ELSEWHERE`. If the allocation or
+the target node rules it out regardless of capacity, that is the only blocker reported.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import State
 
 ELSEWHERE: Final = "ELSEWHERE"
-"""The code of the blocker: every node that would do is the one that is left, or not the one that is named."""
+"""Blocker code: every suitable node is the source, or is not the requested target."""
 
 
 @dataclass(frozen=True, slots=True)
 class MoveExplained:
-    """The request that a migration is, what becomes of it, and the proof where it comes to nothing.
+    """A migration's replacement request, predicted result and blocker sets.
 
-    among: (rows,) where it may go; None where that is not the question.
+    `allowed_nodes` is the `(rows,)` target mask, or None if placement was not attempted.
     """
 
     request: Queued
@@ -40,7 +39,7 @@ class MoveExplained:
 def explain_move(
     state: State, allocation_id: int, leaving: str, to: str = ""
 ) -> MoveExplained | None:
-    """As of now; None: nothing of that id is live. leaving: the node or provider that it is to leave."""
+    """Explain a migration off node or provider `source`; return None if the ID is not live."""
     row = state.leases.row(allocation_id)
     if row < 0:
         return None
@@ -62,7 +61,7 @@ def _named(blocker: Blocker, where: str) -> Blocker:
 
 
 def _ruled_out(state: State, refused: Rejection) -> tuple[Explanation, Certificate]:
-    """One reason, and what would lift it: a named node that is not ready can be made so."""
+    """Report a single blocker, with a remedy if the target node is not ready."""
     blocker = Blocker(refused.code, refused.subject, "", 1, 0)
     is_state = refused.code == rejections.NODE_STATE
     changes = (Change(READY, refused.subject, "", 1),) if is_state else ()

@@ -1,4 +1,4 @@
-"""Why one node and not another: what each costs by the policy, the rules it would break, and how loaded it would be."""
+"""Compare candidate nodes by policy cost, soft rule violations and resulting load."""
 
 from __future__ import annotations
 
@@ -21,9 +21,10 @@ from raftalloc.core.state.root import State
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A node that could take a request. cost: the least wins, after rules_broken.
+    """A feasible node, ranked by lowest `rules_broken`, then lowest `cost`.
 
-    load: by kind the thousandths of the node in use with the request there, by what is granted, held and measured.
+    `load` is the utilization of each kind after placement, in thousandths. It includes granted,
+    reserved and measured usage.
     """
 
     node_id: str
@@ -40,7 +41,10 @@ def compare(
     node_ids: tuple[str, ...],
     among: Mask | None = None,
 ) -> tuple[Candidate, ...]:
-    """Those of the nodes that could take one member now, as the policy sees them. among: (rows,) where it may go."""
+    """Score those of `node_ids` that fit one member now.
+
+    `allowed_nodes` is an optional `(rows,)` mask that restricts the candidates.
+    """
     ask = next((ask for number, _, ask in options(state, request) if number == alternative), None)
     if not isinstance(ask, Ask):
         return ()

@@ -1,6 +1,7 @@
-"""Refusals as their caller is told them: what the log keeps of one, with what the state can add to it.
+"""Add details from the current state to a rejection before returning it to the caller.
 
-What the log keeps is decided alike by replicas of all versions, and so stays as it is.
+The stored rejection is left unchanged, because replicas of every version must produce the same
+bytes.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from raftalloc.core.state.root import State
 
 
 def as_told(state: State, asked: Asked, rejection: Rejection) -> Rejection:
-    """With the attribute that no node has, or the principal to whom it belongs, where that is what is in the way."""
+    """Name the missing node attribute or the owning principal, if that is the cause."""
     command = asked.command
     if rejection.code == rejections.WRONG_OWNER:
         return _of_owner(state, asked.origin.principal, rejection)
@@ -27,17 +28,17 @@ def as_told(state: State, asked: Asked, rejection: Rejection) -> Rejection:
 
 
 def _of_owner(state: State, caller: str, rejection: Rejection) -> Rejection:
-    """The subject is what it is, and its id: `allocation 7`."""
+    """Add the owner, parsing the stored subject as a type and an ID: `allocation 7`."""
     what, _, number = rejection.subject.partition(" ")
     owner = _owner(state, what, int(number))
     if owner in ("", caller):
-        return rejection  # it is another agent's, or has ended since
+        return rejection  # It has ended, or belongs to another agent of this principal.
     numbers = (("id", int(number)),)
     return replace(rejection, field=rejections.PRINCIPAL, subject=owner, numbers=numbers)
 
 
 def _owner(state: State, what: str, number: int) -> str:
-    """The principal; empty where nothing of that id is there."""
+    """Return the owning principal, or an empty string if the object does not exist."""
     if what == "allocation":
         row = state.leases.row(number)
         return state.names.text(state.leases.get(row, "principal")) if row >= 0 else ""

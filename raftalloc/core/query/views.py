@@ -1,4 +1,4 @@
-"""Read-only views of the state, by id or by page. Nothing here changes anything, and no view refers to the state."""
+"""Look up and list state as records that stay valid after the state changes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from raftalloc.core.state.shares import millionths
 
 
 def allocation(state: State, allocation_id: int) -> Allocation | None:
-    """A live allocation."""
+    """Return a live allocation, or None."""
     row = state.leases.row(allocation_id)
     return record_of(state, row) if row >= 0 else None
 
@@ -48,7 +48,7 @@ _RANGES: Final = 1_024
 
 
 class Wanted(TypedDict, total=False):
-    """What `live_rows` takes."""
+    """The keyword arguments of `live_rows`."""
 
     agent_id: str
     agent_type: str
@@ -60,7 +60,7 @@ class Wanted(TypedDict, total=False):
 
 
 def allocations(state: State, **wanted: Unpack[Wanted]) -> list[Allocation]:
-    """Live allocations, by id."""
+    """Return a page of matching live allocations, ordered by ID."""
     held = Held(state, live_rows(state, **wanted))
     return [held.record(position) for position in range(len(held))]
 
@@ -76,10 +76,10 @@ def live_rows(
     after: int = 0,
     limit: int = 100,
 ) -> Column:
-    """Rows of live allocations above id `after`, by id; every filter that is given must match. One pass per filter."""
+    """Return the rows of allocations that match all filters, in ID order after `after`."""
     table, names = state.leases.table, state.names
     columns = {name: column[: table.high] for name, column in table.columns.items()}
-    mask = columns["id"] > after  # a free row has id 0
+    mask = columns["id"] > after  # Free rows have ID 0.
     for column, text in (
         ("agent", agent_id),
         ("agent_type", agent_type),
@@ -95,21 +95,21 @@ def live_rows(
         mask &= columns["request_id"] == request_id
     rows = np.flatnonzero(mask)
     ids = columns["id"][rows]
-    if len(ids) > limit:  # a page is sorted, and not all that lives
+    if len(ids) > limit:  # Sort about one page instead of every match.
         first = _among_least(ids, limit)
         rows, ids = rows[first], ids[first]
     return rows[np.argsort(ids, kind="stable")[:limit]]
 
 
 def _among_least(ids: Column, count: int) -> Mask:
-    """(ids,): the least of them, at least `count`, and few more where they are spread evenly."""
+    """Mask at least the `count` smallest IDs, with few extras if they are evenly spread."""
     ranges = (ids - ids.min()) * _RANGES // (ids.max() - ids.min() + 1)
     among: Mask = ranges <= np.searchsorted(np.bincount(ranges).cumsum(), count)
     return among
 
 
 def moving(state: State, node_id: str) -> tuple[int, int]:
-    """How many of the allocations on a node or provider migrate, and how many do not."""
+    """Return the counts of migrating and other allocations on a node or provider."""
     row = state.fleet.row(node_id)
     rows = state.leases.served.rows(row)
     migrating = sum(1 for each in rows if state.leases.get(each, "replacement"))
@@ -117,7 +117,7 @@ def moving(state: State, node_id: str) -> tuple[int, int]:
 
 
 def waiting(state: State, request_id: int) -> Waiting | None:
-    """A waiting request."""
+    """Return a pending request, or None."""
     found = state.queue.requests.get(request_id)
     return _waiting(found, ordering.position(state, request_id)) if found else None
 
@@ -160,7 +160,7 @@ def waiting_requests(
     after: int = 0,
     limit: int = 100,
 ) -> list[Waiting]:
-    """Waiting requests above id `after`, by id; every filter that is given must match. O(waiting log waiting)."""
+    """Return pending requests matching all filters, in ID order after `after`. O(n log n)."""
     wanted = (
         ("agent_id", agent_id),
         ("agent_type", agent_type),
@@ -177,7 +177,7 @@ def waiting_requests(
 
 
 def waiting_among(state: State, request_ids: Iterable[int]) -> list[Waiting]:
-    """Those that wait, in the order in which they are named. O(waiting log waiting)."""
+    """Return the given requests that are pending, in input order. Sorts the whole queue."""
     requests = state.queue.requests
     found = [ident for ident in request_ids if ident in requests]
     if not found:
@@ -187,7 +187,7 @@ def waiting_among(state: State, request_ids: Iterable[int]) -> list[Waiting]:
 
 
 def queue(state: State, *, after: int = 0, limit: int = 100) -> list[QueueRow]:
-    """Waiting requests behind position `after`, next first. O(waiting log waiting)."""
+    """Return a page of the queue in service order, after position `after`. O(n log n)."""
     standing = ordering.keys(state)
     order = sorted(standing, key=standing.__getitem__)[after : after + limit]
     rows = []
@@ -210,21 +210,21 @@ def queue(state: State, *, after: int = 0, limit: int = 100) -> list[QueueRow]:
 
 
 def ended(state: State, allocation_id: int) -> EndedRecord | None:
-    """One of the latest that ended."""
+    """Return the tombstone of a recently ended allocation, or None."""
     return state.leases.ended.get(allocation_id)
 
 
-# -- fleet, quotas, reservations -------------------------------------------------------------------
+# Nodes, quotas and reservations
 
 
 def node(state: State, node_id: str) -> Node | None:
-    """One node or provider."""
+    """Return a node or provider, or None."""
     row = state.fleet.row(node_id)
     return _node(state, row) if row >= 0 else None
 
 
 def is_provider(state: State, node_id: str) -> bool:
-    """Whether there is a provider of that name. O(1)."""
+    """Return whether the ID belongs to a provider."""
     row = state.fleet.row(node_id)
     return row >= 0 and not state.fleet.is_node[row]
 
@@ -232,7 +232,7 @@ def is_provider(state: State, node_id: str) -> bool:
 def nodes(
     state: State, *, after: str = "", limit: int = 100, providers_only: bool = False
 ) -> list[Node]:
-    """Nodes and providers by registration, behind the one called `after` (from the start if that is not there)."""
+    """Return nodes and providers in registration order, after node `after` if it exists."""
     rows: Iterable[int] = state.fleet.rows_in_order()
     behind = state.fleet.row(after)
     if behind >= 0:
@@ -270,13 +270,13 @@ def _node(state: State, row: int) -> Node:
 
 
 def quota(state: State, name: str) -> Quota | None:
-    """One quota node."""
+    """Return a quota, or None."""
     row = state.quotas.row(name)
     return _quota(state, row) if row >= 0 else None
 
 
 def quotas(state: State, *, with_implicit: bool = False, under: str = "") -> list[Quota]:
-    """Quota nodes in the order in which they were made known; under: only this one and those below it."""
+    """Return quotas in creation order, optionally only the subtree rooted at `under`."""
     tree, top = state.quotas, state.quotas.row(under)
     rows = [
         row
@@ -334,27 +334,27 @@ def _delegation(one: Delegation) -> DelegationUse:
 
 
 def _by_name(state: State, amounts: Mapping[int, int]) -> Vector:
-    """With those that are 0."""
+    """Convert columns to kind names, keeping zero amounts."""
     return tuple(sorted((state.kinds.names[kind], amount) for kind, amount in amounts.items()))
 
 
 def _budget(state: State, account: Account) -> BudgetUse:
     now_ms, budget = state.now_ms, account.budget
     ends_ms = account.ends_ms
-    if ends_ms <= now_ms:  # of one that nobody has used since
+    if ends_ms <= now_ms:  # The account has been idle since its period ended.
         ends_ms = end_after(budget.period, budget.length_ms, now_ms)
     spent, left = account.spent_at(now_ms) // SECOND_MS, account.left_at(now_ms) // SECOND_MS
     return BudgetUse(budget, spent, left, ends_ms, account.zero_ms(now_ms))
 
 
 def _of_each_kind(state: State, amount: Callable[[int], int]) -> Vector:
-    """Amounts that are not 0."""
+    """Evaluate `amount` for every kind and keep the nonzero results."""
     found = ((name, amount(kind)) for kind, name in enumerate(state.kinds.names))
     return tuple(sorted(pair for pair in found if pair[1]))
 
 
 def _available(state: State, chain: list[int]) -> Vector:
-    """What of each kind that is bounded may still be taken at the first of a chain; below 0 where too much is taken."""
+    """Return the leaf's headroom for each bounded kind, negative if it is over quota."""
     tree, found = state.quotas, {}
     strict = [row for row in chain if row not in tree.soft]
     for kind, name in enumerate(state.kinds.names):
@@ -367,7 +367,7 @@ def _available(state: State, chain: list[int]) -> Vector:
 
 
 def reservation(state: State, reservation_id: int) -> Reservation | None:
-    """A booked or open window."""
+    """Return a booked or open reservation, or None."""
     found = state.reservations.by_id.get(reservation_id)
     if found is None:
         return None
@@ -393,13 +393,13 @@ def reservation(state: State, reservation_id: int) -> Reservation | None:
 
 
 def reservations(state: State, *, workflow_id: str = "") -> list[Reservation]:
-    """Booked and open windows by id."""
+    """Return booked and open reservations, ordered by ID."""
     found = (reservation(state, ident) for ident in sorted(state.reservations.by_id))
     return [one for one in found if one and (not workflow_id or one.workflow_id == workflow_id)]
 
 
 def utilization(state: State) -> Utilization:
-    """The whole fleet, per kind. Sums are Python ints."""
+    """Return fleet totals by kind, summed as Python integers to avoid overflow."""
     fleet, matrix = state.fleet, state.fleet.matrix
     rows = fleet.rows_in_order()
     ready = [row for row in rows if fleet.is_ready[row]]
@@ -423,7 +423,7 @@ def utilization(state: State) -> Utilization:
 
 
 def _measured(state: State) -> dict[str, tuple[int, int]]:
-    """By kind what nodes report to be in use, rounded down, and the capacity of those that report it."""
+    """Return measured usage (rounded down) and the reporting nodes' capacity, by kind."""
     found: dict[str, tuple[int, int]] = {}
     for row, event in state.fleet.measures.by_row.items():
         for kind, share in event.shares:
