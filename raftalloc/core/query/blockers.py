@@ -190,7 +190,7 @@ def _smallest_set(
                 return tuple(
                     _blocker(state, ask, room, steps, nodes, bit, chosen) for bit in chosen
                 )
-    raise AssertionError("every node falls to some filter")
+    raise AssertionError("a node passed every filter")
 
 
 def _blocker(
@@ -346,7 +346,7 @@ def changes_of(state: State, kinds: list[tuple[int, int]]) -> list[Change]:
             if all(nearest[column] in back or nearest[column] not in away for column, _ in rest):
                 ready = [Change(READY, fleet.ids[row], "", 1) for row in back]
                 return ready + [more_on(state, nearest[column], column, n) for column, n in rest]
-    raise AssertionError("with all of them back, each kind has its nearest")
+    raise AssertionError("making every closest provider ready must cover all kinds")
 
 
 def _nearest_provider(state: State, column: int, amount: int) -> int:

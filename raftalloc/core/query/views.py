@@ -246,7 +246,7 @@ def nodes(
 def _node(state: State, row: int) -> Node:
     fleet, kinds = state.fleet, state.kinds
     event, measured = fleet.registered[row], fleet.measures.by_row.get(row)
-    assert event is not None, "a row in use is registered"
+    assert event is not None, "a fleet row in use has no registration"
     return Node(
         node_id=event.node_id,
         provider=event.provider,
