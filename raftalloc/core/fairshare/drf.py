@@ -49,6 +49,8 @@ from raftalloc.core.state.shares import NOTHING, Levels, Share, compare, greates
 ANY_KIND = -1
 Asker = tuple[str, int]
 """An agent type and the dominant kind of its demand, or `ANY_KIND` if that is irrelevant."""
+Member = tuple[int, dict[int, int]]
+"""A member's weight in thousandths and its nonzero usage by kind."""
 
 
 def share_of(state: State, agent_type: str) -> Share:
@@ -205,10 +207,6 @@ def ranks_of(state: State, askers: Iterable[Asker]) -> dict[Asker, int]:
 
 def _compare(one: tuple[Levels, Asker], other: tuple[Levels, Asker]) -> int:
     return compare(one[0], other[0])
-
-
-Member = tuple[int, dict[int, int]]
-"""A member's weight in thousandths and its nonzero usage by kind."""
 
 
 @dataclass(frozen=True, slots=True)

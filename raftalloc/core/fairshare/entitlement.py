@@ -33,6 +33,9 @@ from raftalloc.core.state.quotas import DEFAULT, NO_LIMIT, ROOT
 from raftalloc.core.state.root import State
 from raftalloc.core.state.shares import NOTHING, Share
 
+Want = tuple[int, int]
+"""`(amount, weight)`. A demand of weight 0 receives only leftover capacity."""
+
 
 @dataclass(frozen=True, slots=True)
 class Member:
@@ -203,10 +206,6 @@ def _waiting(state: State) -> dict[int, dict[int, int]]:
             rows = found.setdefault(kind, {})
             rows[row] = rows.get(row, 0) + amount * waiting.left
     return found
-
-
-Want = tuple[int, int]
-"""`(amount, weight)`. A demand of weight 0 receives only leftover capacity."""
 
 
 def fill(capacity: int, wants: Sequence[Want]) -> list[Share]:

@@ -32,6 +32,7 @@ from raftalloc.core.state.root import State
 FREQUENCY_BITS = 20
 _KEPT_MAX = 1 << 22
 """Maximum number of cached int64 values: 32 MB per state."""
+_PRIMES = (0x9E3779B97F4A7C15, 0xC2B2AE3D27D4EB4F)
 
 
 @dataclass(frozen=True, slots=True)
@@ -279,9 +280,6 @@ def _after_share(
     found[places, rows] = (fragments.amount(free.take(rows, axis=1), after) << 10) | level
     best = found.min(axis=0)
     return best >> 10, best & 1023
-
-
-_PRIMES = (0x9E3779B97F4A7C15, 0xC2B2AE3D27D4EB4F)
 
 
 def typical_shapes(state: State) -> tuple[Typical, ...]:

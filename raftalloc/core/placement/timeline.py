@@ -28,6 +28,8 @@ Profile = list[tuple[int, Column, Column]]
 """`(start_ms, free, device_free)` at each booked reservation's start, in time order, with bookings
 subtracted. The arrays are `(kinds,)` and `(devices,)`.
 """
+_KEPT_MAX = 16
+"""Maximum number of cached fleet projections: 2.6 MB each at 10,000 nodes."""
 
 
 def profile_of(state: State, row: int) -> Profile:
@@ -232,10 +234,6 @@ def _account_all(
     for node_id in dict.fromkeys(reservation.made.suppliers):
         row = state.fleet.row(node_id)
         _account(state, reservation, node_id, at_ms, free[row], device_free[row])
-
-
-_KEPT_MAX = 16
-"""Maximum number of cached fleet projections: 2.6 MB each at 10,000 nodes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,6 +29,30 @@ _FLAT = (
     *_TEXTS,
 )  # fmt: skip
 """The scalar columns reported to callers."""
+NUMBERS: Final = (
+    "id",
+    "request_id",
+    "priority",
+    "token",
+    "granted_ms",
+    "expires_ms",
+    "ends_ms",
+    "lease_ttl_ms",
+    "index",
+    "devices",
+)
+TEXTS: Final = ("node", "agent", "agent_type", "workflow", "principal")
+UNUSUAL: Final = (
+    "reservation_id",
+    "protected",
+    "preempt_ms",
+    "preemptor",
+    "again",
+    "replacement",
+    "migrate_ms",
+    "replaces",
+)
+"""Allocation columns that are almost always 0 and are omitted from a `Listing`."""
 
 
 class Held:
@@ -201,32 +225,6 @@ class Grants:
     def part(self, first: int, end: int) -> Grants:
         """Return the grants of outcomes `[first, end)`."""
         return Grants(self.held, self._firsts[first:end], self._ends[first:end])
-
-
-NUMBERS: Final = (
-    "id",
-    "request_id",
-    "priority",
-    "token",
-    "granted_ms",
-    "expires_ms",
-    "ends_ms",
-    "lease_ttl_ms",
-    "index",
-    "devices",
-)
-TEXTS: Final = ("node", "agent", "agent_type", "workflow", "principal")
-UNUSUAL: Final = (
-    "reservation_id",
-    "protected",
-    "preempt_ms",
-    "preemptor",
-    "again",
-    "replacement",
-    "migrate_ms",
-    "replaces",
-)
-"""Allocation columns that are almost always 0 and are omitted from a `Listing`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,14 +37,13 @@ from raftalloc.core.state.quotas import NO_LIMIT
 from raftalloc.core.state.root import State
 from raftalloc.core.state.shares import millionths
 
+_RANGES: Final = 1_024
+
 
 def allocation(state: State, allocation_id: int) -> Allocation | None:
     """Return a live allocation, or None."""
     row = state.leases.row(allocation_id)
     return record_of(state, row) if row >= 0 else None
-
-
-_RANGES: Final = 1_024
 
 
 class Wanted(TypedDict, total=False):

@@ -48,6 +48,9 @@ ADMITTED_MAX = 1_000
 """Maximum grants from the queue per settle. The rest continue in the next log entry."""
 FREED_ROWS_MAX = 64
 """Above this many freed rows, retrying every bucket is cheaper than matching rows to buckets."""
+_FOR_EVER = 1 << 62
+_BY_THIS_AND_THAT = Blocked(queue_buckets.UNKNOWN, 1)
+"""Marks a bucket whose requests have different blockers. Any release retries it."""
 
 
 # Grants
@@ -248,11 +251,6 @@ def _row_suits(state: State, row: int, ask: Ask) -> bool:
         return True
     models = fleet.model_mask(ask.models)[row : row + 1]
     return bool(fits_devices(fleet.device_free[row : row + 1], models, ask.gpu)[0])
-
-
-_FOR_EVER = 1 << 62
-_BY_THIS_AND_THAT = Blocked(queue_buckets.UNKNOWN, 1)
-"""Marks a bucket whose requests have different blockers. Any release retries it."""
 
 
 @dataclass(slots=True)
