@@ -1,7 +1,7 @@
-"""What the shell needs from the outside, as Protocols: each has at least two implementations.
+"""Interfaces to the operating system, the replicated log and the event store.
 
-Production and simulation differ only in these (design 9.7). Nothing in `raft`, `service` or `storage` calls the event
-loop's clock, a socket, a file or a subprocess but through one of Clock, Disk, Net, Rng, Spawn.
+Production and simulation differ only in how they implement these protocols. The `raft`, `service`
+and `storage` packages access time, randomness, sockets, files and subprocesses only through them.
 """
 
 from __future__ import annotations
@@ -13,166 +13,174 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
 UNSYNCED_BYTES_MAX: Final = 1 << 20
-"""Of a long file, and of the event store: the journal's next sync waits behind all that the disk was given."""
+"""Limit on unsynced data in a large file or the event store. The next WAL sync has to wait for all
+data already queued for the disk.
+"""
 
 
 class Timer(Protocol):
-    """A call that is still to come."""
+    """Handle to a scheduled callback."""
 
     def cancel(self) -> None:
-        """Do not call."""
+        """Cancel the callback."""
 
 
 class Clock(Protocol):
-    """Time. Monotonic for intervals; wall only where the whole group starts cold."""
+    """Time source: monotonic for intervals, wall time for a cold start of the cluster."""
 
     def monotonic(self) -> float:
-        """Seconds, never going back."""
+        """Return monotonic time in seconds."""
 
     def wall_ms(self) -> int:
-        """Milliseconds since the Unix epoch, as this machine believes."""
+        """Return this host's time in milliseconds since the Unix epoch."""
 
     async def sleep(self, seconds: float) -> None:
-        """Wait."""
+        """Suspend the calling task."""
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> Timer:
-        """Call back on the event loop."""
+        """Schedule a callback on the event loop after a delay."""
 
     def call_soon(self, callback: Callable[[], None]) -> Timer:
-        """Call back on the event loop's next turn."""
+        """Schedule a callback for the next event loop iteration."""
 
 
 class Rng(Protocol):
-    """Randomness that a seed can replace."""
+    """Source of randomness, seeded in simulation."""
 
     def random(self) -> float:
-        """In [0, 1)."""
+        """Return a number in [0, 1)."""
 
     def token(self, bytes_count: int) -> bytes:
-        """Unpredictable bytes."""
+        """Return unpredictable bytes."""
 
 
 class Disk(Protocol):
-    """Small whole files of a data directory: identity, locks, manifests."""
+    """Access to the small files of a data directory: identity, locks and manifests."""
 
     def read(self, path: str) -> bytes | None:
-        """The content, or None where there is no such file."""
+        """Return the file's content, or None if it does not exist."""
 
     def write(self, path: str, content: bytes) -> None:
-        """Replace the file in one step, synced, its directory too."""
+        """Replace the file atomically, syncing both it and its directory."""
 
     def list(self, path: str) -> list[str]:
-        """Names in a directory, sorted; empty where there is none."""
+        """Return the sorted names in a directory, or an empty list if it does not exist."""
 
     def make_directory(self, path: str) -> None:
-        """Also its parents."""
+        """Create a directory and its parents."""
 
     def has_room(self, path: str, size: int) -> bool:
-        """Whether so many bytes can be written below a directory that is there. Leaves nothing in it."""
+        """Check that `size` bytes fit in an existing directory, leaving no files behind."""
 
     def remove_tree(self, path: str) -> None:
-        """And everything below; no error where there is none."""
+        """Remove a directory recursively, if it exists."""
 
     def lock(self, path: str) -> Callable[[], None]:
-        """Hold this file for this process, answer how to let go. Raises DataDirectoryError: "in use by pid N"."""
+        """Lock a file exclusively and return the unlock function.
+
+        Raises `DataDirectoryError`, naming the holder's pid, if it is already locked.
+        """
 
 
 class LogFile(Protocol):
-    """One segment of the Raft log, open. Calls block; every OSError of the kernel comes through."""
+    """An open WAL segment. Methods block and propagate every `OSError`."""
 
     def size(self) -> int:
-        """Bytes, what was preallocated included."""
+        """Return the size in bytes, including preallocated space."""
 
     def read(self, offset: int, count: int) -> bytes:
-        """Up to `count` bytes; fewer at the end of the file."""
+        """Read `count` bytes, or fewer at the end of the file."""
 
     def write_at(self, offset: int, content: bytes) -> None:
-        """All of `content`. Not durable before `sync`."""
+        """Write all of `content`. It is not durable until `sync` returns."""
 
     def sync(self) -> None:
-        """What was written is on the disk when this returns (fdatasync). After an OSError nobody knows; never retry."""
+        """Call fdatasync. Never retry after an `OSError`: the data may have been dropped."""
 
     def close(self) -> None:
-        """Let go, without a sync. May be called twice."""
+        """Close without syncing. Idempotent."""
 
 
 class LogDisk(Protocol):
-    """The disk beneath the Raft log. One for each replica; whatever goes through `submit` runs in order."""
+    """File system access for one replica's WAL, with an ordered background work queue."""
 
     def make_directory(self, path: str) -> None:
-        """Also its parents."""
+        """Create a directory and its parents."""
 
     def list(self, path: str) -> list[str]:
-        """Names in a directory, sorted; empty where there is none."""
+        """Return the sorted names in a directory, or an empty list if it does not exist."""
 
     def create(self, path: str, size: int) -> LogFile:
-        """A new file of `size` zero bytes that are reserved on the disk; replaces a file of that name."""
+        """Create or replace a file, preallocating `size` zero bytes."""
 
     def open(self, path: str, *, writable: bool) -> LogFile:
-        """A file that is there."""
+        """Open an existing file."""
 
     def rename(self, old: str, new: str) -> None:
-        """In one step. Durable after `sync_directory`."""
+        """Rename a file atomically. Durable after `sync_directory`."""
 
     def remove(self, path: str) -> None:
-        """Durable after `sync_directory`."""
+        """Remove a file. Durable after `sync_directory`."""
 
     def sync_directory(self, path: str) -> None:
-        """Names made, renamed and removed in it are on the disk when this returns."""
+        """Make file creations, renames and removals in a directory durable."""
 
     def lock(self, path: str) -> Callable[[], None]:
-        """Hold this file for this process, answer how to let go. Raises DataDirectoryError: "in use by pid N"."""
+        """Lock a file exclusively and return the unlock function.
+
+        Raises `DataDirectoryError`, naming the holder's pid, if it is already locked.
+        """
 
     def submit(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
-        """Run `work` off the event loop, after what was submitted before; then call back on the loop.
+        """Run `work` off the event loop in submission order, then call `done` on the loop.
 
-        `done` hears the OSError that `work` raised, or None. Other exceptions of `work` are bugs and go to the loop's
-        exception handler.
+        `done` receives the `OSError` that `work` raised, or None. Any other exception is a bug and
+        goes to the loop's exception handler.
         """
 
     def drain(self) -> None:
-        """Block until everything submitted has run; the callbacks may still be to come."""
+        """Block until all submitted work has run. Callbacks may still be pending."""
 
     def close(self) -> None:
-        """`drain`, and take nothing more."""
+        """Drain the queue and stop accepting work."""
 
 
 class Stream(Protocol):
-    """Our end of a connection that carries bytes in order."""
+    """The local end of an ordered byte stream."""
 
     @property
     def is_full(self) -> bool:
-        """Whether so much waits to be sent that no more should be written before the owner hears `drained`."""
+        """Whether the send buffer is full. If so, stop writing until `on_drain` is called."""
 
     @property
     def is_to_itself(self) -> bool:
-        """Whether both ends are this one, as may happen to who dials a port that nobody listens on."""
+        """Whether the socket connected to itself, as TCP can when dialling an unused port."""
 
     def write(self, data: bytes) -> None:
-        """Send, now or when there is room."""
+        """Send data, buffering it if necessary."""
 
     def abort(self) -> None:
-        """Close at once; what waits is not sent. The owner hears `closed`."""
+        """Close immediately, discarding buffered data. The handler receives `on_close`."""
 
 
 class StreamOwner(Protocol):
-    """Who a stream speaks to. Calls come from the event loop, one at a time."""
+    """Receiver of stream events, called sequentially on the event loop."""
 
     def opened(self, stream: Stream) -> None:
-        """The connection is there."""
+        """Handle an established connection."""
 
     def received(self, data: memoryview) -> None:
-        """Bytes have come; the view is good during this call only."""
+        """Handle incoming bytes. The view is valid only during this call."""
 
     def drained(self) -> None:
-        """There is room again."""
+        """Resume writing after the send buffer has drained."""
 
     def closed(self, problem: str) -> None:
-        """The connection is gone, or could not be made. Called once."""
+        """Handle a closed connection or a failed connection attempt. Called once."""
 
 
 class Net(Protocol):
-    """What the Raft transport stands on: streams between IP addresses. Names are never looked up."""
+    """Byte streams between IP addresses for the Raft transport. Does no name resolution."""
 
     def listen(
         self,
@@ -181,41 +189,47 @@ class Net(Protocol):
         admit: Callable[[str], StreamOwner | None],
         failed: Callable[[OSError], None],
     ) -> Callable[[], None]:
-        """Take connections until what this answers is called. Raises OSError where the address cannot be taken.
+        """Accept connections and return a function that stops listening.
 
-        admit: given the address of who connects, answers the stream's owner, or None, and then it is closed at once.
-        failed: hears why a connection could not be taken (no descriptors left); the listener stays and tries again.
+        Args:
+            host: IP address to bind.
+            port: Port to bind.
+            admit: Takes the remote address and returns a handler, or None to close the connection.
+            on_error: Receives accept errors, such as descriptor exhaustion. The listener retries.
+
+        Raises:
+            OSError: The address cannot be bound.
         """
 
     def connect(self, host: str, port: int, owner: StreamOwner) -> Callable[[], None]:
-        """Make a connection. What this answers gives up, as long as it is not there."""
+        """Start connecting and return a function that cancels the pending attempt."""
 
     def can_bind(self, host: str, port: int) -> bool:
-        """Whether the address is free."""
+        """Return whether the address is free."""
 
 
 class Child(Protocol):
-    """A process of our own, spoken to over pipes in frames."""
+    """A child process that exchanges frames with its parent over pipes."""
 
     async def send(self, frame: bytes) -> None:
-        """Waits while the pipe is full."""
+        """Send a frame, waiting while the pipe is full."""
 
     async def receive(self) -> bytes:
-        """The next frame; raises EOFError when the child has gone."""
+        """Return the next frame. Raises `EOFError` once the child has exited."""
 
     async def stop(self) -> None:
-        """Close its input, wait, and kill it if it will not end."""
+        """Close the child's input and wait for it to exit, killing it on timeout."""
 
     async def kill(self) -> None:
-        """End it now, whatever it is doing; `receive` then raises EOFError."""
+        """Kill the child immediately. `receive` then raises `EOFError`."""
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The process id."""
 
 
 class Spawn(Protocol):
-    """Starting processes. Nothing ever forks."""
+    """Starts child processes as fresh interpreters, never as forked copies."""
 
     async def child(self, module: str, arguments: Sequence[str]) -> Child:
         """Run `python -m module arguments...`."""
@@ -223,10 +237,16 @@ class Spawn(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """A snapshot on its way between replicas.
+    """A snapshot as transferred between replicas.
 
-    index, term: of the last entry that is in it. members: the group's configuration as of it. manifest, state: the
-    service's. Where the service gives one, term and members are empty: Raft knows them.
+    The service leaves `term` and `members` empty for Raft to fill in.
+
+    Attributes:
+        index: Index of the last included entry.
+        term: Term of that entry.
+        members: Encoded cluster configuration as of that entry.
+        manifest: The service's metadata, opaque to Raft.
+        state: The service's encoded state, opaque to Raft.
     """
 
     index: int
@@ -237,33 +257,41 @@ class Image:
 
 
 class Machine(Protocol):
-    """The replicated state machine, as Raft sees it, but for `apply`."""
+    """The state machine's snapshot and recovery operations. Raft takes `apply` separately."""
 
     def installed(self) -> Image | None:
-        """What is known of the snapshot it recovered from, if that came from another replica; without the state."""
+        """Return the recovered snapshot, without its state, if another replica sent it."""
 
     def begin(self, first_index: int) -> int:
-        """The log begins there; answers the index up to which the state holds all. Called once, before any apply."""
+        """Take the log's first index and return the last index that the state includes.
+
+        Called once, before any entry is applied.
+        """
 
     async def image(self, at_least: int) -> Image | None:
-        """The newest durable snapshot, at or above an index; None where the state is not there yet."""
+        """Return the newest durable snapshot, or None if the state is behind `min_index`."""
 
     def vouches(self, index: int) -> bool:
-        """Whether the snapshot at an index, that `image` gave, may be sent by now; asked until it may."""
+        """Return whether the snapshot at `index` is verified for sending. Polled until true."""
 
     async def keep(self, image: Image) -> None:
-        """Make a snapshot of another replica durable; nothing is applied meanwhile. Raises DataDirectoryError."""
+        """Make a received snapshot durable. No entries are applied in the meantime.
+
+        Raises `DataDirectoryError` on failure.
+        """
 
     def adopt(self, image: Image) -> None:
-        """Go on from the snapshot that was kept last, as if all up to its index had been applied."""
+        """Replace the state with the snapshot last passed to `persist_snapshot`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Seat:
-    """A replica's place in the group.
+    """A replica's record in the cluster configuration.
 
-    raft, grpc, http: addresses, host:port; empty where embedded. is_voter: else it learns. incarnation: of the data
-    directory that the seat is given to; empty: to whichever comes.
+    Attributes:
+        raft, grpc, http: Addresses as host:port; empty in embedded mode.
+        is_voter: False for a learner.
+        incarnation: Id of the data directory bound to this membership. Empty accepts any.
     """
 
     replica_id: str
@@ -275,69 +303,81 @@ class Seat:
 
 
 class Consensus(Protocol):
-    """The replicated log, as the service sees it: bytes in, the same bytes out, in one order, on every replica."""
+    """The replicated log: delivers opaque entries to every replica in the same order."""
 
     async def start(self) -> None:
-        """Join the group; replays what is committed through `apply` before it returns where it is alone."""
+        """Join the cluster. A sole member applies its committed entries before returning."""
 
     async def propose(self, entry: bytes) -> object:
-        """Answers what `apply` returned for it here. Raises NotLeader/NoLeader (not done) or OutcomeUnknown."""
+        """Replicate an entry and return the local result of `apply`.
+
+        Raises `NotLeader` or `NoLeader` if it was not applied, `OutcomeUnknown` if it may be.
+        """
 
     async def read_index(self) -> int:
-        """An applied index that no write acknowledged before this call is above. Raises NotLeader, NoLeader."""
+        """Return an applied index that covers all writes acknowledged before this call.
+
+        Raises `NotLeader` or `NoLeader`.
+        """
 
     async def stop(self) -> None:
-        """Leave the network; nothing is applied after."""
+        """Disconnect and stop applying entries."""
 
     def transfer(self, to_replica_id: str) -> Awaitable[str]:
-        """Stand back; answers the new leader's id."""
+        """Transfer leadership and return the new leader's id."""
 
     def compact(self, index: int) -> None:
-        """A durable snapshot has all up to `index`, which is applied: the log may forget it."""
+        """Allow compaction up to `index`, which must be applied and in a durable snapshot."""
 
     async def add_member(self, seat: Seat) -> int:
-        """Take a replica into the group, which votes once it has caught up; answers the index. Raises Rejected."""
+        """Add a learner, to be promoted once it catches up.
+
+        Returns the log index of the change, or raises `Rejected`.
+        """
 
     async def remove_member(self, replica_id: str) -> int:
-        """Let a replica go; answers the index. Raises Rejected."""
+        """Remove a member and return the log index of the change, or raise `Rejected`."""
 
     async def replace_member(self, replica_id: str) -> int:
-        """Give a replica's seat to the empty data directory it comes back with; answers the index. Raises Rejected."""
+        """Let a member rejoin with an empty data directory.
+
+        Returns the log index of the change, or raises `Rejected`.
+        """
 
     @property
     def members(self) -> tuple[Seat, ...]:
-        """The group as this replica knows it, by replica id."""
+        """The latest configuration, committed or not, sorted by replica id."""
 
     @property
     def decided_members(self) -> tuple[Seat, ...]:
-        """Likewise, but without a change that may yet be undone."""
+        """The latest committed configuration."""
 
     def progress(self) -> dict[str, tuple[int, float]]:
-        """On a leader, of each other member: the last index that it has confirmed, and seconds since it answered."""
+        """Return (match index, seconds since last response) for each peer. Leader only."""
 
     @property
     def has_seat(self) -> bool:
-        """Whether this replica counts, or will once it has caught up. One whose disk was emptied does not."""
+        """Whether this replica is a voter or a learner. False after its disk was wiped."""
 
     @property
     def is_removed(self) -> bool:
-        """Whether it was a member and is none any more."""
+        """Whether this replica has been removed from the cluster."""
 
     @property
     def strangers(self) -> frozenset[str]:
-        """On a leader: members that answer, but from a data directory that does not have their seat."""
+        """Ids of the members that respond with the wrong incarnation. Leader only."""
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica leads and has applied an entry of its own term."""
+        """Whether this replica is the leader and has applied an entry of its own term."""
 
     @property
     def role(self) -> str:
-        """leader, follower or candidate."""
+        """The Raft role: `leader`, `follower` or `candidate`."""
 
     @property
     def leader_id(self) -> str:
-        """Replica id of the leader, or empty."""
+        """The leader's replica id, or empty if unknown."""
 
     @property
     def term(self) -> int:
@@ -349,11 +389,11 @@ class Consensus(Protocol):
 
     @property
     def applied_index(self) -> int:
-        """Last index that is applied, Raft's own entries included."""
+        """The last applied index, counting no-op and configuration entries."""
 
 
 class Peers(Protocol):
-    """The other members, for messages that are not Raft's."""
+    """Service-level messaging between members, carried by the Raft transport."""
 
     @property
     def others(self) -> tuple[str, ...]:
@@ -361,67 +401,74 @@ class Peers(Protocol):
 
     @property
     def leader_id(self) -> str:
-        """Replica id of the leader, or empty."""
+        """The leader's replica id, or empty if unknown."""
 
     def tell(self, replica_id: str, message: dict[str, Any]) -> bool:
-        """Send a message of the service to another member; whether it may arrive. Never waits."""
+        """Send a best-effort message without blocking. Return False if it was dropped."""
 
     def on_message(self, kind: str, callback: Callable[[str, dict[str, Any]], None]) -> None:
-        """Hear (replica id, message) of the service's messages whose `type` is `kind`."""
+        """Register `callback(sender_id, message)` for messages whose `type` is `kind`."""
 
 
 class EventReader(Protocol):
-    """Blocks of events by index and by key."""
+    """Read access to event blocks, by log index or by secondary index key."""
 
     async def read(self, from_index: int, limit: int) -> list[tuple[int, bytes]]:
-        """Up to `limit` blocks from `from_index` on, in order."""
+        """Return up to `limit` (index, block) pairs in order, starting at `from_index`."""
 
     async def find(self, key: str, before_index: int, limit: int) -> list[tuple[int, bytes]]:
-        """Blocks under an index key, newest first, below `before_index`."""
+        """Return the blocks indexed under `key` below `before_index`, newest first."""
 
     async def bounds(self) -> tuple[int, int]:
-        """Lowest and highest index kept; (0, 0) when empty."""
+        """Return the lowest and highest stored index, or (0, 0) if the store is empty."""
 
     async def snapshots(self) -> list[int]:
-        """Indices of whole snapshots, newest first."""
+        """Return the indexes of complete snapshots, newest first."""
 
 
 class EventStore(EventReader, Protocol):
-    """Entries and their events by index, with secondary indices, and state snapshots.
+    """Storage for event blocks, their secondary indexes and state snapshots.
 
-    A BLOCK is the bytes of one index (core.codec.Block). An index key is a short string such as `agent/a1` or
-    `workflow/w` or `allocation/17`. Calls are answered in order; `append` may answer before the block is durable.
+    A block encodes one log entry and its events. An index key is a short string such as `agent/a1`,
+    `workflow/w` or `allocation/17`. Calls complete in order, but `append` may return before the
+    block is durable.
     """
 
     async def append(self, index: int, block: bytes, keys: Sequence[str]) -> None:
-        """Keep a block. Waits while the store is behind by more than it may be. Indices rise, with gaps."""
+        """Store a block, waiting while the backlog is full. Indexes increase, with gaps."""
 
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
-        """Write an immutable snapshot directory, manifest last. Answers its path and bytes. Older ones but two go."""
+        """Write an immutable snapshot directory and return its path and size in bytes.
+
+        The manifest is written last. All but two older snapshots are deleted.
+        """
 
     async def load_snapshot(self) -> tuple[int, bytes, bytes] | None:
-        """The newest snapshot that is whole (index, state, manifest); bad ones are passed over."""
+        """Return (index, state, manifest) of the newest intact snapshot, if any."""
 
     async def note(self) -> bytes:
-        """What `set_note` kept last; empty where nothing was."""
+        """Return the value last passed to `write_metadata`, or empty bytes."""
 
     async def set_note(
         self, note: bytes, blocks: Sequence[tuple[int, bytes, Sequence[str]]]
     ) -> None:
-        """Keep a note, and (index, block, keys) of earlier indices, in one step; on disk when this answers."""
+        """Store metadata and earlier (index, block, keys) records atomically and durably."""
 
     async def sync(self) -> None:
-        """Everything appended is on disk when this answers."""
+        """Make all appended blocks durable."""
 
     async def close(self) -> None:
-        """Sync and let go."""
+        """Sync and close the store."""
 
 
 class PrunableStore(EventStore, Protocol):
-    """An event store that can forget its oldest blocks."""
+    """An event store that can delete its oldest blocks."""
 
     async def size(self) -> int:
-        """Bytes of blocks and keys, about."""
+        """Return the approximate size of the blocks and keys in bytes."""
 
     async def prune(self, below_index: int) -> int:
-        """Forget blocks below an index, and their keys; answers how many, at most so many that it is quick. 0: done."""
+        """Delete a bounded batch of blocks below an index, with their keys.
+
+        Returns the number deleted. Repeat until that is 0.
+        """

@@ -1,1 +1,6 @@
-"""The replicated log: bytes in, the same bytes out, in one order, on every replica. Knows nothing of what they mean."""
+"""Raft consensus: delivers opaque entries to every replica in the same order.
+
+Start with `node.member` for the API and `syncobj` for how the parts fit together. `protocol` holds
+the algorithm, `wal` the write-ahead log and `transport` the network. See
+docs/internals/consensus.md for the design.
+"""

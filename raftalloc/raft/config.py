@@ -1,4 +1,4 @@
-"""The settings of the group that people choose, and where its members may be."""
+"""Raft settings and address validation."""
 
 from __future__ import annotations
 
@@ -14,12 +14,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Times of the group, its largest entry, the size to which segments of the journal grow, and what it keeps.
+    """Raft timeouts and size limits.
 
-    A leader that no quorum has answered for `election_max_ms` steps back. tail_entries, tail_bytes: how much of the
-    log stays behind a snapshot, for followers that are slow; whichever is less. chunk_bytes: of a snapshot on its way,
-    in one message. owed_entries, owed_bytes: how much that is committed waits to be applied, where the event store is
-    slow, before no more is taken; whichever is less.
+    Attributes:
+        election_max_ms: Maximum election timeout, and also the check-quorum timeout.
+        segment_bytes: Size to which WAL segments grow.
+        tail_entries, tail_bytes: Limits on the log kept before a snapshot for slow followers.
+        chunk_bytes: Snapshot bytes per message.
+        unapplied_entries_max, unapplied_bytes_max: Limits on committed entries waiting for a slow
+        event store. A follower that exceeds either stops accepting entries.
     """
 
     heartbeat_ms: int = 50
@@ -38,7 +41,7 @@ DEFAULT_TIMING: Final = Timing()
 
 
 def check_timing(timing: Timing) -> None:
-    """Raises ConfigError: elections must leave heartbeats the time to arrive."""
+    """Raise `ConfigError` unless the election timeouts leave time for heartbeats to arrive."""
     if timing.election_min_ms <= 3 * timing.heartbeat_ms:
         raise ConfigError(
             f"election_min_ms {timing.election_min_ms} must be above three heartbeats "
@@ -52,7 +55,7 @@ def check_timing(timing: Timing) -> None:
 
 
 def check_addresses(peers: Mapping[str, tuple[str, int]], *, has_tls: bool) -> None:
-    """Raises ConfigError for what is no IP address, and without TLS for what is not loopback."""
+    """Require distinct unicast IP addresses, loopback unless TLS is on, or raise `ConfigError`."""
     for replica_id, (host, port) in peers.items():
         try:
             address = ipaddress.ip_address(host)

@@ -1,12 +1,11 @@
-"""Who is in the group: configurations, their bytes in the log, and the changes there are.
+"""Cluster configurations: their encoding and the permitted changes.
 
-A configuration is the list of seats. It stands whole in an entry of Raft's own kind (first byte 2), counts from the
-moment it is appended, and no longer once it is cut off. One change differs from the configuration before it by one vote
-at most, so any two majorities of neighbours have a member in common (Raft dissertation, 4.1); a new replica learns
-without a vote first (4.2.1). The seat is given to a data directory, known by its incarnation, and not to a name: a
-replica that comes back with an empty disk has voted and acknowledged what it does not remember.
+Each configuration entry holds the full member list. It takes effect when appended and is undone if
+truncated. A change affects at most one voter, so the majorities of consecutive configurations
+overlap (Raft dissertation, 4.1). New replicas join as learners (4.2.1).
 
-A member of the Raft group as the engine knows it.
+Membership is bound to an incarnation, the random id of a data directory. The replica id is not
+enough, because a wiped replica has forgotten its votes and acknowledgements.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 MEMBERSHIP: Final = b"\x02"
-"""First byte of the entry that holds a configuration."""
+"""Type byte of a configuration entry."""
 VOTERS_MAX: Final = 7
 SEATS_MAX: Final = 9
 INCARNATION_BYTES: Final = 16
@@ -38,11 +37,11 @@ REPLICA_LEADS: Final = "REPLICA_LEADS"
 
 _FORMAT: Final = 1
 Seats = tuple[Seat, ...]
-"""Of all members, by replica id."""
+"""All members, sorted by replica id."""
 
 
 def encode(seats: Seats) -> bytes:
-    """A configuration as the log and snapshots have it."""
+    """Encode a configuration for the log or a snapshot."""
     rows = [
         [seat.replica_id, seat.raft, seat.grpc, seat.http, seat.is_voter, seat.incarnation]
         for seat in seats
@@ -52,7 +51,10 @@ def encode(seats: Seats) -> bytes:
 
 
 def decode(data: bytes) -> Seats:
-    """Raises DataDirectoryError; later versions may append to the list and to a seat."""
+    """Decode a configuration, ignoring fields appended by later versions.
+
+    Raises `DataDirectoryError` if it is malformed.
+    """
     try:
         _, rows, *_ = msgpack.unpackb(data)
         return tuple(Seat(*row[:6]) for row in rows)
@@ -63,17 +65,17 @@ def decode(data: bytes) -> Seats:
 
 
 def seat_of(seats: Seats, replica_id: str) -> Seat | None:
-    """Of that replica, if it is a member."""
+    """Return the member with this id, if any."""
     return next((seat for seat in seats if seat.replica_id == replica_id), None)
 
 
 def voters_of(seats: Seats) -> frozenset[str]:
-    """Ids of those with a vote."""
+    """Return the ids of the voting members."""
     return frozenset(seat.replica_id for seat in seats if seat.is_voter)
 
 
 def address_of(text: str) -> tuple[str, int]:
-    """Host and port of host:port; ("", 0) of nothing. Raises InvalidRequest."""
+    """Parse host:port, or raise `InvalidRequest`. An empty string yields ("", 0)."""
     host, _, port = text.rpartition(":")
     if not text:
         return "", 0
@@ -83,7 +85,7 @@ def address_of(text: str) -> tuple[str, int]:
 
 
 def seats_of(peers: Mapping[str, tuple[str, int]]) -> Seats:
-    """Voters at these Raft addresses, of which nothing else is known."""
+    """Build an all-voter configuration from Raft addresses alone."""
     return tuple(
         Seat(name, f"{host}:{port}" if host else "", "", "", is_voter=True, incarnation=b"")
         for name, (host, port) in sorted(peers.items())
@@ -91,7 +93,7 @@ def seats_of(peers: Mapping[str, tuple[str, int]]) -> Seats:
 
 
 def added(seats: Seats, newcomer: Seat) -> Seats:
-    """With one more, who learns first. Raises Rejected, InvalidRequest."""
+    """Return the configuration with a new learner, or raise `Rejected` or `InvalidRequest`."""
     if seat_of(seats, newcomer.replica_id) is not None:
         raise Rejected(
             REPLICA_EXISTS,
@@ -119,7 +121,7 @@ def added(seats: Seats, newcomer: Seat) -> Seats:
 
 
 def removed(seats: Seats, replica_id: str) -> Seats:
-    """Without that one. Raises Rejected."""
+    """Return the configuration without a member, or raise `Rejected`."""
     seat = _known(seats, replica_id)
     if seat.is_voter and len(voters_of(seats)) == 1:
         raise Rejected(
@@ -132,7 +134,7 @@ def removed(seats: Seats, replica_id: str) -> Seats:
 
 
 def replaced(seats: Seats, replica_id: str) -> Seats:
-    """The seat is for the data directory that comes next, which learns first. Raises Rejected."""
+    """Demote a member to a learner that accepts any incarnation, or raise `Rejected`."""
     seat = _known(seats, replica_id)
     removed(seats, replica_id)
     return _in_order(
@@ -144,7 +146,7 @@ def replaced(seats: Seats, replica_id: str) -> Seats:
 
 
 def promoted(seats: Seats, replica_id: str, incarnation: bytes) -> Seats:
-    """The learner in that data directory votes from now on. Raises Rejected."""
+    """Make a learner a voter bound to `incarnation`, or raise `Rejected`."""
     seat = _known(seats, replica_id)
     return _in_order(
         (
@@ -172,9 +174,10 @@ def _in_order(seats: Seats) -> Seats:
 
 
 class Peer(str):
-    """The text of its id: sets and dictionaries of members find it without a call of Python's.
+    """A replica id that can stand in for pysyncobj's `Node`.
 
-    By shape it is a node of pysyncobj, whose own are hashed and compared by methods: half a dozen times a message.
+    Nodes are hashed and compared several times per message. Subclassing `str` does this in C,
+    whereas `Node` uses Python methods.
     """
 
     __slots__ = ("address", "id")
@@ -183,7 +186,7 @@ class Peer(str):
     address: tuple[str, int]
 
     def __new__(cls, replica_id: str, address: tuple[str, int] = ("", 0)) -> Self:
-        """`address`: IP and port of its Raft."""
+        """Create a peer with the given Raft (IP address, port)."""
         peer = super().__new__(cls, replica_id)
         peer.id, peer.address = replica_id, address
         return peer

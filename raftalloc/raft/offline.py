@@ -1,7 +1,4 @@
-"""Looking at a Raft log that nobody uses, without changing it.
-
-Marking an entry of a stopped replica's Raft log as one to be skipped: the one change that is made offline.
-"""
+"""Inspect the WAL of a stopped replica, or mark one of its entries to be skipped."""
 
 from __future__ import annotations
 
@@ -24,15 +21,15 @@ if TYPE_CHECKING:
     from raftalloc.raft.wal.recovery import Segment
 
 COMMAND_OFFSET: Final = 1
-"""An entry begins with a byte that says whether it is a proposal (0) or Raft's own."""
+"""Length of an entry's type prefix, which is 0 for a proposal."""
 
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """What a log says, as a whole.
+    """Summary of a WAL.
 
-    first_index..last_index are the entries it holds; nothing, where the last is below the first. unfinished_bytes: of a
-    write that was cut short at the end, and will be cut off by the next start.
+    The log is empty if `last_index < first_index`. `unfinished_bytes` is the size of a torn final
+    write, which the next start discards.
     """
 
     directory: str
@@ -50,7 +47,7 @@ class Overview:
 
 @dataclass(frozen=True, slots=True)
 class Shown:
-    """One record of a log, and the batch it is in. `entry`: what was proposed; None for all but proposals."""
+    """A WAL record and its location. `entry` holds the proposed bytes of a proposal only."""
 
     segment: str
     offset: int
@@ -63,7 +60,7 @@ class Shown:
 
 
 def log_directory(path: str) -> str:
-    """`path` itself, or the `raft` in it where it is a replica's data directory. Raises DataDirectoryError."""
+    """Return `path` or `path/raft`, whichever holds a WAL, or raise `DataDirectoryError`."""
     for directory in (path, str(Path(path) / "raft")):
         if any(name.endswith(SUFFIX) for name in SystemLogDisk().list(directory)):
             return directory
@@ -73,7 +70,7 @@ def log_directory(path: str) -> str:
 
 
 def check_unused(directory: str) -> None:
-    """Raises DataDirectoryError where a process holds the log."""
+    """Raise `DataDirectoryError` if a process has the WAL locked."""
     try:
         descriptor = os.open(f"{directory}/{LOCK}", os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -90,7 +87,10 @@ def check_unused(directory: str) -> None:
 
 
 def overview(directory: str, show: Callable[[Shown], None] | None = None) -> Overview:
-    """Read all of a log, checksums too. `show` sees every record. Raises DataDirectoryError: damaged, or in use."""
+    """Read and verify the whole WAL, passing each record to `on_record`.
+
+    Raises `DataDirectoryError` if it is corrupt or in use.
+    """
     check_unused(directory)
 
     def visit(segment: Segment, offset: int, batch: int, records: list[Record]) -> None:
@@ -138,10 +138,13 @@ REASON_CHARACTERS_MAX = 500
 def skip_entry(
     directory: str, index: int, *, at_ms: int, reason: str, token: Callable[[int], bytes]
 ) -> Shown:
-    """Append a record that says so; answers the entry. The log is locked meanwhile, and whole after a crash.
+    """Append a skip record to the WAL in `directory` and return the skipped entry.
 
-    directory: that of the log. token: so many unpredictable bytes. Raises DataDirectoryError (in use, damaged),
-    InvalidRequest (no such entry, not one that was proposed, already skipped).
+    The write is crash-safe and holds the WAL lock. `token(n)` returns n unpredictable bytes.
+
+    Raises:
+        DataDirectoryError: The WAL is in use or corrupt.
+        InvalidRequest: The entry is absent, is not a proposal, or is already skipped.
     """
     entries: dict[int, Shown] = {}
 
@@ -166,7 +169,6 @@ def skip_entry(
 
 
 def _check(index: int, first: int, last: int, entry: Shown | None, reason: str) -> None:
-    """Raises InvalidRequest."""
     if not 0 < len(reason.strip()) <= REASON_CHARACTERS_MAX:
         problem = f"{len(reason)} characters"
         raise InvalidRequest("reason", problem, f"say why in 1 to {REASON_CHARACTERS_MAX}")

@@ -1,17 +1,14 @@
-"""One member of the Raft group: the one door to pysyncobj.
+"""The pysyncobj adapter: assembles the protocol, WAL and transport into a running node.
 
-pysyncobj is used for its log, elections and replication, and for nothing else: entries are opaque bytes (no pickled
-method calls), there is no command forwarding, no compaction, no fork, no code versions, no membership change and no
-thread. The event loop drives it (`driver.py`).
+pysyncobj holds the Raft variables (role, term, vote, commit index and follower progress), tracks
+connected peers, and supplies helpers that set the role and term, truncate the log and initialize a
+leader. Elections, replication, read index, membership and snapshot transfer are implemented in
+`raft.protocol`, and the apply loop here. The library's thread, journal, network, pickling, command
+forwarding, compaction and code versioning are unused.
 
-What is corrected here, because it would stop or mislead us at once (the list of what is not is in docs/consensus.md):
-an exception in `apply` stops the replica instead of being retried for ever; the index moves before callers are told;
-applying is bounded per tick; a stall of our own process is not taken for the leader's silence; callers of a leader that
-lost its place hear OutcomeUnknown instead of nothing.
-
-The journal is our own (`journal.py`): what is said to others, or to a caller, is on this replica's disk before
-(`gate.py`); a leader counts itself for nothing else. The wire is our own too (`wire.py`): pysyncobj gets no byte from
-outside, and pickles nothing.
+Unlike the library's apply loop, this one is bounded per tick, applies only durable entries,
+advances the applied index before notifying callers, and stops the replica on an exception instead
+of retrying. docs/internals/consensus.md lists all corrected defects.
 """
 
 from __future__ import annotations
@@ -45,21 +42,21 @@ if TYPE_CHECKING:
     from raftalloc.raft.transport.base import Transport
 
 APPLY_SECONDS: Final = 0.02
-"""Of applying in one tick; then the loop's other work has its turn."""
+"""Time spent applying entries in one tick before yielding to the event loop."""
 LONG_BYTES: Final = 8 << 10
-"""An entry that may take as long to apply as heartbeats are apart: some hundred requests."""
+"""An entry this large (a few hundred requests) may take a heartbeat interval to apply."""
 GRACE_HEARTBEATS: Final = 4
-"""After a stall: so long a leader has to be heard, before silence counts."""
+"""Heartbeat intervals to wait for peers after a local stall before acting on a timeout."""
 _SYNCOBJ: Final = pysyncobj.syncobj
 _REGULAR: Final = 0
 _REGULAR_HEAD: Final = bytes([_REGULAR])
 
 
 class Replica(Member):
-    """A `ports.Consensus` on pysyncobj; see Member."""
+    """The concrete `RaftNode`, backed by a `SyncObj` subclass."""
 
     def open_log(self) -> _Log:
-        """Read the journal, bind the port."""
+        """Recover the WAL and bind the Raft port."""
         version_check.check_version(VERSION)
         nodes = {peer: Peer(peer, address) for peer, address in self.peers.items()}
         me = nodes.pop(self.replica_id)
@@ -88,7 +85,6 @@ class Replica(Member):
         return log
 
     def _transport(self, nodes: dict[str, Peer]) -> Transport:
-        """Within this process, or over the network."""
         if isinstance(self.net, LocalNetwork):
             return self.net.transport(self.replica_id, nodes)
         return Wire(
@@ -106,9 +102,9 @@ class Replica(Member):
 
 
 class _Log(Turning, SyncObj):
-    """A SyncObj, with what `Replica` needs done differently. Methods named `_SyncObj__x` override its private `__x`."""
+    """Implements `RaftCore`. A method named `_SyncObj__x` overrides pysyncobj's private `__x`."""
 
-    # Declared for mypy, which finds no types in pysyncobj.
+    # Declared for mypy, because pysyncobj is untyped.
     _SyncObj__raftCommitIndex: int
     _SyncObj__raftLastApplied: int
     _SyncObj__transport: Any
@@ -122,7 +118,6 @@ class _Log(Turning, SyncObj):
         owner: Member,
         journal: Journal,
     ) -> None:
-        """Goes on with the journal."""
         self._owner = owner
         self._journal = journal
         is_known = journal.identify()
@@ -135,7 +130,7 @@ class _Log(Turning, SyncObj):
         journal.on_fatal = owner.fail
 
     def _SyncObj__onNodeDisconnected(self, node: Any) -> None:  # noqa: N802
-        """There may be nobody to lead any more."""
+        """Trigger a fast election if the lost peer was the leader."""
         super()._SyncObj__onNodeDisconnected(node)
         self.link_lost(node)
         self._owner.driver.kick()
@@ -147,39 +142,38 @@ class _Log(Turning, SyncObj):
 
     @property
     def _SyncObj__raftLog(self) -> Journal:  # noqa: N802
-        """Ours, whatever pysyncobj makes for itself."""
+        """The WAL, substituted for pysyncobj's journal."""
         return self._journal
 
     @_SyncObj__raftLog.setter
     def _SyncObj__raftLog(self, _stock: object) -> None:  # noqa: N802
-        """Its own is not used."""
+        """Discard the journal that pysyncobj creates."""
 
     @property
     def is_raft_leader(self) -> bool:
-        """Whether it believes that it leads."""
+        """Whether this replica is in the leader role."""
         return self._SyncObj__raftState == LEADER
 
     @property
     def leads(self) -> bool:
-        """Whether it leads and has applied the first entry of its term."""
+        """Whether this replica is the leader and has applied its term's no-op entry."""
         if self._SyncObj__raftState != LEADER:
             return False
         return bool(self._SyncObj__raftLastApplied >= self._SyncObj__noopIDx)
 
     @property
     def role(self) -> str:
-        """Raft's role."""
         return ("follower", "candidate", "leader")[self._SyncObj__raftState]
 
     @property
     def leader_id(self) -> str:
-        """Of the leader it last heard of in this term."""
+        """The last known leader of this term, or empty."""
         leader = self._getLeader()
         return "" if leader is None else str(leader.id)
 
     @property
     def has_more_to_do(self) -> bool:
-        """Whether another tick would commit or apply something without anyone being heard of before."""
+        """Whether another tick would commit or apply entries without any new message."""
         durable, commit = self._journal.durable_index, self._SyncObj__raftCommitIndex
         if min(commit, durable) > self._SyncObj__raftLastApplied and not (
             self.is_paused or self._is_held
@@ -189,36 +183,31 @@ class _Log(Turning, SyncObj):
 
     @property
     def is_alone(self) -> bool:
-        """Whether the group is this replica, as far as it knows."""
+        """Whether this replica knows no other member."""
         return not self._SyncObj__otherNodes
 
     @property
     def incarnation(self) -> bytes:
-        """Of this replica's data directory."""
         return self._journal.incarnation
 
     def stand_now(self) -> None:
-        """Alone there is nobody to wait for."""
         self._SyncObj__raftElectionDeadline = 0
         self._owner.driver.kick()
 
     @property
     def term(self) -> int:
-        """Raft's current term."""
         return int(self.raftCurrentTerm)
 
     @property
     def commit_index(self) -> int:
-        """Raft's commit index."""
         return int(self.raftCommitIndex)
 
     @property
     def applied_index(self) -> int:
-        """Last index that is applied."""
         return int(self.raftLastApplied)
 
     def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803
-        """Without what is not used here: dumps, compaction, polling, elections by those who were not asked."""
+        """Replace pysyncobj's tick, omitting its dumps, compaction, polling and elections."""
         assert not timeToWait, "the event loop waits, not Raft"
         work_seconds = self.now() - self._SyncObj__startTime
         if work_seconds > self._SyncObj__numOneSecondDumps:
@@ -231,11 +220,10 @@ class _Log(Turning, SyncObj):
             callback()
 
     def why_no_lead(self) -> Exception:
-        """What a reader hears where the lead is lost."""
         return self._owner.no_lead()
 
     def forgive_silence(self) -> None:
-        """Neither stand for election nor step back within the next GRACE_HEARTBEATS."""
+        """Postpone the election and check-quorum timeouts after a local stall."""
         now = pysyncobj.syncobj.monotonicTime()
         grace = GRACE_HEARTBEATS * self.conf.appendEntriesPeriod
         deadline = now + grace
@@ -245,14 +233,14 @@ class _Log(Turning, SyncObj):
             responses[node] = max(heard, deadline - self.conf.raftMaxTimeout)
 
     def append(self, entry: bytes, callback: Callable[[object, Exception | None], None]) -> None:
-        """Put an entry in line for the next tick."""
+        """Queue a proposal for the next tick."""
         if not self.put_in_line(_REGULAR_HEAD + entry, callback):
             callback(None, Overloaded("Raft's queue is full"))
 
     def change(
         self, change: Callable[[Seats], Seats], callback: Callable[[object, Exception | None], None]
     ) -> int:
-        """Put another configuration into the log; answers its index. Raises Rejected, InvalidRequest."""
+        """Append a configuration and return its index. Raises `Rejected` or `InvalidRequest`."""
         seats = change(self.seats)
         self.check_change()
         self.check_quorum(seats)
@@ -261,11 +249,10 @@ class _Log(Turning, SyncObj):
     def call_back(
         self, index: int, term: int, answer: Callable[[object, Exception | None], None]
     ) -> None:
-        """Once the entry is applied, or another in its place."""
         self._SyncObj__commandsWaitingCommit[index].append((term, answer))
 
     def node_of(self, seat: Seat) -> Peer:
-        """The node of a member. For those that `cluster.toml` names, the addresses there hold."""
+        """Register a member with the transport, preferring its address in `cluster.toml`."""
         host, _, port = seat.raft.rpartition(":")
         address = (host, int(port)) if port else ("", 0)
         address = self._owner.peers.get(seat.replica_id, address)
@@ -274,30 +261,27 @@ class _Log(Turning, SyncObj):
         return node
 
     def is_named(self, node: Peer) -> bool:
-        """See Seating."""
         return node.id in self._owner.peers
 
     def on_seats(self) -> None:
-        """A group that is no longer one replica needs its ticks."""
+        """Adjust the tick schedule, which differs for a sole member."""
         self._owner.driver.set_alone(self.is_alone)
 
     def gossip(self, data: bytes) -> None:
-        """To all others; nothing in it needs to be durable."""
+        """Broadcast gossip, which does not wait for log entries to be durable."""
         for node in sorted(self.otherNodes, key=lambda node: str(node.id)):
             self._gate.send(node, {"type": "gossip", "term": self.raftCurrentTerm, "gossip": data})
 
     @property
     def first_index(self) -> int:
-        """Of the oldest entry that the journal has, or would have."""
         return self._journal.first_index
 
     @property
     def skips(self) -> Mapping[int, str]:
-        """Why entries are not given to the state machine, by index."""
         return self._journal.skips
 
     def skip(self, index: int, at_ms: int, reason: str) -> bool:
-        """Do not give this entry to the state machine; False where it is not in the log, or was given already."""
+        """Mark an entry to be skipped. Return False if it is absent or already applied."""
         journal = self._journal
         if not max(self.raftLastApplied + 1, journal.first_index) <= index <= journal.last_index:
             return False
@@ -305,26 +289,24 @@ class _Log(Turning, SyncObj):
         return True
 
     def ask_to_stand(self, to_replica_id: str) -> bool:
-        """Tell a follower that has all of the log to stand for election; False where none has."""
         return self.hand_over(to_replica_id)
 
     def tell(self, replica_id: str, message: dict[str, Any]) -> bool:
-        """Send a message of the service; whether it may arrive."""
         node = next((node for node in self.otherNodes if node.id == replica_id), None)
         return node is not None and bool(self._SyncObj__transport.send(node, message))
 
     def handle_other(self, node: Peer, message: dict[str, Any]) -> None:
-        """See Handlers; the service has messages of its own."""
+        """Offer the message to the service's listeners first."""
         if not self._owner.heard(node.id, message):
             super().handle_other(node, message)
 
     def close(self) -> None:
-        """Close links and journal."""
+        """Close the connections and the WAL."""
         self.drop_incoming()
         self.destroy()
 
     def outgoing(self, message: dict[str, Any]) -> dict[str, Any]:
-        """What leaves: a leader's messages carry the number of their round, and the group's time."""
+        """Add the incarnation to responses, and the read round and cluster time to appends."""
         kind = message.get("type")
         if kind in ANSWERS:
             return {**message, "inc": self._journal.incarnation}
@@ -335,7 +317,7 @@ class _Log(Turning, SyncObj):
         return {**message, "at_ms": at_ms} if at_ms else message
 
     def _SyncObj__onMessageReceived(self, node: Peer, message: dict[str, Any]) -> None:  # noqa: N802
-        """Learn the group's time from the leader; `handlers.py` does the rest, and knows no forwarded commands."""
+        """Extract gossip and cluster time, then dispatch. Forwarded commands are unsupported."""
         if message["type"] == "gossip":
             if node in self.otherNodes:
                 self._owner.beside.listen(str(node.id), message["gossip"])
@@ -349,30 +331,28 @@ class _Log(Turning, SyncObj):
         self.handle(node, message)
 
     def now(self) -> float:
-        """Seconds, on the clock that pysyncobj reads."""
         seconds: float = _SYNCOBJ.monotonicTime()
         return seconds
 
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
-        """The same draw, from our port."""
+        """Draw the election timeout from the injected `Rng`, so simulations are repeatable."""
         low, high = self.conf.raftMinTimeout, self.conf.raftMaxTimeout
         return float(low + (high - low) * self._owner.rng.random())
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
-        """See Proposing."""
         self.take_commands()
 
     def refuse(self, answers: Sequence[Callable[[Any, Exception | None], None]]) -> None:
-        """See Proposing. pysyncobj would forward it."""
+        """Fail proposals that pysyncobj would have forwarded to the leader."""
         for answer in answers:
             answer(None, self._owner.no_lead())
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
-        """Apply what is committed and durable, for APPLY_SECONDS at most; the index moves before anyone is told."""
+        """Apply committed, durable entries until `APPLY_SECONDS` have passed."""
         if self.is_paused:
             return False
         journal, applied = self._journal, self._SyncObj__raftLastApplied
-        # Not beyond what is durable: the event store must not have what the journal may lose.
+        # The event store must never hold an entry that the WAL could still lose.
         ready = min(self._SyncObj__raftCommitIndex, journal.durable_index)
         if ready <= applied:
             return False
@@ -399,7 +379,7 @@ class _Log(Turning, SyncObj):
         return False
 
     def _has_room(self) -> bool:
-        """See Handlers. While nothing may be applied, so much that is committed waits in the log, and no more."""
+        """Bound the backlog of committed entries while the service blocks applying."""
         owed = self._SyncObj__raftCommitIndex - self._SyncObj__raftLastApplied
         if not self._is_held or owed <= 0:
             return True
@@ -408,7 +388,7 @@ class _Log(Turning, SyncObj):
         return first <= self._SyncObj__raftLastApplied + 1
 
     def _deliver(self, index: int, command: bytes) -> object:
-        """Entries are ours; NO_OPs are Raft's; nothing else can be in a log of ours."""
+        """Apply a proposal, a configuration or a no-op. Any other type means corruption."""
         kind = command[0]
         if kind == _REGULAR:
             skips = self._journal.skips
@@ -424,18 +404,17 @@ class _Log(Turning, SyncObj):
         return None
 
     def _forget_callers(self, index: int) -> None:
-        """See Installing."""
         waiting = self._SyncObj__commandsWaitingCommit
         for known in [known for known in waiting if known <= index]:
             for _, callback in waiting.pop(known):
                 callback(None, _unknown())
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        """Never: it truncates the journal in place and loses writes. See Offering.compact."""
+        """Disable pysyncobj's in-place compaction, which can lose writes. See `compact`."""
 
 
 def _as_it_is(peer: Peer) -> Peer:
-    """What pysyncobj would make a node of."""
+    """Serve as pysyncobj's node factory, leaving a `Peer` unwrapped."""
     return peer
 
 
@@ -444,7 +423,7 @@ def _unknown() -> OutcomeUnknown:
 
 
 def _conf_of(timing: Timing) -> SyncObjConf:
-    """The settings that go with what is done differently here."""
+    """Configure pysyncobj with its unused features turned off."""
     return SyncObjConf(
         autoTick=False,
         journalFile=None,
@@ -455,7 +434,7 @@ def _conf_of(timing: Timing) -> SyncObjConf:
         appendEntriesPeriod=timing.heartbeat_ms / 1000,
         raftMinTimeout=timing.election_min_ms / 1000,
         raftMaxTimeout=timing.election_max_ms / 1000,
-        # One with an entry that is larger than a batch wedges its follower (docs/consensus.md).
+        # In pysyncobj, an entry larger than a batch stalls the follower.
         appendEntriesBatchSizeBytes=timing.entry_bytes_max + 2,
         appendEntriesUseBatch=True,
     )

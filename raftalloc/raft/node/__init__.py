@@ -1,1 +1,1 @@
-"""The node package."""
+"""The asyncio side of a Raft node. Start with `member` (the API); `driver` schedules ticks."""

@@ -1,4 +1,4 @@
-"""What makes Raft tick: the event loop, on every event, every proposal, and when the next thing is due."""
+"""Schedule Raft ticks on the event loop in response to events, proposals and deadlines."""
 
 from __future__ import annotations
 
@@ -10,21 +10,23 @@ if TYPE_CHECKING:
     from raftalloc.ports import Clock, Timer
 
 TICK_SECONDS: Final = 0.2
-"""At the latest, for what has no deadline of its own."""
+"""Maximum tick interval, for work that has no deadline of its own."""
 TICK_SECONDS_ALONE: Final = 0.25
-"""A lone replica ticks when something is proposed; besides, it has only its commit index to write down."""
+"""Maximum tick interval of a sole member, whose only idle work is persisting its commit index."""
 STALL_SECONDS: Final = 0.1
-"""Called so much later than was due, we first hear what waits in the sockets, and then give others a moment too."""
+"""A tick this late indicates a local stall: read the sockets first, then extend the timeouts."""
 _EARLY_SECONDS: Final = 0.0005
-"""A timer that fires so little before what is due is on time."""
+"""Tolerance for timers that fire slightly early."""
 
 
 class Driver:
-    """Calls `tick` on the loop, never re-entered.
+    """Calls `tick` on the event loop, never reentrantly.
 
-    Its argument says that this process was away, so that the silence it finds is not yet anyone's fault. It answers
-    after how many seconds it is due again, 0 for at once. The timer is not moved when something is put off, as every
-    heartbeat does: it fires, finds nothing due, and is set anew.
+    `tick` receives whether this process has just stalled, and returns the seconds until the next
+    tick (0 for immediately). If it raises, ticking stops and `on_error` receives the exception.
+
+    Every heartbeat postpones the deadline. To keep that cheap, the timer is left in place and
+    rearmed when it fires early.
     """
 
     def __init__(
@@ -35,7 +37,6 @@ class Driver:
         tick: Callable[[bool], float],
         on_error: Callable[[Exception], None],
     ) -> None:
-        """`on_error` hears what `tick` raised; there are no ticks after that."""
         self._clock = clock
         self._alone = alone
         self._tick = tick
@@ -48,18 +49,18 @@ class Driver:
         self._timer_at = 0.0
 
     def start(self) -> None:
-        """Begin."""
+        """Start ticking."""
         self._running = True
         self._due_at = self._clock.monotonic()
         self._set_timer()
         self.kick()
 
     def set_alone(self, alone: bool) -> None:
-        """Whether there is nobody to hear from between proposals."""
+        """Set whether this replica is the only member."""
         self._alone = alone
 
     def stop(self) -> None:
-        """No more ticks."""
+        """Stop ticking."""
         self._running = False
         if self._timer is not None:
             self._timer.cancel()
@@ -67,22 +68,22 @@ class Driver:
 
     @property
     def next_turn_at(self) -> float:
-        """At the latest; on the clock's seconds."""
+        """The latest monotonic time of the next tick, in seconds."""
         return self._timer_at
 
     def turn_now(self) -> None:
-        """A tick at once, unless one is due on the loop's next turn. Not from within a tick."""
+        """Tick immediately unless a tick is already queued. Do not call from within a tick."""
         if self._running and not self._is_due:
             self._turn()
 
     def kick(self) -> None:
-        """A tick on the loop's next turn."""
+        """Queue a tick for the next event loop iteration."""
         if self._running and not self._is_due:
             self._is_due = True
             self._clock.call_soon(self._turn)
 
     def _set_timer(self) -> None:
-        """For what is due, unless it fires before that anyway."""
+        """Arm the timer for the next deadline, unless it will already fire by then."""
         now = self._clock.monotonic()
         if self._timer is not None:
             if now <= self._timer_at <= self._due_at:
@@ -106,7 +107,7 @@ class Driver:
             return
         now = self._clock.monotonic()
         if not self._alone and not self._is_put_off and now - self._timer_at > STALL_SECONDS:
-            # One turn of the loop later, every socket that had something to say has said it.
+            # Wait one loop iteration so that messages received during the stall are handled first.
             self._is_put_off = True
             self.kick()
             return

@@ -1,9 +1,4 @@
-"""What a member of the group stands on: the library's object, as `replica` has corrected it.
-
-What goes on beside Raft, between members and with entries that nobody can apply. Bytes, without meaning here.
-
-A state machine that neither gives nor takes snapshots: its group keeps the whole log. For tests of Raft alone.
-"""
+"""Interfaces from `RaftNode` down to the Raft protocol and up to the service."""
 
 from __future__ import annotations
 
@@ -18,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class RaftLog(Protocol):
-    """What is beneath: the library's object, opened."""
+    """The synchronous Raft state machine, implemented in `raft.syncobj`."""
 
     term: int
     commit_index: int
@@ -39,56 +34,61 @@ class RaftLog(Protocol):
     first_index: int
 
     def tick(self) -> None:
-        """Let it do what is due."""
+        """Perform all work that is due."""
 
     def forgive_silence(self) -> None:
-        """Whatever was not heard lately: it was this process that did not listen."""
+        """Postpone the election and check-quorum timeouts after a local stall."""
 
     def stand_now(self) -> None:
-        """Do not wait for a leader."""
+        """Expire the election timeout."""
 
     def append(self, entry: bytes, callback: Callable[[object, Exception | None], None]) -> None:
-        """Propose; call back with what `apply` answered, or why it did not."""
+        """Propose an entry. `callback` receives the result of `apply`, or an error."""
 
     def read(self, answer: Callable[[int, Exception | None], None]) -> None:
-        """Call back with an index that is applied and behind no write acknowledged before, or why there is none."""
+        """Start a linearizable read. `callback` receives the applied read index, or an error."""
 
     skips: Mapping[int, str]
 
     def skip(self, index: int, at_ms: int, reason: str) -> bool:
-        """Never give this entry to `apply`; whether that is still possible."""
+        """Mark an entry to be skipped. Return False if it is absent or already applied."""
 
     def gossip(self, data: bytes) -> None:
-        """Say this to all other members; it may be lost."""
+        """Broadcast data to the other members, best effort."""
 
     def change(
         self, change: Callable[[Seats], Seats], callback: Callable[[object, Exception | None], None]
     ) -> int:
-        """Append what `change` makes of the configuration; call back when it is committed. Raises Rejected."""
+        """Append the configuration that `change` produces and return its log index.
+
+        Calls `callback` once it is committed. Raises `Rejected` if the change is not allowed.
+        """
 
     def progress(self) -> dict[str, tuple[int, float]]:
-        """Of each other member, the last index that it has confirmed, and seconds since it answered."""
+        """Return (match index, seconds since last response) for each peer."""
 
     def ask_to_stand(self, to_replica_id: str) -> bool:
-        """Whether a follower that has all of the log could be told to stand for election."""
+        """Send TimeoutNow to an up-to-date voter. Return whether it was sent."""
 
     def compact(self, index: int) -> None:
-        """Forget entries up to `index`, but for the tail that slow followers may need."""
+        """Discard entries up to `index`, keeping a tail for slow followers."""
 
     def tell(self, replica_id: str, message: dict[str, Any]) -> bool:
-        """Send a message of the service; whether it may arrive."""
+        """Send a service message. Return False if it was dropped."""
 
     def close(self) -> None:
-        """Let go of journal and wire."""
+        """Close the WAL and the transport."""
 
 
 @dataclass(frozen=True, slots=True)
 class Beside:
-    """Hooks of a member, called on its event loop.
+    """Service callbacks, invoked on the node's event loop.
 
-    say: what to tell all other members now, asked every GOSSIP_SECONDS; an empty answer is not sent. listen: another
-    member's id and word; must not raise. skip: called instead of `apply` for an entry that is to be skipped.
-    may_apply: whether this index may be applied yet; asked again at the next tick.
+    Attributes:
+        build_gossip: Returns the data to broadcast every `GOSSIP_SECONDS`; empty sends nothing.
+        on_gossip: Receives a peer's id and gossip data. Must not raise.
+        skip: Called instead of `apply` for an entry marked to be skipped.
+        may_apply: Returns whether an index can be applied yet. Polled again on the next tick.
     """
 
     say: Callable[[], bytes] = bytes
@@ -98,28 +98,28 @@ class Beside:
 
 
 class Amnesiac:
-    """A `ports.Machine` without snapshots."""
+    """A `SnapshotMachine` without snapshots, for testing Raft alone with an uncompacted log."""
 
     def installed(self) -> Image | None:
-        """None ever is."""
+        """Report that no snapshot was installed."""
         return None
 
     def begin(self, first_index: int) -> int:
-        """Nothing is forgotten without a snapshot."""
+        """Report that the state ends just before the log begins."""
         return first_index - 1
 
     async def image(self, at_least: int) -> Image | None:  # noqa: ARG002 - the port's signature
-        """There is none."""
+        """Report that no snapshot is available."""
         return None
 
     def vouches(self, index: int) -> bool:  # noqa: ARG002 - the port's signature
-        """There is nothing to be sent."""
+        """Return True: there is nothing to verify."""
         return True
 
     async def keep(self, image: Image) -> None:
-        """Nobody sends one."""
+        """Fail, because no peer should send a snapshot."""
         raise AssertionError(f"a snapshot at index {image.index} for a machine that takes none")
 
     def adopt(self, image: Image) -> None:
-        """Nobody sends one."""
+        """Fail, because no peer should send a snapshot."""
         raise AssertionError(f"a snapshot at index {image.index} for a machine that takes none")

@@ -1,9 +1,8 @@
-"""A member of the Raft group, but for the Raft library: proposing, standing back, failing.
+"""The async API of a Raft node: proposals, reads, membership and leadership transfer.
 
-An exception in `apply` or anywhere in Raft stops the member for good: the state may be half changed, so nothing may be
-built on it. A caller is told either an answer, or that it is surely not done, or that nobody knows.
-
-What callers of a member wait for, and how they are told.
+Every proposal ends with a result, an error meaning it was not applied, or an error meaning the
+outcome is unknown. An exception in `apply` or in Raft stops the node permanently, because the state
+may be partly updated.
 """
 
 from __future__ import annotations
@@ -41,13 +40,15 @@ logger = logging.getLogger(__name__)
 
 TRANSFER_SECONDS: Final = 5.0
 CATCH_UP_PAUSE_SECONDS: Final = 0.002
-"""A follower that has much to apply leaves the loop to others in between: a call to it takes several turns."""
+"""Pause between apply batches on a lagging follower. Serving an RPC takes several event loop
+iterations, each of which would otherwise wait for a batch.
+"""
 GOSSIP_SECONDS: Final = 1.0
 _POLL_SECONDS: Final = 0.01
 
 
 class Member:
-    """A `ports.Consensus`, but for `open_log`. Belongs to the event loop that `start` is called on."""
+    """A `ports.Consensus` bound to the loop that starts it. Subclasses supply `open_core`."""
 
     def __init__(
         self,
@@ -71,17 +72,32 @@ class Member:
         count: Callable[[str, str], None] = lambda kind, reason: None,  # noqa: ARG005
         seats: Seats = (),
     ) -> None:
-        """Prepare a member; nothing is opened before `start`.
+        """Validate the settings. Nothing is opened until `start`.
 
-        peers: replica id -> (IP address, Raft port) of all members, this one included; beyond loopback only with
-        `security`, and not used with a LocalNetwork as `net`. directory: exists; the journal is kept in it, on
-        log_disk, its own. apply: called once per entry, in order, with its index. on_fatal: called once, with what
-        stopped this replica. stamp, hear: the group's time, that heartbeats carry, asked for by the leader's term; 0 is
-        not told. beside: what members tell each other besides, and skipped entries. machine: what takes and gives
-        snapshots; without one there are none, and the log is kept whole. security: TLS of the members' network; None is
-        without. count: hears of links and messages that come to nothing (wire.py). seats: of the first members.
+        Args:
+            replica_id: This node's id.
+            peers: Raft (IP address, port) by replica id, including this node. Non-loopback
+                addresses require `security`. A `LocalNetwork` ignores the addresses.
+            cluster_id: Cluster that the WAL and all peers must belong to.
+            directory: Existing directory for the WAL.
+            log_disk: Disk for this node's exclusive use.
+            clock: Source of time and timers.
+            net: The network, real or in-process.
+            rng: Source of timeout jitter, nonces and the incarnation.
+            apply: Called once per committed entry, in order, with its index and bytes.
+            on_fatal: Called once with the error that stopped the node.
+            get_cluster_time: Takes the leader's term and returns the time in milliseconds to send
+                with heartbeats, or 0 to omit it.
+            on_cluster_time: Receives that time on followers.
+            hooks: Callbacks for gossip, skipped entries and backpressure.
+            timing: Timeouts and size limits.
+            machine: Provides and installs snapshots. Without it, the whole log is kept.
+            security: TLS contexts for peer connections, or None for plaintext.
+            count: Counts connection failures and dropped messages; see `TcpTransport`.
+            initial_members: Bootstrap configuration. Defaults to `peers` as voters.
 
-        Raises ConfigError for addresses, timing that cannot be used.
+        Raises:
+            ConfigError: The addresses or timeouts are invalid.
         """
         check_timing(timing)
         if replica_id not in peers:
@@ -110,20 +126,20 @@ class Member:
         self.log_disk = log_disk
         self._log: RaftLog | None = None
         self._failure: BaseException | None = None
-        self._pending: dict[asyncio.Future[object], None] = {}  # in the order of proposing
+        self._pending: dict[asyncio.Future[object], None] = {}  # in proposal order
         self._reading: dict[asyncio.Future[int], None] = {}
         self.driver = Driver(clock, alone=len(peers) == 1, tick=self._tick, on_error=self.fail)
         self.on_lead: Callable[[], None] = lambda: None
-        """Called when this replica can be proposed to, and could not before."""
+        """Called when this replica becomes ready to accept proposals."""
         self._led = False
         self._leads = False
         self._transferring = False
         self._gossip_at = 0.0
 
     async def start(self) -> None:
-        """Open the journal and join the group; alone, also take the lead and apply the whole log.
+        """Open the WAL and join the cluster. A sole member also elects itself and replays.
 
-        Raises ConfigError where the port is taken, DataDirectoryError where the journal is damaged.
+        Raises `ConfigError` if the port is in use and `DataDirectoryError` if the WAL is corrupt.
         """
         assert self._log is None, "started twice"
         host, port = self.peers[self.replica_id]
@@ -142,10 +158,11 @@ class Member:
                 await self.clock.sleep(0)
 
     async def propose(self, entry: bytes) -> object:
-        """Answers what `apply` returned for it here.
+        """Replicate an entry and return the local result of `apply`.
 
-        Raises NotLeader (with the leader's replica id), NoLeader, Overloaded or InvalidRequest: not done.
-        OutcomeUnknown: perhaps done. ReplicaFailed: this replica has stopped; perhaps done.
+        Raises:
+            NotLeader, NoLeader, Overloaded, InvalidRequest: The entry was not applied.
+            OutcomeUnknown, ReplicaFailed: The entry may have been applied.
         """
         log = self._ready()
         self._refuse_unless_leading()
@@ -162,9 +179,9 @@ class Member:
             self._pending.pop(future, None)
 
     async def read_index(self) -> int:
-        """An index that is applied here, and that no write acknowledged before this call is above.
+        """Return an applied index that covers all writes acknowledged before this call.
 
-        Raises NotLeader, NoLeader (soon after a leader has lost its quorum), ReplicaFailed.
+        Raises `NotLeader`, `ReplicaFailed`, or `NoLeader` (also soon after quorum is lost).
         """
         log = self._ready()
         if not self.is_leader:
@@ -178,10 +195,11 @@ class Member:
         return await future
 
     async def add_member(self, seat: Seat) -> int:
-        """Take a replica into the group; it learns first, and votes once it has caught up.
+        """Add a learner, to be promoted once it catches up. Return the committed index.
 
-        Answers the index of the change, committed. Raises Rejected, InvalidRequest, NotLeader, NoLeader (not done),
-        OutcomeUnknown (perhaps done).
+        Raises:
+            Rejected, InvalidRequest, NotLeader, NoLeader: The change was not made.
+            OutcomeUnknown: The change may have been made.
         """
         if not isinstance(self.net, LocalNetwork):
             address = membership.address_of(seat.raft)
@@ -192,11 +210,11 @@ class Member:
         return await self._change(lambda seats: membership.added(seats, seat))
 
     async def remove_member(self, replica_id: str) -> int:
-        """Let a replica go; a leader that goes hands over. As `add_member`."""
+        """Remove a member; a removed leader transfers leadership. Results as in `add_member`."""
         return await self._change(lambda seats: membership.removed(seats, replica_id))
 
     async def replace_member(self, replica_id: str) -> int:
-        """Give its seat to whichever data directory comes next under this id; it learns first. As `add_member`."""
+        """Let a member rejoin as a learner with a new disk. Results as in `add_member`."""
         return await self._change(lambda seats: membership.replaced(seats, replica_id))
 
     async def _change(self, change: Callable[[Seats], Seats]) -> int:
@@ -205,7 +223,7 @@ class Member:
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         index = log.change(change, partial(answer, future))
         if not future.done():
-            # Not before: of a change that was refused nobody would take it out again.
+            # Register only now: the future of a rejected change would never be removed.
             self._pending[future] = None
             future.add_done_callback(lambda done: self._pending.pop(done, None))
         self.driver.kick()
@@ -214,35 +232,35 @@ class Member:
 
     @property
     def members(self) -> Seats:
-        """The group as this replica knows it, by replica id; the first members, before it knows any."""
+        """The latest configuration, or the initial members if there is none yet."""
         return self.seats if self._log is None else self._log.seats or self.seats
 
     @property
     def decided_members(self) -> Seats:
-        """Likewise, but without a change that may yet be undone."""
+        """The latest committed configuration."""
         return () if self._log is None else self._log.decided_seats
 
     def progress(self) -> dict[str, tuple[int, float]]:
-        """On a leader, of each other member: the last index that it has confirmed, and seconds since it answered."""
+        """Return (match index, seconds since last response) for each peer. Leader only."""
         return self._log.progress() if self._log is not None and self.is_leader else {}
 
     @property
     def has_seat(self) -> bool:
-        """Whether this replica counts, or will once it has caught up. One whose disk was emptied does not."""
+        """Whether this replica is a voter or a learner. False after its disk was wiped."""
         return self._log is not None and self._log.has_seat
 
     @property
     def is_removed(self) -> bool:
-        """Whether it was a member and is none any more."""
+        """Whether this replica has been removed from the cluster."""
         return self._log is not None and self._log.is_removed
 
     @property
     def strangers(self) -> frozenset[str]:
-        """On a leader: members that answer, but from a data directory that does not have their seat."""
+        """Ids of the members that respond with the wrong incarnation. Leader only."""
         return frozenset(self._log.strangers) if self._log is not None else frozenset()
 
     async def stop(self) -> None:
-        """Leave the network and close the journal; nothing is applied after. May be called twice."""
+        """Disconnect, close the WAL and stop applying entries. Idempotent."""
         self.driver.stop()
         for task in list(self._tasks):
             task.cancel()
@@ -253,7 +271,7 @@ class Member:
         fail_each(self._reading, NoLeader("this replica has stopped"))
 
     def compact(self, index: int) -> None:
-        """A durable snapshot has all up to `index`, which is applied: the log may forget it."""
+        """Allow compaction up to `index`, which must be applied and in a durable snapshot."""
         if self._log is not None and self._failure is None:
             self._log.compact(index)
 
@@ -263,22 +281,22 @@ class Member:
         return tuple(seat.replica_id for seat in self.members if seat.replica_id != self.replica_id)
 
     def tell(self, replica_id: str, message: dict[str, Any]) -> bool:
-        """Send a message of the service to another member; whether it may arrive. Never waits."""
+        """Send a best-effort message without blocking. Return False if it was dropped."""
         return self._log is not None and self._log.tell(replica_id, message)
 
     def on_message(self, kind: str, callback: Callable[[str, dict[str, Any]], None]) -> None:
-        """Hear (replica id, message) of the service's messages whose `type` is `kind`."""
+        """Register `callback(sender_id, message)` for messages whose `type` is `kind`."""
         self._listeners[kind] = callback
 
     def heard(self, replica_id: str, message: dict[str, Any]) -> bool:
-        """Pass a message of another member on; whether anybody listens."""
+        """Pass a service message to its listener. Return False if it has none."""
         callback = self._listeners.get(message["type"])
         if callback is not None:
             callback(replica_id, message)
         return callback is not None
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run something that waits; what it raises stops this member."""
+        """Run a background task whose failure stops the node."""
         task = asyncio.get_running_loop().create_task(work, name=f"raft-{self.replica_id}")
         self._tasks[task] = None
         task.add_done_callback(self._ended)
@@ -290,10 +308,15 @@ class Member:
             self.fail(error)
 
     async def transfer(self, to_replica_id: str) -> str:
-        """Stand back for another replica (empty: the one that is furthest); answers who leads then.
+        """Transfer leadership and return the new leader's id.
 
-        Raises NotLeader, NoLeader, InvalidRequest (unknown, itself, or alone), Unavailable (nobody took over in
-        time). What is under way is finished first, and nothing new is taken meanwhile.
+        An empty `to_replica_id` selects any up-to-date voter. Pending proposals finish first, and
+        new ones are rejected during the transfer.
+
+        Raises:
+            NotLeader, NoLeader: This replica is not the leader.
+            InvalidRequest: The target is not another voter, or there is no other voter.
+            Unavailable: The transfer timed out.
         """
         log = self._ready()
         self._refuse_unless_leading()
@@ -306,7 +329,7 @@ class Member:
                 self._raise_if_failed()
                 if self.leader_id not in ("", self.replica_id):
                     return self.leader_id
-                # Only a replica that has all of the log can win, and it has it once nothing is under way.
+                # The target needs the whole log to win, so let pending proposals finish.
                 if not asked and not self._pending:
                     asked = log.ask_to_stand(to_replica_id)
                 await self.clock.sleep(_POLL_SECONDS)
@@ -315,36 +338,36 @@ class Member:
         raise Unavailable(f"no other replica took the lead within {TRANSFER_SECONDS:g} s")
 
     def open_log(self) -> RaftLog:
-        """Open the journal and the wire; raises as `start`."""
+        """Open the WAL and the transport. Raises the same errors as `start`."""
         raise NotImplementedError
 
     @property
     def skips(self) -> Mapping[int, str]:
-        """Why entries are not given to the state machine, by index; those that a snapshot has are left out."""
+        """The reason for each skipped entry, by index, excluding compacted entries."""
         return {} if self._log is None else self._log.skips
 
     @property
     def first_index(self) -> int:
-        """Of the oldest entry that the log has, or would have; 0: it is not open."""
+        """The first index after the compacted prefix, or 0 if the log is not open."""
         return 0 if self._log is None else self._log.first_index
 
     def learn_skip(self, index: int, at_ms: int, reason: str) -> bool:
-        """Skip this entry too, as the others do; False where it is not in the log yet, or was applied."""
+        """Skip an entry that peers skip. Return False if it is absent or already applied."""
         return self._log is not None and self._log.skip(index, at_ms, reason)
 
     @property
     def is_leader(self) -> bool:
-        """Whether this replica leads and has applied an entry of its own term."""
+        """Whether this replica is the leader and has applied an entry of its own term."""
         return self._log is not None and self._failure is None and self._log.leads
 
     @property
     def role(self) -> str:
-        """One of leader, follower, candidate."""
+        """The Raft role: `leader`, `follower` or `candidate`."""
         return "follower" if self._log is None else self._log.role
 
     @property
     def leader_id(self) -> str:
-        """Replica id of the leader, or empty."""
+        """The leader's replica id, or empty if unknown."""
         return "" if self._log is None else self._log.leader_id
 
     @property
@@ -359,16 +382,16 @@ class Member:
 
     @property
     def is_paused(self) -> bool:
-        """Whether it waits for a snapshot of the leader, or is about to take its state from one."""
+        """Whether applying is paused to await or install a snapshot."""
         return self._log is not None and self._log.is_paused
 
     @property
     def applied_index(self) -> int:
-        """Last index that is applied, Raft's own entries included."""
+        """The last applied index, counting no-op and configuration entries."""
         return 0 if self._log is None else self._log.applied_index
 
     def _tick(self, was_away: bool) -> float:
-        """One tick of Raft; after how many seconds the next is due."""
+        """Run one tick and return the seconds until the next."""
         log = self._log
         if log is None or self._failure is not None:
             return TICK_SECONDS
@@ -397,7 +420,7 @@ class Member:
             log.gossip(said)
 
     def fail(self, error: Exception) -> None:
-        """Stop for good: the state may be half changed, so nothing may be built on it."""
+        """Stop permanently, because the state may be partly updated."""
         if self._failure is not None:
             return
         self._failure = error
@@ -426,7 +449,7 @@ class Member:
             raise self.no_lead()
 
     def no_lead(self) -> Unavailable:
-        """Why nothing can be proposed here."""
+        """Build the error for a request that needs the leader."""
         if self.leader_id not in ("", self.replica_id):
             return NotLeader(self.leader_id)
         return NoLeader("no replica leads at the moment")
@@ -443,14 +466,14 @@ class Member:
 
 
 def fail_each(futures: Iterable[asyncio.Future[Any]], error: Exception) -> None:
-    """Tell all of them, but those that know already."""
+    """Fail every future that is not already done."""
     for future in list(futures):
         if not future.done():
             future.set_exception(error)
 
 
 def answer(future: asyncio.Future[Any], result: object, error: Exception | None) -> None:
-    """Tell one of them, unless it has gone."""
+    """Complete a future unless it is already done or cancelled."""
     if future.done():
         return
     if error is None:

@@ -1,15 +1,18 @@
-"""How a group begins, and why a replica that lost its disk does not begin it again.
+"""Cluster bootstrap that a wiped replica cannot repeat.
 
-A replica without a configuration neither stands nor votes: it follows whoever leads, and waits. A group begins when all
-its first replicas, those of `cluster.toml`, are there and empty. Each says so, with its incarnation; who has heard all
-of them promises the configuration made of these incarnations, once and for ever, on its disk; who has heard the same
-promise from all others holds it for the group's, and may stand.
+A replica without a configuration follows any leader but neither votes nor campaigns. Bootstrap
+requires every initial member in `cluster.toml` to be running and empty:
 
-No two such configurations can come of one set of replicas: they would differ in somebody's incarnation, and everybody
-else would have had to promise both. A replica that comes back empty has a new incarnation: it is in no configuration
-and in no promise, so it never counts until `replica replace` gives it its seat. Replicas that crash half way keep their
-promise and go on. One that loses its disk half way leaves a promise that cannot be met: nothing was decided yet, so
-all start anew.
+1. The replicas exchange their incarnations in greetings.
+2. A replica that knows all incarnations durably promises that configuration, exactly once.
+3. A replica that receives the same promise from all others adopts it and may campaign.
+
+Two configurations cannot both be adopted: they would differ in one replica's incarnation, and the
+others would have had to promise both. A wiped replica has a new incarnation, so it does not count
+until `replica replace`.
+
+Promises survive a crash. Losing a disk during bootstrap leaves a promise that can never be met;
+nothing has been committed yet, so the operator can empty all replicas and start again.
 """
 
 from __future__ import annotations
@@ -28,14 +31,14 @@ logger = logging.getLogger(__name__)
 
 GREETING: Final = "greeting"
 HEARTBEATS: Final = 2
-"""Between two greetings."""
+"""Heartbeat intervals between greetings."""
 WAIT_SECONDS: Final = 5.0
-"""After so long without a beginning the log says who is missing."""
+"""Delay before logging which replicas bootstrap is waiting for."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Met:
-    """What another said of itself: whether it is new, and what it has promised."""
+    """The bootstrap state last reported by a peer."""
 
     incarnation: bytes
     is_new: bool
@@ -43,10 +46,9 @@ class _Met:
 
 
 class Founding(Seating):
-    """The part of a SyncObj that begins a group, or waits to be led."""
+    """Agrees on the initial configuration, or waits for an existing leader."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        """Takes what SyncObj takes."""
         self._first: Seats = ()
         self._met: dict[str, _Met] = {}
         self._greets_at = 0.0
@@ -54,14 +56,17 @@ class Founding(Seating):
         super().__init__(*arguments, **options)
 
     def begin_with(self, seats: Seats, *, is_known: bool) -> None:
-        """Once, when the log has been read. seats: the first members. is_known: it is of before there were seats."""
+        """Load the configuration, once, after WAL recovery.
+
+        A legacy log, which predates stored configurations, adopts `members` directly.
+        """
         self._first = seats
         self.find_members()
         if is_known and not self._configurations:
             self._found_group(membership.encode(seats))
 
     def greet(self) -> None:
-        """Every turn: while there is no configuration, greet the others now and then."""
+        """Greet peers periodically until a configuration is known. Called on each full tick."""
         if self._configurations or self.now() < self._greets_at:
             return
         self._greets_at = self.now() + HEARTBEATS * self.conf.appendEntriesPeriod
@@ -72,8 +77,8 @@ class Founding(Seating):
 
     def _greeting(self, *, asks: bool) -> dict[str, Any]:
         log = self._SyncObj__raftLog
-        # Also where the log's beginning is forgotten, as long as the group is still as it was promised: one that was
-        # away since its promise must hear of it from whoever is left, or it would have no vote.
+        # Keep announcing the initial configuration after compaction if it is unchanged. A replica
+        # that has been down since its promise needs it in order to vote.
         is_as_promised = log.first_index == 1 or log.base_members == log.promise
         founded = log.base_members if is_as_promised else b""
         return {
@@ -86,7 +91,7 @@ class Founding(Seating):
         }
 
     def _is_new(self) -> bool:
-        """Nothing was ever voted on here, nor taken into the log."""
+        """Return whether this replica has never seen a term or accepted an entry."""
         return (
             not self._configurations
             and self._SyncObj__raftCurrentTerm == 0
@@ -100,13 +105,13 @@ class Founding(Seating):
             return
         promise = self._SyncObj__raftLog.promise
         if promise and message["founded"] == promise:
-            self._found_group(promise)  # somebody has heard all of them
+            self._found_group(promise)  # the peer has collected every promise
             return
         self._met[node.id] = _Met(message["inc"], message["new"], message["promise"])
         self._consider()
 
     def _consider(self) -> None:
-        """Promise, and begin, if everybody has said what that takes."""
+        """Promise, then adopt, the configuration as far as the peers' greetings allow."""
         if self._configurations:
             return
         others = [seat.replica_id for seat in self._first if seat.replica_id != self.replica_id]
@@ -128,10 +133,10 @@ class Founding(Seating):
         )
 
     def _found_group(self, members: bytes) -> None:
-        """From here on there is a configuration; it is as of before the first entry."""
+        """Install the initial configuration at index 0."""
         log = self._SyncObj__raftLog
         if log.first_index > 1:
-            return  # a snapshot of the leader is about to be installed, and brings its own
+            return  # the snapshot being installed carries a configuration
         log.rebase(1, 0, members)
         self._configurations = [(0, membership.decode(members))]
         self._met.clear()

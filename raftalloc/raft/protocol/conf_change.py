@@ -1,16 +1,17 @@
-"""Who counts now: the configurations in this replica's log, the latest of which holds, and how a leader changes it.
+"""Membership changes, one voter at a time.
 
-A configuration holds from the moment it is appended, committed or not, and is undone with its entry. The next change is
-refused until the last one is committed, and until the leader has committed an entry of its own term (Raft dissertation,
-4.1, with the correction of 2015). A learner that keeps up is given its vote by the leader. A leader without a vote does
-not count itself; once that is committed it gives itself one, and steps down where it has no seat either.
+The latest configuration in the log is in effect, committed or not. A new change requires that the
+previous one and an entry of the leader's term have committed (Raft dissertation, 4.1, with the 2015
+correction). The leader promotes learners that catch up. A leader that is no longer a voter does not
+count itself; once that change commits, it promotes itself if it is a learner and steps down if it
+was removed.
 
-What a member answers counts only if it comes from the data directory that has the seat (its incarnation). Requests are
-answered whoever makes them: who leads, or stands, may have been added by entries that this replica does not have yet;
-but not while a leader is heard, where who asks is no member (`Handlers.handle`, guests.py).
+Responses count only if they carry the member's configured incarnation. Requests from non-members
+are handled too, unless a leader is active: the sender may have been added by entries that this
+replica lacks. See `HandlersMixin.handle` and `transport.accept_limits`.
 
-Who is removed gets no entry any more, so not the one that says it either. It is told by the others: once when that is
-committed, and whenever it asks for support.
+A removed replica never receives the entry that removes it. Its peers notify it when that entry
+commits and whenever it requests a pre-vote.
 """
 
 from __future__ import annotations
@@ -37,73 +38,72 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 ANSWERS: Final = ("next_node_idx", "response_vote", "pre_vote_answer", "snapshot_answer")
-"""What counts for somebody, and so must come from the data directory that has the seat."""
+"""Messages that count towards a quorum and must therefore carry the right incarnation."""
 
 _MEMBERSHIP_KIND: Final = MEMBERSHIP[0]
 
 
 @dataclass(slots=True)
 class _Round:
-    """A learner catches up with what the log was when the round began."""
+    """A learner's attempt to reach the index that was last when the round started."""
 
     goal: int
     began: float
 
 
 class Seating(Reading):
-    """The part of a SyncObj that knows its group."""
+    """Tracks the configurations in the log and makes membership changes."""
 
     _SyncObj__raftNextIndex: dict[Any, int]
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        """Takes what SyncObj takes."""
         self._configurations: list[tuple[int, Seats]] = []
         self._voting: frozenset[str] | None = None
         self._incarnations: dict[str, bytes] = {}
         self._heard_incarnations: dict[str, bytes] = {}
         self.strangers: set[str] = set()
-        """Members whose latest answer came from a data directory that does not have their seat."""
+        """Members whose latest response carried the wrong incarnation."""
         self._rounds: dict[str, _Round] = {}
         self._left: list[Any] = []
         self._is_gone = False
         super().__init__(*arguments, **options)
 
-    # Who is there
+    # Configuration tracking
 
     @property
     def replica_id(self) -> str:
-        """Of this replica."""
+        """This replica's id."""
         own: str = self._SyncObj__selfNode.id
         return own
 
     @property
     def incarnation(self) -> bytes:
-        """Of this replica's data directory."""
+        """The random id of this replica's data directory."""
         return b""
 
     @property
     def seats(self) -> Seats:
-        """The configuration that holds here; empty before there is one."""
+        """The configuration in effect; empty before bootstrap."""
         return self._configurations[-1][1] if self._configurations else ()
 
     @property
     def decided_seats(self) -> Seats:
-        """The latest configuration that cannot be undone any more."""
+        """The latest committed configuration."""
         return self._decided()[1]
 
     def _decided(self) -> tuple[int, Seats]:
-        """The same, with the index that it is as of."""
+        """Return the latest committed configuration as (index, members)."""
         since = self._SyncObj__raftCommitIndex
         return next((each for each in reversed(self._configurations) if each[0] <= since), (0, ()))
 
     @property
     def has_seat(self) -> bool:
-        """Whether this data directory is the one that has this replica's seat, or may get it by learning."""
+        """Whether the configuration accepts this incarnation as a voter or learner."""
         return not self._is_gone and self._is_seated(self.seats)
 
     @property
     def is_removed(self) -> bool:
-        """Whether it had a seat and has none any more. A leader that goes leads until that is committed."""
+        """Whether this replica was removed. False for a leader until it steps down."""
         return self._is_gone and self._SyncObj__raftState != LEADER
 
     def _is_seated(self, seats: Seats) -> bool:
@@ -111,20 +111,23 @@ class Seating(Reading):
         return seat is not None and seat.incarnation in (b"", self.incarnation)
 
     def _without_seat(self, node: Any) -> dict[str, Any]:
-        """What an answer says to who is no member: as of which entry."""
+        """Return response fields telling a non-member which configuration excludes it."""
         index, seats = self._decided()
         is_member = not seats or membership.seat_of(seats, node.id) is not None
         return {} if is_member else {"gone": index}
 
     def _hear_of_seat(self, message: dict[str, Any]) -> None:
-        """Another says that we have no seat. One that was away may not know that we were added since."""
+        """Accept a removal notice only if it is newer than our configuration.
+
+        A lagging peer may not know that this replica has been added.
+        """
         since = self._configurations[-1][0] if self._configurations else 0
         if message.get("gone", 0) > since and not self._is_gone:
             logger.warning("replica %s is no member of the group any more", self.replica_id)
             self._is_gone = True
 
     def members_at(self, index: int) -> bytes:
-        """The configuration as of an entry, for a snapshot; empty where there was none yet."""
+        """Encode the configuration as of `index` for a snapshot; empty if there was none."""
         found: Seats = ()
         for since, seats in self._configurations:
             if since <= index:
@@ -132,7 +135,7 @@ class Seating(Reading):
         return membership.encode(found) if found else b""
 
     def restore_members(self, index: int, members: bytes) -> None:
-        """A snapshot of `index` has taken the place of the log up to there."""
+        """Replace the configurations up to `index` with the one from an installed snapshot."""
         if members:
             last = self._SyncObj__raftLog.last_index
             later = [each for each in self._configurations if index < each[0] <= last]
@@ -140,7 +143,7 @@ class Seating(Reading):
             self.take_seats()
 
     def find_members(self) -> None:
-        """Once, when the log has been read: what it says."""
+        """Read the configurations from the recovered log. Called once."""
         log = self._SyncObj__raftLog
         if log.base_members:
             found = membership.decode(log.base_members)
@@ -151,25 +154,25 @@ class Seating(Reading):
         self.take_seats()
 
     def _appended(self, entries: Sequence[LogEntry]) -> None:
-        """Entries that a follower has taken into its log."""
+        """Apply any configurations among the entries that a follower appended."""
         for command, index, _ in entries:
             if command[0] == _MEMBERSHIP_KIND:
                 self._configurations.append((index, membership.decode(command[1:])))
                 self.take_seats()
 
     def _cut(self, index: int) -> None:
-        """The log was cut off from there on."""
+        """Undo the configurations at or after `index`."""
         if self._configurations and self._configurations[-1][0] >= index:
             kept = [each for each in self._configurations if each[0] < index]
             self._configurations = kept
             self.take_seats()
 
     def take_seats(self) -> None:
-        """Speak to those, and count those, that the latest configuration names."""
+        """Update the voters and peers to match the latest configuration."""
         if not self._configurations:
             return
         seats = {seat.replica_id: seat for seat in self.seats}
-        # One that is added reads of configurations without it first.
+        # A new member first replays configurations that predate it. That is not a removal.
         self._is_gone = self.replica_id not in seats and any(
             self._is_seated(known) for _, known in self._configurations
         )
@@ -196,24 +199,23 @@ class Seating(Reading):
         self.on_seats()
 
     def node_of(self, seat: Seat) -> Any:
-        """The node of a member, known to the transport."""
+        """Register a member with the transport and return its node."""
         raise NotImplementedError
 
     def is_named(self, node: Any) -> bool:
-        """Whether this replica's own file names it: an entry of long ago may not yet know it."""
+        """Return whether the local `cluster.toml` lists a node that old entries may omit."""
         raise NotImplementedError
 
     def on_seats(self) -> None:
-        """The configuration has changed."""
+        """React to a configuration change."""
 
     def _welcome(self, node: Any) -> None:
-        """Nothing is known of what it has."""
         self._SyncObj__raftNextIndex[node] = self._last()[0] + 1
         self._SyncObj__raftMatchIndex[node] = 0
         self._SyncObj__lastResponseTime[node] = self.now()
 
     def _forget(self, node: Any) -> None:
-        """What it confirmed is of no worth any more."""
+        """Discard the acknowledgements and votes of a removed or wiped peer."""
         self._heard_incarnations.pop(node.id, None)
         self.strangers.discard(str(node.id))
         self._rounds.pop(node.id, None)
@@ -228,7 +230,7 @@ class Seating(Reading):
         self._SyncObj__lastResponseTime.pop(node, None)
 
     def drop_links(self) -> None:
-        """To those that are gone, once that is committed; who leads is heard to the end."""
+        """Disconnect removed peers once their removal commits, except the current leader."""
         gone = [node for node in self._left if node != self._SyncObj__raftLeader]
         self._left = [node for node in self._left if node not in gone]
         for node in gone:
@@ -237,21 +239,21 @@ class Seating(Reading):
                 self._SyncObj__transport.dropNode(node)
 
     def _tell_gone(self, node: Any) -> None:
-        """It may never ask: who only learned does not stand."""
+        """Send an unsolicited removal notice, because a learner never requests pre-votes."""
         said = self._without_seat(node)
         if said:
             answer = {"type": "pre_vote_answer", "term": 0, "granted": False, "current": 0, **said}
             self._SyncObj__transport.send(node, answer)
 
     def progress(self) -> dict[str, tuple[int, float]]:
-        """Of each other member: the last index that it has confirmed, and seconds since it answered."""
+        """Return (match index, seconds since last response) for each peer."""
         now, heard = self.now(), self._SyncObj__lastResponseTime
         return {
             str(node.id): (self._SyncObj__raftMatchIndex.get(node, 0), now - heard.get(node, now))
             for node in self._in_order()
         }
 
-    # Who counts
+    # Voting rights
 
     def _is_voter(self, node: Any) -> bool:
         return self._voting is None or node.id in self._voting
@@ -266,9 +268,10 @@ class Seating(Reading):
         return sum([node.id in voting for node in nodes]) + (self.replica_id in voting)
 
     def _may_lead(self) -> bool:
-        """Only a voter stands, in the data directory that has the vote; it is one until its vote's end is committed.
+        """Return whether this incarnation votes in the latest or the committed configuration.
 
-        The others may lack the entry that says so, and then win nothing against who has it (Raft dissertation, 4.2.2).
+        Until its removal commits, a voter may hold the longest log and so be the only electable
+        replica (Raft dissertation, 4.2.2).
         """
         return self._has_vote_in(self.seats) or self._has_vote_in(self.decided_seats)
 
@@ -276,11 +279,11 @@ class Seating(Reading):
         return self._is_seated(seats) and self.replica_id in membership.voters_of(seats)
 
     def _may_vote(self) -> bool:
-        """Whether this replica knows a configuration: before, it may be one that has forgotten what it voted."""
+        """Require a configuration: without one, this replica may have lost earlier votes."""
         return bool(self._configurations)
 
     def _counts(self, node: Any, message: dict[str, Any]) -> bool:
-        """Whether an answer is of a member, and of the data directory that has its seat."""
+        """Record the sender's incarnation and return whether its response counts."""
         if node not in self._SyncObj__otherNodes:
             return False
         heard = message.get("inc", b"")
@@ -289,19 +292,19 @@ class Seating(Reading):
             return False
         self.strangers.discard(str(node.id))
         if self._heard_incarnations.setdefault(node.id, heard) != heard:
-            # A learner whose disk was emptied once more.
+            # The learner was wiped again.
             self._forget(node)
             self._heard_incarnations[node.id] = heard
         return True
 
     def _has_seat(self, node: Any, incarnation: bytes) -> bool:
-        """A seat that is nobody's yet is for whoever comes."""
+        """Compare with the configured incarnation. An unbound member accepts any."""
         return self._incarnations.get(node.id, b"") in (b"", incarnation)
 
-    # Changes, on the leader
+    # Changes on the leader
 
     def check_change(self) -> None:
-        """Raises Rejected while a change is under way."""
+        """Raise `Rejected` if the previous change is not committed."""
         since = self._configurations[-1][0] if self._configurations else 0
         if self._is_changing(since):
             raise Rejected(
@@ -314,7 +317,7 @@ class Seating(Reading):
         return since > self._SyncObj__raftCommitIndex
 
     def check_quorum(self, seats: Seats) -> None:
-        """Raises Rejected where those who would vote are not there to do it."""
+        """Raise `Rejected` if the configuration would have no reachable majority."""
         voters = membership.voters_of(seats)
         since = self.now() - self.conf.raftMaxTimeout
         there = {node.id for node, at in self._SyncObj__lastResponseTime.items() if at > since}
@@ -329,7 +332,7 @@ class Seating(Reading):
             )
 
     def change_seats(self, seats: Seats, answer: Answer | None) -> int:
-        """Append a configuration; it holds at once. Only on a leader, after `check_change`."""
+        """Append and apply a configuration. Leader only, after `check_no_pending_change`."""
         term, index = self._SyncObj__raftCurrentTerm, self._last()[0] + 1
         command = MEMBERSHIP + membership.encode(seats)
         self._SyncObj__raftLog.add(command, index, term)
@@ -341,11 +344,11 @@ class Seating(Reading):
         return index
 
     def call_back(self, index: int, term: int, answer: Answer) -> None:
-        """Once the entry is applied, or another in its place."""
+        """Register a callback for when the entry, or one that overwrote it, is applied."""
         raise NotImplementedError
 
     def look_after_members(self) -> None:
-        """On a leader, every turn: give votes to learners that keep up; go, where the seat is gone."""
+        """Promote caught-up learners, or step down if removed. Acts only on the leader."""
         if self._SyncObj__raftState != LEADER or not self._configurations:
             return
         if self._is_changing(self._configurations[-1][0]):
@@ -354,11 +357,11 @@ class Seating(Reading):
             self._leave()
             return
         if self._voting is not None and len(self._voting) == len(self._incarnations):
-            return  # nobody learns
+            return  # no learners
         if self._term_at(self._SyncObj__raftCommitIndex) != self._SyncObj__raftCurrentTerm:
             return
         if not self._is_voter_itself():
-            # It was replaced while it led. It has all of the log, and has forgotten no vote.
+            # The leader itself was replaced. It has kept its log and votes, so promotion is safe.
             self._promote(self.replica_id, self.incarnation)
             return
         for node in self._in_order():
@@ -371,14 +374,14 @@ class Seating(Reading):
         self.change_seats(membership.promoted(self.seats, replica_id, incarnation), None)
 
     def _leave(self) -> None:
-        """The configuration without this replica is committed: whoever has all of the log takes over."""
+        """Transfer leadership and step down after this replica's removal has committed."""
         logger.info("replica %s is no member any more: it steps down", self.replica_id)
         self.hand_over()
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None
 
     def hand_over(self, to_replica_id: str = "") -> bool:
-        """Tell a voter that has all of the log to stand, that one if named; False where there is none."""
+        """Ask the named voter, or any, to campaign if up to date. Return whether one was asked."""
         last, match = self._last()[0], self._SyncObj__raftMatchIndex
         for node in self._in_order():
             is_wanted = to_replica_id in ("", node.id)
@@ -388,7 +391,7 @@ class Seating(Reading):
         return False
 
     def _keeps_up(self, node: Any) -> bool:
-        """In rounds: it has what the log was at the round's beginning, and that took less than an election."""
+        """Return whether a learner finished a catch-up round within one election timeout."""
         if node.id not in self._heard_incarnations:
             return False
         now, match = self.now(), self._SyncObj__raftMatchIndex[node]

@@ -1,8 +1,8 @@
-"""The gate between Raft and the wire: nothing leaves before what it speaks of is on the disk.
+"""Hold outgoing messages until the state they report is durable.
 
-A vote, an acknowledgement or the wish to be voted for is held until the journal is durable up to where it was when the
-message was put together; one sync lets all out that waited for it. A leader's entries go at once, while its own sync
-runs: they claim nothing about this replica but its term; nor does gossip. It is pysyncobj's Transport, by shape.
+Votes, vote requests and acknowledgements wait until the WAL has synced every change made before
+they were sent. One sync releases them all. A leader's messages and gossip assert only the sender's
+term, so they go out during the sync, provided that term is durable.
 """
 
 from __future__ import annotations
@@ -14,21 +14,20 @@ if TYPE_CHECKING:
     from raftalloc.raft.wal.journal import Journal
 
 HELD_MAX: Final = 100_000
-"""While a disk hangs. What is more is dropped, as a wire may; the others ask again."""
+"""Bounds memory while the disk hangs. Further messages are dropped, which Raft tolerates."""
 _CLAIMS_ONLY_ITS_TERM: Final = ("append_entries", "timeout_now", "gossip", "snapshot_chunk")
 
 
 class Gate:
-    """Holds messages; `release` when more is durable."""
+    """A transport wrapper that delays `send` and delegates other methods."""
 
     def __init__(self, transport: Any, journal: Journal) -> None:
-        """`transport`: pysyncobj's, to whose other methods this gives way."""
         self._transport = transport
         self._journal = journal
         self._held: deque[tuple[int, Any, Any]] = deque()
 
     def send(self, node: Any, message: dict[str, Any]) -> bool:
-        """Send now or later; whether it may still arrive."""
+        """Send or hold a message. Return False if it was dropped."""
         journal = self._journal
         if message["type"] in _CLAIMS_ONLY_ITS_TERM and journal.durable_vote[0] >= message["term"]:
             return bool(self._transport.send(node, message))
@@ -36,12 +35,12 @@ class Gate:
             return bool(self._transport.send(node, message))
         if len(self._held) >= HELD_MAX:
             return False
-        # Put into bytes while the disk is busy.
+        # Encode now, in parallel with the sync.
         self._held.append((journal.mark, node, self._transport.pack(message)))
         return True
 
     def release(self) -> None:
-        """Send what has become true, in the order in which it was said."""
+        """Send, in order, the messages whose state is now durable. Call after each sync."""
         durable = self._journal.durable_mark
         held = self._held
         while held and held[0][0] <= durable:
@@ -49,7 +48,7 @@ class Gate:
             self._transport.post(node, packed)
 
     def destroy(self) -> None:
-        """Leave the network; what was held is never said."""
+        """Close the transport and discard held messages."""
         self._held.clear()
         self._transport.destroy()
 

@@ -1,12 +1,11 @@
-"""What a follower does when the link to its leader breaks: it does not wait for the silence to become long.
+"""Shorten the election timeout when the connection to the leader closes.
 
-A process that is killed leaves closed connections behind, within a millisecond; an election timeout would only find out
-a third of a second later. So a lost link brings the election forward to a fifth of a timeout. That is long enough for a
-leader that lives to dial again, and spread enough that two followers seldom stand at once; who is asked for support
-meanwhile lets the other go first.
+A crashed process closes its connections long before an election timeout expires. A follower that
+sees this waits only a fifth of a timeout: long enough for a live leader to reconnect, and random
+enough to make split votes rare.
 
-Nothing is decided here: before it stands, a replica asks whether anybody would vote for it (handlers.py), and whoever
-still hears the leader says no. A link that breaks between two of three costs a question, and no term.
+Pre-vote still applies, so a single broken connection does not start a new term while a majority can
+reach the leader.
 """
 
 from __future__ import annotations
@@ -17,14 +16,14 @@ from raftalloc.raft.protocol.handlers import Handlers, Message
 from raftalloc.raft.protocol.quorum import FOLLOWER
 
 SHARE: Final = 0.2
-"""Of a drawn election timeout: 60 to 120 ms where that is 300 to 600."""
+"""Fraction of the randomized election timeout: 60 to 120 ms with the default settings."""
 
 
 class Orphaned(Handlers):
-    """The part of a SyncObj that notices. Names beginning with `_SyncObj__` are pysyncobj's own."""
+    """Campaigns early after losing the connection to the leader."""
 
     def link_lost(self, node: Any) -> None:
-        """The link to `node` has closed. Whoever drives this replica must let it tick, to set its timer anew."""
+        """Advance the election deadline if `node` is the leader. The caller must then tick."""
         if (
             node == self._SyncObj__raftLeader
             and self._SyncObj__raftState == FOLLOWER
@@ -35,7 +34,7 @@ class Orphaned(Handlers):
             self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon)
 
     def _on_pre_vote_asked(self, node: Any, message: Message) -> None:
-        """Two that stand at the same time take each other's votes, and nobody wins."""
+        """Let an up-to-date candidate go first, to avoid a split vote."""
         super()._on_pre_vote_asked(node, message)
         if self._SyncObj__raftState == FOLLOWER and self._has_all_of_ours(message):
             later = max(self._SyncObj__raftElectionDeadline, self._soon())

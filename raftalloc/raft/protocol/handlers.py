@@ -1,17 +1,16 @@
-"""Raft's message handlers, corrected: what pysyncobj does with appends, their answers, and votes is not used.
+"""Handlers for AppendEntries, RequestVote, pre-vote and TimeoutNow.
 
-Each correction is a method of its own, so that the simulator can take it away again and show what then goes wrong
-(tests/simulation/mutants.py; the table is in docs/consensus.md). The numbers are those of that table.
+These replace pysyncobj's handlers. Each rule below has its own method, so that a mutant in
+tests/simulation/mutants.py can disable it. The ids are from docs/internals/consensus.md.
 
-S1  A follower commits what this message verified against the leader's log, and not all that it has.
-S2  A follower cuts its log only where an entry conflicts, and never at or below its commit index.
-S3  Answers carry the term. Those of other terms are ignored; none takes back what was confirmed before.
-S12 Votes are collected by voter, and only while standing in that term.
-A2  Before a replica stands it asks whether anybody would vote for it; who hears a leader says no (pre-vote).
-A3  Where logs differ, all of a conflicting term is stepped over at once.
+- S1: A follower commits only entries that the message matched against the leader's log.
+- S2: A follower truncates only on a conflict, and never at or below its commit index.
+- S3: Responses from other terms do not count, and the match index never decreases.
+- S12: A candidate counts each voter once, and only for the current term.
+- A2: Elections start with a pre-vote, which replicas with an active leader deny.
+- A3: Log repair skips a whole conflicting term at a time.
 
-Messages are dictionaries; `type` says what they are. To those of pysyncobj come `pre_vote` and `pre_vote_answer`, and
-`next_node_idx` has a `term`. The class is mixed into pysyncobj's SyncObj by `replica.py`, the only module to import it.
+`transport.messages` defines the messages. `next_node_idx` is the AppendEntries response.
 """
 
 from __future__ import annotations
@@ -31,26 +30,25 @@ LogEntry = tuple[bytes, int, int]
 """Command, index, term."""
 
 RULING: Final = ("append_entries", "request_vote", "snapshot_chunk")
-"""What may depose a leader."""
+"""Requests that can depose a leader."""
 BEGINNING: Final = 1
-"""Every log begins with the same entry at this index: there is nothing to go back behind."""
+"""All logs have the same entry at this index, so log repair stops here."""
 
 
 class Handlers(Founding):
-    """The part of a SyncObj that answers messages. Names beginning with `_SyncObj__` are pysyncobj's own."""
+    """Handles incoming replication and election messages."""
 
     _SyncObj__votedForNodeId: Any
     _SyncObj__deleteEntriesFrom: Callable[[int], None]
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        """Takes what SyncObj takes."""
         self._supporters: tuple[int, set[Any]] = (0, set())
         self._may_stand = False
         self._heard_at = float("-inf")
         super().__init__(*arguments, **options)
 
     def handle(self, node: Any, message: Message) -> None:
-        """A message of another replica; what is of no known type is dropped, and answers of who has no seat."""
+        """Dispatch a peer's message, dropping unknown types and responses from non-members."""
         kind = message["type"]
         if kind in ANSWERS and not self._counts(node, message):
             return
@@ -76,9 +74,10 @@ class Handlers(Founding):
             self.handle_other(node, message)
 
     def _disturbs(self, node: Any) -> bool:
-        """Whether who is no member, as far as we know, speaks up while a leader is heard (Raft dissertation, 4.2.3).
+        """Detect a non-member's request while a leader is active (Raft dissertation, 4.2.3).
 
-        It may have been removed, and not know; or be added, and elected: then the one that is heard falls silent soon.
+        The sender may be unaware of its removal. If instead it was added and elected, the old
+        leader will soon time out and the sender's requests will be accepted.
         """
         return (
             node not in self._SyncObj__otherNodes
@@ -87,18 +86,18 @@ class Handlers(Founding):
         )
 
     def handle_other(self, node: Any, message: Message) -> None:
-        """What is not about appending or voting; here nothing."""
+        """Handle additional message types in subclasses."""
 
-    # Appending, on a follower
+    # AppendEntries on the follower
 
     def _on_append(self, node: Any, message: Message) -> None:
         if message["term"] < self._SyncObj__raftCurrentTerm:
-            # The term in the answer makes a deposed leader step back.
+            # The term in the response makes the stale leader step down.
             self._answer_append(node, message, self._last()[0] + 1, success=False)
             return
         self._follow(node, message)
         if "prevLogIdx" not in message or "transmission" in message:
-            return  # a snapshot, or a part of an entry: nothing here ever sends one
+            return  # pysyncobj's snapshot and partial-entry formats, which we never send
         previous = message["prevLogIdx"]
         entries = message["entries"] if self._has_room() else []
         retry_at = self._mismatch(previous, message["prevLogTerm"])
@@ -114,16 +113,17 @@ class Handlers(Founding):
             self._SyncObj__raftLog.setRaftCommitIndex(commit)
 
     def _follow(self, node: Any, message: Message) -> None:
-        """This is the leader of its term, which is ours at the least."""
+        """Follow the sender, whose term must be at least ours."""
         if message["term"] > self._SyncObj__raftCurrentTerm:
             self._SyncObj__transferInProgress = False
             self._SyncObj__setCurrentTerm(message["term"], None)
         if not self._SyncObj__transferInProgress:
-            # Else the leader that stands back would put off the election that it asked for.
+            # During a transfer, the old leader must not postpone the election it requested.
             self._put_off_election()
         self._heard_at = self.now()
         if message.get("busy") and not self._SyncObj__transferInProgress:
-            # With a long entry, as we are soon. That its link is lost counts all the same (orphaned.py).
+            # The leader is applying a large entry, so expect a pause. A closed connection still
+            # triggers a fast election.
             until = self._busy_until()
             self._heard_at = until - self.conf.raftMinTimeout
             self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, until)
@@ -133,9 +133,9 @@ class Handlers(Founding):
         self._SyncObj__leaderCommitIndex = message["commit_index"]
 
     def _mismatch(self, previous: int, previous_term: int) -> int:
-        """0 where our log holds that entry; else the index from which the leader should try again.
+        """Return 0 if the log matches at `prev_index`, or else the index to retry from.
 
-        What a snapshot has is committed, so whoever leads has the same.
+        Compacted entries are committed, so they match every leader's log.
         """
         if previous < self._SyncObj__raftLog.first_index - 1:
             return 0
@@ -152,7 +152,7 @@ class Handlers(Founding):
         return max(index, commit + 1)
 
     def _take(self, previous: int, entries: Sequence[LogEntry]) -> None:
-        """Append what we do not have. What we have and matches stays: the message may be an old one."""
+        """Append new entries. Keep matching ones, because the message may be a delayed one."""
         assert not entries or entries[0][1] == previous + 1, "entries follow what was verified"
         log = self._SyncObj__raftLog
         first, last = log.first_index, self._last()[0]
@@ -170,7 +170,7 @@ class Handlers(Founding):
             self._appended(fresh)
 
     def _cut_from(self, index: int) -> None:
-        """Drop a conflicting end of the log; what is committed cannot conflict, so then the log is damaged."""
+        """Truncate a conflicting suffix. A conflict in committed entries means corruption."""
         if index <= self._SyncObj__raftCommitIndex:
             raise DataDirectoryError(
                 f"entry {index} of the log is committed, and the leader has another one: "
@@ -180,7 +180,7 @@ class Handlers(Founding):
         self._cut(index)
 
     def _committable(self, verified: int) -> int:
-        """Behind `verified` there may be entries of another term that the leader is yet to replace."""
+        """Stop at `verified`: the leader may still overwrite later entries."""
         return verified
 
     def _answer_append(
@@ -200,17 +200,18 @@ class Handlers(Founding):
         )
 
     def _also_answered(self) -> Message:
-        """What an answer to an append says besides."""
+        """Return the optional fields of an AppendEntries response."""
         return {} if self._has_room() else {"full": True}
 
     def _has_room(self) -> bool:
-        """Whether more may be taken into the log.
+        """Return False to apply backpressure to the leader.
 
-        Only what is committed may be waited for: what is not may need the next entry to be.
+        Only a backlog of committed entries may block. Uncommitted ones may need a further entry in
+        order to commit.
         """
         return True
 
-    # The answers, on the leader
+    # AppendEntries responses on the leader
 
     def _on_append_answer(self, node: Any, message: Message) -> None:
         if not self._is_of_this_term(message) or self._SyncObj__raftState != LEADER:
@@ -220,13 +221,16 @@ class Handlers(Founding):
         self._heard_round(node, message.get("round", 0))
 
     def _is_of_this_term(self, message: Message) -> bool:
-        """A higher one deposes us; a lower one speaks of a log that may have been cut since."""
+        """Step down on a higher term, then return whether the message's term is current.
+
+        A response from an earlier term may describe entries that have since been truncated.
+        """
         if message["term"] > self._SyncObj__raftCurrentTerm:
             self._step_back(message["term"])
         return bool(message["term"] == self._SyncObj__raftCurrentTerm)
 
     def _advance(self, node: Any, next_index: int, *, success: bool) -> None:
-        """Within a term a follower's log never loses what it confirmed: whatever says less is older."""
+        """Update the match and next index. Within a term, the match index never decreases."""
         match, ahead = self._SyncObj__raftMatchIndex, self._SyncObj__raftNextIndex
         next_index = min(next_index, self._last()[0] + 1)
         if success:
@@ -252,12 +256,12 @@ class Handlers(Founding):
         self._SyncObj__transport.send(node, {"type": "response_vote", "term": message["term"]})
 
     def _has_all_of_ours(self, message: Message) -> bool:
-        """Only then it has every entry that is committed."""
+        """Apply the election restriction, which ensures a leader has all committed entries."""
         index, term = self._last()
         return bool((message["last_log_term"], message["last_log_index"]) >= (term, index))
 
     def _is_vote_free(self, node: Any) -> bool:
-        """One vote a term; who has it already may be told again."""
+        """Allow one vote per term, which may be repeated for the same candidate."""
         return self._SyncObj__votedForNodeId in (None, node.id)
 
     def _on_vote(self, node: Any, message: Message) -> None:
@@ -271,11 +275,11 @@ class Handlers(Founding):
             self._SyncObj__onBecomeLeader()
 
     def _votes_of(self, _node: Any) -> int:
-        """How many voters stand behind us, with ourselves."""
+        """Count the votes received, including our own."""
         return self._with_itself(self._voters[1])
 
     def _on_timeout_now(self, node: Any, message: Message) -> None:
-        """The leader stands back for us."""
+        """Campaign immediately to complete a leadership transfer."""
         if (
             message["term"] == self._SyncObj__raftCurrentTerm
             and node == self._SyncObj__raftLeader
@@ -288,7 +292,7 @@ class Handlers(Founding):
     # Pre-vote
 
     def ask_before_standing(self) -> None:
-        """Before each tick: an election that is due begins with the question who would support it."""
+        """Start a pre-vote if the election timeout has expired. Called before each full tick."""
         if (
             self._SyncObj__raftState == LEADER
             or self._SyncObj__raftElectionDeadline >= self.now()
@@ -301,7 +305,7 @@ class Handlers(Founding):
             return
         if self._may_stand:
             self._may_stand = False
-            return  # this tick stands for election
+            return  # pre-vote won: this tick campaigns
         self._put_off_election()
         term = self._SyncObj__raftCurrentTerm + 1
         index, last_term = self._last()
@@ -337,7 +341,7 @@ class Handlers(Founding):
         )
 
     def _hears_leader(self) -> bool:
-        """Whether the group is led, as far as we know: then nobody needs to stand."""
+        """Return whether a leader was active within the minimum election timeout."""
         if self._SyncObj__raftState == LEADER:
             return self._has_heard_majority(self.conf.raftMinTimeout)
         return bool(self._heard_at > self.now() - self.conf.raftMinTimeout)
@@ -360,10 +364,10 @@ class Handlers(Founding):
             self._may_stand = True
             self._SyncObj__raftElectionDeadline = 0
 
-    # What they share
+    # Shared helpers
 
     def _step_back(self, term: int) -> None:
-        """Somebody is in a higher term. Who leads there is not known yet."""
+        """Become a follower in a higher term whose leader is not yet known."""
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None

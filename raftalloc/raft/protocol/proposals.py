@@ -1,7 +1,6 @@
-"""How what is proposed gets into a leader's log: all that came since the last tick at once.
+"""Append all proposals received since the last tick as one batch.
 
-pysyncobj takes its commands one by one from a queue with a lock, and asks the clock for each; at 64 proposals a tick
-that was a third of what a leader spent on an entry.
+This replaces pysyncobj's queue, which takes a lock and reads the clock for every command.
 """
 
 from __future__ import annotations
@@ -16,28 +15,27 @@ if TYPE_CHECKING:
     Answer = Callable[[Any, Exception | None], None]
 
 PROPOSALS_MAX: Final = 100_000
-"""That wait for a tick; more are refused."""
+"""Maximum number of proposals waiting for a tick."""
 
 
 class Proposing(Quorum):
-    """The part of a SyncObj that takes proposals. Names beginning with `_SyncObj__` are pysyncobj's own."""
+    """Queues proposals and appends them to the leader's log."""
 
     _SyncObj__commandsWaitingCommit: dict[int, list[tuple[int, Answer]]]
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        """Takes what SyncObj takes."""
         self._proposed: list[tuple[bytes, Answer]] = []
         super().__init__(*arguments, **options)
 
     def put_in_line(self, command: bytes, answer: Answer) -> bool:
-        """For the next tick; False where too many wait. `answer`: called with a result, or why there is none."""
+        """Queue a proposal, or return False if full. `callback` receives (result, error)."""
         if len(self._proposed) >= PROPOSALS_MAX:
             return False
         self._proposed.append((command, answer))
         return True
 
     def take_commands(self) -> None:
-        """Append what was proposed, and send it at once; refuse it, where this replica does not lead."""
+        """Append and replicate queued proposals, or reject them if not the leader."""
         if not self._proposed:
             return
         proposed, self._proposed = self._proposed, []
@@ -51,5 +49,5 @@ class Proposing(Quorum):
         self._SyncObj__sendAppendEntries()
 
     def refuse(self, answers: Sequence[Answer]) -> None:
-        """Tell them that nothing was done, since this replica does not lead."""
+        """Fail proposals that were not appended because this replica is not the leader."""
         raise NotImplementedError

@@ -1,7 +1,7 @@
-"""Who counts: voters, majorities, what is committed, and whether a leader still has its quorum.
+"""Campaigning, commit advancement and check-quorum.
 
-What pysyncobj counts in its tick is not used (`Quorum.take_turn` stands in its place): it counts a leader for what is
-not on its disk, and everybody who is there for a voter. The class is mixed into SyncObj beneath `handlers.py`.
+This replaces pysyncobj's tick, which counts the leader's unsynced entries towards a majority and
+treats every peer as a voter.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ FOLLOWER: Final = 0
 CANDIDATE: Final = 1
 LEADER: Final = 2
 BUSY_ELECTIONS: Final = 2
-"""Who said that it has much to do may be silent for so many of the longest elections."""
+"""Silence tolerated while a large entry is applied, in maximum election timeouts."""
 STALL_ELECTIONS: Final = 4
-"""A leader whose disk has taken nothing for so many of the longest elections makes room for another."""
+"""A leader steps down after this many maximum election timeouts without disk progress."""
 
 
 class Quorum:
-    """The part of a SyncObj that counts. Names beginning with `_SyncObj__` are pysyncobj's own."""
+    """Base of the protocol mixins. The `_SyncObj__` names are pysyncobj's private members."""
 
     _SyncObj__raftState: int
     _SyncObj__raftCurrentTerm: int
@@ -46,53 +46,46 @@ class Quorum:
     conf: Any
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        """Takes what SyncObj takes."""
         self._voters: tuple[int, set[Any]] = (0, set())
         self._moved: tuple[int, float] = (-1, 0.0)
         super().__init__(*arguments, **options)
 
     def now(self) -> float:
-        """Seconds, on the clock that pysyncobj reads."""
+        """Return pysyncobj's monotonic time in seconds."""
         raise NotImplementedError
 
     def take_commands(self) -> None:
-        """Append what was proposed, and send it; refuse it, where this replica does not lead."""
+        """Append and replicate queued proposals, or reject them if not the leader."""
         raise NotImplementedError
 
     # Voters
 
     def _is_voter(self, _node: Any) -> bool:
-        """Whether that other member has a vote."""
         return True
 
     def _is_voter_itself(self) -> bool:
-        """Whether this replica has a vote."""
         return True
 
     def _may_lead(self) -> bool:
-        """Whether this replica may stand for election."""
         return True
 
     def _counts_for_commit(self, node: Any) -> bool:
-        """Whether what that member has counts."""
         return self._is_voter(node)
 
     def _voter_count(self) -> int:
-        """All voters of the group."""
         return self._with_itself(self._SyncObj__otherNodes)
 
     def _with_itself(self, nodes: Iterable[Any]) -> int:
-        """How many voters these and this replica are."""
+        """Count the voters among `nodes` and this replica."""
         raise NotImplementedError
 
     def _is_majority(self, votes: int) -> bool:
-        """Whether so many voters are more than half."""
         return 2 * votes > self._voter_count()
 
-    # A turn
+    # Ticks
 
     def take_turn(self) -> None:
-        """What is due: stand, commit, step back, apply, send. In place of pysyncobj's `_onTick`."""
+        """Campaign, commit, step down, apply and replicate, as each is due."""
         if self._SyncObj__raftState != LEADER and self._SyncObj__raftElectionDeadline < self.now():
             if self._may_lead():
                 self._stand()
@@ -108,14 +101,14 @@ class Quorum:
         self.take_commands()
 
     def take_step(self) -> None:
-        """The part of a turn that others wait for: commit, apply, send."""
+        """Commit, apply and replicate without checking timeouts."""
         if self._SyncObj__raftState == LEADER:
             self._commit()
         self._SyncObj__applyLogEntries()
         self.take_commands()
 
     def _stand(self) -> None:
-        """For election, in a new term."""
+        """Start an election in a new term."""
         self._put_off_election()
         self._SyncObj__transferInProgress = False
         self._SyncObj__raftLeader = None
@@ -138,10 +131,10 @@ class Quorum:
             self._SyncObj__onBecomeLeader()
 
     def _commit(self) -> None:
-        """Up to what a majority has durably, if that is of this term (Raft 5.3, 5.4.2)."""
+        """Commit the highest current-term entry durable on a majority (Raft 5.3, 5.4.2)."""
         own = self._own_match()
         if own <= self._SyncObj__raftCommitIndex:
-            # Not what only the others have: it could not answer its callers yet.
+            # Wait for the local sync: the leader cannot respond to callers before it anyway.
             self._SyncObj__leaderCommitIndex = self._SyncObj__raftCommitIndex
             return
         match = self._SyncObj__raftMatchIndex
@@ -151,7 +144,7 @@ class Quorum:
         if self._is_voter_itself():
             matches.append(own)
         matches.sort()
-        # The middle one, or the one below: a majority has at least as much.
+        # The lower median is the highest index that a majority has reached.
         commit = matches[(len(matches) - 1) // 2] if matches else 0
         commit = min(commit, own)
         if commit > self._SyncObj__raftCommitIndex and self._may_commit(commit):
@@ -160,24 +153,24 @@ class Quorum:
         self._SyncObj__leaderCommitIndex = self._SyncObj__raftCommitIndex
 
     def _may_commit(self, index: int) -> bool:
-        """Entries of older terms are committed by one of this term behind them."""
+        """Require the current term. Older entries commit only through a later entry."""
         return self._term_at(index) == self._SyncObj__raftCurrentTerm
 
     def _own_match(self) -> int:
-        """What this leader counts itself for: the last index on its disk."""
+        """Return the leader's own match index, which covers only durable entries."""
         return int(self._SyncObj__raftLog.durable_index)
 
     def _step_down_alone(self) -> None:
-        """A leader that no majority has answered for the longest election: another may have been elected by now."""
+        """Step down if no majority responded within the maximum election timeout."""
         if not self._has_heard_majority(self.conf.raftMaxTimeout):
             self._SyncObj__setState(FOLLOWER)
             self._SyncObj__raftLeader = None
             self._put_off_election()
 
     def _step_down_stuck(self) -> None:
-        """A leader whose disk hangs: its heartbeats keep the others quiet, and nothing is answered.
+        """Step down if the disk hangs, since heartbeats would otherwise prevent an election.
 
-        It cannot be elected again before its disk moves, since the wish to be voted for waits for that.
+        The durability gate holds back this replica's vote requests until the disk recovers.
         """
         journal, now = self._SyncObj__raftLog, self.now()
         if journal.durable_mark != self._moved[0] or journal.durable_mark == journal.mark:
@@ -192,29 +185,28 @@ class Quorum:
             self._put_off_election()
 
     def _has_heard_majority(self, seconds: float) -> bool:
-        """Whether a leader was answered by a majority within the last so many seconds."""
+        """Return whether a majority responded within the last `seconds`."""
         since = self.now() - seconds
         heard = [node for node, at in self._SyncObj__lastResponseTime.items() if at > since]
         return self._is_majority(self._with_itself(heard))
 
-    # What the parts share
+    # Shared helpers
 
     def _busy_until(self) -> float:
-        """Until when whoever has a long entry before it need not be heard."""
+        """Return the end of the grace period for applying a large entry."""
         return self.now() + BUSY_ELECTIONS * float(self.conf.raftMaxTimeout)
 
     def _put_off_election(self) -> None:
         self._SyncObj__raftElectionDeadline = self.now() + self._SyncObj__generateRaftTimeout()
 
     def _in_order(self) -> list[Any]:
-        """The other members, in the same order on every run."""
+        """Return the other members in a deterministic order."""
         return sorted(self._SyncObj__otherNodes, key=lambda node: str(node.id))
 
     def _last(self) -> tuple[int, int]:
-        """Index and term of the last entry."""
         _, index, term = self._SyncObj__raftLog[-1]
         return index, term
 
     def _term_at(self, index: int) -> int:
-        """Of an entry that our log holds, or of the one before its first; -1 where it does not."""
+        """Return the term of a retained entry or of the last compacted one, otherwise -1."""
         return int(self._SyncObj__raftLog.term_at(index))

@@ -1,9 +1,11 @@
-"""Reads that see every write acknowledged before them, without an entry of their own (Raft dissertation, 6.4).
+"""Linearizable reads with the read index protocol (Raft dissertation, 6.4).
 
-A leader may have been deposed without knowing it. So a read notes the commit index, waits until a majority has answered
-a round of messages that was sent after the read began, and then until that index is applied. Every sending of
-append_entries is a round: its number goes out with the messages and comes back with the answers. Readers share rounds:
-who comes while one is under way waits for the next, which is sent as soon as that is confirmed.
+A leader may have been deposed without knowing it. A read therefore records the commit index, waits
+for a majority to acknowledge messages sent after the read began, and then waits for that index to
+be applied.
+
+Each AppendEntries broadcast carries a round number, which responses echo. Reads that arrive during
+a round share the next one, which starts as soon as the current one is confirmed.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class _Reader:
-    """round: the first that confirms it."""
+    """A waiting read. `round` is the first round that can confirm it."""
 
     round: int
     term: int
@@ -28,34 +30,34 @@ class _Reader:
 
 
 class Reading(Quorum):
-    """The part of a SyncObj that confirms its lead."""
+    """Confirms leadership before serving reads."""
 
     _SyncObj__raftLastApplied: int
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        """Takes what SyncObj takes."""
         self._round = 0
         self._echoes: dict[Any, int] = {}
         self._readers: list[_Reader] = []
         super().__init__(*arguments, **options)
 
     def read(self, answer: Callable[[int, Exception | None], None]) -> None:
-        """Call back with an index that is applied, and that no write acknowledged before is above.
+        """Call back with an applied index that covers all previously acknowledged writes.
 
-        Only on a leader that has committed an entry of its own term. With an error where it loses the lead before.
+        Requires a leader that has committed an entry of its own term. The callback receives an
+        error if leadership is lost first.
         """
         term, index = self._SyncObj__raftCurrentTerm, self._SyncObj__raftCommitIndex
         self._readers.append(_Reader(self._round + 1, term, index, answer))
         if self._is_majority(self._with_itself(())):
-            self._round += 1  # nobody else needs to be asked
+            self._round += 1  # the sole voter confirms its own round
             self.serve_readers()
 
     def why_no_lead(self) -> Exception:
-        """What a reader hears where the lead is lost."""
+        """Build the error for a read interrupted by loss of leadership."""
         raise NotImplementedError
 
     def send_for_readers(self) -> None:
-        """Begin a round for those who wait for one, unless one is under way."""
+        """Start a round if a read needs one and none is in flight."""
         if (
             self._readers
             and self._SyncObj__raftState == LEADER
@@ -65,18 +67,18 @@ class Reading(Quorum):
             self._SyncObj__sendAppendEntries()
 
     def begin_round(self) -> None:
-        """Messages that leave from now on were sent after all that was asked before."""
+        """Start a new round, which can confirm all reads registered so far."""
         self._round += 1
 
     def _heard_round(self, node: Any, number: int) -> None:
-        """`node` was led by us when it got a message of this round."""
+        """Record that `node` accepted our leadership in this round."""
         if self._echoes.get(node, 0) < number <= self._round:
             self._echoes[node] = number
             if self._readers:
                 self.serve_readers()
 
     def _confirmed_round(self) -> int:
-        """The last round that a majority has answered."""
+        """Return the latest round that a majority has acknowledged."""
         rounds = sorted(
             self._echoes.get(node, 0) for node in self._SyncObj__otherNodes if self._is_voter(node)
         )
@@ -85,7 +87,7 @@ class Reading(Quorum):
         return rounds[(len(rounds) - 1) // 2] if rounds else 0
 
     def serve_readers(self) -> None:
-        """Answer those whose round is confirmed and whose index is applied; all, where the lead is lost."""
+        """Complete reads that are confirmed and applied, or fail them if leadership was lost."""
         if not self._readers:
             return
         readers, self._readers = self._readers, []

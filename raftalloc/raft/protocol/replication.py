@@ -1,10 +1,11 @@
-"""How a leader sends its log: a bounded window for each follower, and heartbeats that nothing holds up.
+"""Log replication with per-follower flow control.
 
-A follower is either probed - one message, until its answer says where the logs meet - or sent to ahead of its
-answers, up to WINDOW_BYTES. What is lost shows with the next heartbeat, whose previous entry the follower then lacks;
-it is probed again from there. A follower that needs what the log has forgotten is offered a snapshot (offering.py), and
-gets its heartbeats meanwhile. pysyncobj's own sending is not used: it has no window, and pickles what is larger than a
-batch.
+The leader probes a follower one message at a time until their logs match, then pipelines up to
+`WINDOW_BYTES`. A lost message makes the next heartbeat fail its consistency check, which restarts
+probing. A follower that needs compacted entries gets a snapshot (`snapshot_send`). Heartbeats are
+never held back.
+
+This replaces pysyncobj's replication, which has no window and pickles oversized entries.
 """
 
 from __future__ import annotations
@@ -20,17 +21,19 @@ if TYPE_CHECKING:
     from raftalloc.raft.wal.log_state import Entry
 
 WINDOW_BYTES: Final = 8 << 20
-"""Of entries that are sent and not confirmed, for one follower; one message may go beyond it."""
+"""Limit on unacknowledged entry bytes per follower. The last message may exceed it."""
 BATCH_BYTES: Final = 1 << 20
-"""A message holds no more, unless one entry does."""
+"""Entries are added to a message until it reaches this size."""
 
 
 @dataclass(slots=True)
 class Flight:
-    """What is under way to one follower, in one term.
+    """Flow control state for one follower in one term.
 
-    is_full: the follower takes nothing for the moment. probing: nobody knows yet where the logs meet. sent: (last
-    index, bytes) of each message, oldest first.
+    Attributes:
+        is_full: The follower has signalled backpressure.
+        probing: The point at which the logs match is not yet known.
+        sent: (last index, bytes) of each unacknowledged message, oldest first.
     """
 
     term: int
@@ -42,37 +45,36 @@ class Flight:
     sent: deque[tuple[int, int]] = field(default_factory=deque)
 
     def add(self, last_index: int, size: int) -> None:
-        """A message left."""
+        """Record a sent message."""
         self.sent.append((last_index, size))
         self.size += size
 
     def confirm(self, match: int) -> None:
-        """The follower has all up to `match`."""
+        """Stop probing and free the window up to index `match`."""
         self.probing = False
         sent = self.sent
         while sent and sent[0][0] <= match:
             self.size -= sent.popleft()[1]
 
     def probe(self) -> None:
-        """Whatever was under way did not arrive where it should."""
+        """Treat all messages in flight as lost and start probing."""
         self.probing, self.probed = True, False
         self.sent.clear()
         self.size = 0
 
 
 class Sending(Handlers):
-    """The part of a SyncObj that sends entries. Names beginning with `_SyncObj__` are pysyncobj's own."""
+    """Sends entries and heartbeats to followers."""
 
     _SyncObj__connectedNodes: set[Any]
     _SyncObj__newAppendEntriesTime: float
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        """Takes what SyncObj takes."""
         self._flights: dict[Any, Flight] = {}
         super().__init__(*arguments, **options)
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        """To everybody what they may have; where that is nothing, a heartbeat if one is due. A round (reading.py)."""
+        """Start a read round and send each follower entries, or a heartbeat if one is due."""
         self.begin_round()
         now = self.now()
         self._SyncObj__newAppendEntriesTime = now + self.conf.appendEntriesPeriod
@@ -97,7 +99,7 @@ class Sending(Handlers):
         now: float,
         batches: dict[int, tuple[list[Entry], int]],
     ) -> None:
-        """`batches`: those put together for others in the same turn, by their first index."""
+        """Replicate to one follower. `batches` caches this broadcast's batches by first index."""
         log, ahead = self._SyncObj__raftLog, self._SyncObj__raftNextIndex
         has_sent = False
         if ahead[node] < log.first_index:
@@ -120,15 +122,15 @@ class Sending(Handlers):
         if has_sent:
             flight.heartbeat_at = now + self.conf.appendEntriesPeriod
         elif now >= flight.heartbeat_at or self._readers:
-            # Readers wait for a word of a majority (reading.py).
+            # Pending reads need an acknowledgement even if no heartbeat is due.
             flight.heartbeat_at = now + self.conf.appendEntriesPeriod
             self._send_append(node, max(ahead[node], log.first_index), [])
 
     def tell_commit(self) -> None:
-        """Say at once what is committed, before a long entry is carried out: followers then do so beside the leader.
+        """Send the commit index before applying a large entry, so followers apply in parallel.
 
-        Else they would wait for it, hear nothing meanwhile, and elect another. Where processors are few some are done
-        much later than others, so that nobody's silence counts for a while (BUSY_ELECTIONS).
+        They would otherwise miss heartbeats and start an election. With few cores, replicas finish
+        at very different times, so both sides suspend timeouts for `BUSY_ELECTION_TIMEOUTS`.
         """
         now, heard = self.now(), self._SyncObj__lastResponseTime
         excused = self._busy_until() - self.conf.raftMaxTimeout
@@ -142,7 +144,7 @@ class Sending(Handlers):
                     heard[node] = max(heard[node], excused)
 
     def _on_append_answer(self, node: Any, message: Message) -> None:
-        """See Handlers; whoever has no room gets heartbeats only, and says when it has."""
+        """Track backpressure: a full follower gets only heartbeats until it clears the flag."""
         if self._SyncObj__raftState == LEADER:
             self._flight_of(node).is_full = message.get("full", False)
         super()._on_append_answer(node, message)
@@ -172,11 +174,11 @@ class Sending(Handlers):
         self._flights.pop(node, None)
 
     def _send_snapshot(self, node: Any) -> None:
-        """The log has forgotten what `node` needs next."""
+        """Send a snapshot to a follower whose next entry has been compacted."""
         raise NotImplementedError
 
     def _advance(self, node: Any, next_index: int, *, success: bool) -> None:
-        """See Handlers; then there is room for more, or another place to try."""
+        """Update the window, then send more entries or the next probe."""
         before = self._SyncObj__raftNextIndex[node]
         super()._advance(node, next_index, success=success)
         if self._SyncObj__raftState != LEADER or node not in self._SyncObj__connectedNodes:
@@ -186,7 +188,7 @@ class Sending(Handlers):
         if success:
             flight.confirm(self._SyncObj__raftMatchIndex[node])
         elif flight.probing and ahead == before:
-            return  # one of several answers that say the same
+            return  # duplicate rejection
         else:
             flight.probe()
         if ahead <= self._SyncObj__raftLog.last_index:

@@ -1,20 +1,15 @@
-"""Taking a snapshot from the leader: the follower's side.
+"""The follower's side of InstallSnapshot.
 
-Chunks gather aside, on the disk (incoming.py). Once all are there and their digest is right, nothing is applied until
-the snapshot has taken the place of the state: first the service makes it durable, then the log is rebased behind it and
-that is durable, and then the state is swapped. Whatever is killed in between, the next start finds the snapshot and
-finishes the rest.
+Chunks are spooled to disk. Once the digest is verified, applying pauses while the service persists
+the snapshot, the log is rebased and synced, and the state is swapped, in that order. After a crash,
+the next start finds the snapshot and completes the installation.
 
-S13 Entries behind the snapshot stay, if the log holds the snapshot's last entry with the same term.
-S14 A snapshot that is not ahead of what is committed here is not taken.
-S8  A replica whose state does not reach the beginning of its log asks for a snapshot, and does not stand for election
-    unless nobody else can be elected (caretaking.py).
+Safety rules, with their ids from docs/internals/consensus.md:
 
-A snapshot on its way in, aside on the disk until all of it is there.
-
-Chunks are hashed and written in their order, off the event loop, and only what is written is confirmed: so no more of
-it is in memory than the leader's window, and a few chunks that overtook others. Nothing is synced: the file is of this
-run of the process, and the next one removes it. Before it is used it is read back, and hashed again.
+- S13: Entries after the snapshot are kept if the log matches its last index and term.
+- S14: A snapshot at or below the local commit index is ignored.
+- S8: A replica with a gap between its state and its log requests a snapshot. It campaigns only if
+  no other replica is electable (`interim_leader`).
 """
 
 from __future__ import annotations
@@ -38,14 +33,13 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 DISK_SECONDS: Final = 5.0
-"""After the disk did not take a snapshot, none is taken for so long."""
+"""Time for which snapshots are ignored after a spool I/O error."""
 
 
 class Installing(Offering):
-    """The part of a SyncObj that takes snapshots. See Sending."""
+    """Receives and installs the leader's snapshots."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        """Takes what SyncObj takes."""
         self._incoming: Incoming | None = None
         self._installing = 0
         self._no_disk_until = 0.0
@@ -54,10 +48,10 @@ class Installing(Offering):
         super().__init__(*arguments, **options)
 
     def resume(self) -> None:
-        """At the start: finish what was cut short, and see whether the state reaches the beginning of the log.
+        """Finish an interrupted installation at startup and check the state against the log.
 
-        Raises DataDirectoryError where it does not, and nobody could be asked for a snapshot; or where the state has
-        entries that the log lacks, though it had them first.
+        Raises `DataDirectoryError` if the state is ahead of the log, or if there is a gap between
+        them and no peer to send a snapshot.
         """
         journal, machine = self._SyncObj__raftLog, self._owner.machine
         remove_leftovers(self._owner.log_disk, self._owner.directory)
@@ -97,18 +91,18 @@ class Installing(Offering):
 
     @property
     def is_paused(self) -> bool:
-        """Whether nothing may be applied: the state is, or waits to be, replaced by a snapshot."""
+        """Whether applying is paused to await or install a snapshot."""
         return bool(self._installing or self._wants)
 
     def ask_before_standing(self) -> None:
-        """See Handlers. Who has no state cannot serve."""
+        """Suppress elections while this replica has no state to serve from."""
         if self.is_paused and not self._may_stand_paused():
             self._put_off_election()
         else:
             super().ask_before_standing()
 
     def _may_stand_paused(self) -> bool:
-        """Whether nobody can be elected but this replica (caretaking.py)."""
+        """Return whether this replica is needed as interim leader."""
         return False
 
     def _on_timeout_now(self, node: Any, message: Message) -> None:
@@ -116,12 +110,12 @@ class Installing(Offering):
             super()._on_timeout_now(node, message)
 
     def _also_answered(self) -> Message:
-        """See Handlers."""
+        """Request a snapshot if the state was lost."""
         wants = {"wants": self._wants} if self._wants and not self._installing else {}
         return {**super()._also_answered(), **wants}
 
     def handle_other(self, node: Any, message: Message) -> None:
-        """See Handlers."""
+        """Handle snapshot chunks."""
         if message["type"] == "snapshot_chunk":
             self._on_chunk(node, message)
         else:
@@ -160,13 +154,13 @@ class Installing(Offering):
         return incoming
 
     def drop_incoming(self) -> None:
-        """It will not be taken: another is on its way, or none is needed."""
+        """Discard the incoming snapshot, if any."""
         incoming, self._incoming = self._incoming, None
         if incoming is not None:
             incoming.drop()
 
     def _on_written(self, incoming: Incoming, error: OSError | None) -> None:
-        """More of it is in the file. When all is: begin, or have it sent again."""
+        """Acknowledge spooled bytes. When complete, install the snapshot or request it again."""
         if error is not None:
             self._not_written(incoming, error)
             return
@@ -194,7 +188,7 @@ class Installing(Offering):
         self.drop_incoming()
 
     def _lacks(self, index: int) -> bool:
-        """Whether a snapshot is ahead of what we have; of a state that was lost, whether it reaches far enough."""
+        """Return whether a snapshot covers our lost state, or else exceeds our commit index."""
         return index >= self._wants if self._wants else index > self._SyncObj__raftCommitIndex
 
     def _answer_chunk(self, node: Any, digest: bytes, offset: int, *, taken: bool = False) -> None:
@@ -231,7 +225,7 @@ class Installing(Offering):
         self._installed(image)
 
     def _installed(self, image: Image) -> None:
-        """Go on behind it."""
+        """Advance Raft to the snapshot's index and resume applying."""
         logger.info("installed the leader's snapshot at index %d", image.index)
         self._SyncObj__raftLastApplied = max(self._SyncObj__raftLastApplied, image.index)
         if image.index > self._SyncObj__raftCommitIndex:
@@ -249,11 +243,11 @@ class Installing(Offering):
         self._owner.driver.kick()
 
     def _forget_callers(self, index: int) -> None:
-        """Nobody will hear what became of entries up to `index`, for they are not applied here."""
+        """Fail proposals up to `index`, which a snapshot covers, with `OutcomeUnknown`."""
         raise NotImplementedError
 
     async def _durable(self) -> None:
-        """Wait until all that the log holds now is on the disk."""
+        """Wait until all current WAL changes are durable."""
         journal = self._SyncObj__raftLog
         mark = journal.mark
         journal.sync()
@@ -263,7 +257,6 @@ class Installing(Offering):
             await waiter
 
     def _wake_durable(self) -> None:
-        """More is on the disk."""
         waiters, self._durable_waiters = self._durable_waiters, []
         for mark, waiter in waiters:
             if mark > self._SyncObj__raftLog.durable_mark:
@@ -275,17 +268,22 @@ class Installing(Offering):
 NAME: Final = "incoming.tmp"
 AHEAD_CHUNKS_MAX: Final = 8
 PIECE_BYTES: Final = 4 << 20
-"""Read back at a time: whatever else waits for the disk has its turn in between."""
+"""Size of each read from the spool file, so that other disk work can run in between."""
 
 
 def remove_leftovers(disk: LogDisk, directory: str) -> None:
-    """What a run before this one had not taken. Raises OSError."""
+    """Remove a spool file left by an earlier process. Raises `OSError`."""
     if NAME in disk.list(directory):
         disk.remove(f"{directory}/{NAME}")
 
 
 class Incoming:
-    """What has come of one snapshot."""
+    """A temporary file that collects the chunks of one snapshot.
+
+    Chunks are written in order, off the event loop, and acknowledged only once written. Memory use
+    is therefore bounded by the leader's window plus a few out-of-order chunks. The file is never
+    synced, because a restart discards it. It is hashed again when read back.
+    """
 
     def __init__(
         self,
@@ -295,15 +293,15 @@ class Incoming:
         *,
         written: Callable[[Incoming, OSError | None], None],
     ) -> None:
-        """message: the first chunk's. written: hears that more of it is in the file, or why it is not."""
+        """Take the metadata from the first chunk. `on_written` is called after each write."""
         self.index: int = message["index"]
         self.term: int = message["index_term"]
         self.size: int = message["size"]
         self.digest: bytes = message["digest"]
         self.sender: Any = None
-        """Who sent the last chunk, and hears how much there is."""
+        """Sender of the latest chunk, which receives the acknowledgements."""
         self.written = 0
-        """Bytes from the beginning that are in the file."""
+        """Length of the prefix written to the file, in bytes."""
         self._received = 0
         self._hash = hashlib.blake2b(digest_size=len(self.digest) or 1)
         self._ahead: dict[int, bytes] = {}
@@ -315,21 +313,21 @@ class Incoming:
         self._on_written = written
 
     def is_of(self, message: dict[str, Any]) -> bool:
-        """Whether a chunk belongs to it. The same snapshot of another leader does."""
+        """Return whether a chunk belongs to this snapshot, whichever leader sent it."""
         return bool(self.digest == message["digest"] and self.index == message["index"])
 
     @property
     def bytes_in_memory(self) -> int:
-        """Of chunks that are not written yet."""
+        """The size of the chunks waiting to be written."""
         return sum(map(len, (*self._pending, *self._ahead.values())))
 
     @property
     def is_right(self) -> bool:
-        """Whether all that came is what was sent."""
+        """Whether all bytes have arrived and match the digest."""
         return self._received == self.size and self._hash.digest() == self.digest
 
     def take(self, offset: int, data: bytes) -> bool:
-        """A chunk; those that overtook another wait for it, a few. Whether it is new, and so will be written."""
+        """Accept a chunk, buffering a few out of order. Return whether it will be written."""
         if offset > self._received:
             is_new = offset not in self._ahead and len(self._ahead) < AHEAD_CHUNKS_MAX
             if is_new:
@@ -344,7 +342,7 @@ class Incoming:
         return True
 
     async def content(self) -> bytes | None:
-        """Read back, once all is written; None where the disk has something else. Raises OSError."""
+        """Read the complete file; return None on a digest mismatch. Raises `OSError`."""
         pieces: list[bytes] = []
         again = hashlib.blake2b(digest_size=len(self.digest) or 1)
         for offset in range(0, self.size, PIECE_BYTES):
@@ -354,7 +352,7 @@ class Incoming:
         return b"".join(pieces) if again.digest() == self.digest else None
 
     def drop(self) -> None:
-        """Let go of it, and of the file."""
+        """Discard the buffered chunks and delete the file."""
         if self._is_over:
             return
         self._is_over = True
@@ -368,7 +366,7 @@ class Incoming:
         self._pending.append(data)
 
     def _write(self) -> None:
-        """All that is pending, in one go, unless a write is under way."""
+        """Write all pending chunks together, unless a write is in progress."""
         if self._is_writing or not self._pending or self._is_over:
             return
         content, self._pending = b"".join(self._pending), []

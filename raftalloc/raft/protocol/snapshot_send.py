@@ -1,14 +1,13 @@
-"""Forgetting the log below a snapshot, and offering the snapshot to who needs what was forgotten: the leader's side.
+"""Log compaction and the leader's side of InstallSnapshot.
 
-The snapshot goes in chunks of ordinary messages, a few of them unconfirmed at a time, while entries and heartbeats go
-on. What a follower has confirmed is not sent again, unless it lost it. A transfer keeps its own copy of the snapshot,
-and the log behind it, so that no compaction makes it begin anew (A3); one whose follower is silent for long is given
-up.
+A snapshot is sent in chunks with a small window, while replication and heartbeats continue.
+Acknowledged chunks are resent only if the follower loses them. A transfer pins its snapshot and the
+entries after it, so compaction cannot restart it (defect A3 in docs/internals/consensus.md). It is
+abandoned if the follower stops responding.
 
-It is sent once the service vouches for it: a state that differs must not spread.
-
-To Raft's messages come `snapshot_chunk` and `snapshot_answer`; an answer to an append may carry `wants`, the index that
-a snapshot must reach for a follower whose state was lost.
+Sending waits until the service has verified the snapshot, so that a diverged state cannot spread. A
+follower that lost its state requests a snapshot by setting `wants`, the minimum index, in its
+AppendEntries responses.
 """
 
 from __future__ import annotations
@@ -31,17 +30,17 @@ logger = logging.getLogger(__name__)
 
 WINDOW_CHUNKS: Final = 4
 PATIENCE_SECONDS: Final = 1.0
-"""Without an answer, what is under way is sent again; then twice as long."""
+"""Initial retransmission timeout, doubled on each retry."""
 PATIENCE_SECONDS_MAX: Final = 8.0
 SILENT_SECONDS_MAX: Final = 30.0
 REWIND_SECONDS: Final = 0.05
-"""Between two times that a transfer goes back to what the follower says that it has."""
+"""Minimum interval between rewinds to an earlier offset reported by the follower."""
 _HEAD: Final = struct.Struct(">II")
 
 
 @dataclass(frozen=True, slots=True)
 class Parcel:
-    """A snapshot as it is sent. content: the lengths of manifest and members, and those two and the state."""
+    """A snapshot in wire format: manifest length, members length, manifest, members, state."""
 
     index: int
     term: int
@@ -50,13 +49,13 @@ class Parcel:
 
     @classmethod
     def of(cls, image: Image) -> Parcel:
-        """Put together. Costs one copy of the state, and its hash."""
+        """Encode a snapshot, copying and hashing its state once."""
         head = _HEAD.pack(len(image.manifest), len(image.members))
         content = b"".join((head, image.manifest, image.members, image.state))
         return cls(image.index, image.term, content, digest_of(content))
 
     def image(self) -> Image:
-        """Taken apart. Raises ValueError."""
+        """Decode the snapshot. Raises `ValueError` if it is truncated."""
         content = memoryview(self.content)
         if len(content) < _HEAD.size:
             raise ValueError(f"a snapshot of {len(content)} bytes")
@@ -75,15 +74,19 @@ class Parcel:
 
 
 def digest_of(content: bytes | bytearray) -> bytes:
-    """What a parcel is checked by: 32 bytes."""
+    """Return the 32-byte digest of an encoded snapshot."""
     return hashlib.blake2b(content, digest_size=32).digest()
 
 
 @dataclass(slots=True)
 class Offer:
-    """One transfer. confirmed, sent: bytes. index: of the snapshot, 0 while it is loaded; the log behind it stays.
+    """Progress of a snapshot transfer to one follower.
 
-    taken_at: 0, or the end of our log when the follower had taken it: there the follower is no longer behind.
+    Attributes:
+        index: Index of the snapshot, or 0 while it loads. Later entries are pinned.
+        confirmed, sent: Byte offsets.
+        catch_up_index: The leader's last index when the snapshot was installed, or 0 before then.
+            The transfer ends when the follower reaches it.
     """
 
     term: int
@@ -101,20 +104,19 @@ class Offer:
 
 
 class Offering(Sending):
-    """The part of a SyncObj that forgets its log, and sends snapshots. See Sending."""
+    """Compacts the log and sends snapshots to lagging followers."""
 
     _SyncObj__raftLastApplied: int
     _owner: Member
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        """Takes what SyncObj takes."""
         self._offers: dict[Any, Offer] = {}
         super().__init__(*arguments, **options)
 
-    # Forgetting
+    # Compaction
 
     def compact(self, index: int) -> None:
-        """Forget entries up to `index`, which a durable snapshot has, but for the tail that slow followers may need."""
+        """Discard entries up to a durable snapshot's index, keeping a tail for slow followers."""
         journal, timing = self._SyncObj__raftLog, self._owner.timing
         pinned = [offer.index for offer in self._offers.values() if offer.index]
         last = min(index, self._SyncObj__raftLastApplied, journal.durable_index, *pinned)
@@ -123,7 +125,7 @@ class Offering(Sending):
             journal.rebase(first, journal.term_at(first - 1), self.members_at(first - 1))
             self._owner.driver.kick()
 
-    # Offering
+    # Snapshot transfer
 
     def _send_snapshot(self, node: Any) -> None:
         offer = self._offers.get(node)
@@ -133,7 +135,7 @@ class Offering(Sending):
             self._pump(node, offer, offer.parcel)
 
     def _offer(self, node: Any, at_least: int) -> None:
-        """Begin; `at_least`: the index that the snapshot must reach, 0 if our log's beginning will do."""
+        """Start sending a snapshot that covers both `min_index` and the compacted log."""
         at_least = max(at_least, self._SyncObj__raftLog.first_index - 1)
         offer = Offer(self._SyncObj__raftCurrentTerm, at_least, self.now())
         self._offers[node] = offer
@@ -144,7 +146,7 @@ class Offering(Sending):
             self._owner.spawn(self._load(node, offer))
 
     def _parcel_of(self, at_least: int) -> Parcel | None:
-        """One that another transfer has, and that would do."""
+        """Find a recent enough snapshot that another transfer has already loaded."""
         parcels = (offer.parcel for offer in self._offers.values() if offer.parcel is not None)
         return next((parcel for parcel in parcels if parcel.index >= at_least), None)
 
@@ -154,7 +156,7 @@ class Offering(Sending):
             return
         parcel = self._parcel_of(offer.at_least) or self._pack(image)
         if parcel is None or self._SyncObj__raftState != LEADER:
-            # Nothing that would do yet; the next heartbeat tries again.
+            # No suitable snapshot yet. The next heartbeat retries.
             del self._offers[node]
             return
         self._begin(node, offer, parcel)
@@ -177,7 +179,7 @@ class Offering(Sending):
         self._pump(node, offer, parcel)
 
     def _pump(self, node: Any, offer: Offer, parcel: Parcel) -> None:
-        """Send what the window has room for; or again, what was not answered in time."""
+        """Fill the send window, retransmitting after a timeout."""
         now, size = self.now(), len(parcel.content)
         if not offer.is_vouched:
             offer.heard_at = now
@@ -188,7 +190,7 @@ class Offering(Sending):
             offer.sent = offer.confirmed
             offer.patience = min(2 * offer.patience, PATIENCE_SECONDS_MAX)
             if offer.sent == size:
-                # It has all of it. Has it taken it by now?
+                # All bytes are acknowledged. Poll for the installation with an empty chunk.
                 self._send_chunk(node, parcel, size)
                 offer.resend_at = now + offer.patience
         chunk = self._owner.timing.chunk_bytes
@@ -214,7 +216,7 @@ class Offering(Sending):
         )
 
     def handle_other(self, node: Any, message: Message) -> None:
-        """See Handlers."""
+        """Handle snapshot responses."""
         if message["type"] == "snapshot_answer":
             self._on_snapshot_answer(node, message)
         else:
@@ -239,20 +241,20 @@ class Offering(Sending):
             self._pump(node, offer, parcel)
 
     def _confirm(self, offer: Offer, offset: int, now: float) -> None:
-        """How much the follower has now; it may be less, where it was restarted."""
+        """Record the follower's offset, which can decrease if it restarted."""
         if offset > offer.confirmed:
             offer.patience = PATIENCE_SECONDS
             offer.resend_at = now + offer.patience
             offer.sent = max(offer.sent, offset)
         elif offset < offer.confirmed:
             if now < offer.rewound_at + REWIND_SECONDS:
-                # An older answer, overtaken: to send a window for each of them would bring forth ever more.
+                # Probably a reordered response. Resending a window for each would amplify traffic.
                 return
             offer.sent, offer.rewound_at = offset, now
         offer.confirmed = offset
 
     def _on_append_answer(self, node: Any, message: Message) -> None:
-        """See Handlers; a follower whose state was lost says what it wants."""
+        """Serve a snapshot request from a follower that lost its state."""
         super()._on_append_answer(node, message)
         wants = message.get("wants", 0)
         if not wants or self._SyncObj__raftState != LEADER:
@@ -264,7 +266,7 @@ class Offering(Sending):
             self._pump(node, offer, offer.parcel)
 
     def _advance(self, node: Any, next_index: int, *, success: bool) -> None:
-        """See Handlers; who has caught up needs no snapshot any more."""
+        """End the transfer once the follower has caught up."""
         super()._advance(node, next_index, success=success)
         offer = self._offers.get(node)
         if offer is not None and 0 < offer.taken_at <= self._SyncObj__raftMatchIndex[node]:
@@ -275,7 +277,7 @@ class Offering(Sending):
         self._offers.pop(node, None)
 
     def sweep(self) -> None:
-        """Give up transfers of another term, and those to followers that are silent."""
+        """Abandon transfers from earlier terms and to unresponsive followers."""
         if not self._offers:
             return
         term = self._SyncObj__raftCurrentTerm if self._SyncObj__raftState == LEADER else -1

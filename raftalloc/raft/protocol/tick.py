@@ -1,8 +1,9 @@
-"""When a replica does what: at once what somebody waits for, and the rest when time calls for it.
+"""Decide which Raft work runs immediately and which can wait for a timer.
 
-One entry alone passes through three processes, each of which wakes up for it a few times. So whatever wakes one does
-all that follows from it, and nothing else: a message is written to the disk before anything is applied, an answer that
-makes a majority commits, applies and answers in the same callback, and one that does not costs no turn.
+Committing one entry wakes each replica several times, so every wake-up does only the work on the
+critical path. A follower starts its disk write before applying anything. A response that completes
+a majority commits, applies and notifies callers in the same callback. Other responses cause no
+tick.
 """
 
 from __future__ import annotations
@@ -15,26 +16,22 @@ from raftalloc.raft.protocol.proposals import Proposing
 from raftalloc.raft.protocol.quorum import CANDIDATE, LEADER
 
 LOOK_SECONDS: Final = 0.01
-"""Between two looks at what only time brings about, unless something of it is due."""
+"""Minimum interval between full ticks, unless a heartbeat or election is due."""
 DUE_BEHIND_SECONDS: Final = 0.001
 
 
 class Turning(Proposing, Orphaned, Caretaking):
-    """The part of a SyncObj that takes turns. Names beginning with `_SyncObj__` are pysyncobj's own."""
+    """Combines the protocol mixins and orders their work."""
 
     _onTick: Any  # noqa: N815
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        """Takes what SyncObj takes."""
         self._is_held = False
         self._look_at = 0.0
         super().__init__(*arguments, **options)
 
     def tick(self) -> None:
-        """Let it do what is due, without waiting; have written what it wants to be written.
-
-        What only time brings about is looked at when it is due, and else every LOOK_SECONDS.
-        """
+        """Perform the work that is due and start a WAL sync, without blocking."""
         now = self.now()
         if now < self._look_at and now < self._due_at:
             self.take_step()
@@ -49,23 +46,23 @@ class Turning(Proposing, Orphaned, Caretaking):
         self._SyncObj__raftLog.sync()
 
     def on_heard(self) -> None:
-        """Messages have come: the disk first, for which who sent them waits."""
+        """Start the WAL sync that the sender is waiting for, then process the consequences."""
         log = self._SyncObj__raftLog
         log.sync()
         self.go_on(is_writing=log.is_writing)
 
     def go_on(self, *, is_writing: bool = False) -> None:
-        """Do what follows from what was heard, or is durable by now. is_writing: this is called again after that."""
+        """Make progress after messages or a sync. With `is_writing`, another call will follow."""
         if self._SyncObj__raftState == LEADER:
             self._commit()
         if not self._is_calm(is_writing=is_writing):
             self._owner.driver.turn_now()
 
     def _is_calm(self, *, is_writing: bool) -> bool:
-        """Whether what was heard may wait for the next turn: nobody waits for what that would do.
+        """Return whether all remaining work can wait without delaying a caller or an election.
 
-        So a heartbeat and its answer cost no turn, and a follower applies when what it writes is durable, and answered.
-        A turn that is due before, for an election say, is not waited for.
+        Heartbeats and their responses need no tick. A follower that is writing defers applying
+        until the write is durable and acknowledged.
         """
         applied = self._SyncObj__raftLastApplied
         is_busy = self.is_paused or self._is_held or self._readers or self._proposed
@@ -81,13 +78,13 @@ class Turning(Proposing, Orphaned, Caretaking):
 
     @property
     def due_in(self) -> float:
-        """Seconds until the next heartbeat or election is due, more than 0."""
-        # What is due at this very moment is done behind it.
+        """Seconds until the next heartbeat or election; always positive."""
+        # Deadlines are compared strictly, so wake just after them.
         return float(max(self._due_at - self.now(), 0.0)) + DUE_BEHIND_SECONDS
 
     @property
     def _due_at(self) -> float:
-        """When the next heartbeat or election is."""
+        """The monotonic time of the next heartbeat or election."""
         if self._SyncObj__raftState == LEADER:
             return self._SyncObj__newAppendEntriesTime
         return self._SyncObj__raftElectionDeadline

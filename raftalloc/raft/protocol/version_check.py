@@ -1,8 +1,8 @@
-"""What we rely on inside pysyncobj, pinned: its version at start, the source of the methods in a test.
+"""Pin the pysyncobj version and the source of the private methods we depend on.
 
-pysyncobj has no seams for most of what `replica.py` needs, so that module overrides and calls private methods. A new
-release may change them without a word; then `tests/raft/protocol/test_version_check.py` fails and names the method, and someone reads it
-again before `FINGERPRINTS` is brought up to date.
+The library has few extension points, so `raft.syncobj` calls and overrides private methods that any
+release may change. The version is checked at startup, and tests/raft/protocol/test_version_check.py
+names any changed method. Review that method before updating `FINGERPRINTS`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ FINGERPRINTS: Final[Mapping[str, str]] = {
 
 
 def check_version(found: str) -> None:
-    """Refuse to run on a pysyncobj that nobody has read."""
+    """Raise `ConfigError` unless the reviewed pysyncobj version is installed."""
     if found != PYSYNCOBJ_VERSION:
         raise ConfigError(
             f"pysyncobj {found} is installed, raftalloc needs exactly {PYSYNCOBJ_VERSION}; "
@@ -50,7 +50,7 @@ def check_version(found: str) -> None:
 
 
 def fingerprints(methods: tuple[Callable[..., object], ...]) -> dict[str, str]:
-    """What the methods look like here."""
+    """Hash the source of each method."""
     return {
         method.__qualname__: hashlib.sha256(inspect.getsource(method).encode()).hexdigest()[:16]
         for method in methods
@@ -58,7 +58,7 @@ def fingerprints(methods: tuple[Callable[..., object], ...]) -> dict[str, str]:
 
 
 def changed(methods: tuple[Callable[..., object], ...]) -> list[str]:
-    """Names of those that are not as they were when they were last read, sorted; new ones included."""
+    """Return the sorted names of changed, added and missing methods."""
     found = fingerprints(methods)
     names = found.keys() | FINGERPRINTS.keys()
     return sorted(name for name in names if found.get(name) != FINGERPRINTS.get(name))
