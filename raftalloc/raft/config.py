@@ -44,12 +44,12 @@ def check_timing(timing: Timing) -> None:
     """Raise `ConfigError` unless the election timeouts leave time for heartbeats to arrive."""
     if timing.election_min_ms <= 3 * timing.heartbeat_ms:
         raise ConfigError(
-            f"election_min_ms {timing.election_min_ms} must be above three heartbeats "
+            f"election_min_ms {timing.election_min_ms} must be greater than three heartbeats "
             f"({timing.heartbeat_ms} ms each)"
         )
     if timing.election_max_ms <= timing.election_min_ms:
         raise ConfigError(
-            f"election_max_ms {timing.election_max_ms} must be above "
+            f"election_max_ms {timing.election_max_ms} must be greater than "
             f"election_min_ms {timing.election_min_ms}"
         )
 
@@ -61,19 +61,20 @@ def check_addresses(peers: Mapping[str, tuple[str, int]], *, has_tls: bool) -> N
             address = ipaddress.ip_address(host)
         except ValueError as error:
             raise ConfigError(
-                f"replica {replica_id}: Raft host {host!r} is not an IP address; use 127.0.0.1"
+                f"replica {replica_id}: Raft host {host!r} is not an IP address; "
+                "use a numeric address such as 127.0.0.1"
             ) from error
         if address.is_unspecified or address.is_multicast:
             raise ConfigError(
-                f"replica {replica_id}: Raft host {host} is no address of a machine; "
-                "write the address that the others reach it at"
+                f"replica {replica_id}: Raft host {host} is a wildcard or multicast address; "
+                "use an address that the other replicas can connect to"
             )
         if not address.is_loopback and not has_tls:
             raise ConfigError(
-                f"replica {replica_id}: Raft host {host} is not on this machine's loopback, and without TLS "
-                'only loopback is allowed; set [tls] mode = "mutual"'
+                f"replica {replica_id}: Raft host {host} is not a loopback address, "
+                'so TLS is required; set [tls] mode = "mutual"'
             )
         if not 1 <= port <= 65_535:
-            raise ConfigError(f"replica {replica_id}: Raft port {port} is not within 1..65535")
+            raise ConfigError(f"replica {replica_id}: Raft port {port} must be in 1..65535")
     if len(set(peers.values())) != len(peers):
         raise ConfigError("two replicas have the same Raft address; give each its own port")

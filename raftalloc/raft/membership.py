@@ -60,7 +60,8 @@ def decode(data: bytes) -> Seats:
         return tuple(Seat(*row[:6]) for row in rows)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise DataDirectoryError(
-            "a configuration of the group in the Raft log cannot be read; it was written by another version"
+            "cannot decode a cluster configuration in the Raft log; "
+            "run the raftalloc version that wrote it"
         ) from error
 
 
@@ -80,7 +81,9 @@ def address_of(text: str) -> tuple[str, int]:
     if not text:
         return "", 0
     if not host or not port.isdecimal():
-        raise InvalidRequest("raft_address", f"{text!r} is not host:port", "name both")
+        raise InvalidRequest(
+            "raft_address", f"{text!r} is not host:port", "specify both a host and a port"
+        )
     return host, int(port)
 
 
@@ -97,16 +100,17 @@ def added(seats: Seats, newcomer: Seat) -> Seats:
     if seat_of(seats, newcomer.replica_id) is not None:
         raise Rejected(
             REPLICA_EXISTS,
-            f"{newcomer.replica_id} is a member already",
+            f"{newcomer.replica_id} is already a member",
             field="replica_id",
-            remedy="choose another id, or replace that one",
+            remedy="choose another id, or replace the existing replica",
         )
     if len(seats) >= SEATS_MAX or len(voters_of(seats)) >= VOTERS_MAX:
         raise Rejected(
             TOO_MANY_REPLICAS,
-            f"{len(seats)} replicas, {VOTERS_MAX} may vote",
+            f"the cluster has {len(seats)} replicas; "
+            f"the limit is {VOTERS_MAX} voters and {SEATS_MAX} members",
             field="replica_id",
-            remedy="remove one first",
+            remedy="remove a replica first",
         )
     taken = {
         address: seat.replica_id for seat in seats for address in (seat.raft, seat.grpc, seat.http)
@@ -114,8 +118,8 @@ def added(seats: Seats, newcomer: Seat) -> Seats:
     for name in ("raft", "grpc", "http"):
         address = getattr(newcomer, name)
         if address and address in taken:
-            problem = f"{address} is already an address of {taken[address]}"
-            raise InvalidRequest(name, problem, "give the new replica addresses of its own")
+            problem = f"{address} is already used by {taken[address]}"
+            raise InvalidRequest(name, problem, "choose an unused address")
     learner = replace(newcomer, is_voter=False, incarnation=b"")
     return _in_order((*seats, learner))
 
@@ -126,9 +130,9 @@ def removed(seats: Seats, replica_id: str) -> Seats:
     if seat.is_voter and len(voters_of(seats)) == 1:
         raise Rejected(
             LAST_VOTER,
-            f"{replica_id} is the last with a vote",
+            f"{replica_id} is the last voter",
             field="replica_id",
-            remedy="add another first, and wait until it votes",
+            remedy="add another replica and wait until it becomes a voter",
         )
     return tuple(each for each in seats if each is not seat)
 
@@ -162,9 +166,9 @@ def _known(seats: Seats, replica_id: str) -> Seat:
         there = ", ".join(each.replica_id for each in seats)
         raise Rejected(
             UNKNOWN_REPLICA,
-            f"{replica_id!r} is no member",
+            f"{replica_id!r} is not a cluster member",
             field="replica_id",
-            remedy=f"there are {there}",
+            remedy=f"use one of {there}",
         )
     return seat
 

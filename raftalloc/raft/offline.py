@@ -65,7 +65,7 @@ def log_directory(path: str) -> str:
         if any(name.endswith(SUFFIX) for name in SystemLogDisk().list(directory)):
             return directory
     raise DataDirectoryError(
-        f"{path}: holds no Raft log; name a replica's data directory, or its raft directory"
+        f"{path}: no Raft log found; specify a replica's data directory or its raft subdirectory"
     )
 
 
@@ -80,7 +80,7 @@ def check_unused(directory: str) -> None:
     except BlockingIOError as error:
         holder = os.read(descriptor, 32).decode("ascii", "replace").strip() or "unknown"
         raise DataDirectoryError(
-            f"{directory}: in use by pid {holder}; stop that replica first, or look at a copy"
+            f"{directory}: in use by pid {holder}; stop that replica first, or inspect a copy"
         ) from error
     finally:
         os.close(descriptor)
@@ -100,7 +100,7 @@ def overview(directory: str, show: Callable[[Shown], None] | None = None) -> Ove
 
     found = read_log(SystemLogDisk(), directory, None, visit)
     if found is None:
-        raise DataDirectoryError(f"{directory}: holds no Raft log")
+        raise DataDirectoryError(f"{directory}: no Raft log found")
     contents, header = found.contents, found.segments[-1].header
     return Overview(
         directory=directory,
@@ -158,7 +158,7 @@ def skip_entry(
     journal = Journal(SystemLogDisk(), directory, identity, token=token)
     try:
         if index in journal.skips:
-            raise InvalidRequest("index", f"entry {index} is skipped already", "start the replica")
+            raise InvalidRequest("index", f"entry {index} is already skipped", "start the replica")
         journal.skip(index, at_ms, reason)
         journal.flush()
         if journal.failure is not None:
@@ -171,9 +171,13 @@ def skip_entry(
 def _check(index: int, first: int, last: int, entry: Shown | None, reason: str) -> None:
     if not 0 < len(reason.strip()) <= REASON_CHARACTERS_MAX:
         problem = f"{len(reason)} characters"
-        raise InvalidRequest("reason", problem, f"say why in 1 to {REASON_CHARACTERS_MAX}")
+        raise InvalidRequest(
+            "reason", problem, f"give a reason of 1 to {REASON_CHARACTERS_MAX} characters"
+        )
     if entry is None or not first <= index <= last:
         problem = f"{index} is not in this log, which holds {first}..{last}"
-        raise InvalidRequest("index", problem, "raftalloc log dump shows what there is")
+        raise InvalidRequest("index", problem, "list the entries with `raftalloc log dump`")
     if entry.entry is None:
-        raise InvalidRequest("index", f"entry {index} is Raft's own", "only what was proposed")
+        raise InvalidRequest(
+            "index", f"entry {index} is internal to Raft", "only proposed entries can be skipped"
+        )

@@ -208,7 +208,7 @@ class _Log(Turning, SyncObj):
 
     def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803
         """Replace pysyncobj's tick, omitting its dumps, compaction, polling and elections."""
-        assert not timeToWait, "the event loop waits, not Raft"
+        assert not timeToWait, "a tick must not block the event loop"
         work_seconds = self.now() - self._SyncObj__startTime
         if work_seconds > self._SyncObj__numOneSecondDumps:
             self._SyncObj__numOneSecondDumps += 1
@@ -235,7 +235,7 @@ class _Log(Turning, SyncObj):
     def append(self, entry: bytes, callback: Callable[[object, Exception | None], None]) -> None:
         """Queue a proposal for the next tick."""
         if not self.put_in_line(_REGULAR_HEAD + entry, callback):
-            callback(None, Overloaded("Raft's queue is full"))
+            callback(None, Overloaded("the Raft proposal queue is full"))
 
     def change(
         self, change: Callable[[Seats], Seats], callback: Callable[[object, Exception | None], None]
@@ -364,7 +364,7 @@ class _Log(Turning, SyncObj):
             if self._is_held:
                 break
             applied += 1
-            assert index == applied, "the log has all that is not applied"
+            assert index == applied, "an unapplied entry is missing from the log"
             if len(command) >= LONG_BYTES and self._SyncObj__raftState == LEADER:
                 self.tell_commit()
             result = self._deliver(index, command)
@@ -398,9 +398,7 @@ class _Log(Turning, SyncObj):
             self.drop_links()
             return index
         if kind != pysyncobj.syncobj._COMMAND_TYPE.NO_OP:
-            raise DataDirectoryError(
-                f"entry {index} of the journal is of a type {kind} that is never written"
-            )
+            raise DataDirectoryError(f"entry {index} of the Raft log has unknown type {kind}")
         return None
 
     def _forget_callers(self, index: int) -> None:
@@ -419,7 +417,7 @@ def _as_it_is(peer: Peer) -> Peer:
 
 
 def _unknown() -> OutcomeUnknown:
-    return OutcomeUnknown("another entry may have taken its place")
+    return OutcomeUnknown("the entry may have been overwritten by another leader")
 
 
 def _conf_of(timing: Timing) -> SyncObjConf:

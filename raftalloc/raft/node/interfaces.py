@@ -118,8 +118,8 @@ class Amnesiac:
 
     async def keep(self, image: Image) -> None:
         """Fail, because no peer should send a snapshot."""
-        raise AssertionError(f"a snapshot at index {image.index} for a machine that takes none")
+        raise AssertionError(f"unexpected snapshot at index {image.index}: snapshots are disabled")
 
     def adopt(self, image: Image) -> None:
         """Fail, because no peer should send a snapshot."""
-        raise AssertionError(f"a snapshot at index {image.index} for a machine that takes none")
+        raise AssertionError(f"unexpected snapshot at index {image.index}: snapshots are disabled")

@@ -146,7 +146,7 @@ class Member:
         if not self.net.can_bind(host, port):
             raise ConfigError(
                 f"replica {self.replica_id}: Raft port {port} on {host} is in use; "
-                "stop what listens there, or change the replica's raft address"
+                "stop the process using it, or change the replica's raft address"
             )
         self._log = self.open_log()
         self.driver.start()
@@ -167,8 +167,8 @@ class Member:
         log = self._ready()
         self._refuse_unless_leading()
         if len(entry) > self.timing.entry_bytes_max:
-            problem = f"{len(entry)} bytes, {self.timing.entry_bytes_max} are allowed"
-            raise InvalidRequest("entry", problem, "ask for less at once")
+            problem = f"{len(entry)} bytes exceeds the limit of {self.timing.entry_bytes_max}"
+            raise InvalidRequest("entry", problem, "split the request into smaller batches")
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._pending[future] = None
         try:
@@ -335,7 +335,10 @@ class Member:
                 await self.clock.sleep(_POLL_SECONDS)
         finally:
             self._transferring = False
-        raise Unavailable(f"no other replica took the lead within {TRANSFER_SECONDS:g} s")
+        raise Unavailable(
+            f"leadership transfer timed out after {TRANSFER_SECONDS:g} s; "
+            "check that the target replica is running and caught up"
+        )
 
     def open_log(self) -> RaftLog:
         """Open the WAL and the transport. Raises the same errors as `start`."""
@@ -401,7 +404,7 @@ class Member:
         self._gossip(log)
         led, self._led = self._led, log.is_raft_leader
         if led and not self._led:
-            lost = OutcomeUnknown("the leader lost its place before the entry was applied")
+            lost = OutcomeUnknown("leadership was lost before the entry was applied")
             fail_each(self._pending, lost)
         led, self._leads = self._leads, log.leads
         if self._leads and not led:
@@ -425,7 +428,7 @@ class Member:
             return
         self._failure = error
         self.driver.stop()
-        logger.critical("replica %s stops: %s", self.replica_id, error, exc_info=error)
+        logger.critical("replica %s is stopping: %s", self.replica_id, error, exc_info=error)
         failed = ReplicaFailed(f"replica {self.replica_id} has stopped: {error}")
         failed.__cause__ = error
         fail_each(self._pending, failed)
@@ -452,16 +455,14 @@ class Member:
         """Build the error for a request that needs the leader."""
         if self.leader_id not in ("", self.replica_id):
             return NotLeader(self.leader_id)
-        return NoLeader("no replica leads at the moment")
+        return NoLeader("no leader is currently available")
 
     def _check_successor(self, to_replica_id: str) -> None:
         others = sorted(membership.voters_of(self.members) - {self.replica_id})
         if not others:
-            raise InvalidRequest(
-                "to_replica_id", "this replica is alone", "nobody can lead instead"
-            )
+            raise InvalidRequest("to_replica_id", "there is no other voter", "add a replica first")
         if to_replica_id and to_replica_id not in others:
-            problem = f"{to_replica_id!r} is not one of the others"
+            problem = f"{to_replica_id!r} is not one of the other voters"
             raise InvalidRequest("to_replica_id", problem, f"use one of {', '.join(others)}")
 
 

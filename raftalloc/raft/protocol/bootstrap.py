@@ -153,8 +153,9 @@ class Founding(Seating):
                 if seat.replica_id != self.replica_id and seat.replica_id not in self._met
             ]
             logger.warning(
-                "replica %s has no seat in the group yet: a new group begins when all its first replicas are there "
-                "and empty (not heard of: %s); one that lost its disk waits for `raftalloc replica replace`",
+                "replica %s is not a cluster member yet: bootstrap needs all initial replicas "
+                "running and empty (no response from: %s); if this replica lost its disk, "
+                "run `raftalloc replica replace`",
                 self.replica_id,
                 ", ".join(missing) or "nobody",
             )

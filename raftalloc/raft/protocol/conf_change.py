@@ -123,7 +123,7 @@ class Seating(Reading):
         """
         since = self._configurations[-1][0] if self._configurations else 0
         if message.get("gone", 0) > since and not self._is_gone:
-            logger.warning("replica %s is no member of the group any more", self.replica_id)
+            logger.warning("replica %s was removed from the cluster", self.replica_id)
             self._is_gone = True
 
     def members_at(self, index: int) -> bytes:
@@ -309,7 +309,7 @@ class Seating(Reading):
         if self._is_changing(since):
             raise Rejected(
                 CHANGE_UNDER_WAY,
-                f"the change at index {since} is not committed yet",
+                f"the membership change at index {since} is not committed yet",
                 remedy="try again in a moment",
             )
 
@@ -325,9 +325,9 @@ class Seating(Reading):
         if 2 * len(there) <= len(voters):
             raise Rejected(
                 QUORUM_AT_RISK,
-                f"of the {len(voters)} that would vote then, only {len(there)} answer",
+                f"only {len(there)} of the {len(voters)} voters after this change are reachable",
                 field="replica_id",
-                remedy="start the others first",
+                remedy="start the unreachable replicas first",
                 numbers={"voters": len(voters), "answering": len(there)},
             )
 
@@ -370,12 +370,12 @@ class Seating(Reading):
                 return
 
     def _promote(self, replica_id: str, incarnation: bytes) -> None:
-        logger.info("replica %s has caught up: it votes from now on", replica_id)
+        logger.info("replica %s has caught up; promoting it to voter", replica_id)
         self.change_seats(membership.promoted(self.seats, replica_id, incarnation), None)
 
     def _leave(self) -> None:
         """Transfer leadership and step down after this replica's removal has committed."""
-        logger.info("replica %s is no member any more: it steps down", self.replica_id)
+        logger.info("replica %s was removed from the cluster; stepping down", self.replica_id)
         self.hand_over()
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None

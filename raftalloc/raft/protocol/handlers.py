@@ -153,7 +153,7 @@ class Handlers(Founding):
 
     def _take(self, previous: int, entries: Sequence[LogEntry]) -> None:
         """Append new entries. Keep matching ones, because the message may be a delayed one."""
-        assert not entries or entries[0][1] == previous + 1, "entries follow what was verified"
+        assert not entries or entries[0][1] == previous + 1, "entries must follow prevLogIdx"
         log = self._SyncObj__raftLog
         first, last = log.first_index, self._last()[0]
         known = 0
@@ -173,8 +173,8 @@ class Handlers(Founding):
         """Truncate a conflicting suffix. A conflict in committed entries means corruption."""
         if index <= self._SyncObj__raftCommitIndex:
             raise DataDirectoryError(
-                f"entry {index} of the log is committed, and the leader has another one: "
-                "this replica's log has been damaged; replace the replica"
+                f"committed entry {index} conflicts with the leader's log: "
+                "this replica's log is corrupt; replace the replica"
             )
         self._SyncObj__deleteEntriesFrom(index)
         self._cut(index)

@@ -66,23 +66,25 @@ class Installing(Offering):
         reached = machine.begin(first)
         if reached and journal.is_new:
             raise DataDirectoryError(
-                f"{self._owner.directory}: there is no Raft log, though the state beside it ends at index {reached}: "
-                "what this replica voted and acknowledged is gone; put the log back, or move the whole data directory "
-                "away and rebuild the replica from the others"
+                f"{self._owner.directory}: there is no Raft log, but the state is at index "
+                f"{reached}, so votes and acknowledged entries have been lost; restore the log, "
+                "or move the data directory away and rebuild the replica from its peers"
             )
         if reached > journal.last_index:
             raise DataDirectoryError(
-                f"{self._owner.directory}: the Raft log ends at index {journal.last_index}, though the state beside it "
-                f"ends at {reached}: its end is missing, and with it what this replica voted and acknowledged; {REMEDY}"
+                f"{self._owner.directory}: the Raft log ends at index {journal.last_index}, "
+                f"but the state is at index {reached}, so votes and acknowledged entries "
+                f"have been lost; {REMEDY}"
             )
         if first > 1 and reached < first - 1:
             if not self._SyncObj__otherNodes:
                 raise DataDirectoryError(
-                    f"the state ends at index {reached}, and the Raft log begins at {first}: what is between is "
-                    "gone with the snapshot that had it; restore a backup"
+                    f"the state ends at index {reached}, but the Raft log begins at {first} "
+                    "and no snapshot covers the gap; restore a backup"
                 )
             logger.warning(
-                "the state ends at index %d, and the Raft log begins at %d; waiting for a snapshot of the leader",
+                "the state ends at index %d, but the Raft log begins at %d; "
+                "waiting for a snapshot from the leader",
                 reached,
                 first,
             )
@@ -175,14 +177,14 @@ class Installing(Offering):
         self._answer_chunk(incoming.sender, incoming.digest, confirmed)
 
     def _not_written(self, incoming: Incoming, error: OSError) -> None:
-        logger.warning("the snapshot at index %d cannot be kept: %s", incoming.index, error)
+        logger.warning("cannot store the snapshot at index %d: %s", incoming.index, error)
         self._no_disk_until = self.now() + DISK_SECONDS
         self._installing = 0
         self.drop_incoming()
 
     def _came_damaged(self, incoming: Incoming) -> None:
         logger.warning(
-            "the snapshot at index %d came damaged; it is asked for again", incoming.index
+            "the snapshot at index %d failed verification; requesting it again", incoming.index
         )
         self._installing = 0
         self.drop_incoming()
@@ -216,7 +218,7 @@ class Installing(Offering):
         try:
             image = Parcel(incoming.index, incoming.term, content, incoming.digest).image()
         except ValueError as error:
-            raise DataDirectoryError(f"the leader's snapshot cannot be read: {error}") from error
+            raise DataDirectoryError(f"cannot decode the leader's snapshot: {error}") from error
         del content
         await self._owner.machine.keep(image)
         self._SyncObj__raftLog.install(image.index, image.term, image.members)
@@ -394,7 +396,7 @@ class Incoming:
         found: list[bytes] = []
 
         def work() -> None:
-            assert self._file is not None, "written before it is read"
+            assert self._file is not None, "the spool file must be written before it is read"
             found.append(self._file.read(offset, min(PIECE_BYTES, self.size - offset)))
 
         def done(error: OSError | None) -> None:

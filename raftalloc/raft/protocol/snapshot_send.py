@@ -58,12 +58,14 @@ class Parcel:
         """Decode the snapshot. Raises `ValueError` if it is truncated."""
         content = memoryview(self.content)
         if len(content) < _HEAD.size:
-            raise ValueError(f"a snapshot of {len(content)} bytes")
+            raise ValueError(f"a snapshot of {len(content)} bytes is shorter than its header")
         manifest_size, members_size = _HEAD.unpack_from(content)
         members_at = _HEAD.size + manifest_size
         state_at = members_at + members_size
         if state_at > len(content):
-            raise ValueError(f"a snapshot of {len(content)} bytes whose state begins at {state_at}")
+            raise ValueError(
+                f"state offset {state_at} is outside a snapshot of {len(content)} bytes"
+            )
         return Image(
             index=self.index,
             term=self.term,
@@ -170,7 +172,7 @@ class Offering(Sending):
 
     def _begin(self, node: Any, offer: Offer, parcel: Parcel) -> None:
         logger.info(
-            "%s is sent the snapshot at index %d (%d bytes)",
+            "sending %s the snapshot at index %d (%d bytes)",
             node.id,
             parcel.index,
             len(parcel.content),
