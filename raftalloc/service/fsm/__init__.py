@@ -1,1 +1,1 @@
-"""The fsm package."""
+"""Run, persist and recover the replicated state machine. Start with `engine`."""

@@ -1,11 +1,14 @@
-"""The group's clock, as this replica knows it (docs/architecture.md, "Time is data").
+"""This replica's estimate of cluster time, used to timestamp log entries.
 
-A leader stamps `T_last + (monotonic now - monotonic at receipt of T_last)`, where T_last is the latest time heard from
-a living leader: from its heartbeats, so within tens of milliseconds. A jump of one machine's wall clock therefore
-changes nothing. Wall time is read only where nobody has been heard of since this process started - the whole group
-starts cold - and neither takes the group's clock back nor forward by more than OUTAGE_MS_MAX. The gap that a new leader
-finds is given back to leases and sessions; after a cold start GRACE_MS beside, since nobody knows how much earlier the
-group went down than its last entry says, and how far the wall clock is off.
+A leader stamps entries with `T_last + (monotonic now - monotonic at receipt of T_last)`, where
+`T_last` is the time in the latest leader heartbeat. The result is accurate to tens of milliseconds
+and unaffected by wall clock jumps.
+
+The wall clock is read only on a cold start, when this process has seen no leader. It never moves
+cluster time backward, or forward by more than `OUTAGE_MS_MAX`.
+
+A new leader extends leases and sessions by the time spent without a leader. A cold start adds
+`GRACE_MS`, because neither the exact start of the outage nor the wall clock error is known.
 """
 
 from __future__ import annotations
@@ -16,15 +19,14 @@ if TYPE_CHECKING:
     from raftalloc.ports import Clock
 
 OUTAGE_MS_MAX: Final = 30 * 86_400_000
-"""A cold start later than this after the last entry is taken for a wall clock that is wrong."""
+"""Longest plausible outage. A longer one is attributed to an incorrect wall clock."""
 GRACE_MS: Final = 5_000
 
 
 class ClusterClock:
-    """Milliseconds of the group's clock; see the module. All methods are called on the event loop."""
+    """Cluster time in milliseconds. Use only from the event loop."""
 
     def __init__(self, clock: Clock) -> None:
-        """Nothing is heard yet."""
         self._clock = clock
         self._since_ms = 0
         self._since: float | None = None
@@ -34,20 +36,21 @@ class ClusterClock:
 
     @property
     def is_cold(self) -> bool:
-        """Whether it is not known what time it is: no leader was heard since this process started, nor has it led."""
+        """Whether cluster time is unknown because this process has neither seen nor been a leader."""
         return self._since is None
 
     def hear(self, at_ms: int) -> None:
-        """A living leader says that it is `at_ms` now."""
+        """Synchronize with the time in a leader heartbeat."""
         self._heard_ms = at_ms
-        # What this replica had stamped as a leader before is in the log, or never was.
+        # Timestamps this replica issued as leader are either in the log or were discarded.
         self._floor_ms = self._grace_ms = 0
         self._run_from(at_ms)
 
     def take_lead(self, applied_ms: int) -> int:
-        """Begin to stamp, behind a state whose time is `applied_ms`. Answers the gap without a leader, in ms.
+        """Start the leader's clock and return the time spent without a leader, in ms.
 
-        Called again where nobody knows what became of the first time, it answers the whole gap again.
+        `applied_ms` is the time of the applied state. A retry after an unknown outcome returns the
+        full outage again.
         """
         last_ms = max(applied_ms, self._heard_ms)
         now_ms = self._estimate_ms()
@@ -57,27 +60,27 @@ class ClusterClock:
                 now_ms = min(now_ms, last_ms + OUTAGE_MS_MAX)
         now_ms = max(now_ms, last_ms)
         self._run_from(now_ms)
-        # A state at time 0 has no leases, and all of history is no gap.
+        # A state at time 0 is new: it has no leases and has had no outage.
         return now_ms - last_ms + self._grace_ms if last_ms else 0
 
     def took_lead(self, term: int) -> None:
-        """The gap stands in the log of the group now, given back by whoever leads in this term."""
+        """Record that this term's `TakeLead`, which compensates for the outage, has committed."""
         self._led_term, self._grace_ms = term, 0
 
     def stamp(self, applied_ms: int) -> int:
-        """The time of the entry that is about to be proposed: never below `applied_ms`, nor an earlier stamp."""
+        """Return the next entry's timestamp, never below `applied_ms` or an earlier timestamp."""
         self._floor_ms = max(self._estimate_ms(), applied_ms, self._floor_ms)
         return self._floor_ms
 
     def now_ms(self) -> int:
-        """What time it is in the group, for reading. 0: not known yet."""
+        """Return the current cluster time for reads, or 0 if unknown."""
         return max(self._estimate_ms(), self._floor_ms)
 
     def told_ms(self, term: int) -> int:
-        """What the heartbeats of a leader say in its term; 0: nothing yet.
+        """Return the time to publish in leader heartbeats, or 0 before `confirm_leadership`.
 
-        Not before it `took_lead`: else whoever leads next would take the time without a leader for one with, and not
-        give it back. Leases would end by it, and attempts be forgotten.
+        If the leader published its clock and then failed before `TakeLead` committed, its successor
+        would not see the outage. Leases and idempotency records would expire early.
         """
         return self.now_ms() if term == self._led_term else 0
 

@@ -1,13 +1,12 @@
-"""The state machine in its place: bytes of the log in, state and events out, blocks to the store, snapshots.
+"""Apply committed log entries to the state machine and persist events and snapshots.
 
-An index that is in the event store already is folded from there, once, when the engine recovers; when consensus brings
-its entry again it is skipped, never decided again: new rules cannot rewrite history. The latest
-indices of the store are compared with what consensus brings, so that a store and a journal that do not belong together
-are noticed.
+Entries already in the event store are replayed once, during recovery. When Raft redelivers them
+they are not decided again, so new rules cannot rewrite history. The most recent ones are compared
+with the stored copies to detect a mismatched event store and journal.
 
-`apply` is synchronous and never waits: blocks are queued and one task hands them to the store, in order, with snapshots
-between them. Whoever proposes waits for `room` first, and nothing is applied while there is none (`has_room`), so that
-followers have the leader wait too: that is the back-pressure.
+`apply` is synchronous and never blocks. It queues event blocks and snapshots, and one task writes
+them in order. For backpressure, the proposer awaits `wait_for_capacity` and no entry is applied
+while `has_capacity` is false, so slow followers also slow the leader.
 """
 
 from __future__ import annotations
@@ -57,10 +56,9 @@ NOTHING: Final = Grants(NONE_HELD, _NONE, _NONE)
 
 
 class EntryFailed(ReplicaFailed):
-    """The state machine raised while it applied an entry: a bug, which the same entry meets on every replica."""
+    """Applying an entry raised an exception: a bug that every replica will hit at that entry."""
 
     def __init__(self, index: int, cause: BaseException) -> None:
-        """Name the index."""
         super().__init__(
             f"entry {index} of the log cannot be applied: {type(cause).__name__}: {cause}; if every replica stops "
             f"there, it can be skipped: raftalloc log skip --help"
@@ -70,10 +68,10 @@ class EntryFailed(ReplicaFailed):
 
 @dataclass(frozen=True, slots=True)
 class Decided:
-    """What became of one entry of the log.
+    """The result of applying one log entry.
 
-    `asked` and `outcomes` pair up. `granted[i]` are the allocations that outcome i speaks of (of a grant, all that
-    started; of a renewal, the one), as they were when it was decided; filled only on the replica that proposed.
+    `commands` and `outcomes` are parallel. `granted[i]` holds the allocations that outcome i
+    granted, renewed or resized, as of this entry. It is filled only on the proposing replica.
     """
 
     index: int
@@ -102,7 +100,7 @@ class _Snapshot:
 
 
 class Engine:
-    """Owns the State, its index and chain, and what goes to the event store. One event loop, no locks."""
+    """Owner of the state, its hash chain and event store writes. Use only from the event loop."""
 
     def __init__(
         self,
@@ -118,24 +116,28 @@ class Engine:
         pace: Pace = UNHURRIED,
         guard: ObserverGuard | None = None,
     ) -> None:
-        """`on_fatal` hears of a store that failed: the replica must stop. Without `retention` events stay for ever."""
+        """Create an engine with an empty state.
+
+        `on_fatal` receives unrecoverable errors and must stop the replica. Without `retention`,
+        events are kept forever.
+        """
         assert snapshot_entries > 0
         self.state = State.genesis()
         self.chain: bytes = entries.CHAIN_START
-        """32 bytes over every entry and event up to `index`."""
+        """32-byte hash chain over every entry and event up to `index`."""
         self.stored_index = 0
-        """Last index that the event store has taken (not: synced)."""
+        """Last index appended to the event store; not necessarily synced to disk."""
         self.snapshot_index = 0
-        """Index of the newest snapshot, 0 where there is none."""
+        """Index of the newest snapshot, or 0 if there is none."""
         self.gaps = Gaps(store)
         self.history = History(store, self.gaps)
-        """What readers may see of the store."""
+        """Gap-free view of the event store, for reads."""
         self.installed: Image | None = None
-        """Of the snapshot that was recovered from, if it came from another replica."""
+        """Metadata of the recovered snapshot, if it came from another replica."""
         self.expects_batches = False
-        """Whether some came lately: then more have, while this replica was away."""
+        """Whether recent entries include a batch, so that catch-up probably will too."""
         self.on_durable: Callable[[int], None] = lambda _index: None
-        """Hears the index up to which snapshot and blocks are on the disk, and looked at: the log may forget it."""
+        """Called with the index of each durable, verified snapshot. Raft may compact up to it."""
         self.guard = guard or ObserverGuard()
         self._store = store
         self._replica_id = replica_id
@@ -160,21 +162,24 @@ class Engine:
 
     @property
     def index(self) -> int:
-        """Last index that is in `state`; Raft's own entries are not counted, so Raft's index may be higher."""
+        """Last applied index. Raft's index may be higher because it includes internal entries."""
         return self.state.index
 
     @property
     def backlog(self) -> int:
-        """Blocks that the store has not taken yet."""
+        """Number of blocks and snapshots waiting to be written."""
         return len(self._queue)
 
     @property
     def has_room(self) -> bool:
-        """Whether the store is not behind by more than it may be."""
+        """Whether the write backlog is within its limits."""
         return len(self._queue) <= self._backlog_blocks and self._queue_bytes <= BACKLOG_BYTES_MAX
 
     async def recover(self) -> None:
-        """Load the newest good snapshot and fold the store's tail over it. Raises DataDirectoryError on damage."""
+        """Load the newest valid snapshot and replay later blocks.
+
+        Raises `DataDirectoryError` if the store is corrupt.
+        """
         assert self._drainer is None, "recovered twice"
         found = await recover(self._store, self.gaps, self._cluster_id)
         self.state, self.chain = found.state, found.chain
@@ -189,7 +194,7 @@ class Engine:
         logger.info("recovered", index=self.index, snapshot_index=found.snapshot_index)
 
     def apply(self, index: int, data: bytes) -> Decided | None:
-        """Decide one committed entry; for Consensus. None: the index is in the store already. Raises only on bugs."""
+        """Apply a committed entry, or return None if it is already stored. Errors are fatal."""
         if index <= self.state.index:
             self._confirm(index, data)
             return None
@@ -225,7 +230,7 @@ class Engine:
         return decided
 
     def skip(self, index: int, data: bytes) -> Decided | None:
-        """Pass over one committed entry that cannot be applied; the event says so, on every replica the same."""
+        """Skip a committed entry, recording the same `EntrySkipped` event on every replica."""
         if index <= self.state.index:
             self._confirm(index, data)
             return None
@@ -255,17 +260,20 @@ class Engine:
         return lambda: self._subscribers.remove(callback)
 
     def on_jump(self, callback: Callable[[], None]) -> None:
-        """Hear of it when the state was replaced by another replica's, so that entries were never decided here."""
+        """Register a callback for when a peer's snapshot replaces the state, bypassing entries."""
         self._jump_subscribers.append(callback)
 
     def begin(self, first_index: int) -> None:
-        """Consensus brings nothing from below this index: it is not waited for."""
+        """Stop expecting Raft to redeliver entries below `first_index`."""
         self._unconfirmed = {
             index: data for index, data in self._unconfirmed.items() if index >= first_index
         }
 
     def adopt(self, state: State, chain: bytes) -> None:
-        """Go on from another replica's state, whose snapshot and gap are on the disk. Nothing may be queued."""
+        """Replace the state with a peer's snapshot.
+
+        The snapshot and its history gap must already be durable, and no blocks may be queued.
+        """
         assert self._failure is not None or not any(
             isinstance(item, _Block) for item in self._queue
         ), "blocks that are not stored"
@@ -278,31 +286,31 @@ class Engine:
             subscriber()
 
     async def stored(self, index: int) -> None:
-        """Wait until the store has taken every block up to `index`. Raises ReplicaFailed."""
+        """Wait until every block up to `index` is stored. Raises `ReplicaFailed`."""
         while self.stored_index < index:
             await self._wait_for_progress()
 
     async def room(self) -> None:
-        """Wait while the store is behind by more than it may be. Raises ReplicaFailed."""
+        """Wait until the write backlog is within its limits. Raises `ReplicaFailed`."""
         while not self.has_room:
             await self._wait_for_progress()
 
     async def snapshot(self) -> tuple[int, str, int]:
-        """Write a snapshot of the state as it is now; answers index, path and bytes."""
+        """Write a snapshot of the current state and return (index, path, size in bytes)."""
         index = self.index
         path, size = await self._queue_snapshot()
         return index, path, size
 
     def record(self, hear: Callable[[Recorded], None]) -> None:
-        """Have the state as it is now in bytes, now or a little later."""
+        """Serialize the current state and pass it to `callback`, immediately or later."""
         self._recorder.record(self.state, hear)
 
     def digests(self) -> tuple[int, str, str]:
-        """Index, chain digest and content digest (both hex), all of the same moment. Costs O(state)."""
+        """Return a consistent (index, hex chain digest, hex content digest). Costs O(state)."""
         return self.index, self.chain.hex(), entries.content_digest(self.state)
 
     async def close(self) -> None:
-        """Let the store take what is queued, and stop. Does not close the store. May be called twice."""
+        """Flush queued writes and stop, leaving the store open. Idempotent."""
         drainer, self._drainer = self._drainer, None
         if drainer is None:
             return
@@ -313,7 +321,7 @@ class Engine:
         await asyncio.wait([drainer])
 
     def _confirm(self, index: int, data: bytes) -> None:
-        """What consensus brings again must be what the store has."""
+        """Check that a redelivered entry matches the stored copy."""
         known = self._unconfirmed.pop(index, None)
         if known is not None and known != data:
             raise DataDirectoryError(
@@ -322,7 +330,7 @@ class Engine:
             )
 
     def _refuse_unconfirmed(self, index: int) -> None:
-        """New indices come only after all that is stored has come again."""
+        """Check that Raft redelivered all recent stored entries before this new one."""
         if self._unconfirmed:
             missing = min(self._unconfirmed)
             raise DataDirectoryError(
@@ -331,7 +339,7 @@ class Engine:
             )
 
     def _keep(self, index: int, at_ms: int, data: bytes, happened: Sequence[Happened]) -> None:
-        """Chain the entry, queue its block, and a snapshot where one is due."""
+        """Extend the hash chain and queue the entry's block, plus a snapshot if one is due."""
         events = entries.encode_events(happened)
         self.chain = entries.next_chain(self.chain, index, data, events)
         block = entries.encode_block(entries.Block(index, at_ms, data, events, self.chain))
@@ -343,11 +351,11 @@ class Engine:
             self._queue_snapshot()
 
     def _due_after(self, index: int) -> int:
-        """Of the next snapshot: the same on all replicas, as for the contents that they compare."""
+        """Return the next snapshot index, aligned across replicas like content checkpoints."""
         return (index // self._snapshot_entries + 1) * self._snapshot_entries
 
     def _queue_snapshot(self) -> asyncio.Future[tuple[str, int]]:
-        """Of the state as it is now. It is written once it is in bytes, and the store has all blocks before it."""
+        """Serialize the current state and queue it for writing after all earlier blocks."""
         self._raise_if_failed()
         self._snapshot_due_index, self._tail = self._due_after(self.index), Tail()
         chain = self.chain
@@ -370,13 +378,13 @@ class Engine:
         return written
 
     def _granted(self, entry: Entry, outcomes: Sequence[Outcome]) -> Grants:
-        """What the callers are told of; nobody else waits for the answer."""
+        """Collect allocations for the response. Only the proposing replica has waiting callers."""
         if entry.proposer != self._replica_id:
             return NOTHING
         return Grants.of(self.state, spoken_of_all(entry.asked, outcomes))
 
     async def _drain(self) -> None:
-        """Hand blocks and snapshots to the store, in order, as fast as it takes them."""
+        """Write queued blocks and snapshots to the store in order."""
         try:
             while True:
                 while self._queue:
@@ -406,11 +414,11 @@ class Engine:
         logger.info("snapshot written", index=item.index, path=written[0], bytes=written[1])
 
     async def _verify(self, item: _Snapshot) -> None:
-        """Before the log forgets anything: the snapshot is there, and the block that it ends with, as it was."""
+        """Verify that the snapshot and its last block are stored before the log is compacted."""
         found = await self._store.read(item.index, 1)
         has_block = bool(found) and found[0][0] == item.index
         is_whole = item.index in await self._store.snapshots()
-        # Where the snapshot is that of another replica, its last block is still to be fetched.
+        # The last block of a peer's snapshot may not have been fetched yet.
         if has_block and entries.decode_block(found[0][1]).chain != item.chain:
             raise DataDirectoryError(f"the event store has another block at index {item.index}")
         if not is_whole or (not has_block and item.index >= self.gaps.floor and item.index > 0):
@@ -426,7 +434,7 @@ class Engine:
         self._raise_if_failed()
 
     def fail(self, error: BaseException) -> None:
-        """Stop the replica because of this; for the tasks of the service. The first call counts."""
+        """Stop the replica after a fatal error in a service task. Later calls are ignored."""
         if self._failure is not None:
             return
         self._failure = error
@@ -435,7 +443,7 @@ class Engine:
         for written in self._unwritten:
             if not written.done():
                 written.set_exception(ReplicaFailed(f"the replica has stopped: {error}"))
-                written.exception()  # nobody may be waiting for it
+                written.exception()  # Mark it retrieved: there may be no waiter.
         self._made_progress()
         self._on_fatal(error)
 
@@ -445,7 +453,7 @@ class Engine:
 
 
 def spoken_of(command: Command, outcome: Outcome) -> range:
-    """Ids of the allocations that an outcome speaks of, whether they live or not."""
+    """Return the ids of the allocations an outcome refers to, whether active or ended."""
     if outcome.status == GRANTED:
         return range(outcome.subject, outcome.subject + outcome.count)
     if outcome.status == DONE and isinstance(command, Renew | Resize):
@@ -456,7 +464,7 @@ def spoken_of(command: Command, outcome: Outcome) -> range:
 def spoken_of_all(
     asked: Sequence[Asked], outcomes: Sequence[Outcome]
 ) -> list[Column | Sequence[range]]:
-    """The same for all outcomes of an entry, as `Grants.of` wants it; where they are columns no object is made."""
+    """Return `affected_ids` for every outcome, without materializing columnar outcomes."""
     found: list[Column | Sequence[range]] = []
     row = 0
     for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):

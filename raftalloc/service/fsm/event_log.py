@@ -1,10 +1,8 @@
-"""The event store as readers may see it: nothing that is older than a gap.
+"""Track gaps in the event store and give readers a contiguous history.
 
-Blocks of events that the store does not have yet: those that a snapshot of another replica went past.
-
-Each gap knows the chain on both its sides, so what is fetched into it can be checked. What is older than a gap is not
-shown to anybody until the gap is filled, so that a history is never without a middle. The gaps are noted in the
-store, in one step with the blocks that fill them.
+Installing a peer's snapshot leaves a gap: the blocks between the old state and the snapshot. Each
+gap records the hash chain at both ends so that fetched blocks can be verified. Blocks older than a
+gap are hidden until it is filled. The gap list is stored atomically with the blocks that fill it.
 """
 
 from __future__ import annotations
@@ -22,28 +20,27 @@ if TYPE_CHECKING:
 
 
 class History:
-    """A `ports.EventReader` without the blocks below the lowest gap-free index."""
+    """A `ports.EventReader` that exposes only the blocks after the newest gap."""
 
     def __init__(self, store: EventStore, gaps: Gaps) -> None:
-        """Over a store and its gaps."""
         self._store = store
         self._gaps = gaps
 
     async def read(self, from_index: int, limit: int) -> list[tuple[int, bytes]]:
-        """Up to `limit` blocks from `from_index` on, in order."""
+        """Return up to `limit` blocks starting at `from_index`, in order."""
         found = await self._store.read(max(from_index, self._gaps.floor), limit)
-        # Looked at again: a snapshot may have been installed meanwhile.
+        # Check again: a snapshot may have been installed during the read.
         floor = self._gaps.floor
         return [(index, block) for index, block in found if index >= floor]
 
     async def find(self, key: str, before_index: int, limit: int) -> list[tuple[int, bytes]]:
-        """Blocks under an index key, newest first, below `before_index`."""
+        """Return blocks indexed under `key` below `before_index`, newest first."""
         found = await self._store.find(key, before_index, limit)
         floor = self._gaps.floor
         return [(index, block) for index, block in found if index >= floor]
 
     async def bounds(self) -> tuple[int, int]:
-        """Lowest and highest index that can be read; (0, 0) where none can."""
+        """Return the lowest and highest readable index, or (0, 0) if there is none."""
         lowest, highest = await self._store.bounds()
         floor = self._gaps.floor
         if floor <= lowest:
@@ -52,7 +49,7 @@ class History:
         return (first[0][0], highest) if first else (0, 0)
 
     async def snapshots(self) -> list[int]:
-        """Indices of whole snapshots, newest first."""
+        """Return the indices of complete snapshots, newest first."""
         return await self._store.snapshots()
 
 
@@ -61,9 +58,9 @@ INDEX_MAX: Final = (1 << 63) - 1
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """Blocks above index `above` are missing, up to and including `below`; 32 bytes of chain as of both.
+    """Missing blocks in the range (`after`, `until`], with the 32-byte hash chain at each end.
 
-    is_lost: no replica has them any more.
+    `is_lost` means that no replica has the blocks. Fields are stored by position.
     """
 
     above: int
@@ -74,19 +71,18 @@ class Gap:
 
 
 class Gaps:
-    """The gaps of one store, lowest first."""
+    """The gaps in an event store, lowest first."""
 
     def __init__(self, store: EventStore) -> None:
-        """None before `load`."""
         self._store = store
         self._gaps: tuple[Gap, ...] = ()
         self._writing = asyncio.Lock()
         self._unkept = 0
         self.changed = asyncio.Event()
-        """Set when there is a new one."""
+        """Set when a gap may be ready for repair."""
 
     async def load(self) -> None:
-        """What the store says."""
+        """Load the gap list from the store."""
         noted = await self._store.note()
         rows = msgpack.unpackb(noted) if noted else []
         self._gaps = tuple(Gap(*row) for row in rows)
@@ -94,52 +90,59 @@ class Gaps:
 
     @property
     def floor(self) -> int:
-        """The lowest index from which nothing is missing; 0 where nothing is."""
+        """First index after the newest gap, or 0 if there are no gaps."""
         return self._gaps[-1].below + 1 if self._gaps else 0
 
     @property
     def wanted(self) -> Gap | None:
-        """The one to be filled first: the newest."""
+        """The newest gap that is not permanently lost."""
         return next((gap for gap in reversed(self._gaps) if not gap.is_lost), None)
 
     @property
     def may_fill(self) -> bool:
-        """Whether the snapshot behind the one that is wanted is on the disk.
+        """Whether the snapshot at the end of `next_to_repair` is durable.
 
-        Before, blocks that lead up to it would be taken for a state of this replica itself, beyond the end of its log.
+        Until then, recovery would mistake fetched blocks for locally applied entries beyond the end
+        of the Raft log.
         """
         return self.wanted is not None and self.wanted.below != self._unkept
 
     def lacks(self, index: int) -> bool:
-        """Whether the block after this one is in a gap."""
+        """Return whether the block after `index` is in a gap."""
         return any(gap.above <= index < gap.below for gap in self._gaps)
 
     def limit(self, snapshot_index: int) -> int:
-        """How far blocks may be folded over a snapshot: not over a gap that begins behind it."""
+        """Return the last index that can be replayed from a snapshot without crossing a gap."""
         beyond = [gap.above for gap in self._gaps if gap.below > snapshot_index]
         return min(beyond, default=INDEX_MAX)
 
     async def add(self, above: int, above_chain: bytes, below: int, below_chain: bytes) -> None:
-        """A snapshot at `below` will take the place of the state at `above`. Durable when it answers; then `kept`."""
+        """Durably record that a snapshot at `until` will replace the state at `after`.
+
+        Call `mark_snapshot_durable` once the snapshot is saved.
+        """
         async with self._writing:
             self._unkept = below
             gaps = _cut(self._gaps, above, above_chain)
             await self._write((*gaps, Gap(above, above_chain, below, below_chain)))
 
     def kept(self) -> None:
-        """That snapshot is durable."""
+        """Allow repair of the most recently added gap."""
         self._unkept = 0
         self.changed.set()
 
     async def cut(self, index: int, chain: bytes) -> None:
-        """Forget those above an index: the snapshot behind them is not there, and nor are later blocks."""
+        """Discard gaps above `index` when their snapshot and later blocks do not exist."""
         async with self._writing:
             await self._write(_cut(self._gaps, index, chain))
 
     async def fill(
         self, gap: Gap, rest: Sequence[Gap], blocks: Sequence[tuple[int, bytes, Sequence[str]]]
     ) -> None:
-        """Keep (index, block, keys); of `gap`, what is in `rest` is still missing. Nothing, if it has changed."""
+        """Store (index, block, keys) rows and replace `gap` with `remaining`.
+
+        Does nothing if `gap` has changed in the meantime.
+        """
         async with self._writing:
             if gap in self._gaps:
                 at = self._gaps.index(gap)
@@ -156,7 +159,7 @@ class Gaps:
 
 
 def _cut(gaps: Sequence[Gap], index: int, chain: bytes) -> tuple[Gap, ...]:
-    """What of them is at or below an index."""
+    """Return the parts of `gaps` at or below `index`."""
     kept = []
     for gap in gaps:
         if gap.below <= index:

@@ -1,9 +1,12 @@
-"""Under which names an entry's events are found again, and what an event is about.
+"""Secondary index keys for event blocks.
 
-Keys of the event store: `agent/<id>`, `workflow/<id>`, `allocation/<id>` and, for what concerns a node, `node/<id>`.
-Ids of allocations rise, so that those of a batch are near each other: where a block speaks of many of SPAN in a row it
-has one key for all of them, `allocations/<first>`, and who looks for one finds a few blocks too many. A block in which
-an allocation was resized has `resized/<id>` besides: what was held last is found without reading all renewals.
+Blocks are indexed under `agent/<id>`, `workflow/<id>`, `allocation/<id>` and, for node events,
+`node/<id>`.
+
+Allocation ids increase, so those in a batch are close together. A block that mentions many ids
+within one `SPAN` gets a single `allocations/<first>` key for them, at the cost of a few false
+positives on lookup. A resize also adds `resized/<id>`, so an allocation's final size can be found
+without reading all its renewals.
 """
 
 from __future__ import annotations
@@ -36,18 +39,18 @@ if TYPE_CHECKING:
 
 SPAN: Final = 256
 MANY: Final = 16
-"""So many ids of a span in one block are found by its key. An id alone in its block always has a key of its own."""
+"""Minimum ids from one span in a block to use a span key. Fewer ids get individual keys."""
 
 _SUBJECT_FIELDS: Final = ("allocation_id", "request_id", "reservation_id", "session")
 SUBJECTS: Final[dict[type[Any], str]] = {
     kind: next((name for name in _SUBJECT_FIELDS if hasattr(kind, name)), "")
     for kind in get_args(Event)
 }
-"""The field that has what events of a type are about; empty where none has."""
+"""Name of each event type's subject id field, or "" if it has none."""
 
 
 class About(NamedTuple):
-    """What an event is about, for filters: its type's name, and ids; 0 or empty where it has none."""
+    """The filterable attributes of an event. Absent ids are 0 or empty."""
 
     type: str
     subject: int
@@ -57,7 +60,7 @@ class About(NamedTuple):
 
 
 def about(event: Event) -> About:
-    """The names under which `event` can be asked for."""
+    """Extract the attributes that event filters match on."""
     name = SUBJECTS[type(event)]
     return About(
         type(event).__name__,
@@ -69,46 +72,46 @@ def about(event: Event) -> About:
 
 
 def agent_key(agent_id: str) -> str:
-    """The key of an agent's blocks."""
+    """Return the index key for an agent."""
     return f"agent/{agent_id}"
 
 
 def workflow_key(workflow_id: str) -> str:
-    """The key of a workflow's blocks."""
+    """Return the index key for a workflow."""
     return f"workflow/{workflow_id}"
 
 
 def allocation_key(allocation_id: int) -> str:
-    """The key of the blocks that speak of one allocation or request id."""
+    """Return the index key for one allocation or request id."""
     return f"allocation/{allocation_id}"
 
 
 def span_key(allocation_id: int) -> str:
-    """The key of the blocks that speak of many ids near this one."""
+    """Return the index key for the span of ids containing `allocation_id`."""
     return f"allocations/{allocation_id - allocation_id % SPAN}"
 
 
 def resized_key(allocation_id: int) -> str:
-    """The key of the blocks in which an allocation was resized."""
+    """Return the index key for an allocation's resizes."""
     return f"resized/{allocation_id}"
 
 
 async def find_allocation(
     store: EventReader, allocation_id: int, before_index: int, limit: int
 ) -> list[tuple[int, bytes]]:
-    """As EventReader.find: the blocks that may speak of one allocation or request id."""
+    """Return blocks that may mention an allocation or request id, like `EventReader.find`."""
     keys = (allocation_key(allocation_id), span_key(allocation_id))
     found = [await store.find(key, before_index, limit) for key in keys]
     return sorted([*found[0], *found[1]], key=lambda block: -block[0])[:limit]
 
 
 def node_key(node_id: str) -> str:
-    """The key of the blocks in which a node itself changed."""
+    """Return the index key for changes to a node itself."""
     return f"node/{node_id}"
 
 
 def keys_of(happened: Iterable[Happened]) -> list[str]:
-    """The keys of a block with these events, each once, sorted."""
+    """Return the sorted, unique index keys for a block's events."""
     if isinstance(happened, Happenings):
         return sorted(_keys_of_columns(happened.rows))
     keys: set[str] = set()
@@ -124,14 +127,14 @@ def keys_of(happened: Iterable[Happened]) -> list[str]:
             keys.add(node_key(event.node_id))
         elif isinstance(event, Resized):
             keys.add(resized_key(event.allocation_id))
-    if len(numbers) < MANY:  # as most often: no span has many
+    if len(numbers) < MANY:  # Common case: too few ids for a span key.
         keys.update(allocation_key(number) for number in numbers if number)
         return sorted(keys)
     return sorted(keys.union(_keys_of_numbers([np.array(list(numbers), np.int64)])))
 
 
 def _keys_of_columns(rows: Rows) -> list[str]:
-    """The same of columns: a key is made once for each text in them."""
+    """Return the index keys for columnar events, building one key per distinct string."""
     named: dict[str, set[str]] = defaultdict(set)
     numbers: list[Column] = []
     for columns in rows.columns.values():
@@ -147,7 +150,7 @@ def _keys_of_columns(rows: Rows) -> list[str]:
 
 
 def _keys_of_numbers(numbers: Sequence[Column]) -> list[str]:
-    """Of ids of allocations and requests, among them 0 for none."""
+    """Return the index keys for allocation and request ids, ignoring 0."""
     ids = each_once(np.concatenate([_NONE, *numbers]))[1:]
     spans, which = distinct(ids // SPAN)
     are_many = np.bincount(which) >= MANY

@@ -1,6 +1,7 @@
-"""From what the event store holds to the state as it was: a snapshot, and the fold of the blocks behind it.
+"""Recover the state from the newest snapshot and the event blocks after it.
 
-Every block's chain is checked on the way, so damage or a missing block is found and named, never folded over.
+The hash chain is verified at every block, so corrupt or missing blocks are reported with their
+index.
 """
 
 from __future__ import annotations
@@ -27,14 +28,18 @@ logger = get_logger(__name__)
 FORMAT: Final = 1
 PAGE_BLOCKS: Final = 256
 CHECKED_INDICES: Final = 256
-"""How many of the latest indices are compared with what consensus brings again."""
+"""Number of recent indices compared with the entries that Raft redelivers."""
 
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """What a snapshot says of itself. chain: hex, up to `index`; state_digest: of the state's bytes.
+    """Stored snapshot metadata.
 
-    term, members (hex): Raft's, as of the index, where the snapshot came from another replica; else 0 and empty.
+    Attributes:
+        chain: Hex hash chain up to `index`.
+        state_digest: Digest of the serialized state.
+        term: Raft term at `index` if the snapshot came from a peer, otherwise 0.
+        members: Hex Raft membership at `index` if the snapshot came from a peer, otherwise empty.
     """
 
     format: int
@@ -47,16 +52,16 @@ class Manifest:
 
     @classmethod
     def of(cls, *, cluster_id: str, index: int, chain: bytes, state_digest: str) -> Manifest:
-        """Of a state that is about to be written."""
+        """Build the manifest for a local snapshot."""
         return cls(FORMAT, cluster_id, index, chain.hex(), state_digest)
 
     def encode(self) -> bytes:
-        """JSON, for people too."""
+        """Encode as human-readable JSON."""
         return json.dumps(asdict(self)).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> Manifest:
-        """The inverse; raises ValueError."""
+        """Parse a manifest. Raises `ValueError` for invalid JSON or a newer format."""
         found = json.loads(data)
         if found["format"] > FORMAT:
             raise ValueError(f"format {found['format']}; this build reads up to {FORMAT}")
@@ -65,10 +70,12 @@ class Manifest:
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """State and chain at the last stored index that can be reached; `entries`: index and entry of the latest blocks.
+    """The state and hash chain at the last reachable stored index.
 
-    tail: what was carried out behind the snapshot.
-    installed: of the snapshot, if it came from another replica, without its state.
+    Attributes:
+        entries: (index, encoded entry) of the most recent blocks.
+        installed_snapshot: Snapshot metadata, without the state, if it came from a peer.
+        replay_cost: Work replayed after the snapshot.
     """
 
     state: State
@@ -80,9 +87,10 @@ class Recovered:
 
 
 async def recover(store: EventStore, gaps: Gaps, cluster_id: str) -> Recovered:
-    """Read the store. Raises DataDirectoryError where it is damaged, of another cluster, or too new.
+    """Rebuild the state from the event store.
 
-    Where the newest snapshot came from another replica and is gone, the state ends before the gap that it left.
+    If a snapshot installed from a peer is missing, recovery stops before the gap it left. Raises
+    `DataDirectoryError` if the store is corrupt, too new or from another cluster.
     """
     state, chain, manifest = await _load_snapshot(store, cluster_id)
     snapshot_index = state.index
@@ -99,7 +107,7 @@ async def recover(store: EventStore, gaps: Gaps, cluster_id: str) -> Recovered:
         )
     folding = Folding(state, chain)
     if not await _fold_tail(store, folding, limit):
-        del state, folding  # before there is another
+        del state, folding  # Free this state before loading another.
         state, chain, _ = await _load_snapshot(store, cluster_id)
         folding = Folding(state, chain, trusting=False)
         await _fold_tail(store, folding, limit)
@@ -111,7 +119,7 @@ async def recover(store: EventStore, gaps: Gaps, cluster_id: str) -> Recovered:
 
 
 async def _fold_tail(store: EventStore, folding: Folding, limit: int) -> bool:
-    """Bring the state forward up to a limit, or to the end. False: it is spoilt by what this version decides."""
+    """Replay blocks up to `limit`. Return False if a decision mismatch invalidated the state."""
     try:
         while page := await store.read(folding.state.index + 1, PAGE_BLOCKS):
             for index, data in page:
@@ -144,7 +152,7 @@ async def _load_snapshot(
 def state_of(
     index: int, data: bytes, manifest_bytes: bytes, cluster_id: str
 ) -> tuple[State, Manifest]:
-    """The state in a snapshot, and what it says of itself. Raises DataDirectoryError."""
+    """Decode a snapshot and check its cluster id. Raises `DataDirectoryError`."""
     state, manifest = own_state_of(index, data, manifest_bytes)
     if manifest.cluster_id != cluster_id:
         raise DataDirectoryError(
@@ -154,7 +162,7 @@ def state_of(
 
 
 def own_state_of(index: int, data: bytes, manifest_bytes: bytes) -> tuple[State, Manifest]:
-    """As `state_of`, where the directory was found to be of the right cluster before."""
+    """Decode a snapshot from a directory whose cluster id has already been checked."""
     try:
         manifest = Manifest.decode(manifest_bytes)
         if manifest.state_digest != digest_of(data):
@@ -171,5 +179,5 @@ def own_state_of(index: int, data: bytes, manifest_bytes: bytes) -> tuple[State,
 
 
 def digest_of(state: bytes) -> str:
-    """Of the bytes of a state: the digest of its content."""
+    """Return the hex content digest of a serialized state."""
     return hashlib.blake2b(state, digest_size=32).hexdigest()

@@ -1,7 +1,8 @@
-"""Blocks of the event store carried out on a state, and their chain checked on the way.
+"""Replay stored event blocks onto a state, verifying the hash chain.
 
-`fold_block` carries out the events, one by one. That is what counts; but for a batch it takes ten times what deciding
-did. `Folding` decides batches once more, and compares: where the same events come of it, so does the same state.
+`fold_block` applies the stored events one by one. It is authoritative, but about ten times slower
+than deciding a batch on the fast path. `Replayer` therefore decides batches again and compares the
+results: identical events imply an identical state.
 """
 
 from __future__ import annotations
@@ -36,37 +37,35 @@ if TYPE_CHECKING:
     from raftalloc.core.state.root import State
 
 COMPILED_COMMANDS: Final = 5_000
-"""In batches: to fold so many takes longer than to load the compiled loop, which decides them."""
+"""Number of batched commands above which loading the compiled kernel is cheaper than folding."""
 ENDED_MIN: Final = 64
-"""Where so many end in one entry, as leases that run out at a Tick do, that is a batch as well."""
+"""Treat an entry that ends this many allocations, such as a mass lease expiry, as a batch."""
 TAIL_COMMANDS: Final = 400_000
-"""In batches: to carry out so many takes a second or two."""
+"""Replay cost that triggers a snapshot, in batched commands: one or two seconds of work."""
 ALONE_COMMANDS: Final = 50
-"""One that was decided by itself takes as long as so many in batches: 0.25 ms. So do the steps of a run."""
+"""Cost of a slow-path command, or of starting a fast-path run, in batched commands (0.25 ms)."""
 ALONE_MEMBERS: Final = 8
-"""The same of each further allocation that it was granted: 0.04 ms."""
+"""Cost of each additional allocation in a slow-path grant, in batched commands (0.04 ms)."""
 TAIL_SHARE: Final = 8
-"""The more is live the dearer a snapshot: there may be one command more for so many allocations."""
+"""Large snapshots cost more, so allow one extra unit of replay per this many allocations."""
 
 
 class DecidedOtherwise(Exception):
-    """What is stored of a batch is not what this build decides: the state has gone wrong with it."""
+    """Deciding a batch again did not reproduce its stored events. The state is now invalid."""
 
     def __init__(self, index: int) -> None:
-        """Name the index."""
         super().__init__(f"the batch at index {index}")
         self.index = index
 
 
 class Tail:
-    """What a restart would carry out behind the newest snapshot."""
+    """Estimated work to replay the entries after the newest snapshot."""
 
     def __init__(self) -> None:
-        """Nothing."""
         self._commands = 0
 
     def add(self, applied: machine.Applied) -> None:
-        """What came of another entry: of batches, too, some are decided one by one, as where others wait."""
+        """Add the cost of an entry, which may mix fast-path and slow-path commands."""
         self.add_unasked(applied.happened)
         outcomes = applied.outcomes
         for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):
@@ -77,26 +76,26 @@ class Tail:
                 self.add_alone(len(part), sum(count - 1 for count in granted))
 
     def add_alone(self, commands: int, members: int) -> None:
-        """So many that were decided, or carried out, one by one. members: of arrays, those behind the first."""
+        """Add slow-path work. `members` counts the job array members after the first."""
         self._commands += commands * ALONE_COMMANDS + members * ALONE_MEMBERS
 
     def add_unasked(self, happened: Sequence[Happened]) -> None:
-        """Those of an entry's events that no command caused: one Tick may end thousands."""
+        """Add events that no command caused. A single `Tick` can end thousands of allocations."""
         if isinstance(happened, Happenings):
             self._commands += int(np.count_nonzero(happened.causes == SETTLED))
         else:
             self.add_alone(0, [each.cause for each in happened].count(SETTLED))
 
     def is_long(self, live: int) -> bool:
-        """Whether it would take seconds; then another snapshot is due. live: allocations that are in it."""
+        """Return whether replay is slow enough to justify a snapshot of `live` allocations."""
         return self._commands > TAIL_COMMANDS + live // TAIL_SHARE
 
 
 class Folding:
-    """Brings a state forward. After DecidedOtherwise it is of no use: begin anew, with `trusting` False."""
+    """Replays blocks. After `DecidedOtherwise`, reload the state and use `redecide=False`."""
 
     def __init__(self, state: State, chain: bytes, *, trusting: bool = True) -> None:
-        """`trusting`: that this build decides as those did which wrote the blocks."""
+        """Start from `state`. `redecide` assumes that this build reproduces the stored decisions."""
         self.state = state
         self.chain = chain
         self.tail = Tail()
@@ -104,7 +103,7 @@ class Folding:
         self._commands = 0
 
     def take(self, index: int, data: bytes) -> None:
-        """The next block. Raises DataDirectoryError where it does not continue, DecidedOtherwise."""
+        """Apply the next block. Raises `DataDirectoryError` or `DecidedOtherwise`."""
         block = _next_block(self.chain, index, data)
         entry = _entry_in(block)
         asked = entry.asked if entry is not None else ()
@@ -120,24 +119,27 @@ class Folding:
         self.chain = block.chain
 
     def _is_compiled(self, commands: int) -> bool:
-        """Whether there is a loop to decide by; it is loaded once that is worth it."""
+        """Return whether the kernel is available, loading it once enough commands justify it."""
         self._commands += commands
         return KERNEL.run is not None or (self._commands > COMPILED_COMMANDS and KERNEL.load())
 
 
 def any_batch(entries: Iterable[bytes]) -> bool:
-    """Whether one of these entries came as a batch."""
+    """Return whether any encoded entry is a batch."""
     for data in entries:
         try:
             if runner.is_batch(decode_entry(data).asked):
                 return True
         except ValueError:
-            continue  # skipped, or of another version
+            continue  # A skipped entry, or one written by another version.
     return False
 
 
 def fold_block(state: State, chain: bytes, index: int, data: bytes) -> bytes:
-    """Bring the state forward by one block; answers the chain. Raises DataDirectoryError where it does not continue."""
+    """Apply a block's events and return the new hash chain.
+
+    Raises `DataDirectoryError` if the block is corrupt or does not extend `chain`.
+    """
     block = _next_block(chain, index, data)
     _carry_out(state, block)
     return block.chain
@@ -158,11 +160,11 @@ def _next_block(chain: bytes, index: int, data: bytes) -> Block:
 
 
 def _entry_in(block: Block) -> Entry | None:
-    """What was asked, if that was decided."""
+    """Return the block's log entry, or None if it was skipped or cannot be decoded."""
     try:
         return None if count_events(block.events, EntrySkipped) else decode_entry(block.entry)
     except ValueError:
-        return None  # an entry of another version: its events say what came of it
+        return None  # Written by another version; the events are enough to replay it.
 
 
 def _ended_together(block: Block) -> int:
@@ -193,7 +195,7 @@ def _carry_out(state: State, block: Block) -> Sequence[Happened]:
             f"the event store, at index {index}: {error}; install the version that the other replicas run"
         ) from error
     except Exception as error:
-        # What was decided does not fit what it was decided on: some bit was another one then.
+        # The events do not fit the preceding state, so it was corrupt when they were decided.
         raise DataDirectoryError(
             f"the event store contradicts itself at index {index} ({error!r}); "
             "move the events directory away and restart: it is made again from the journal"

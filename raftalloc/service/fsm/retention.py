@@ -1,7 +1,8 @@
-"""How long events are kept: so many days, and so many bytes. Older indices answer Compacted.
+"""Prune the event store by age and size after each snapshot.
 
-Looked at after each snapshot. What is behind the oldest snapshot that is kept stays, so that each can be recovered.
-Time and index rise together, so the first block that is young enough is found by bisection.
+Reads of pruned indices raise `Compacted`. Blocks after the oldest retained snapshot are never
+pruned, so recovery can start from any snapshot. Time rises with the index, so the age cutoff is
+found by binary search.
 """
 
 from __future__ import annotations
@@ -18,16 +19,15 @@ logger = get_logger(__name__)
 
 
 class Retention:
-    """Keeps a store within its limits."""
+    """Age and size limits for an event store. A limit of 0 is disabled."""
 
     def __init__(self, store: PrunableStore, *, age_ms_max: int, bytes_max: int) -> None:
-        """0: without that limit."""
         self._store = store
         self._age_ms_max = age_ms_max
         self._bytes_max = bytes_max
 
     async def forget(self, now_ms: int) -> int:
-        """Drop what is too old or too much; answers how many blocks that were."""
+        """Delete the blocks that exceed the limits and return their count."""
         below = await self._below(now_ms)
         count = 0
         while dropped := await self._store.prune(below):
@@ -37,7 +37,7 @@ class Retention:
         return count
 
     async def _below(self, now_ms: int) -> int:
-        """The lowest index that stays."""
+        """Return the lowest index to retain."""
         snapshots = await self._store.snapshots()
         lowest, highest = await self._store.bounds()
         if not snapshots or not highest:
@@ -48,20 +48,20 @@ class Retention:
         if self._bytes_max:
             size = await self._store.size()
             if size > self._bytes_max:
-                # Blocks are taken to be of one size; the next look corrects it.
+                # Assume equally sized blocks; the next pass corrects any error.
                 below = max(below, highest - (highest - lowest) * self._bytes_max // size)
-        # The newest stays, so that a store that has lost its blocks is told from one that has forgotten them.
+        # Keep the newest block so that data loss can be distinguished from pruning.
         return min(below, snapshots[-1] + 1, highest)
 
 
 async def first_since(store: EventReader, at_ms: int) -> int:
-    """The lowest index whose block is not older than `at_ms`; above all if there is none."""
+    """Return the first index at or after `at_ms`, or one past the end if there is none."""
     low, high = await store.bounds()
     high += 1
     while low < high:
         middle = (low + high) // 2
         found = await store.read(middle, 1)
-        # Indices have gaps: the block at or after `middle` speaks for it.
+        # Indices are not contiguous, so use the first block at or after `middle`.
         if found and entries.decode_block(found[0][1]).at_ms < at_ms:
             low = found[0][0] + 1
         else:

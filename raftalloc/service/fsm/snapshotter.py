@@ -1,8 +1,9 @@
-"""The state as it is at an index, in bytes: what snapshots and digests of the content begin with.
+"""Serialize the state for snapshots and content digests without stalling the event loop.
 
-A small state is written at once. A large one is written by a task that works for a few milliseconds, then lets
-everybody else have as many, while entries go on being applied: it comes a second or two later, and is the state of that
-index all the same (`core/codec/snapshot_writer.py`). Who asks at the same index gets the same bytes.
+A small state is serialized immediately. A large one is serialized in slices of a few milliseconds
+while entries continue to be applied. The result may take a second or two, but copy-on-write keeps
+it consistent with the starting index (`core/codec/snapshot_writer.py`). Requests at the same index
+share one result.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ PART_BYTES: Final = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """at_once_rows: a state of so many is written in a few milliseconds, and not in turns."""
+    """Time-slicing settings. States of up to `inline_rows_max` rows are serialized in one go."""
 
     at_once_rows: int = 4096
     turn_seconds: float = 0.004
@@ -39,7 +40,7 @@ UNHURRIED: Final = Pace()
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Recorded:
-    """The state at an index. digest: of its bytes, hex; the digest of the content."""
+    """The serialized state at an index, with its hex content digest."""
 
     index: int
     state: bytes
@@ -47,7 +48,7 @@ class Recorded:
 
 
 class _Recording:
-    """One state on its way into bytes."""
+    """One serialization in progress."""
 
     def __init__(self, state: State, *, at_once: bool) -> None:
         self.state = state
@@ -57,18 +58,19 @@ class _Recording:
         self._steps = self._work()
 
     def step(self) -> bool:
-        """Do a part of the work; False: all is done, and everybody was told."""
+        """Do one unit of work. Return False once finished and all callbacks have run."""
         return next(self._steps, None) is not None
 
     def give_up(self) -> None:
-        """Nobody wants it any more."""
+        """Abandon the job without running its callbacks."""
         self._writing.close()
 
     def _work(self) -> Iterator[bool]:
         for _ in self._writing:
             yield True
         pieces = self._writing.pieces
-        # No bytearray: that is cleared at once, as long a pause as copying all, and its room stays with the process.
+        # Use mmap: a bytearray is zeroed up front, which stalls as long as a full copy, and its
+        # memory is not returned to the OS.
         state = memoryview(mmap.mmap(-1, sum(map(len, pieces)), mmap.MAP_PRIVATE))
         digest, end = blake2b(digest_size=32), 0
         for piece in pieces:
@@ -78,14 +80,14 @@ class _Recording:
                 digest.update(part)
                 end += len(part)
                 yield True
-        # Nobody writes to it any more.
+        # The buffer is never written again, so it can stand in for bytes.
         recorded = Recorded(self.index, cast("bytes", state), digest.hexdigest())
         for hear in self.waiting:
             hear(recorded)
 
 
 class Recorder:
-    """Writes down the state of one replica. Event loop only."""
+    """Schedules state serialization for one replica. Use only from the event loop."""
 
     def __init__(
         self,
@@ -94,7 +96,7 @@ class Recorder:
         failed: Callable[[BaseException], None],
         pace: Pace = UNHURRIED,
     ) -> None:
-        """`failed` hears of an exception, which is a bug."""
+        """Create a snapshotter. `on_error` receives unexpected errors from its background task."""
         self._clock = clock
         self._failed = failed
         self._pace = pace
@@ -102,7 +104,7 @@ class Recorder:
         self._task: asyncio.Task[None] | None = None
 
     def record(self, state: State, hear: Callable[[Recorded], None]) -> None:
-        """Have it written as it is now; `hear` is called before this answers where it is small."""
+        """Serialize the current state. For a small state, `callback` runs before this returns."""
         if _rows(state) <= self._pace.at_once_rows:
             recording = _Recording(state, at_once=True)
             recording.waiting.append(hear)
@@ -117,7 +119,7 @@ class Recorder:
             self._task = asyncio.create_task(self._go_on(), name="state-recorder")
 
     def finish(self) -> None:
-        """At once, whatever is under way: the replica is about to stop."""
+        """Complete all pending jobs synchronously, before shutdown."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
@@ -125,7 +127,7 @@ class Recorder:
             _finish(self._under_way.popleft())
 
     def give_up(self) -> None:
-        """Nobody wants any of it: the replica has failed."""
+        """Abandon all pending jobs after a fatal error."""
         while self._under_way:
             self._under_way.popleft().give_up()
 
@@ -139,7 +141,7 @@ class Recorder:
             self._failed(error)
 
     def _work(self) -> None:
-        """For one turn."""
+        """Work on the oldest job for one time slice."""
         until = self._clock.monotonic() + self._pace.turn_seconds
         while self._under_way[0].step():
             if self._clock.monotonic() >= until:
@@ -153,7 +155,7 @@ def _finish(recording: _Recording) -> None:
 
 
 def _rows(state: State) -> int:
-    """About how much there is to write, in rows of allocations; a node costs as much as some of them."""
+    """Estimate the serialization work in allocation rows; other records count as several."""
     sessions = state.sessions
     outcomes = sum(len(one.outcomes) for one in sessions.sessions.values())
     others = sessions.keys_count() + state.waiting_count() + outcomes

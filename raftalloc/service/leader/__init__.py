@@ -1,1 +1,1 @@
-"""The leader package."""
+"""Leader duties: proposing commands, firing timers and tracking nodes. Start with `proposer`."""

@@ -1,21 +1,19 @@
-"""Which nodes the leader has heard of lately. Only in its memory: the log learns of *lost* and *returned*.
+"""Track node heartbeats and load reports in the leader's memory.
 
-Nodes that were registered `static`, and providers, never send heartbeats and are never lost. A node that is cordoned or
-draining is not marked lost either: nothing is granted there anyway.
+Heartbeats are not logged; only the lost and returned transitions are. Static nodes and providers
+send no heartbeats and are never lost. Cordoned and draining nodes are not marked lost either, since
+they receive no new allocations.
 
-What nodes report of their own use, in the leader's memory, and which of it is worth an entry of the log.
+Load changes constantly, so reports are reduced before they reach the log:
 
-Heartbeats are no entries (docs/decisions.md), and use moves all the time; so little of it gets into the log:
+- Quantization: utilization is rounded to `LOAD_STEP` thousandths.
+- Hysteresis: a report is logged only if a value differs from the logged one by more than
+  `LOAD_STEP`, the set of resource kinds changed, or half of `REPORT_TTL_MS` has passed.
+- Rate limits: each node is logged at most once per `NODE_INTERVAL_MS`. One entry per
+  `FLUSH_INTERVAL_SECONDS` carries up to `REPORTS_MAX` nodes, longest waiting first.
 
-    quantised   shares are rounded to STEP thousandths
-    hysteresis  what counts is told anew only when a share has moved by more than STEP from what the log has, when a
-                kind came or went, or when half of VALID_MS is over, after which it would fade
-    bounded     a node is told of at most once in NODE_EVERY_MS, and all of them in one entry each EVERY_S, of at most
-                REPORTS_MAX nodes, those that have waited longest first
-
-So a node costs one report in VALID_MS / 2 while its use is even, one in NODE_EVERY_MS however it moves, and the fleet
-never more than 6 entries a minute of REPORTS_MAX reports each. What the log has is read from the state: a new leader
-goes on where the last one was.
+The whole fleet therefore costs at most six entries a minute. Logged values are read from the state,
+so a new leader continues where the previous one stopped.
 """
 
 from __future__ import annotations
@@ -41,15 +39,14 @@ _PAGE: Final = 1000
 
 
 class Heartbeats:
-    """Node id -> when it was last heard of, in seconds of the monotonic clock."""
+    """The last heartbeat time of each node, in monotonic seconds."""
 
     def __init__(self) -> None:
-        """Nobody yet."""
         self._heard: dict[str, float] = {}
         self._states: dict[str, int] = {}
 
     def reset(self, state: State, now: float) -> None:
-        """A new leader gives every node a full timeout."""
+        """Restart every node's timeout when this replica becomes leader."""
         self._heard.clear()
         self._states.clear()
         after = ""
@@ -59,7 +56,7 @@ class Heartbeats:
             after = page[-1].node_id
 
     def follow(self, happened: Iterable[Happened], now: float) -> None:
-        """Nodes that came, went or changed with an entry."""
+        """Track the node registrations, removals and state changes in an entry."""
         for event in of_types(happened, NodeRegistered, NodeRemoved, NodeStateChanged):
             match event:
                 case NodeRegistered():
@@ -73,16 +70,16 @@ class Heartbeats:
                     continue
 
     def hear(self, node_id: str, now: float) -> None:
-        """It lives. Nodes that are not waited for are not kept."""
+        """Record a heartbeat, ignoring untracked nodes."""
         if node_id in self._heard:
             self._heard[node_id] = now
 
     def waits_for(self, node_id: str) -> bool:
-        """Whether this node is expected to send heartbeats."""
+        """Return whether the node is expected to send heartbeats."""
         return node_id in self._heard
 
     def silent(self, now: float, timeout: float) -> list[str]:
-        """Ready nodes that were not heard of for `timeout` seconds, in order of registration."""
+        """Return ready nodes with no heartbeat for `timeout` seconds, in registration order."""
         return [
             node_id
             for node_id, heard in self._heard.items()
@@ -90,7 +87,7 @@ class Heartbeats:
         ]
 
     def returned(self, now: float, timeout: float) -> list[str]:
-        """Lost nodes that were heard of again."""
+        """Return lost nodes that have resumed heartbeats."""
         return [
             node_id
             for node_id, state in self._states.items()
@@ -100,7 +97,7 @@ class Heartbeats:
     def _add(self, node: Node, now: float) -> None:
         if node.static or node.provider:
             return
-        # A lost node gets no timeout: it returns when it is heard of.
+        # A lost node gets no fresh timeout: only a real heartbeat brings it back.
         self._heard[node.node_id] = float("-inf") if node.state == LOST else now
         self._states[node.node_id] = node.state
 
@@ -121,19 +118,18 @@ REPORTS_MAX: Final = 500
 
 
 class Reports:
-    """Reports that wait for an entry, in the order in which they became worth one."""
+    """Load reports waiting to be logged, oldest first."""
 
     def __init__(self) -> None:
-        """None yet."""
         self._waiting: dict[str, Vector] = {}
         self._next_at = 0.0
 
     def clear(self) -> None:
-        """Another term: what waited is told again with the next heartbeats."""
+        """Drop pending reports on a term change. The next heartbeats repeat them."""
         self._waiting.clear()
 
     def hear(self, state: State, now_ms: int, node_id: str, shares: Mapping[str, int]) -> None:
-        """A node's report. Costs about 5 us; what is not worth an entry is not kept."""
+        """Queue a node's report if it is worth logging. Costs about 5 us."""
         row = state.fleet.row(node_id)
         if row < 0 or not state.fleet.is_node[row]:
             return
@@ -153,11 +149,11 @@ class Reports:
             self._waiting[node_id] = tuple(sorted((k, quantised(v)) for k, v in told.items()))
 
     def due_in(self, now: float) -> float | None:
-        """Seconds until an entry is wanted; None: nothing waits for one."""
+        """Return the seconds until the next flush, or None if no reports are pending."""
         return max(0.0, self._next_at - now) if self._waiting else None
 
     def take(self, now: float) -> list[MeasureNode]:
-        """What one entry is to tell now."""
+        """Remove and return the reports for one entry, if a flush is due."""
         if not self._waiting or now < self._next_at:
             return []
         self._next_at = now + EVERY_S
@@ -166,7 +162,7 @@ class Reports:
 
 
 def quantised(share: int) -> int:
-    """The nearest multiple of STEP; a half goes up."""
+    """Round to the nearest multiple of `LOAD_STEP`, with ties rounding up."""
     return min(FULL, (share + STEP // 2) // STEP * STEP)
 
 

@@ -1,8 +1,10 @@
-"""Commands in, outcomes out: stamps, gathers a batch while one is under way, proposes, wakes the callers.
+"""Batch commands into timestamped log entries, propose them and return their outcomes.
 
-One entry is under way at a time; what comes meanwhile is the next entry, so batches grow with the load and one caller
-alone waits for nobody. The first entry of every term of ours is TakeLead, with nothing else but the settings that a new
-group starts with: it gives leases back the time in which nobody led, and nothing may be decided before that.
+This is group commit: one entry is in flight at a time, and commands that arrive meanwhile form the
+next. Batches grow with load, and a lone caller is never delayed.
+
+A leader's first entry holds only `TakeLead` and, for a new cluster, the initial settings. It
+extends leases by the time spent without a leader, so it must precede every other decision.
 """
 
 from __future__ import annotations
@@ -45,25 +47,24 @@ logger = get_logger(__name__)
 BATCH_COMMANDS_MAX: Final = 10_000
 BATCH_BYTES_MAX: Final = 1 << 20
 BATCH_MEMBERS_MAX: Final = 2_000
-"""Members of all allocate commands of an entry that is gathered: one by one about 0.2 s, less than an election waits.
-
-What one call asks is not taken apart, so a single array of 10,000 members still is one entry.
+"""Maximum allocations requested per entry: about 0.2 s on the slow path, which is below the
+election timeout. A single call is never split, so an array of 10,000 members is still one entry.
 """
 TOGETHER_MEMBERS_MAX: Final = 4_000
-"""The same behind an entry that was decided as a batch, as this one will most likely be: that takes a fiftieth of the
-time, and the longer an entry the less for each.
+"""The limit after a fast-path entry, since the next will probably take the fast path too. That is
+about 50 times faster, and larger entries cost less per command.
 """
 _ALONE_MAX: Final = 8
-"""So many commands of such an entry may have gone by themselves, as a Tick does."""
+"""An entry still counts as fast-path with this many slow-path commands, such as `Tick`."""
 QUEUE_COMMANDS_MAX: Final = 50_000
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """Outcomes of the commands of one `submit`, in their order; the index and time of their entry.
+    """The outcomes of one `submit` call, in command order, with their entry's index and time.
 
-    `granted[i]` are the allocations that outcome i speaks of (of a grant, all that started; of a renewal, the one), as
-    they were when it was decided. An allocation that has ended since a replayed outcome is not among them.
+    `granted[i]` holds the allocations that outcome i granted, renewed or resized, as of that entry.
+    For a deduplicated retry, allocations that have since ended are omitted.
     """
 
     outcomes: Sequence[Outcome]
@@ -79,12 +80,12 @@ class _Ticket:
 
     @property
     def members(self) -> int:
-        """Allocations that it asks for."""
+        """Number of allocations requested."""
         return wanted(self.asked)
 
 
 class Submitter:
-    """The only way into the log. Belongs to the event loop it is made on."""
+    """The single writer of commands to the log. Bound to the event loop that creates it."""
 
     def __init__(
         self,
@@ -98,9 +99,10 @@ class Submitter:
         queue_commands: int = QUEUE_COMMANDS_MAX,
         initial: Sequence[Command] = (),
     ) -> None:
-        """`queue_commands`: how many may wait before the next is shed with Overloaded.
+        """Create a proposer.
 
-        `initial`: what a leader asks for beside TakeLead; of settings that a group is to start with.
+        Beyond `queue_commands` pending commands, calls are shed with `Overloaded`. `initial` holds
+        a new cluster's settings, proposed together with `TakeLead`.
         """
         self._engine = engine
         self._consensus = consensus
@@ -120,25 +122,29 @@ class Submitter:
 
     @property
     def waiting(self) -> int:
-        """Commands that wait for an entry, or for the entry that carries them."""
+        """Number of commands that are queued or in flight."""
         return self._waiting
 
     @property
     def has_lead(self) -> bool:
-        """Whether this replica leads, and its TakeLead of this term is applied."""
+        """Whether this replica is leader and this term's `TakeLead` has been applied."""
         return self._consensus.is_leader and self._led_term == self._consensus.term
 
     def take_lead(self) -> None:
-        """Propose TakeLead, if this replica leads and has not done so in this term; does not wait."""
+        """Propose `TakeLead` in the background if this leader has not done so in this term."""
         if self._consensus.is_leader and not self.has_lead:
             self._start()
             self._wake.set()
 
     async def submit(self, asked: Sequence[Asked]) -> Answer:
-        """Propose commands (1..batch_commands), all in one entry, and wait for their outcomes.
+        """Propose 1 to `batch_commands` commands in one entry and wait for their outcomes.
 
-        Raises NotLeader, NoLeader, Overloaded, InvalidRequest (not done), OutcomeUnknown (perhaps done), ReplicaFailed.
-        The caller bounds the wait (`asyncio.timeout`); what is cancelled before its entry is made is not proposed.
+        The caller sets the timeout. A call cancelled before its entry is built is not proposed.
+
+        Raises:
+            NotLeader, NoLeader, Overloaded, InvalidRequest: The commands were not applied.
+            OutcomeUnknown: The commands may have been applied.
+            ReplicaFailed: The replica has stopped.
         """
         if self._closed is not None:
             raise self._closed
@@ -166,7 +172,7 @@ class Submitter:
             self._waiting -= len(asked)
 
     async def close(self) -> None:
-        """Refuse what waits, and stop. What is under way may still happen. May be called twice."""
+        """Fail queued calls and stop. An in-flight entry may still commit. Idempotent."""
         self._close(NoLeader(f"replica {self._replica_id} is stopping"))
         pump, self._pump = self._pump, None
         if pump is not None:
@@ -193,7 +199,7 @@ class Submitter:
         return NoLeader("no replica leads at the moment")
 
     async def _run(self) -> None:
-        """Entry after entry, for as long as there is something to propose."""
+        """Propose queued commands, one entry at a time."""
         try:
             while True:
                 await self._wake.wait()
@@ -211,7 +217,7 @@ class Submitter:
             self._engine.fail(error)
 
     async def _take_lead(self) -> bool:
-        """The first command of a new leader. If it cannot be, whoever leads by then will do it."""
+        """Propose `TakeLead` and return whether it committed. If not, the next leader retries."""
         if not self._consensus.is_leader:
             return False
         term = self._consensus.term
@@ -248,12 +254,12 @@ class Submitter:
 
     async def _propose(self, data: bytes) -> Decided:
         decided = await self._consensus.propose(data)
-        # None would say that a new entry got an index that the event store has already.
+        # None would mean that a new entry reused an index already in the event store.
         assert isinstance(decided, Decided), "the journal is behind the event store"
         return decided
 
     def _gather(self) -> tuple[list[_Ticket], bytes]:
-        """As many waiting tickets as fit one entry, and the entry; those whose callers went away are dropped."""
+        """Dequeue and encode as many proposals as fit one entry, dropping cancelled calls."""
         tickets: list[_Ticket] = []
         count = members = 0
         while self._queue:
@@ -284,9 +290,9 @@ class Submitter:
 
 
 def _in_sequence(tickets: list[_Ticket]) -> list[_Ticket]:
-    """Single calls of one session in the order in which they were made: only so are they decided as a batch.
+    """Sort each session's single-command calls by sequence number, as the fast path requires.
 
-    They came at the same time, over several streams, and none waited for another. The other tickets keep their places.
+    Reordering is safe because the calls are concurrent. Other proposals keep their positions.
     """
     places: dict[int, list[int]] = {}
     for place, ticket in enumerate(tickets):

@@ -1,4 +1,4 @@
-"""What the leader does by itself: takes the lead, lets time pass, notices nodes that fell silent."""
+"""The leader's background loop: establish leadership, fire timers and detect lost nodes."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 LOOK_SECONDS: Final = 0.02
-"""How often it looks at most: an upper bound of how late a deadline fires that an entry has brought."""
+"""Minimum interval between checks, which bounds how late a newly created deadline can fire."""
 RETRY_SECONDS: Final = 0.1
-"""How often it tries to take a lead that Raft has given it."""
+"""Interval between attempts to commit `TakeLead` after winning an election."""
 IDLE_SECONDS: Final = 1.0
-"""How often it looks at least, where it does not lead: it is told when it does (`wake`)."""
+"""Fallback polling interval on a follower. An election win normally calls `wake`."""
 TICK_MS_MAX: Final = 1000
-"""While leases run the log's time is never older than this, so that a cold start knows how long nobody led."""
+"""Maximum interval between entries while leases exist, so a cold start can measure the outage."""
 FLEET_LOOKS_PER_TIMEOUT: Final = 10
 MARKS_MAX: Final = 1000
-"""Nodes marked in one entry."""
+"""Maximum number of nodes marked lost or returned in one entry."""
 _NO_REPORTS: Final[Mapping[str, Mapping[str, int]]] = {}
 
 
 class Ticker:
-    """Proposes TakeLead first in every term of ours, then Tick when something is due, MarkLost and MarkReturned."""
+    """Proposes `TakeLead` each term, then ticks, node liveness changes and load reports."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Ticker:
         heartbeat_timeout_ms: int = 10_000,
         is_wanted: Callable[[int], bool] = lambda _now_ms: False,
     ) -> None:
-        """Does nothing until `start`. is_wanted: whether an entry is wanted by now, though nothing is due."""
+        """Create a stopped ticker. `needs_tick(now_ms)` can force a tick when no timer is due."""
         self._engine = engine
         self._consensus = consensus
         self._submitter = submitter
@@ -70,21 +70,22 @@ class Ticker:
         self._resting: asyncio.Future[None] | None = None
 
     async def start(self) -> None:
-        """Begin; needs a recovered engine."""
+        """Start the loop. The engine must have recovered."""
         self._unsubscribe = self._engine.subscribe(self._follow)
         self._task = asyncio.create_task(self._run(), name="ticker")
 
     @property
     def has_lead(self) -> bool:
-        """Whether this replica leads and its TakeLead is applied: from here on it takes commands and heartbeats."""
+        """Whether this leader has applied `TakeLead` and accepts commands and heartbeats."""
         return self._submitter.has_lead
 
     def heartbeat(
         self, node_ids: Sequence[str], measured: Mapping[str, Mapping[str, int]] = _NO_REPORTS
     ) -> list[str]:
-        """These nodes live; measured: by node, of what it has, the thousandths in use, by kind.
+        """Record node heartbeats and return the ids that are not registered.
 
-        Answers those that are not registered. Raises NotLeader, NoLeader.
+        `measured` maps node id to resource kind to utilization, in thousandths of capacity. Raises
+        `NotLeader` or `NoLeader`.
         """
         if not self._leads():
             leader_id = self._consensus.leader_id
@@ -114,13 +115,13 @@ class Ticker:
             self.wake()
 
     def wake(self) -> None:
-        """Look soon: something may be due earlier than it was, or this replica may lead now."""
+        """Wake the loop because a deadline or the leadership may have changed."""
         resting, self._resting = self._resting, None
         if resting is not None and not resting.done():
             resting.set_result(None)
 
     async def close(self) -> None:
-        """Stop proposing. May be called twice."""
+        """Stop proposing. Idempotent."""
         self._unsubscribe()
         self._unsubscribe = _nothing
         task, self._task = self._task, None
@@ -129,7 +130,7 @@ class Ticker:
             await asyncio.wait([task])
 
     def _leads(self) -> bool:
-        """Whether this replica has the lead; the first time in a term, every node's timeout starts anew."""
+        """Return whether leadership is established, resetting node timeouts once per term."""
         if not self._submitter.has_lead:
             return False
         if self._followed_term != self._consensus.term:
@@ -149,18 +150,18 @@ class Ticker:
             while True:
                 if self._leads():
                     await self._look()
-                    # However many entries are decided, it looks no more often than this.
+                    # Limit the check rate, since every applied entry wakes the loop.
                     await self._clock.sleep(LOOK_SECONDS)
                 else:
                     self._submitter.take_lead()
                 await self._rest(self._due_in())
         except ReplicaFailed:
-            return  # whoever failed has said so
+            return  # The failure has already been reported.
         except Exception as error:  # noqa: BLE001 - the boundary of a task: the replica dies of it
             self._engine.fail(error)
 
     async def _rest(self, seconds: float) -> None:
-        """Until then, or until somebody calls `wake`."""
+        """Sleep for `seconds` or until `wake` is called."""
         if seconds <= 0:
             return
         resting = self._resting = asyncio.get_running_loop().create_future()
@@ -171,7 +172,7 @@ class Ticker:
             timer.cancel()
 
     def _due_in(self) -> float:
-        """Seconds until there may be something to propose."""
+        """Return the seconds until a command may be due."""
         if not self._leads():
             return RETRY_SECONDS if self._consensus.is_leader else IDLE_SECONDS
         now = self._clock.monotonic()
@@ -187,7 +188,7 @@ class Ticker:
         return wait
 
     async def _look(self) -> None:
-        """Propose what is due now; what cannot be proposed is due again at the next look."""
+        """Propose the commands that are due. After a failure they become due again."""
         commands = [*self._time(), *self._fleet(), *self._reports.take(self._clock.monotonic())]
         if not commands:
             return
@@ -208,7 +209,7 @@ class Ticker:
         return [Tick()] if due_ms <= now_ms or stale else []
 
     def _fleet(self) -> list[MarkLost | MarkReturned]:
-        """Looks rarely: it costs O(nodes)."""
+        """Return node liveness changes. The scan is O(nodes), so it is rate-limited."""
         now = self._clock.monotonic()
         if now - self._fleet_looked_at < self._timeout / FLEET_LOOKS_PER_TIMEOUT:
             return []
@@ -222,4 +223,4 @@ class Ticker:
 
 
 def _nothing() -> None:
-    """There is nothing to unsubscribe."""
+    """Stand in for the unsubscribe function while not subscribed."""

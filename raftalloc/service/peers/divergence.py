@@ -1,26 +1,20 @@
-"""Whether the replicas still are the same: digests at the same index, compared with the others'.
+"""Detect state divergence by comparing replicas' digests at the same log index.
 
-A replica that decided otherwise than the rest - a flipped bit, a bug that is not the same everywhere - would go on
-answering from a state of its own. So each takes digests at CHECKPOINTS, which all of a group agree on, since they
-follow from the log alone:
+A bit flip or nondeterministic bug would otherwise leave a replica serving incorrect state. Replicas
+gossip digests taken at common checkpoints:
 
-    chain     at the first entry of every second of the group's clock: over all entries and events so far; costs nothing
-    content   where the index passes a multiple of CONTENT_ENTRIES: over the state itself, O(state); and at the first
-              entry of a second that somebody has asked for (`vouching.py`)
+- Chain: the existing hash of all entries and events, at the first entry of each cluster second.
+- Content: an O(state) hash, when the index passes a multiple of `CONTENT_ENTRIES` and at the first
+  entry of a requested second.
 
-and judges its own by what the others say of the same index (`gossip.py` carries it). Who differs from a majority is
-wrong. Where no majority has spoken within DOUBT_SECONDS, nobody can tell, and all that differ are.
+A replica that differs from a majority has diverged. If no majority emerges within
+`DISPUTE_TIMEOUT_SECONDS`, even among the replicas that reported, all that disagree stop.
 
-Whether a snapshot may be given to another replica: only once a majority was seen to have the same state.
-
-A leader whose state has a bit that turned over would make others like itself, and with them a majority, before the
-digests (digests.py) show who errs. So it gives a snapshot away once a majority of the voters has the digests, of
-content and of chain, that it has itself at an index at or behind the snapshot's: whoever begins with that snapshot
-comes to what they have. Where no such index is near it names a second of the group's clock in its gossip, at whose
-first entry all take digests, and sees to it that there is an entry.
-
-Where nobody speaks for PATIENCE_SECONDS, and nobody disagrees, it gives the snapshot away all the same: the others are
-down, or of a version that cannot be compared, and a group must not stand still for that.
+A corrupt leader could create a corrupt majority by sending snapshots. `SnapshotVerifier` therefore
+holds a snapshot back until a majority of voters match both of the leader's digests at or after its
+index. If necessary, it requests a checkpoint through gossip and forces an entry at that time. After
+`VERIFY_TIMEOUT_SECONDS` without a dispute, the snapshot is sent anyway: the peers are down or run
+an incomparable version, and the cluster must still make progress.
 """
 
 from __future__ import annotations
@@ -48,22 +42,22 @@ NAMES: Final = {CHAIN: "chain", CONTENT: "content"}
 CHAIN_EVERY_MS: Final = 1000
 CONTENT_ENTRIES: Final = 10_000
 DOUBT_SECONDS: Final = 5.0
-"""So long a disagreement waits for a majority: each says once a second what it has."""
+"""Time to wait for a majority to resolve a mismatch. Replicas gossip once a second."""
 DIGEST_BYTES: Final = 16
 MARK_SECONDS_MAX: Final = 10
 OWN_MAX: Final = 1024
 HEARD_MAX: Final = 256
 SAID_CHAINS: Final = 6
 SAID_CONTENTS: Final = 16
-"""As many as a second may have, and more: only what two others say of the same index is a majority."""
+"""More than one second's content checkpoints, because a majority needs reports for one index."""
 
 Point = tuple[int, int]
-"""Log index, and CHAIN or CONTENT."""
+"""(log index, `CHAIN` or `CONTENT`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """This replica differs from the others. Digests are hex; `others` by replica id, those that differ from ours."""
+    """Evidence that this replica diverged. `others` maps disagreeing peers to their hex digests."""
 
     index: int
     sort: str
@@ -72,14 +66,14 @@ class Divergence:
     by_majority: bool
 
     def __str__(self) -> str:
-        """One sentence."""
+        """Describe the mismatch in one sentence."""
         who = ", ".join(f"{digest} on {name}" for name, digest in sorted(self.others.items()))
         why = "a majority" if self.by_majority else "no majority agrees on either"
         return f"the {self.sort} digest at index {self.index} is {self.own} here, and {who} ({why})"
 
 
 class Judgement(Enum):
-    """What digests at one index say of ours."""
+    """The result of comparing the local digest with peers' digests at one checkpoint."""
 
     AGREED = "a majority has ours"
     OTHERS_DIFFER = "a majority has ours, somebody has another"
@@ -89,7 +83,7 @@ class Judgement(Enum):
 
 
 def judge(own: bytes, others: Mapping[str, bytes], needed: int) -> Judgement:
-    """`needed`: how many equal ones are a majority; `others`: by replica."""
+    """Compare `local` with digests keyed by peer id. `quorum` equal digests form a majority."""
     counts = Counter([own, *others.values()])
     agreed = counts[own] >= needed
     if len(counts) == 1:
@@ -101,14 +95,14 @@ def judge(own: bytes, others: Mapping[str, bytes], needed: int) -> Judgement:
 
 @dataclass(slots=True)
 class _Doubt:
-    """Since when digests at these points differ without a majority."""
+    """Checkpoints whose digests differ without a majority, and when the dispute began."""
 
     since: float = 0.0
     points: set[Point] = field(default_factory=set)
 
 
 class Digests:
-    """A replica's own digests and what it heard of the others'. Event loop only; never raises for what is heard."""
+    """Compares local and peer digests. Event loop only; peer input never raises an exception."""
 
     def __init__(
         self,
@@ -119,20 +113,20 @@ class Digests:
         on_diverged: Callable[[Divergence], None],
         content_entries: int = CONTENT_ENTRIES,
     ) -> None:
-        """`engine` has recovered. `on_diverged` is called once, and must see to it that nothing is served any more."""
+        """Subscribe to a recovered engine. `on_diverged` is called once and must stop serving."""
         self.agreed_index = 0
-        """Highest index at which a majority had the digest that we have."""
+        """Highest index at which a majority matched the local digest."""
         self.differing: dict[str, Point] = {}
-        """Other replicas that differ from the majority, and where that was last seen."""
+        """Peers that differ from the majority, with the checkpoint of their latest mismatch."""
         self.divergence: Divergence | None = None
         self._engine = engine
         self._clock = clock
         self._group_size = group_size
         self._on_diverged = on_diverged
         self.voters: Callable[[], Collection[str]] = tuple
-        """Answers the ids of the other replicas that have a vote."""
+        """Returns the ids of the other voting replicas."""
         self.wanted_second = 0
-        """Of the group's clock, at which this replica wants all to take their contents; 0: none."""
+        """Cluster second at which this replica requests a content checkpoint, or 0."""
         self._marks: set[int] = set()
         self._verified = {CHAIN: 0, CONTENT: 0}
         self._content_entries = content_entries
@@ -145,43 +139,43 @@ class Digests:
         engine.subscribe(lambda _decided: self._follow())
 
     def newest(self) -> list[tuple[int, int, bytes]]:
-        """(index, sort, digest) of our latest checkpoints, for the others."""
+        """Return (index, kind, digest) for the latest local checkpoints, for gossip."""
         chains = [point for point in self._own if point[1] == CHAIN][-SAID_CHAINS:]
         contents = [point for point in self._own if point[1] == CONTENT][-SAID_CONTENTS:]
         return [(*point, self._own[point]) for point in chains + contents]
 
     def hear(self, replica_id: str, index: int, sort: int, digest: bytes) -> None:
-        """Another replica's digest at an index where we were, or are yet to be."""
+        """Record a peer's digest for a past or future checkpoint."""
         point = (index, sort)
         is_known = point in self._heard or point in self._own
         if not is_known and index <= self._index and index not in self._coming:
-            return  # that checkpoint is too long ago for us, or was never one
+            return  # Too old, or not a local checkpoint.
         self._heard.setdefault(point, {})[replica_id] = digest
         while len(self._heard) > HEARD_MAX:
             del self._heard[min(self._heard)]
         self._judge(point)
 
     def is_verified(self, index: int) -> bool:
-        """Whether a majority of the voters was seen to be where our state led to, from this index on."""
+        """Return whether a majority of voters matched both local digests at or after `index`."""
         return not self.voters() or min(self._verified.values()) >= index
 
     @property
     def is_in_doubt(self) -> bool:
-        """Whether somebody differs, and it is not known who errs; or this replica was found to."""
+        """Whether a mismatch is unresolved or this replica has diverged."""
         return bool(self._doubt.points) or self.divergence is not None
 
     def want(self, second: int) -> None:
-        """Ask all to take their contents at the first entry of a second of the group's clock."""
+        """Ask every replica for a content digest at the first entry of a cluster second."""
         self.wanted_second = second
         self.mark(second)
 
     def mark(self, second: int) -> None:
-        """Take the content at the first entry from that second on; one that is over or far off is not waited for."""
+        """Schedule a content digest for a cluster second, unless it is past or too far ahead."""
         if 0 < second - self._second <= MARK_SECONDS_MAX:
             self._marks.add(second)
 
     def look(self) -> None:
-        """To be called about once a second: an end to doubts."""
+        """Resolve disputes that have timed out. Call about once a second."""
         doubt = self._doubt
         if doubt.points and self._clock.monotonic() - doubt.since > DOUBT_SECONDS:
             for point in sorted(doubt.points):
@@ -189,7 +183,7 @@ class Digests:
             doubt.points.clear()
 
     def _follow(self) -> None:
-        """After each entry: is this a checkpoint?"""
+        """Take digests if the entry just applied is a checkpoint."""
         state, before = self._engine.state, self._index
         self._index = state.index
         second = state.now_ms // CHAIN_EVERY_MS
@@ -207,7 +201,7 @@ class Digests:
             self._engine.record(self._note_content)
 
     def _note_content(self, recorded: Recorded) -> None:
-        """The state at a checkpoint is in bytes, a moment or a second later."""
+        """Record a content digest once serialization completes."""
         self._coming.pop(recorded.index, None)
         self._note((recorded.index, CONTENT), bytes.fromhex(recorded.digest)[:DIGEST_BYTES])
 
@@ -237,7 +231,10 @@ class Digests:
             self._doubt.points.add(point)
 
     def _verify(self, point: Point, own: bytes, others: Mapping[str, bytes]) -> None:
-        """With us, who is asked for a snapshot and so leads, a majority of the voters."""
+        """Advance the verified index if a majority of voters agree.
+
+        This replica counts as a voter because only a leader sends snapshots.
+        """
         voters = self.voters()
         agreeing = 1 + sum(others.get(name) == own for name in voters)
         if 2 * agreeing > len(voters) + 1:
@@ -247,7 +244,7 @@ class Digests:
     def _agreed(self, point: Point, own: bytes, others: Mapping[str, bytes]) -> None:
         index, sort = point
         self.agreed_index = max(self.agreed_index, index)
-        # What differs once differs for good: an index that is settled settles those before it.
+        # Divergence is permanent, so agreement here also resolves earlier checkpoints.
         self._doubt.points = {
             each for each in self._doubt.points if each[0] > index or each[1] != sort
         }
@@ -258,14 +255,14 @@ class Digests:
                     logger.error("another replica differs", replica=name, index=index)
                 self.differing[name] = max(point, seen or point)
             elif seen is not None and seen[1] == sort and seen[0] < index:
-                del self.differing[name]  # it was made anew
+                del self.differing[name]  # The peer was rebuilt.
 
     def _are_known(self, own: bytes, others: Mapping[str, bytes]) -> bool:
-        """Whether all that differ were found to differ from a majority before: then it is not we who err."""
+        """Return whether every disagreeing peer is already known to differ from a majority."""
         return all(name in self.differing for name, each in others.items() if each != own)
 
     def _settle_doubt(self, point: Point) -> None:
-        """The rest of the group is silent: a majority of those that speak has to do."""
+        """Resolve a timed-out dispute by a majority of the replicas that reported."""
         own, others = self._own.get(point), self._heard.get(point)
         if own is None or not others or self.divergence is not None:
             return
@@ -293,7 +290,10 @@ class Digests:
 
 
 def _is_content_due(state: State, before: int, entries: int) -> bool:
-    """The more there is, the rarer, so that it costs an entry a microsecond or so; a rule of the state alone."""
+    """Return whether a content checkpoint is due, based only on the replicated state.
+
+    The interval grows with the state to keep the amortized cost near a microsecond per entry.
+    """
     rows = state.live_count() + state.waiting_count()
     every = entries
     while every < rows:
@@ -303,16 +303,15 @@ def _is_content_due(state: State, before: int, entries: int) -> bool:
 
 PATIENCE_SECONDS: Final = 8.0
 AHEAD_SECONDS: Final = 2
-"""Of the group's clock: so far ahead a second is named; each speaks once a second."""
+"""Lead time for a requested checkpoint, in cluster seconds. Replicas gossip once a second."""
 FORGET_SECONDS: Final = 2.0
-"""After so long without a question nobody waits any more."""
+"""Restart the verification timeout if `can_send` has not been polled for this long."""
 
 
 class Vouching:
-    """Of one replica. Event loop only."""
+    """Delays snapshot transfers until peers confirm the state. Use only from the event loop."""
 
     def __init__(self, *, digests: Digests, engine: Engine, clock: Clock) -> None:
-        """`engine`: whose state the digests are of."""
         self._digests = digests
         self._engine = engine
         self._clock = clock
@@ -320,7 +319,7 @@ class Vouching:
         self._asked_at = 0.0
 
     def vouches(self, index: int) -> bool:
-        """Whether the snapshot at an index may be given away; asked again and again by who has one to give."""
+        """Return whether the snapshot at `index` may be sent. The sender polls this."""
         digests, now = self._digests, self._clock.monotonic()
         if digests.is_verified(index):
             self._since, digests.wanted_second = None, 0
@@ -335,12 +334,12 @@ class Vouching:
         return False
 
     def is_tick_due(self, now_ms: int) -> bool:
-        """Whether an entry is wanted, so that all take their digests."""
+        """Return whether an entry is needed to trigger the requested checkpoint."""
         wanted_ms = self._digests.wanted_second * CHAIN_EVERY_MS
         return wanted_ms > self._engine.state.now_ms and wanted_ms <= now_ms
 
     def _want(self) -> None:
         second = self._engine.state.now_ms // CHAIN_EVERY_MS
-        # Those that apply it late speak of it late.
+        # Give lagging replicas time to report before requesting another checkpoint.
         if self._digests.wanted_second + AHEAD_SECONDS < second or not self._digests.wanted_second:
             self._digests.want(second + AHEAD_SECONDS)

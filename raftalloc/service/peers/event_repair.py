@@ -1,14 +1,15 @@
-"""Fetching the blocks that a snapshot went past, from other replicas, in the background.
+"""Fetch the event blocks that a snapshot install skipped, in the background.
 
-Who has a gap asks for what follows its own last block before it: the leader first, then the others in turn. The answer
-is a page of blocks in pieces of PIECE_BYTES; one piece is under way at a time, so this never gets in anybody's way. A
-block is kept only where it continues the chain; so what fills a gap leads from the blocks before it to the snapshot
-behind it. Where no other replica has what follows, or all lack it alike, that has left every store, and what is behind
-it is fetched.
+A replica with a gap requests pages of blocks from the leader first, then from the other peers in
+turn. Only one chunk of `CHUNK_BYTES` is in flight at a time, to limit the effect on other traffic.
+A block is stored only if it extends the hash chain. If no peer can supply the next block, that
+range is marked lost and repair continues after it.
 
-    blocks_wanted   after, until: indices   offset: of the page
-    blocks          after, offset   size: of the page   data   is_all: the page begins where it should, or nobody here
-                    will ever have what is before it
+Messages:
+
+- `blocks_wanted`: the index range (`after`, `until`] and a byte `offset` into the page.
+- `blocks`: `after`, `offset`, the page `size`, a chunk of `data`, and `is_all`, which means that
+  the page starts at the requested block or the sender cannot supply earlier ones.
 """
 
 from __future__ import annotations
@@ -31,21 +32,20 @@ logger = get_logger(__name__)
 
 PIECE_BYTES: Final = 192 << 10
 PAGE_BYTES: Final = 192 << 10
-"""A page ends with the block that reaches this."""
+"""Soft page limit: a page ends with the block that reaches this size."""
 PAGE_BYTES_MAX: Final = 256 << 20
 PAGE_BLOCKS: Final = 512
 ANSWER_SECONDS: Final = 2.0
 PAUSE_SECONDS: Final = 0.5
-"""After an answer that did not help."""
+"""Delay after a fetch that made no progress."""
 
 
 class Backfill:
-    """Fills the gaps of one replica, and gives blocks to others."""
+    """Repairs this replica's history gaps and serves blocks to peers."""
 
     def __init__(
         self, *, engine: Engine, peers: Peers, clock: Clock, piece_bytes: int = PIECE_BYTES
     ) -> None:
-        """Does nothing until `start`."""
         self._piece_bytes = piece_bytes
         self._engine = engine
         self._peers = peers
@@ -60,11 +60,11 @@ class Backfill:
         peers.on_message("blocks", self._on_blocks)
 
     def start(self) -> None:
-        """Begin; needs a recovered engine."""
+        """Start repairing. The engine must have recovered."""
         self._task = asyncio.create_task(self._run(), name="backfill")
 
     async def close(self) -> None:
-        """Stop. May be called twice."""
+        """Stop repairing and serving. Idempotent."""
         task, self._task = self._task, None
         tasks = [each for each in (task, *self._giving.values()) if each is not None]
         for each in tasks:
@@ -72,10 +72,10 @@ class Backfill:
         if tasks:
             await asyncio.wait(tasks)
 
-    # Giving
+    # Serving blocks
 
     def _on_wanted(self, replica_id: str, message: dict[str, Any]) -> None:
-        """One answer at a time for each; who does not wait for it gets none."""
+        """Serve one request at a time per peer, dropping any that overlap."""
         if self._task is None or replica_id in self._giving:
             return
         after, until, offset = message["after"], message["until"], message["offset"]
@@ -104,12 +104,15 @@ class Backfill:
         )
 
     def _is_all(self, after: int, until: int) -> bool:
-        """Whether nothing better is to be had here: who lacks the same could only get it from a third, asked too."""
+        """Return whether asking this replica again cannot yield more blocks.
+
+        A replica with the same gap could only fill it from a third, which the requester also asks.
+        """
         gaps = self._engine.gaps
         return self._engine.stored_index >= until and (gaps.wanted is None or gaps.lacks(after))
 
     async def _page(self, after: int, until: int) -> bytes:
-        """Blocks between two indices as they are sent: [[index, block], ...]. The same ones every time."""
+        """Encode a page as [[index, block], ...]. Repeated calls return the same page."""
         blocks: list[tuple[int, bytes]] = []
         size = 0
         for index, data in await self._engine.history.read(after + 1, PAGE_BLOCKS):
@@ -122,7 +125,7 @@ class Backfill:
         packed: bytes = msgpack.packb(blocks)
         return packed
 
-    # Taking
+    # Fetching blocks
 
     async def _run(self) -> None:
         gaps = self._engine.gaps
@@ -139,7 +142,7 @@ class Backfill:
             self._engine.fail(error)
 
     async def _fetch(self, gap: Gap) -> bool:
-        """Ask one replica for what follows; whether that helped."""
+        """Fetch the gap's next page from one peer and return whether it made progress."""
         peer = self._next_peer()
         page = bytearray()
         while True:
@@ -164,14 +167,14 @@ class Backfill:
         return self._lacking >= set(self._peers.others) and await self._skip(gap, blocks)
 
     def _next_peer(self) -> str:
-        """The leader first."""
+        """Choose the leader first, then rotate through the peers."""
         others, leader = self._peers.others, self._peers.leader_id
         if self._turn == 0 and leader in others:
             return leader
         return others[self._turn % len(others)]
 
     async def _take(self, gap: Gap, blocks: list[tuple[int, bytes]]) -> bool:
-        """Keep the blocks that continue the chain; whether there were any."""
+        """Store the blocks that extend the hash chain and return whether there were any."""
         chain, above = gap.above_chain, gap.above
         kept: list[tuple[int, bytes, list[str]]] = []
         for index, data in blocks:
@@ -192,8 +195,8 @@ class Backfill:
         return True
 
     async def _skip(self, gap: Gap, blocks: list[tuple[int, bytes]]) -> bool:
-        """What follows has left every store: go on behind the first block that is left, whose chain is known."""
-        index, chain = gap.below, gap.below_chain  # where nothing of the gap is left
+        """Mark unavailable blocks as lost and resume from the first surviving block's hash."""
+        index, chain = gap.below, gap.below_chain  # If no block survives, the whole gap is lost.
         if blocks:
             try:
                 index, chain = blocks[0][0], entries.decode_block(blocks[0][1]).chain
@@ -209,7 +212,7 @@ class Backfill:
         return True
 
     async def _ask(self, peer: str, gap: Gap, offset: int) -> dict[str, Any] | None:
-        """One piece; None where it did not come in time."""
+        """Request one chunk, returning None on timeout."""
         after, until = gap.above, gap.below
         answer: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
         self._asked, self._answer = (peer, after, offset), answer
@@ -236,7 +239,7 @@ def _give_up(answer: asyncio.Future[dict[str, Any]]) -> None:
 
 
 def _continued(chain: bytes, index: object, data: object) -> entries.Block | None:
-    """The block, if it is one and stands behind `chain`."""
+    """Decode a block, returning None unless it is valid and extends `chain`."""
     if not isinstance(index, int) or not isinstance(data, bytes):
         return None
     try:

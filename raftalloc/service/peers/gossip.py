@@ -1,12 +1,15 @@
-"""What replicas tell each other once a second beside Raft: their digests, and what they understand.
+"""Exchange digests, versions and skipped entries between replicas once a second.
 
-A message is msgpack: a map from short names to values. Names that are not known are passed over, so that replicas of
-different versions can talk; what is malformed is dropped, since nothing depends on any one message.
+A message is a msgpack map. Unknown keys are ignored for compatibility between versions. Malformed
+messages are dropped, since no single message is essential.
 
-    v   version of the software             d   [[index, sort, digest], ...]: the newest checkpoints (`digests.py`)
-    r   highest rules version it knows      c   how it writes state: content digests are comparable only where equal
-    s   [[index, why], ...]: entries that it skips (`skips.py`)
-    k   a second of the group's clock at whose first entry all are to take their contents; 0: none (`vouching.py`)
+    v   software version
+    r   highest supported rules version
+    c   state format fingerprint; content digests are comparable only if it matches
+    d   [[index, kind, digest], ...]: latest checkpoints (`divergence.py`)
+    s   [[index, reason], ...]: skipped entries (`skipped_entries.py`)
+    f   first index in the Raft log
+    k   cluster second of a requested content checkpoint, or 0
 """
 
 from __future__ import annotations
@@ -36,32 +39,31 @@ CHECKPOINTS_MAX: Final = 64
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """What another replica last said of itself."""
+    """The software and rules versions that a peer last reported."""
 
     version: str
     rules: int
 
 
 class Gossip:
-    """Puts together what this replica says, and takes in what others say."""
+    """Builds outgoing gossip messages and dispatches incoming ones."""
 
     def __init__(self, *, digests: Digests, skips: Skips, version: str) -> None:
-        """`version`: of this software."""
         self.peers: dict[str, Peer] = {}
-        """By replica id; who never spoke since this process began is not there."""
+        """Versions by replica id, for peers that have reported since this process started."""
         self.digests = digests
         self.skips = skips
         self._version = version
         self._writing = writing()
 
     def without_rules(self, version: int, members: Iterable[str]) -> list[str]:
-        """Those of the other members that do not know these rules, or have not said yet which they know."""
+        """Return the members that have not reported support for a rules version."""
         return sorted(
             name for name in members if name not in self.peers or self.peers[name].rules < version
         )
 
     def say(self) -> bytes:
-        """A message for all others; called once a second."""
+        """Run periodic checks and build the message to broadcast. Called once a second."""
         self.digests.look()
         self.skips.look()
         return _pack(
@@ -77,7 +79,7 @@ class Gossip:
         )
 
     def hear(self, replica_id: str, data: bytes) -> None:
-        """Another replica's message."""
+        """Process a peer's message."""
         try:
             said = _unpack(data)
             self.peers[replica_id] = Peer(str(said["v"]), int(said["r"]))
@@ -96,7 +98,7 @@ class Gossip:
 
 
 def writing() -> bytes:
-    """8 bytes that differ between builds that write a state with other columns."""
+    """Return 8 bytes that identify this build's state serialization format."""
     return blake2b(entries.encode_state(State.genesis()), digest_size=8).digest()
 
 
@@ -106,7 +108,7 @@ def _pack(said: dict[str, Any]) -> bytes:
 
 
 def _unpack(data: bytes) -> dict[str, Any]:
-    """Raises ValueError, TypeError."""
+    """Decode a message. Raises `ValueError` or `TypeError` if it is malformed."""
     if len(data) > GOSSIP_BYTES_MAX:
         raise ValueError(f"{len(data)} bytes")
     try:
@@ -119,7 +121,7 @@ def _unpack(data: bytes) -> dict[str, Any]:
 
 
 def _checkpoints(said: Any) -> list[tuple[int, int, bytes]]:
-    """Raises ValueError, TypeError."""
+    """Validate a checkpoint list. Raises `ValueError` or `TypeError` if it is malformed."""
     found: list[tuple[int, int, bytes]] = []
     for index, sort, digest in said:
         well = isinstance(index, int) and index > 0 and sort in (CHAIN, CONTENT)

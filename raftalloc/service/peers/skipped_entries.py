@@ -1,13 +1,13 @@
-"""Entries that no replica can apply, and how the group passes over one (docs/troubleshooting.md).
+"""Agree on skipping a log entry that no replica can apply (docs/troubleshooting.md).
 
-Somebody marks the entry as skipped in the Raft log of a majority of the replicas, while they are stopped (`raftalloc
-log skip`). Each tells the others once a second which entries it skips, and passes over an entry only once a majority
-does: one that was marked alone goes no further, and so serves nothing that the others may come to contradict. A replica
-that hears of an entry from a majority skips it too, so that no replica applies what the others did not; and a replica
-that stopped at an entry before waits a moment, before it tries again, for them to say so.
+An operator marks the entry with `raftalloc log skip` on a majority of replicas while they are
+stopped. Replicas gossip their marks and skip an entry only once a majority has marked it. Until
+then a marked replica waits, so it serves nothing that the others could contradict. Unmarked
+replicas adopt the majority's mark, and one that previously failed on the entry waits briefly for
+gossip before retrying it.
 
-An entry that a majority has applied must not be skipped any more. A replica on which it was marked all the same stops
-itself: it can neither pass over the entry nor take back what its log says.
+An entry that a majority has applied can no longer be skipped. A replica that has it marked anyway
+stops, because it can neither skip the entry nor undo the mark.
 """
 
 from __future__ import annotations
@@ -25,43 +25,44 @@ if TYPE_CHECKING:
 logger = get_logger(__name__)
 
 HOLD_SECONDS: Final = 6.0
-"""So long an entry at which this replica stopped is not tried again: the others speak once a second."""
+"""Time to wait for gossip, sent once a second, before retrying an entry that failed."""
 SKIPS_MAX: Final = 64
 
 
 class SkippingLog(Protocol):
-    """What of `raft.member.Member` this stands on."""
+    """The part of the Raft member that `SkipCoordinator` needs."""
 
     @property
     def skips(self) -> Mapping[int, str]:
-        """Why entries are skipped, by index."""
+        """Skip reasons by log index."""
 
     @property
     def first_index(self) -> int:
-        """Of the oldest entry that the log has, or would have; 0: it is not open."""
+        """Index at which the log starts, even if empty; 0 if it is not open."""
 
     @property
     def members(self) -> Sized:
-        """The group as this replica knows it."""
+        """The cluster membership known to this replica."""
 
     def learn_skip(self, index: int, at_ms: int, reason: str) -> bool:
-        """Skip this entry too."""
+        """Mark an entry as skipped in the local log."""
 
 
 class Skips:
-    """What this replica knows of entries to be skipped. Event loop only."""
+    """Tracks local and peer skip marks. Use only from the event loop."""
 
     def __init__(
         self, *, clock: Clock, stopped_at: int, decided: Callable[[], int] = lambda: 0
     ) -> None:
-        """`stopped_at`: index of the entry that this replica could not apply when it last ran; 0: none.
+        """Create a coordinator.
 
-        decided: the index up to which the state stands, and nothing is decided again.
+        `stopped_at` is the index that failed in the previous run, or 0. `applied_index` returns the
+        last index in the state; entries up to it are never decided again.
         """
         self._clock = clock
         self._decided = decided
         self.waits_for = 0
-        """An entry that is skipped here, and goes no further for want of a majority; 0: none."""
+        """Index of a locally marked entry that is waiting for a majority, or 0."""
         self._held_index = stopped_at
         self._held_until: float | None = None
         self._log: SkippingLog | None = None
@@ -69,28 +70,32 @@ class Skips:
         self._applied: dict[str, range] = {}
 
     def attach(self, log: SkippingLog) -> None:
-        """Whose log it is."""
+        """Attach this replica's Raft log."""
         self._log = log
 
     def group_size(self) -> int:
-        """How many members the group has, as far as is known here."""
+        """Return the number of known cluster members."""
         return 1 if self._log is None else len(self._log.members)
 
     def known(self) -> dict[int, str]:
-        """Those of our log, the newest SKIPS_MAX."""
+        """Return the newest `SKIPS_MAX` marks in the local log."""
         skips = {} if self._log is None else self._log.skips
         return {index: skips[index] for index in sorted(skips)[-SKIPS_MAX:]}
 
     def first_index(self) -> int:
-        """Of our log; what was skipped before it is forgotten."""
+        """Return the first index of the local log. Earlier marks have been compacted away."""
         return 0 if self._log is None else self._log.first_index
 
     def skippers(self, index: int) -> list[str]:
-        """Other replicas that are known to skip this entry."""
+        """Return the peers known to have marked an entry."""
         return sorted(self._heard.get(index, ()))
 
     def hear(self, replica_id: str, skips: Mapping[int, str], applied: range = range(0)) -> None:
-        """Another replica skips these, and none else of `applied`: entries that its log has, and its state."""
+        """Record a peer's marks.
+
+        `applied` is the range in both the peer's log and its state; it skipped no other entry
+        there.
+        """
         self._applied[replica_id] = applied
         for index, reason in skips.items():
             if index not in self._heard and len(self._heard) >= SKIPS_MAX:
@@ -99,7 +104,7 @@ class Skips:
         self.look()
 
     def _is_agreed(self, index: int) -> bool:
-        """Whether a majority skips it, this replica among them."""
+        """Return whether a majority, including this replica, has marked the entry."""
         agreed = 2 * (1 + len(self._heard.get(index, ()))) > self.group_size()
         if agreed:
             self.waits_for = 0
@@ -116,7 +121,7 @@ class Skips:
         return False
 
     def _refuse_applied(self, index: int) -> None:
-        """Raises DataDirectoryError where a majority has applied an entry that is skipped here."""
+        """Raise `DataDirectoryError` if a majority has applied a locally marked entry."""
         skippers = self.skippers(index)
         applied = [
             name
@@ -131,7 +136,7 @@ class Skips:
             )
 
     def look(self) -> None:
-        """Learn what a majority skips, as soon as the entry is in our log."""
+        """Adopt marks held by a majority once their entries are in the local log."""
         log = self._log
         if log is None or not self._heard:
             return
@@ -144,9 +149,9 @@ class Skips:
                     )
 
     def may_apply(self, index: int) -> bool:
-        """False while it is still worth waiting for the others' word on this entry, or it must be waited for.
+        """Return whether to proceed with an entry, or False while waiting for peers' marks.
 
-        Raises DataDirectoryError where it is skipped here, and a majority has applied it.
+        Raises `DataDirectoryError` if it is marked locally but a majority has applied it.
         """
         if self._log is not None and index in self._log.skips:
             return index <= self._decided() or self._is_agreed(index)

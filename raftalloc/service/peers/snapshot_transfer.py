@@ -1,8 +1,8 @@
-"""Snapshots between replicas: an engine as Raft sees it, a `ports.Machine`.
+"""Adapt the engine to Raft's snapshot interface in `ports`.
 
-What another replica sent is made durable before anything is changed: first the gap in the history that it will leave,
-then the snapshot. Only then, and once the log begins behind it, the state is swapped. A restart in between recovers
-from whichever of the two is there.
+An incoming snapshot is made durable before the state changes: first the history gap it will leave,
+then the snapshot itself. The state is swapped only after the Raft log has been reset to follow it.
+After a crash in between, recovery uses whichever state is on disk.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Images:
-    """Gives and takes the snapshots of one engine."""
+    """Provides and installs snapshots for one engine."""
 
     def __init__(
         self,
@@ -33,7 +33,10 @@ class Images:
         cluster_id: str,
         vouches: Callable[[int], bool] = lambda _index: True,
     ) -> None:
-        """`engine` has recovered before consensus starts; `store` is its store. vouches: see `vouching.py`."""
+        """Wrap an engine and its store. The engine must recover before Raft starts.
+
+        `can_send` gates outgoing snapshots; see `divergence.SnapshotVerifier`.
+        """
         self.vouches = vouches
         self._engine = engine
         self._store = store
@@ -41,16 +44,16 @@ class Images:
         self._kept: tuple[State, bytes] | None = None
 
     def installed(self) -> Image | None:
-        """What is known of the snapshot that it recovered from, if that came from another replica."""
+        """Return the recovered snapshot's metadata if it came from a peer."""
         return self._engine.installed
 
     def begin(self, first_index: int) -> int:
-        """The log begins there; answers the index up to which the state holds all."""
+        """Record where the Raft log starts and return the last applied index."""
         self._engine.begin(first_index)
         return self._engine.index
 
     async def image(self, at_least: int) -> Image | None:
-        """The newest durable snapshot, at or above an index; one is taken where there is none."""
+        """Return the newest durable snapshot at or above an index, taking one if necessary."""
         found = await self._store.load_snapshot()
         if found is None or found[0] < at_least:
             if self._engine.index < at_least:
@@ -63,7 +66,10 @@ class Images:
         return Image(index=index, term=0, members=b"", manifest=manifest, state=state)
 
     async def keep(self, image: Image) -> None:
-        """Make another replica's snapshot durable. Raises DataDirectoryError: not of this group, or not readable."""
+        """Persist a peer's snapshot.
+
+        Raises `DataDirectoryError` if it is unreadable or from another cluster.
+        """
         engine = self._engine
         state, manifest = state_of(image.index, image.state, image.manifest, self._cluster_id)
         manifest = replace(manifest, term=image.term, members=image.members.hex())
@@ -77,7 +83,7 @@ class Images:
         self._kept = state, chain
 
     def adopt(self, image: Image) -> None:
-        """Go on from the snapshot that was kept last."""
+        """Switch the engine to the most recently persisted peer snapshot."""
         assert self._kept is not None, "kept before it is adopted"
         (state, chain), self._kept = self._kept, None
         assert state.index == image.index
