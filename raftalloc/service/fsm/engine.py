@@ -60,8 +60,8 @@ class EntryFailed(ReplicaFailed):
 
     def __init__(self, index: int, cause: BaseException) -> None:
         super().__init__(
-            f"entry {index} of the log cannot be applied: {type(cause).__name__}: {cause}; if every replica stops "
-            f"there, it can be skipped: raftalloc log skip --help"
+            f"cannot apply log entry {index}: {type(cause).__name__}: {cause}; if every replica stops "
+            "at this entry, you can skip it: raftalloc log skip --help"
         )
         self.index = index
 
@@ -203,14 +203,14 @@ class Engine:
             entry = entries.decode_entry(data)
         except ValueError as error:
             raise ReplicaFailed(
-                f"entry {index} of the log cannot be read by this version ({error}); "
-                "where another replica runs a newer one, install that here"
+                f"log entry {index} cannot be read by this version ({error}); "
+                "if another replica runs a newer version, upgrade this one"
             ) from error
         try:
             applied = machine.apply(self.state, entry, index)
         except NewerRules as error:
             raise ReplicaFailed(
-                f"entry {index} of the log: {error}; install the version that the other replicas run"
+                f"log entry {index}: {error}; install the version that the other replicas run"
             ) from error
         except Exception as error:
             raise EntryFailed(index, error) from error
@@ -240,7 +240,7 @@ class Engine:
         happened = (Happened(EntrySkipped(digest), machine.SETTLED),)
         machine.fold(self.state, happened, index=index, at_ms=now_ms)
         self._keep(index, now_ms, data, happened)
-        logger.warning("an entry was skipped", index=index, digest=digest)
+        logger.warning("skipped log entry", index=index, digest=digest)
         decided = Decided(index, now_ms, "", (), happened, (), NOTHING)
         for subscriber in self._subscribers:
             subscriber(decided)
@@ -276,12 +276,12 @@ class Engine:
         """
         assert self._failure is not None or not any(
             isinstance(item, _Block) for item in self._queue
-        ), "blocks that are not stored"
+        ), "unwritten blocks are still queued"
         self.state, self.chain = state, chain
         self.stored_index = self.snapshot_index = state.index
         self._snapshot_due_index, self._tail = self._due_after(state.index), Tail()
         self._unconfirmed.clear()
-        logger.info("took the state of another replica", index=state.index)
+        logger.info("installed snapshot from another replica", index=state.index)
         for subscriber in self._jump_subscribers:
             subscriber()
 
@@ -326,7 +326,7 @@ class Engine:
         if known is not None and known != data:
             raise DataDirectoryError(
                 f"index {index}: the journal and the event store hold different entries; "
-                "one of them is not of this replica's life"
+                "one of them does not belong to this replica"
             )
 
     def _refuse_unconfirmed(self, index: int) -> None:
@@ -334,7 +334,7 @@ class Engine:
         if self._unconfirmed:
             missing = min(self._unconfirmed)
             raise DataDirectoryError(
-                f"index {missing} is in the event store, but consensus went on to {index} without it: "
+                f"index {missing} is in the event store, but Raft advanced to {index} without it: "
                 "the journal has lost entries"
             )
 
@@ -420,9 +420,13 @@ class Engine:
         is_whole = item.index in await self._store.snapshots()
         # The last block of a peer's snapshot may not have been fetched yet.
         if has_block and entries.decode_block(found[0][1]).chain != item.chain:
-            raise DataDirectoryError(f"the event store has another block at index {item.index}")
+            raise DataDirectoryError(
+                f"the stored block at index {item.index} does not match the snapshot"
+            )
         if not is_whole or (not has_block and item.index >= self.gaps.floor and item.index > 0):
-            raise DataDirectoryError(f"the snapshot at index {item.index} was not kept whole")
+            raise DataDirectoryError(
+                f"the snapshot at index {item.index} was not stored completely"
+            )
 
     def _made_progress(self) -> None:
         self._progress.set()
@@ -438,7 +442,7 @@ class Engine:
         if self._failure is not None:
             return
         self._failure = error
-        logger.error("the replica stops", error=str(error), exc_info=error)
+        logger.error("stopping replica after a fatal error", error=str(error), exc_info=error)
         self._recorder.give_up()
         for written in self._unwritten:
             if not written.done():

@@ -103,7 +103,7 @@ async def recover(store: EventStore, gaps: Gaps, cluster_id: str) -> Recovered:
     if highest < snapshot_index and installed is None:
         raise DataDirectoryError(
             f"the event store ends at index {highest}, before its snapshot at {snapshot_index}; "
-            "move the events directory away and restart: it is made again from the journal"
+            "move the events directory away and restart to rebuild it from the journal"
         )
     folding = Folding(state, chain)
     if not await _fold_tail(store, folding, limit):
@@ -127,7 +127,7 @@ async def _fold_tail(store: EventStore, folding: Folding, limit: int) -> bool:
                     return True
                 folding.take(index, data)
     except DecidedOtherwise as error:
-        logger.warning("another version decided a batch otherwise", index=error.index)
+        logger.warning("stored batch was decided differently by another version", index=error.index)
         return False
     return True
 
@@ -156,7 +156,7 @@ def state_of(
     state, manifest = own_state_of(index, data, manifest_bytes)
     if manifest.cluster_id != cluster_id:
         raise DataDirectoryError(
-            f"the snapshot at index {index} is of cluster {manifest.cluster_id!r}, not {cluster_id!r}"
+            f"the snapshot at index {index} belongs to cluster {manifest.cluster_id!r}, not {cluster_id!r}"
         )
     return state, manifest
 
@@ -166,7 +166,7 @@ def own_state_of(index: int, data: bytes, manifest_bytes: bytes) -> tuple[State,
     try:
         manifest = Manifest.decode(manifest_bytes)
         if manifest.state_digest != digest_of(data):
-            raise ValueError("its bytes are not those that its manifest was made of")
+            raise ValueError("its digest does not match the manifest")
         with uncollected():
             state = decode_state(data)
     except (ValueError, KeyError, TypeError) as error:
@@ -174,7 +174,7 @@ def own_state_of(index: int, data: bytes, manifest_bytes: bytes) -> tuple[State,
             f"the snapshot at index {index} cannot be read: {error}"
         ) from error
     if not manifest.index == index == state.index:
-        raise DataDirectoryError(f"the snapshot at index {index} does not fit its manifest")
+        raise DataDirectoryError(f"the snapshot at index {index} does not match its manifest")
     return state, manifest
 
 

@@ -54,7 +54,7 @@ class DecidedOtherwise(Exception):
     """Deciding a batch again did not reproduce its stored events. The state is now invalid."""
 
     def __init__(self, index: int) -> None:
-        super().__init__(f"the batch at index {index}")
+        super().__init__(f"decision mismatch in the batch at index {index}")
         self.index = index
 
 
@@ -153,8 +153,8 @@ def _next_block(chain: bytes, index: int, data: bytes) -> Block:
     follows = next_chain(chain, index, block.entry, block.events)
     if block.index != index or block.chain != follows:
         raise DataDirectoryError(
-            f"the event store is damaged at or before index {index}: its chain does not continue; "
-            "move the events directory away and restart: it is made again from the journal"
+            f"the event store is damaged at or before index {index}: the hash chain is broken; "
+            "move the events directory away and restart to rebuild it from the journal"
         )
     return block
 
@@ -192,12 +192,12 @@ def _carry_out(state: State, block: Block) -> Sequence[Happened]:
         machine.fold(state, happened, index=index, at_ms=block.at_ms)
     except NewerRules as error:
         raise DataDirectoryError(
-            f"the event store, at index {index}: {error}; install the version that the other replicas run"
+            f"event store index {index}: {error}; install the version that the other replicas run"
         ) from error
     except Exception as error:
         # The events do not fit the preceding state, so it was corrupt when they were decided.
         raise DataDirectoryError(
-            f"the event store contradicts itself at index {index} ({error!r}); "
-            "move the events directory away and restart: it is made again from the journal"
+            f"the event store is inconsistent at index {index} ({error!r}); "
+            "move the events directory away and restart to rebuild it from the journal"
         ) from error
     return happened

@@ -33,7 +33,7 @@ class Retention:
         while dropped := await self._store.prune(below):
             count += dropped
         if count:
-            logger.info("events forgotten", blocks=count, lowest_index=below)
+            logger.info("pruned old events", blocks=count, lowest_index=below)
         return count
 
     async def _below(self, now_ms: int) -> int:

@@ -156,7 +156,7 @@ class Submitter:
             raise self._no_lead()
         if self._waiting + len(asked) > self._queue_commands:
             raise Overloaded(
-                f"{self._waiting} commands are waiting, {self._queue_commands} may; try again later"
+                f"{self._waiting} commands are waiting (limit {self._queue_commands}); try again later"
             )
         self._start()
         ticket = _Ticket(
@@ -196,7 +196,7 @@ class Submitter:
         leader_id = self._consensus.leader_id
         if leader_id and leader_id != self._replica_id:
             return NotLeader(leader_id)
-        return NoLeader("no replica leads at the moment")
+        return NoLeader("the cluster currently has no leader")
 
     async def _run(self) -> None:
         """Propose queued commands, one entry at a time."""
@@ -227,11 +227,11 @@ class Submitter:
         try:
             await self._propose(self._encode((command, *initial)))
         except (Unavailable, OutcomeUnknown) as error:
-            logger.warning("could not take the lead", term=term, reason=str(error))
+            logger.warning("could not establish leadership", term=term, reason=str(error))
             return False
         self._led_term = term
         self._clock.took_lead(term)
-        logger.info("took the lead", term=term, gap_ms=gap_ms)
+        logger.info("established leadership", term=term, gap_ms=gap_ms)
         return True
 
     async def _propose_batch(self) -> None:
@@ -241,7 +241,9 @@ class Submitter:
         try:
             decided = await self._propose(data)
         except asyncio.CancelledError:
-            _refuse_each(tickets, OutcomeUnknown("this replica stops while the entry is under way"))
+            _refuse_each(
+                tickets, OutcomeUnknown("the replica stopped while the entry was in flight")
+            )
             raise
         except RaftallocError as error:
             _refuse_each(tickets, error)
@@ -334,4 +336,4 @@ def _answer_all(tickets: list[_Ticket], decided: Decided) -> None:
                 )
             )
         row = end
-    assert row == len(decided.outcomes), "an outcome for each command"
+    assert row == len(decided.outcomes), "expected one outcome per command"

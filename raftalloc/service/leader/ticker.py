@@ -91,7 +91,7 @@ class Ticker:
             leader_id = self._consensus.leader_id
             if leader_id and leader_id != self._replica_id:
                 raise NotLeader(leader_id)
-            raise NoLeader("no replica leads at the moment")
+            raise NoLeader("the cluster currently has no leader")
         now = self._clock.monotonic()
         for node_id in node_ids:
             self._heartbeats.hear(node_id, now)
@@ -195,7 +195,7 @@ class Ticker:
         try:
             await self._submitter.submit([Asked(command) for command in commands])
         except (Unavailable, OutcomeUnknown) as error:
-            logger.debug("not ticked", reason=str(error))
+            logger.debug("could not propose tick", reason=str(error))
 
     def _time(self) -> list[Tick]:
         state = self._engine.state

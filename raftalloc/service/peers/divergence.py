@@ -75,11 +75,11 @@ class Divergence:
 class Judgement(Enum):
     """The result of comparing the local digest with peers' digests at one checkpoint."""
 
-    AGREED = "a majority has ours"
-    OTHERS_DIFFER = "a majority has ours, somebody has another"
-    DIFFERS = "a majority has another"
-    DOUBT = "they differ, and there is no majority yet"
-    OPEN = "nobody differs, and too few have spoken"
+    AGREED = "a majority matches the local digest"
+    OTHERS_DIFFER = "a majority matches the local digest, but a peer differs"
+    DIFFERS = "a majority has a different digest"
+    DOUBT = "digests differ and there is no majority yet"
+    OPEN = "digests match, but too few replicas have reported"
 
 
 def judge(own: bytes, others: Mapping[str, bytes], needed: int) -> Judgement:
@@ -252,7 +252,7 @@ class Digests:
             seen = self.differing.get(name)
             if digest != own:
                 if seen is None:
-                    logger.error("another replica differs", replica=name, index=index)
+                    logger.error("another replica has diverged", replica=name, index=index)
                 self.differing[name] = max(point, seen or point)
             elif seen is not None and seen[1] == sort and seen[0] < index:
                 del self.differing[name]  # The peer was rebuilt.
@@ -328,7 +328,7 @@ class Vouching:
             self._since = now
         self._asked_at = now
         if now - self._since > PATIENCE_SECONDS and not digests.is_in_doubt:
-            logger.warning("a snapshot is given away though no majority could speak", index=index)
+            logger.warning("sending unverified snapshot: no majority reported digests", index=index)
             return True
         self._want()
         return False

@@ -187,11 +187,11 @@ class Backfill:
             return False
         rest = () if above >= gap.below else (Gap(above, chain, gap.below, gap.below_chain),)
         if above >= gap.below and chain != gap.below_chain:
-            logger.error("fetched events do not lead to the snapshot", index=above)
+            logger.error("fetched events do not match the snapshot's hash chain", index=above)
             return False
         await self._engine.gaps.fill(gap, rest, kept)
         if not rest:
-            logger.info("the event history is whole again", lowest_index=self._engine.gaps.floor)
+            logger.info("repaired gap in event history", lowest_index=self._engine.gaps.floor)
         return True
 
     async def _skip(self, gap: Gap, blocks: list[tuple[int, bytes]]) -> bool:
@@ -207,7 +207,9 @@ class Backfill:
         lost = Gap(gap.above, gap.above_chain, index, chain, is_lost=True)
         rest = () if index == gap.below else (Gap(index, chain, gap.below, gap.below_chain),)
         await self._engine.gaps.fill(gap, (lost, *rest), ())
-        logger.warning("events are lost to every replica", after=gap.above, up_to=index)
+        logger.warning(
+            "missing events are not available on any replica", after=gap.above, up_to=index
+        )
         self._lacking.clear()
         return True
 
@@ -235,7 +237,7 @@ class Backfill:
 
 def _give_up(answer: asyncio.Future[dict[str, Any]]) -> None:
     if not answer.done():
-        answer.set_exception(TimeoutError("no answer in time"))
+        answer.set_exception(TimeoutError("block request timed out"))
 
 
 def _continued(chain: bytes, index: object, data: object) -> entries.Block | None:

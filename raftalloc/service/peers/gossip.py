@@ -87,7 +87,9 @@ class Gossip:
             skips = {int(index): str(why) for index, why in said.get("s", [])}
             first, wanted = int(said.get("f", 0)), int(said.get("k", 0))
         except (ValueError, KeyError, TypeError) as error:
-            logger.warning("gossip that cannot be read", replica=replica_id, reason=repr(error))
+            logger.warning(
+                "dropped malformed gossip message", replica=replica_id, reason=repr(error)
+            )
             return
         reached = max([index for index, _, _ in checkpoints], default=0)
         self.skips.hear(replica_id, skips, range(first, reached + 1) if first else range(0))
@@ -110,13 +112,13 @@ def _pack(said: dict[str, Any]) -> bytes:
 def _unpack(data: bytes) -> dict[str, Any]:
     """Decode a message. Raises `ValueError` or `TypeError` if it is malformed."""
     if len(data) > GOSSIP_BYTES_MAX:
-        raise ValueError(f"{len(data)} bytes")
+        raise ValueError(f"message too large: {len(data)} bytes")
     try:
         said = msgpack.unpackb(data, raw=False)
     except msgpack.UnpackException as error:
         raise ValueError(repr(error)) from error
     if not isinstance(said, dict):
-        raise TypeError("no map")
+        raise TypeError("message is not a map")
     return said
 
 
@@ -126,6 +128,6 @@ def _checkpoints(said: Any) -> list[tuple[int, int, bytes]]:
     for index, sort, digest in said:
         well = isinstance(index, int) and index > 0 and sort in (CHAIN, CONTENT)
         if not well or not isinstance(digest, bytes) or len(digest) != DIGEST_BYTES:
-            raise ValueError("no checkpoint")
+            raise ValueError("invalid checkpoint")
         found.append((index, sort, digest))
     return found[:CHECKPOINTS_MAX]

@@ -113,7 +113,7 @@ class Skips:
         if self.waits_for != index:
             self.waits_for = index
             logger.warning(
-                "this entry is skipped here, and not yet by a majority: nothing behind it is applied; "
+                "apply is paused: entry is marked as skipped here but not by a majority; "
                 "skip it on another replica too",
                 index=index,
                 skipping=self.skippers(index),
@@ -130,9 +130,9 @@ class Skips:
         ]
         if 2 * len(applied) > self.group_size():
             raise DataDirectoryError(
-                f"entry {index} is marked as skipped in this replica's Raft log, but {', '.join(applied)} have gone "
-                "beyond it and do not skip it: it is too late for that; move this replica's data directory away, let "
-                "it start empty and give it its seat again (raftalloc replica replace)"
+                f"entry {index} is marked as skipped in this replica's Raft log, but {', '.join(applied)} have "
+                "already applied it, so it is too late to skip; move this replica's data directory away, "
+                "restart it empty and rejoin it (raftalloc replica replace)"
             )
 
     def look(self) -> None:
@@ -145,7 +145,7 @@ class Skips:
                 name = min(reasons)
                 if log.learn_skip(index, self._clock.wall_ms(), f"as {name}: {reasons[name]}"):
                     logger.warning(
-                        "skip an entry as the others do", index=index, replicas=len(reasons)
+                        "skipping entry marked by a majority", index=index, replicas=len(reasons)
                     )
 
     def may_apply(self, index: int) -> bool:
@@ -160,7 +160,7 @@ class Skips:
         now = self._clock.monotonic()
         if self._held_until is None:
             logger.warning(
-                "this entry stopped this replica before; waiting for the others", index=index
+                "entry failed in the previous run; waiting for peers before retrying", index=index
             )
             self._held_until = now + HOLD_SECONDS
         if now < self._held_until:

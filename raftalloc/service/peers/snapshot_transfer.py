@@ -78,13 +78,13 @@ class Images:
         await engine.gaps.add(engine.index, engine.chain, image.index, chain)
         await self._store.save_snapshot(image.index, image.state, manifest.encode())
         if image.index not in await self._store.snapshots():
-            raise DataDirectoryError(f"the snapshot at index {image.index} was not kept")
+            raise DataDirectoryError(f"the snapshot at index {image.index} was not stored")
         engine.gaps.kept()
         self._kept = state, chain
 
     def adopt(self, image: Image) -> None:
         """Switch the engine to the most recently persisted peer snapshot."""
-        assert self._kept is not None, "kept before it is adopted"
+        assert self._kept is not None, "a snapshot must be persisted before it is installed"
         (state, chain), self._kept = self._kept, None
         assert state.index == image.index
         self._engine.adopt(state, chain)
