@@ -1,1 +1,1 @@
-"""How the replica says how it is: logs, metrics."""
+"""Replica observability: start with `metrics` or `logs`. `observers` isolates their errors."""

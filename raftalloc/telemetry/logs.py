@@ -1,8 +1,8 @@
-"""Structured logs: the one door to structlog.
+"""Structured logging: the structlog adapter.
 
-`get_logger` may be called by any module, at import. Records go through the standard library's loggers below
-`raftalloc`, and nowhere until `configure` (the daemon) or the application that embeds us attaches a handler.
-Everything logged while a request is worked on carries what `bind_request` bound: its id, its principal.
+`get_logger` is safe to call at import time. Records go through the standard library's `raftalloc`
+logger and are discarded until `configure` or the embedding application attaches a handler. Records
+logged during a request include the fields set by `bind_request`.
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ _LEVELS: Final = {
 
 
 class Logger(Protocol):
-    """What a logger does. `event` is a fixed sentence; what varies goes into the fields."""
+    """A structured logger. Keep `event` constant and put variable data in the fields."""
 
     def debug(self, event: str, **fields: object) -> object:
-        """Only of use to a developer."""
+        """Log detail for developers."""
 
     def info(self, event: str, **fields: object) -> object:
-        """Worth a line in production."""
+        """Log a normal operational event."""
 
     def warning(self, event: str, **fields: object) -> object:
-        """Somebody should look at it some day."""
+        """Log a problem that is not urgent."""
 
     def error(self, event: str, **fields: object) -> object:
-        """Somebody should look at it now."""
+        """Log a problem that needs immediate attention."""
 
     def exception(self, event: str, **fields: object) -> object:
-        """An error, with the traceback of the exception that is being handled."""
+        """Log an error with the current exception's traceback."""
 
 
 _Fields = MutableMapping[str, Any]
@@ -58,7 +58,7 @@ def _add_request(_: object, __: str, fields: _Fields) -> _Fields:
     return fields
 
 
-# What a record gets whoever made it: one of our loggers, or another library's.
+# Applied to all records, including those of other libraries.
 _COMMON: Final[list[structlog.typing.Processor]] = [
     structlog.stdlib.add_log_level,
     structlog.stdlib.add_logger_name,
@@ -73,7 +73,7 @@ _OURS: Final[list[structlog.typing.Processor]] = [
 
 
 def get_logger(name: str) -> Logger:
-    """A logger called `raftalloc.<name>`, or just `name` where it already begins so."""
+    """Return a logger, prefixing its name with `raftalloc.` if necessary."""
     full = name if name.partition(".")[0] == ROOT else f"{ROOT}.{name}"
     logger = structlog.wrap_logger(
         logging.getLogger(full), processors=_OURS, wrapper_class=structlog.stdlib.BoundLogger
@@ -82,9 +82,10 @@ def get_logger(name: str) -> Logger:
 
 
 def configure(level: str, style: str, replica_id: str, stream: TextIO | None = None) -> None:
-    """Write records of `level` and above to `stream` (stderr), as `json` or `console`, each with the replica's id.
+    """Log at `level` and above to `stream` (default stderr), in `json` or `console` style.
 
-    For the daemon, which owns its process; other libraries' warnings go the same way. A second call replaces the first.
+    Each record includes the replica id. This replaces the root handlers and captures other
+    libraries' warnings, so only the daemon should call it.
     """
     stream = sys.stderr if stream is None else stream
 
@@ -110,19 +111,18 @@ def configure(level: str, style: str, replica_id: str, stream: TextIO | None = N
 
 
 def bind_request(**fields: object) -> None:
-    """Bind fields (request_id, principal) to everything that this task logs from here on; what was bound goes."""
+    """Replace the fields, such as `request_id` and `principal`, added to this task's records."""
     _request.set(fields)
 
 
 def is_debug() -> bool:
-    """Whether `debug` would be written: where it is called for each request, a record that nobody reads is dear."""
+    """Return whether debug logging is on, so that hot paths can skip building records."""
     return _ours.isEnabledFor(logging.DEBUG)
 
 
 def _renderers(style: str, *, colors: bool) -> list[structlog.typing.Processor]:
-    """One line for a person, or one JSON object."""
     if style == "json":
         return [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
-    # Plain tracebacks: the pretty ones print every local variable, secrets among them.
+    # Rich tracebacks would print local variables, which may include secrets.
     plain = structlog.dev.plain_traceback
     return [structlog.dev.ConsoleRenderer(colors=colors, exception_formatter=plain)]

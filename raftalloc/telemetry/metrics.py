@@ -1,10 +1,10 @@
-"""Prometheus metrics of one replica: the one door to prometheus_client.
+"""A replica's Prometheus metrics: the prometheus_client adapter.
 
-Each replica has a registry of its own, so several can live in one process. There are two sorts. Counters and
-histograms are told of what happens (`rpc_done`, `decided`, ...). Gauges are read when somebody asks, from the `Sample`
-that the replica makes: a scrape costs one sample, and between scrapes they cost nothing.
+Each replica has its own registry, so several can share a process. Counters and histograms are
+updated as events occur. State gauges are computed from one `GaugeSample` per scrape and cost
+nothing between scrapes.
 
-`docs/metrics.md` lists every metric; a test compares the two and holds names and help to promtool's rules.
+The metric reference is generated from the help strings, so each must be complete on its own.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _BATCH_COMMANDS: Final = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_00
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """How a replica is at one moment. `kinds`: the fleet's figures in canonical units; `nodes`: count by state name."""
+    """A replica's gauge values. `kinds` is in canonical units; `nodes` counts by state name."""
 
     is_leader: bool
     has_leader: bool
@@ -71,7 +71,7 @@ class Sample:
     quotas_bursting: int = 0
 
 
-# Gauges without labels: name, help, and the field of Sample they show.
+# Unlabelled gauges: (name, help, `GaugeSample` field).
 _PLAIN: Final = (
     ("raftalloc_raft_is_leader", "1 while this replica leads the group.", "is_leader"),
     ("raftalloc_raft_has_leader", "1 while this replica knows of a leader.", "has_leader"),
@@ -146,7 +146,7 @@ _KINDS: Final = (
 )
 
 
-# Counters of events: name, help, the event, and the field of it that is the label.
+# Event counters: (name, help, event type, event field used as the label).
 _EVENTS: Final = (
     ("raftalloc_allocations_ended", "Allocations ended.", events.Ended, "reason"),
     (
@@ -183,7 +183,7 @@ def _guarded(
 
 
 class Metrics:
-    """What one replica counts. Methods are called on its event loop and cost microseconds."""
+    """One replica's metrics. Recording methods are cheap and run on its event loop."""
 
     def __init__(
         self,
@@ -193,7 +193,7 @@ class Metrics:
         version: str,
         escalate: Callable[[Exception], None] = reraise,
     ) -> None:
-        """Register the counters and histograms; `observe` adds the gauges. See ObserverGuard for `escalate`."""
+        """Register all metrics except the sampled gauges. See `ObserverGuard` for `escalate`."""
         self._registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._registry)
         info = self._gauge(
@@ -271,21 +271,21 @@ class Metrics:
         )
 
     def observe(self, sample: Callable[[], Sample]) -> None:
-        """Where the gauges come from: called at each scrape."""
+        """Register the state gauges, which call `sample` on each scrape."""
         self._registry.register(_Gauges(sample, self.guard))
 
     def render(self) -> bytes:
-        """All of it in Prometheus' text format (CONTENT_TYPE)."""
+        """Return all metrics in the Prometheus text format (`CONTENT_TYPE`)."""
         return generate_latest(_WithoutCreated(self._registry))
 
     @_guarded
     def rpc_started(self) -> None:
-        """A call came in."""
+        """Record the start of an RPC."""
         self._rpcs_open.inc()
 
     @_guarded
     def rpc_done(self, method: str, code: str, seconds: float) -> None:
-        """A call was answered; `method` is one of ours, never what a caller made up."""
+        """Record a completed RPC. `method` must be a known name, to bound label cardinality."""
         self._rpcs_open.dec()
         found = self._of_rpc.get((method, code))
         if found is None:
@@ -297,49 +297,49 @@ class Metrics:
 
     @_guarded
     def rpc_forwarded(self, method: str) -> None:
-        """A call goes on to the leader."""
+        """Count an RPC forwarded to the leader."""
         self._forwarded.labels(method).inc()
 
     @_guarded
     def handshake_began(self) -> None:
-        """Somebody connected to the gRPC port. May be called in any thread."""
+        """Count a TLS handshake on the gRPC port. Thread-safe."""
         self._handshakes.inc()
 
     @_guarded
     def invalid_request(self) -> None:
-        """A request was malformed."""
+        """Count a malformed request."""
         self._invalid.inc()
 
     @_guarded
     def committed(self, seconds: float) -> None:
-        """An entry that we proposed has been applied."""
+        """Record the latency of an entry that this replica proposed."""
         self._commit_seconds.observe(seconds)
 
     @_guarded
     def link(self, kind: str, reason: str) -> None:
-        """A link of the members' network was refused or lost, or a message dropped; both words are the wire's own."""
+        """Count a Raft transport failure. `kind` is `refused`, `lost` or `dropped`."""
         self._links[kind].labels(reason).inc()
 
     @_guarded
     def journal_synced(self, seconds: float) -> None:
-        """The Raft log has been written and synced."""
+        """Record the duration of a WAL write and sync."""
         self._journal_seconds.observe(seconds)
 
     @_guarded
     def stored(self, operation: str, seconds: float) -> None:
-        """The event store has done an `append`, `fsync` or `snapshot`."""
+        """Record the duration of an event store `append`, `fsync` or `snapshot`."""
         self._store_seconds.labels(operation).observe(seconds)
 
     @_guarded
     def started_off_estimate(self, error_ms: int) -> None:
-        """A request started so much later than was said; below 0: earlier."""
+        """Record a request's actual start minus its estimated start."""
         self._estimates["early" if error_ms < 0 else "late"].observe(abs(error_ms) / 1000)
 
     @_guarded
     def decided(
         self, commands: int, happened: Sequence[Happened], outcomes: Sequence[Outcome] = ()
     ) -> None:
-        """An entry was applied here."""
+        """Count the commands and events of an applied entry."""
         self._entry_commands.observe(commands)
         if isinstance(outcomes, Outcomes):
             self._fast_path.inc(len(outcomes) - outcomes.alone)
@@ -372,7 +372,7 @@ class Metrics:
 
 
 class _Gauges(Collector):
-    """Turns one Sample into gauges."""
+    """Exports a fresh `GaugeSample` on each scrape."""
 
     def __init__(self, sample: Callable[[], Sample], guard: ObserverGuard) -> None:
         self._sample = sample
@@ -408,13 +408,12 @@ class _Gauges(Collector):
 
 
 class _WithoutCreated(Collector):
-    """A registry without the `_created` series, which would double what is stored and which nobody reads."""
+    """Filters out the `_created` series, which add storage cost and are not used."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self._registry = registry
 
     def collect(self) -> Iterable[Metric]:
-        """Every metric, less those samples."""
         for metric in self._registry.collect():
             metric.samples = [each for each in metric.samples if not each.name.endswith("_created")]
             yield metric

@@ -1,1 +1,1 @@
-"""The transport package."""
+"""Message transport between replicas. Start with `messages` (the schema) and `tcp`."""

@@ -1,19 +1,4 @@
-"""Who may knock: a bound on how often an address may try, so that strangers cost next to nothing.
-
-A handshake costs about a millisecond of CPU; taking a connection and closing it at once, some microseconds. Each
-address (IPv6: each /64) has a bucket of tokens; members that restart need a few, strangers that try thousands of times
-find it empty. Those who flood from a member's own address can put off that member's next connection as long as they go
-on, but touch no link that is there.
-
-Replicas of this group that are no members as far as is known here: they may say what Raft cannot do without.
-
-A member that was away while another was added does not know that one, and may yet need it: it may lead by now, or
-stand, and be the only one that has the entry which says who it is. Requests are good whoever makes them (Raft
-dissertation, 4.2.3), so a replica with a certificate of this group may link as a guest: its appends, snapshots and
-questions for votes reach the engine (which obeys them only where no leader that it knows is heard: `Handlers.handle`),
-and it is answered. Nothing else of it is heard, and nothing is sent to it but answers. There are a few at most, and
-they ask for votes no oftener than a member would have reason to.
-"""
+"""Limits on incoming connections and on peers outside the known configuration."""
 
 from __future__ import annotations
 
@@ -32,15 +17,19 @@ ADDRESSES_MAX: Final = 4_096
 
 
 class Doorman:
-    """Remembers the addresses that tried lately."""
+    """A token bucket per address (per /64 for IPv6), checked before the TLS handshake.
+
+    A handshake costs about a millisecond of CPU; closing a connection costs microseconds. A flood
+    from a member's own address can delay its reconnection, but does not affect established
+    connections.
+    """
 
     def __init__(self, clock: Clock) -> None:
-        """Nobody has tried yet."""
         self._clock = clock
         self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
 
     def admits(self, address: str) -> bool:
-        """Whether another try of this address may go on to a handshake. O(1)."""
+        """Take a token for this address, or return False if none is left. O(1)."""
         now = self._clock.monotonic()
         key = _key_of(address)
         tokens, at = self._buckets.pop(key, (BURST, now))
@@ -60,37 +49,43 @@ def _key_of(address: str) -> str:
 
 
 GUESTS_MAX: Final = 8
-"""At a time; a group has nine seats at most."""
+"""Limit on connected non-members. A cluster has at most nine members."""
 LEADS: Final = frozenset(("append_entries", "snapshot_chunk"))
-"""What a leader sends: as much as the log takes."""
+"""Message types that a leader sends, which are not rate-limited."""
 ASKS: Final = frozenset(("request_vote", "pre_vote", "timeout_now"))
 
 
 class Guests:
-    """Those that are linked."""
+    """Connected replicas of this cluster that are not in the local configuration.
+
+    A replica that missed a membership change may only be able to learn of it from the new member
+    (Raft dissertation, 4.2.3). A few peers with valid replica certificates may therefore send
+    appends, snapshots and rate-limited election messages. They are sent only responses, and
+    `HandlersMixin.handle` keeps them from disrupting an active leader.
+    """
 
     def __init__(self, clock: Clock, node_of: Callable[[str], Any]) -> None:
-        """node_of: makes the engine's node of a replica; None where it takes no guests."""
+        """Use `make_node` to create each peer's node. It returns None to refuse non-members."""
         self._node_of = node_of
         self._bucket = Doorman(clock)
         self._nodes: dict[str, Any] = {}
 
     def admits(self, replica_id: str) -> bool:
-        """Whether it may come, or come again."""
+        """Return whether a non-member may connect or reconnect."""
         if replica_id in self._nodes:
             return True
         return len(self._nodes) < GUESTS_MAX and self._node_of(replica_id) is not None
 
     def enter(self, replica_id: str) -> None:
-        """It is linked."""
+        """Register a connected non-member."""
         self._nodes[replica_id] = self._node_of(replica_id)
 
     def leave(self, replica_id: str) -> None:
-        """Its link is gone, or it is a member now."""
+        """Unregister a peer that disconnected or became a member."""
         self._nodes.pop(replica_id, None)
 
     def hears(self, replica_id: str, kind: str) -> Any:
-        """The node that a message of this kind is of; None where it is not to be heard."""
+        """Return the sender's node, or None if the message must be dropped."""
         node = self._nodes.get(replica_id)
         if kind in LEADS or (kind in ASKS and self._bucket.admits(replica_id)):
             return node

@@ -1,16 +1,13 @@
-"""One connection between two members: TLS, hello, then frames.
+"""A connection between two replicas: handshake, keepalive and send queue.
 
-    who dials                          who is dialled
-    TLS handshake, certificates both ways
-    hello: group, own id, whom it wants
-                                       looks at hello and certificate; else closes without a word
-                                       hello
-    looks at both                      the link is live
-    the link is live
+1. The peers complete a mutual TLS handshake.
+2. The dialler sends a hello naming the cluster, itself and the intended peer.
+3. The acceptor checks the hello against the certificate, then sends its own or closes silently.
+4. The dialler makes the same check, and the connection is established.
 
-Until it is live it may send HELLO_BYTES_MAX and has HANDSHAKE_SECONDS. A live link that is silent for DEAD_SECONDS is
-dead: who has nothing to say sends a ping every PING_SECONDS. What cannot be sent yet waits, up to QUEUE_BYTES_MAX; then
-the link is dropped, and not memory: Raft says again what was lost.
+Until then, `HELLO_BYTES_MAX` and `HANDSHAKE_SECONDS` apply. An idle connection is pinged every
+`PING_SECONDS` and closed after `IDLE_TIMEOUT_SECONDS` without incoming data. It is also closed if
+its queue exceeds `QUEUE_BYTES_MAX`, which bounds memory; Raft retransmits the lost messages.
 """
 
 from __future__ import annotations
@@ -32,46 +29,46 @@ HANDSHAKE_SECONDS: Final = 5.0
 PING_SECONDS: Final = 1.0
 DEAD_SECONDS: Final = 4.0
 FRAME_SECONDS: Final = 30.0
-"""For a frame to come to its end, however steadily it comes in."""
+"""Time limit for receiving a whole frame, even if bytes keep arriving."""
 QUEUE_BYTES_MAX: Final = 32 << 20
 PIECE_BYTES: Final = 128 << 10
-"""A larger frame is sealed and sent in pieces, as there is room: its encrypted form never is in memory as a whole."""
+"""Larger frames are encrypted and sent in pieces, to avoid holding a full encrypted copy."""
 
 
 class LinkOwner(Protocol):
-    """What a link asks of the wire."""
+    """Callbacks from a connection to its transport."""
 
     body_bytes_max: int
 
     def hello_to(self, peer: str) -> bytes:
-        """Our hello, as a frame."""
+        """Return the hello frame for a peer."""
 
     def judge(self, link: Link, hello: dict[str, Any]) -> str:
-        """Why the other side may not be let in, in a word for counting; empty if it may."""
+        """Return the reason to refuse the peer as a metric label, or empty to accept it."""
 
     def went_live(self, link: Link) -> None:
-        """The other side is who it should be."""
+        """Handle a completed handshake."""
 
     def message(self, link: Link, message: dict[str, Any]) -> None:
-        """A live link brought one."""
+        """Handle a valid message."""
 
     def dropped(self, link: Link, bad: BadMessage) -> None:
-        """A live link brought something that is no message."""
+        """Handle an invalid message on an established connection."""
 
     def heard(self, link: Link) -> None:
-        """All that came with one reading has been given out."""
+        """Finish handling the messages from one socket read."""
 
     def ended(self, link: Link, reason: str, problem: str) -> None:
-        """It is over. Called once."""
+        """Handle the end of a connection. Called once."""
 
 
 class Link:
-    """A `ports.StreamOwner`."""
+    """A `ports.StreamHandler` that exchanges frames with one peer."""
 
     def __init__(
         self, owner: LinkOwner, channel: Channel, clock: Clock, *, dialled: str, address: str
     ) -> None:
-        """dialled: the id of whom we want to reach, or empty where it was they who came. address: theirs."""
+        """Record the remote `address` and the `dialled` replica id (empty if inbound)."""
         self.channel = channel
         self.dialled = dialled
         self.address = address
@@ -92,11 +89,11 @@ class Link:
 
     @property
     def unsent(self) -> int:
-        """Bytes that wait here."""
+        """The number of bytes in the send queue."""
         return self._queued
 
     def send(self, frames: list[bytes]) -> bool:
-        """Send frames now or later; False where that was too much, and the link is over."""
+        """Send or queue frames. Return False if the connection is closed or overflows."""
         for frame in frames:
             if self.is_over:
                 return False
@@ -114,7 +111,7 @@ class Link:
         return True
 
     def look_after(self, now: float, ping: bytes) -> None:
-        """From time to time: end what is dead, say something where nothing was said for long."""
+        """Close the connection on a timeout, or ping it if idle. Call periodically."""
         if not self.is_live:
             if now - self._began_at > HANDSHAKE_SECONDS:
                 self.end("too_slow", "the handshake was not done in time")
@@ -126,13 +123,13 @@ class Link:
             self.send([ping])
 
     def forgive_silence(self, now: float) -> None:
-        """It was this process that did not listen."""
+        """Restart the timeouts after a local stall."""
         self._heard_at = self._began_at = now
         if self._partial_since is not None:
             self._partial_since = now
 
     def end(self, reason: str, problem: str) -> None:
-        """Close; nothing more comes of it."""
+        """Close the connection and notify the transport. Idempotent."""
         if self.is_over:
             return
         self.is_over = True
@@ -144,10 +141,10 @@ class Link:
             self.give_up()
         self._owner.ended(self, reason, problem)
 
-    # What the stream calls.
+    # Stream callbacks
 
     def opened(self, stream: Stream) -> None:
-        """Who dials speaks first."""
+        """Start the handshake if this side dialled."""
         self._stream = stream
         if self.is_over:
             stream.abort()
@@ -160,7 +157,7 @@ class Link:
             self._say_hello_when_open()
 
     def received(self, data: memoryview) -> None:
-        """Bytes of the other side."""
+        """Decrypt and process incoming bytes."""
         if self.is_over or self._stream is None:
             return
         try:
@@ -176,12 +173,12 @@ class Link:
             self._take(pieces)
 
     def drained(self) -> None:
-        """There is room again."""
+        """Resume sending queued frames."""
         if not self.is_over:
             self._pump()
 
     def closed(self, problem: str) -> None:
-        """The connection is gone, or never came."""
+        """Handle a closed connection or a failed connection attempt."""
         reason = "closed" if self.is_live else "hung_up" if self._stream else "unreachable"
         self.end(reason, problem)
 
@@ -238,12 +235,12 @@ class Link:
             self._stream.write(self.channel.seal(self._owner.hello_to(self.dialled or self.peer)))
 
     def _flush(self) -> None:
-        """What TLS itself has to say: its handshake, or why it refuses."""
+        """Send pending TLS handshake data and alerts."""
         if self._stream is not None and (data := self.channel.take()):
             self._stream.write(data)
 
     def _pump(self) -> None:
-        """Send what waits, as far as there is room."""
+        """Send queued data until the stream's buffer is full."""
         queue, stream = self._queue, self._stream
         assert stream is not None
         while queue and not stream.is_full:

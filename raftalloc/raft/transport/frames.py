@@ -1,14 +1,16 @@
-"""Messages as bytes: frames of a head, which is msgpack, and a body.
+"""Frame encoding for Raft messages.
 
-    head length | body length | head | body          lengths: 4 bytes each, big-endian
+Each frame starts with two 4-byte big-endian lengths:
 
-The head is the message, but for the commands of its entries, which are the body, one after the other: they are neither
-parsed nor copied more than once, and a head can be held to a size at which no decoded form of it is large. In the place
-of its entries the head has [their lengths, 4 bytes each, little-endian; the term of the first, how many have it, the
-next term, ...]; the first index is `prevLogIdx` + 1, and the others follow.
+    header length | body length | header (msgpack) | body
 
-Encoding raises AssertionError, since what is wrong then is ours. Decoding raises BadMessage and nothing else. There is
-no pickle here, nor anything else that could make objects of other types than messages.py names.
+The body holds the concatenated commands of any entries, so they are never parsed and are copied
+only once. The header holds the rest of the message and is small enough to decode safely. Its
+`entries` field is [lengths, terms]: 4-byte little-endian command lengths, and run-length encoded
+terms as [term, count, ...]. Indexes are consecutive from `prevLogIdx` + 1.
+
+Encoding errors are bugs and raise `AssertionError`. Decoding raises only `BadMessage`, and never
+unpickles or constructs arbitrary objects.
 """
 
 from __future__ import annotations
@@ -30,32 +32,28 @@ LogEntry = tuple[bytes, int, int]
 """Command, index, term."""
 
 Body = bytes | memoryview
-"""A view where copying would cost."""
+"""A frame body, passed as a view when that avoids a copy."""
 
 LENGTHS: Final = struct.Struct(">II")
 HEAD_BYTES_MAX: Final = 1 << 20
 FRAME_ENTRIES_MAX: Final = 10_000
 FRAME_BODY_BYTES: Final = 1 << 20
-"""Entries beyond this go into another frame; a larger entry has one for itself."""
+"""Entries are split across frames at this size. A larger entry gets its own frame."""
 HELLO_BYTES_MAX: Final = 1 << 10
 _NONE: Final = (b"", ())
 
 
 class Encoder:
-    """Makes frames. Keeps the last: what is said to several members is put into bytes once."""
+    """Encodes one sender's frames, caching the last append so followers can share it."""
 
     def __init__(self) -> None:
-        """One for each sender."""
         self._pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
         self._last_head: Message = {}
         self._last_entries: Sequence[LogEntry] = ()
         self._last: list[bytes] = []
 
     def frames(self, message: Message) -> list[bytes]:
-        """The frames of a message: one, or more where it has entries for more.
-
-        O(entries) in time, and none of it where the message is the one before, as of a leader to its followers.
-        """
+        """Encode a message as one or more frames. O(entries), or O(1) on a cache hit."""
         known = FIELDS.get(message["type"], frozenset())
         assert message.keys() <= known, (
             f"{sorted(message.keys() - known)} of {message['type']!r}: not in messages.py"
@@ -70,7 +68,7 @@ class Encoder:
         return self._last
 
     def frame(self, head: Message, body: Sequence[bytes] = ()) -> bytes:
-        """One frame of a head that is ready; what is in the body is copied once."""
+        """Encode a single frame, copying the body once."""
         packed: bytes = self._pack(head)
         assert len(packed) <= HEAD_BYTES_MAX, f"{head['type']} has {len(packed)} bytes of head"
         if not body:
@@ -79,7 +77,7 @@ class Encoder:
         return b"".join((lengths, packed, *body))
 
     def _is_last(self, head: Message, entries: Sequence[LogEntry]) -> bool:
-        """Whether it says the same as the one before. Entries of one log between the same two are the same."""
+        """Check for a cache hit. Slices of one log with the same endpoints are identical."""
         before = self._last_entries
         return (
             head == self._last_head
@@ -96,34 +94,33 @@ class Encoder:
         commands = [entry[0] for entry in entries]
         lengths = struct.pack(f"<{len(commands)}I", *map(len, commands))
         first, last = entries[0][2], entries[-1][2]
-        # Terms only rise along a log.
+        # Terms never decrease, so equal endpoints mean a single run.
         terms = [first, len(commands)] if first == last else _runs(entries)
         return self.frame({**head, "entries": [lengths, terms]}, commands)
 
 
 class Assembler:
-    """Makes messages of bytes as they come in, in pieces of any size."""
+    """Reassembles frames from arbitrarily split bytes."""
 
     def __init__(self, *, head_bytes_max: int, body_bytes_max: int) -> None:
-        """The limits hold until `allow` says otherwise."""
         self._partial = bytearray()
         self._needed = LENGTHS.size
         self.allow(head_bytes_max=head_bytes_max, body_bytes_max=body_bytes_max)
 
     def allow(self, *, head_bytes_max: int, body_bytes_max: int) -> None:
-        """From the next frame on."""
+        """Set the size limits, starting with the next frame."""
         self._head_bytes_max = head_bytes_max
         self._body_bytes_max = body_bytes_max
 
     @property
     def has_partial(self) -> bool:
-        """Whether a frame has begun and not ended."""
+        """Whether an incomplete frame is buffered."""
         return bool(self._partial)
 
     def feed(self, piece: bytes) -> Iterator[tuple[bytes, Body]]:
-        """Head and body of every frame that is whole now. Raises BadMessage for one that would be too large.
+        """Yield (header, body) for each completed frame. Raises `BadMessage` if too large.
 
-        What waits for its end is copied once, whatever the pieces.
+        Bytes of an incomplete frame are buffered once, however they are split.
         """
         data: Body = piece
         if self._partial:
@@ -151,7 +148,7 @@ class Assembler:
 
 
 def decode(head: bytes, body: Body) -> Message:
-    """The message of a frame, looked through. Raises BadMessage."""
+    """Decode and validate a frame. Raises `BadMessage`."""
     message = unpack(head)
     if type(message) is dict and "entries" in message:
         message["entries"] = _entries_of(message.get("prevLogIdx"), message["entries"], body)
@@ -161,7 +158,7 @@ def decode(head: bytes, body: Body) -> Message:
 
 
 def unpack(head: bytes) -> object:
-    """A head as values: None, bool, int, str, bytes, float, list, dict with text for keys. Raises BadMessage."""
+    """Decode a header into scalars, lists and dictionaries. Raises `BadMessage`."""
     try:
         return msgpack.unpackb(
             head,
@@ -176,7 +173,7 @@ def unpack(head: bytes) -> object:
 
 
 def _parts(entries: Sequence[LogEntry]) -> Iterator[tuple[LogEntry | None, Sequence[LogEntry]]]:
-    """What goes into each frame, and the entry before it where that is another frame's."""
+    """Yield (last entry of the previous frame or None, entries) for each frame."""
     if len(entries) <= 1:
         yield None, entries
         return
@@ -193,7 +190,7 @@ def _parts(entries: Sequence[LogEntry]) -> Iterator[tuple[LogEntry | None, Seque
 
 
 def _runs(entries: Sequence[LogEntry]) -> list[int]:
-    """Each term, and how many entries have it."""
+    """Run-length encode the terms as [term, count, ...]."""
     runs: list[int] = []
     for term, run in groupby(entries, key=itemgetter(2)):
         runs += (term, sum(1 for _ in run))
@@ -201,7 +198,7 @@ def _runs(entries: Sequence[LogEntry]) -> list[int]:
 
 
 def _entries_of(previous: object, described: object, body: Body) -> list[LogEntry]:
-    """The entries behind index `previous`, as the head describes them."""
+    """Rebuild the entries after `prev_index` from the header's descriptor and the body."""
     if type(previous) is not int or type(described) is not list or len(described) != 2:
         raise BadMessage("malformed", "the entries are not described")
     packed, runs = described
@@ -215,14 +212,14 @@ def _entries_of(previous: object, described: object, body: Body) -> list[LogEntr
     entries: list[LogEntry] = []
     at = 0
     for index, (length, term) in enumerate(zip(lengths, terms, strict=True), previous + 1):
-        # Of bytes that are a whole already, `bytes` makes no copy.
+        # No copy is made if the slice covers a whole `bytes` object.
         entries.append((bytes(body[at : at + length]), index, term))
         at += length
     return entries
 
 
 def _terms_of(runs: list[object], count: int) -> list[int]:
-    """The term of each of `count` entries."""
+    """Expand run-length encoded terms for `count` entries."""
     terms: list[int] = []
     for term, times in zip(runs[::2], runs[1::2], strict=True):
         if not _is_count(term) or not _is_count(times) or times > count - len(terms):

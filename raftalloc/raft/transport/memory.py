@@ -1,7 +1,7 @@
-"""Replicas in one process without a socket: one for the embedded mode, several for tests.
+"""In-process transport for embedded mode and tests.
 
-A LocalNetwork stands in the place of a `ports.Net`, and is the wire itself. Messages arrive in order, on the loop's
-next turn; links can be cut and healed.
+`LocalNetwork` replaces `ports.Net`. Messages arrive in order on the next event loop iteration, and
+tests can create and heal partitions.
 """
 
 from __future__ import annotations
@@ -17,31 +17,30 @@ if TYPE_CHECKING:
 
 
 class LocalNetwork:
-    """The wire between the replicas of one process."""
+    """Routes messages between the replicas of one process."""
 
     def __init__(self, clock: Clock) -> None:
-        """Nobody is there yet."""
         self._clock = clock
         self._transports: dict[str, LocalTransport] = {}
         self._cut: set[frozenset[str]] = set()
 
     def can_bind(self, host: str, port: int) -> bool:  # noqa: ARG002 - the port's signature
-        """There are no ports to take."""
+        """Return True: no ports are used."""
         return True
 
     def transport(self, replica_id: str, nodes: Mapping[str, Any]) -> LocalTransport:
-        """The end of `replica_id`; `nodes` are the others, as its SyncObj names them."""
+        """Create the transport for a replica whose peers are `nodes`."""
         return LocalTransport(self, replica_id, nodes)
 
     def cut(self, one: str, other: str) -> None:
-        """Nothing passes between these two, and both notice."""
+        """Partition two replicas from each other and notify both."""
         self._cut.add(frozenset((one, other)))
         for here, there in ((one, other), (other, one)):
             if here in self._transports and there in self._transports:
                 self.tell_lost(here, there)
 
     def heal(self) -> None:
-        """All links work again."""
+        """Remove all partitions."""
         cut, self._cut = self._cut, set()
         for link in cut:
             one, other = sorted(link)
@@ -50,13 +49,13 @@ class LocalNetwork:
                 self._transports[other].connected(one)
 
     def isolate(self, replica_id: str) -> None:
-        """Cut one replica off from all others."""
+        """Partition one replica from all others."""
         for other in list(self._transports):
             if other != replica_id:
                 self.cut(replica_id, other)
 
     def reaches(self, one: str, other: str) -> bool:
-        """Whether a message would get there."""
+        """Return whether both replicas are attached and not partitioned."""
         return (
             one in self._transports
             and other in self._transports
@@ -64,7 +63,7 @@ class LocalNetwork:
         )
 
     def join(self, transport: LocalTransport) -> None:
-        """From now on it is there."""
+        """Attach a transport and connect it to all reachable peers."""
         here = transport.replica_id
         assert here not in self._transports, f"two replicas are called {here}"
         self._transports[here] = transport
@@ -74,17 +73,17 @@ class LocalNetwork:
                 other.connected(here)
 
     def leave(self, replica_id: str) -> None:
-        """It is gone, and the others notice."""
+        """Detach a replica and notify its peers."""
         if self._transports.pop(replica_id, None) is not None:
             for other in list(self._transports):
                 self.tell_lost(other, replica_id)
 
     def tell_lost(self, here: str, there: str) -> None:
-        """`here` notices that its link to `there` is gone."""
+        """Notify `local_id` that its connection to `remote_id` is lost."""
         self._transports[here].disconnected(there)
 
     def send(self, sender: str, receiver: str, message: dict[str, Any]) -> bool:
-        """Deliver on the loop's next turn, if both are still there and the link holds."""
+        """Deliver on the next loop iteration, if the receiver is still reachable then."""
         if not self.reaches(sender, receiver):
             return False
         target = self._transports[receiver]
@@ -98,10 +97,9 @@ class LocalNetwork:
 
 
 class LocalTransport(Transport):
-    """One replica's end of a LocalNetwork."""
+    """One replica's endpoint on a `LocalNetwork`."""
 
     def __init__(self, network: LocalNetwork, replica_id: str, nodes: Mapping[str, Any]) -> None:
-        """Not on the network before `open`."""
         super().__init__(replica_id, nodes)
         self._network = network
 
@@ -116,30 +114,30 @@ class LocalTransport(Transport):
         self._network.join(self)
 
     def received(self, sender: str, message: dict[str, Any]) -> None:
-        """A message has come."""
+        """Deliver an incoming message to Raft."""
         node = self._nodes.get(sender) or self.guest(sender)
         if self.deliver(node, message):
             self.on_heard()
 
-    # What follows is pysyncobj's Transport, in its spelling.
+    # Methods called by Raft
 
     def addNode(self, node: Any) -> None:  # noqa: N802
-        """It may be spoken to from now on."""
+        """Add a member."""
         self._nodes[node.id] = node
         if self._network.reaches(self.replica_id, node.id):
             self.connected(node.id)
 
     def dropNode(self, node: Any) -> None:  # noqa: N802
-        """It is no member any more."""
+        """Remove a member."""
         self.disconnected(node.id)
         self._nodes.pop(node.id, None)
 
     def pack(self, message: dict[str, Any]) -> dict[str, Any]:
-        """See Transport."""
+        """Add the outgoing fields. No serialization is needed."""
         return self._outgoing(message)
 
     def post(self, node: Any, packed: dict[str, Any]) -> bool:
-        """See Transport."""
+        """Send a message. Return False if the peer is unreachable."""
         return self._network.send(self.replica_id, node.id, packed)
 
     def destroy(self) -> None:

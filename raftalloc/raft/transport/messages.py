@@ -1,9 +1,9 @@
-"""What members say to each other: the table of Raft's messages, each kind with its fields and their types.
+"""Schema and validation of the messages between replicas.
 
-Every message of the wire is a dictionary whose `type` is a kind in KINDS. It is looked through on arrival, before any
-handler sees it: a field that is missing, of another type or out of bounds makes it BadMessage, and it is dropped and
-counted. Fields that are not in the table are let pass, so that a newer member may say more than an older one knows of;
-a kind that is not in the table is dropped. Whoever adds a kind or a field adds it here, or nobody can send it.
+A message is a dictionary whose `type` is a key of `SCHEMAS`. It is validated before any handler
+runs, and is dropped and counted if its type is unknown or a field is missing, mistyped or out of
+bounds. Unknown fields are accepted for forward compatibility. The encoder refuses to send types and
+fields that are not declared here.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _MISSING: Final = object()
 
 
 class BadMessage(Exception):
-    """A message that is none. `reason`: one of a few words, for counting; the argument says what is wrong."""
+    """An invalid message. `reason` is a metric label from a small fixed set."""
 
     def __init__(self, reason: str, problem: str) -> None:
         super().__init__(problem)
@@ -32,7 +32,7 @@ class BadMessage(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """What a value may be. low, high: of a number; of anything else, its length."""
+    """A field's type and inclusive bounds, on the value of an integer or else on the length."""
 
     type: type
     low: int
@@ -41,21 +41,21 @@ class Field:
 
 
 COUNT: Final = Field(int, 0, COUNT_MAX)
-"""An index, a term, milliseconds."""
+"""An index, term, size or time in milliseconds."""
 FLAG: Final = Field(bool, 0, 1)
 NAME: Final = Field(str, 0, NAME_CHARACTERS_MAX)
 BLOB: Final = Field(bytes, 0, BLOB_BYTES_MAX)
 INCARNATION: Final = Field(bytes, 0, 16)
 SEATS: Final = Field(bytes, 0, 8 << 10)
 LIST: Final = Field(list, 0, ITEMS_MAX)
-"""Of plain values, lists and dictionaries with text for keys, to DEPTH_MAX."""
+"""Scalars, lists and string-keyed dictionaries, nested up to `DEPTH_MAX`."""
 RECORD: Final = Field(dict, 0, ITEMS_MAX)
 ENTRIES: Final = Field(list, 0, 1 << 20)
-"""(command, index, term), put together by `frames`, which has checked them."""
+"""(command, index, term) tuples, already validated by `frames`."""
 
 
 def optional(field: Field) -> Field:
-    """The same, and it may be missing."""
+    """Return an optional copy of a field."""
     return replace(field, optional=True)
 
 
@@ -125,7 +125,7 @@ KINDS: Final[Mapping[str, Mapping[str, Field]]] = {
         "founded": SEATS,
         "asks": FLAG,
     },
-    # The link's own (link.py): no handler sees them.
+    # Connection-level messages, which never reach Raft's handlers.
     "hello": {"version": COUNT, "oldest": COUNT, "cluster_id": NAME, "from": NAME, "to": NAME},
     "ping": {},
 }
@@ -140,11 +140,11 @@ _ROWS: Final[dict[str, tuple[tuple[str, Any, int, int, bool], ...]]] = {
     )
     for kind, fields in KINDS.items()
 }
-"""The same, laid out for speed: a check costs about a microsecond."""
+"""`SCHEMAS` flattened into tuples for fast validation."""
 
 
 def check(message: object) -> dict[str, Any]:
-    """The message, if it is one of KINDS. Raises BadMessage."""
+    """Return the message if it matches its schema, or raise `BadMessage`."""
     if type(message) is not dict:
         raise BadMessage("malformed", f"a message is a dictionary, not {type(message).__name__}")
     kind = message.get("type")
@@ -166,7 +166,7 @@ def check(message: object) -> dict[str, Any]:
 
 
 def _check_plain(kind: str, name: str, value: object, depth: int) -> None:
-    """Nothing is deeper than DEPTH_MAX, and no list or dictionary longer than ITEMS_MAX."""
+    """Enforce string keys, `DEPTH_MAX` and `ITEMS_MAX` recursively."""
     if type(value) is dict:
         items = list(value.values())
         if not all(type(key) is str for key in value):
@@ -182,7 +182,7 @@ def _check_plain(kind: str, name: str, value: object, depth: int) -> None:
 
 
 def _shown(value: object) -> str:
-    """A value as it may stand in a log: not at any length."""
+    """Describe an untrusted value briefly enough to log."""
     if value is _MISSING:
         return "missing"
     if isinstance(value, (list, dict, bytes)):

@@ -1,13 +1,11 @@
-"""The members' network: one link to each other member, mutual TLS, msgpack frames.
+"""TCP transport with one mutual TLS connection per pair of members.
 
-Of two members the one with the smaller id dials; a link that is lost is dialled again soon, then ever more seldom, by a
-random share. If it does not come, the other dials too: the way may be open in one direction only, or the port flooded.
-The other side takes it: whoever comes with the certificate of a member, saying that it is that member,
-gets the place of the link there was, of which nothing is heard any more. A replica of this group that is no member as
-far as is known here is a guest (guests.py). Everybody else is closed on, and counted by reason (docs/security.md has
-the list). Addresses are IP addresses; names are never looked up.
+The member with the lower id dials, and reconnects with exponential backoff and jitter. After a
+delay the other member dials too, in case only one direction works or its port is flooded. A new
+authenticated connection replaces the previous one, whose remaining messages are discarded.
 
-Costs, measured with TLS on two busy cores: docs/consensus.md.
+Replicas of this cluster that are not known members get limited access (`accept_limits`). All other
+connections are closed and counted by reason. Host names are never resolved.
 """
 
 from __future__ import annotations
@@ -33,23 +31,23 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 VERSION: Final = 1
-"""Of the frames and of hello. Members speak if the ranges that both can speak overlap."""
+"""Version of the frame and hello formats. Peers connect if their supported ranges overlap."""
 OLDEST_VERSION: Final = 1
 HANDSHAKES_MAX: Final = 64
-"""Under way at a time; of more, the oldest is given up: who means it is through in milliseconds."""
+"""Limit on inbound handshakes. The oldest is evicted, since real peers finish in milliseconds."""
 LOOK_SECONDS: Final = 0.5
 PATIENCE_SECONDS: Final = 1.0
-"""So long without a link, and whose turn it is to dial does not matter any more."""
+"""Time without a connection after which the member with the higher id also dials."""
 STALL_SECONDS: Final = 1.0
 REDIAL_SECONDS: Final = 0.05
 REDIAL_SECONDS_MAX: Final = 0.3
-"""A try costs some hundred microseconds; a member that comes back waits for the others to try."""
+"""Kept short, because attempts are cheap and a restarted member waits to be dialled."""
 LOG_SECONDS: Final = 10.0
-"""One line for each reason in so long."""
+"""Minimum interval between log lines with the same reason."""
 
 
 class Wire(Transport):
-    """A Transport over a `ports.Net`. Belongs to the event loop that it is opened on."""
+    """A transport over `ports.Net`, bound to the event loop that opens it."""
 
     def __init__(
         self,
@@ -65,10 +63,11 @@ class Wire(Transport):
         body_bytes_max: int,
         count: Callable[[str, str], None],
     ) -> None:
-        """nodes: the other members, each with an `id` and an `address` (host, port). security: None is without TLS.
+        """Set up the transport without opening any socket.
 
-        count: hears ("refused" | "lost" | "dropped", reason) of links that did not come to be, of those that were
-        lost, and of messages that were none.
+        `nodes` are the other members, each with an `id` and a (host, port) `address`. `security` is
+        None for plaintext. `count(kind, reason)` records a failed connection attempt ("refused"), a
+        closed connection ("lost") or an invalid message ("dropped").
         """
         super().__init__(replica_id, nodes)
         self.cluster_id = cluster_id
@@ -99,7 +98,7 @@ class Wire(Transport):
         on_event: Callable[[], None],
         on_error: Callable[[Exception], None],
     ) -> None:
-        """Listen and dial. Raises OSError where the address is taken."""
+        """Start listening and dial the peers. Raises `OSError` if the address is in use."""
         super().open(outgoing, on_event, on_error)
         self._stop_listening = self._net.listen(*self._address, self._admit, self._accept_failed)
         self._is_open = True
@@ -111,32 +110,32 @@ class Wire(Transport):
 
     @property
     def links(self) -> tuple[str, ...]:
-        """Ids of the members to whom there is a link."""
+        """Ids of the peers with an established connection."""
         return tuple(self._live)
 
     def unsent(self, node: Any) -> int:
-        """Bytes that wait to be sent to it. Who has more to say than a few of them should wait."""
+        """Return the bytes queued for a peer, so that bulk senders can back off."""
         link = self._live.get(node.id)
         return 0 if link is None else link.unsent
 
-    # What the engine calls.
+    # Methods called by Raft
 
     def pack(self, message: dict[str, Any]) -> list[bytes]:
-        """See Transport."""
+        """Encode a message as frames."""
         return self._encoder.frames(self._outgoing(message))
 
     def post(self, node: Any, packed: list[bytes]) -> bool:
-        """See Transport: False where there is no link, or it could not keep up and is dropped."""
+        """Send frames. Return False if the peer is disconnected or its queue overflows."""
         link = self._live.get(node.id)
         return link is not None and link.send(packed)
 
     def addNode(self, node: Any) -> None:  # noqa: N802
-        """Another member, or a new address of one."""
+        """Add a member or update its address."""
         before = self._nodes.get(node.id)
         self._nodes[node.id] = node
         self._guests.leave(node.id)
         if before is None and node.id in self._live:
-            self.connected(node.id)  # it was a guest until now
+            self.connected(node.id)  # already connected as a non-member
         if before is not None and before.address != node.address:
             self._part_from(node.id, "moved")
         if self._is_open:
@@ -144,13 +143,13 @@ class Wire(Transport):
             self._dial(node.id)
 
     def dropNode(self, node: Any) -> None:  # noqa: N802
-        """No member any more."""
+        """Remove and disconnect a member."""
         self._part_from(node.id, "removed")
         for known in (self._nodes, self._failures, self._apart_since):
             known.pop(node.id, None)
 
     def destroy(self) -> None:
-        """Close everything; nobody is called back."""
+        """Close the listener and all connections without notifying Raft."""
         self.forget()
         self._is_open = False
         self._stop_listening()
@@ -161,10 +160,10 @@ class Wire(Transport):
         for link in [*self._young, *self._dialling.values(), *self._live.values()]:
             link.end("stopping", "this replica leaves the network")
 
-    # What links call.
+    # Connection callbacks
 
     def hello_to(self, peer: str) -> bytes:
-        """See LinkOwner."""
+        """Return the hello frame for a peer."""
         return self._encoder.frame(
             {
                 "type": "hello",
@@ -177,7 +176,7 @@ class Wire(Transport):
         )
 
     def judge(self, link: Link, hello: dict[str, Any]) -> str:
-        """See LinkOwner. The certificate decides who it is; hello only says who it wants to be."""
+        """Return the reason to refuse a peer, or empty. The certificate is authoritative."""
         if hello["oldest"] > VERSION or hello["version"] < OLDEST_VERSION:
             return "other_version"
         if hello["cluster_id"] != self.cluster_id:
@@ -197,7 +196,7 @@ class Wire(Transport):
         return ""
 
     def went_live(self, link: Link) -> None:
-        """The newest link of a member is the one that counts."""
+        """Register a connection, replacing any older one to the same peer."""
         self._young.pop(link, None)
         self._dialling.pop(link.peer, None)
         self._failures.pop(link.peer, None)
@@ -212,26 +211,26 @@ class Wire(Transport):
         self.connected(link.peer)
 
     def message(self, link: Link, message: dict[str, Any]) -> None:
-        """See LinkOwner. Pings and second hellos have said all they have to say by coming."""
+        """Deliver a message to Raft. Pings and repeated hellos only show liveness."""
         kind = message["type"]
         if kind in ("ping", "hello"):
             return
         node = self._nodes.get(link.peer) or self._guests.hears(link.peer, kind)
         if node is None:
-            return  # of a guest, and not for us
+            return  # not permitted from a non-member
         if not self.deliver(node, message):
             link.end("stopping", "this replica has stopped")
 
     def dropped(self, link: Link, bad: BadMessage) -> None:
-        """See LinkOwner."""
+        """Count and log an invalid message."""
         self._note("dropped", bad.reason, f"{link.peer}: {bad}")
 
     def heard(self, link: Link) -> None:  # noqa: ARG002 - the same for all
-        """See LinkOwner."""
+        """Notify Raft that a batch of messages is complete."""
         self.on_heard()
 
     def ended(self, link: Link, reason: str, problem: str) -> None:
-        """See LinkOwner."""
+        """Unregister a connection and schedule a reconnect if needed."""
         self._young.pop(link, None)
         peer = link.peer or link.dialled
         was_live = self._live.get(peer) is link
@@ -251,13 +250,13 @@ class Wire(Transport):
         if was_live or link.dialled:
             self._dial_later(link.dialled or peer)
 
-    # Coming to be, and passing away.
+    # Connection lifecycle
 
     def _channel(self, *, server: bool) -> Channel:
         return PlainChannel() if self._security is None else self._security.channel(server=server)
 
     def _admit(self, address: str) -> Link | None:
-        """Somebody knocks."""
+        """Accept an inbound connection, subject to the rate and handshake limits."""
         if not self._doorman.admits(address):
             self._note("refused", "too_many", f"{address} tries too often")
             return None
@@ -272,7 +271,7 @@ class Wire(Transport):
         self._note("refused", "no_resources", f"a connection cannot be taken: {error}")
 
     def _dial(self, peer: str, *, out_of_turn: bool = False) -> None:
-        """Connect to it, if that is for us to do and is not done."""
+        """Dial a disconnected peer if our id is lower, or regardless of id as a fallback."""
         timer = self._redials.pop(peer, None)
         if timer is not None:
             timer.cancel()
@@ -292,7 +291,7 @@ class Wire(Transport):
         link.give_up = self._net.connect(host, port, link)
 
     def _dial_later(self, peer: str) -> None:
-        """At once is too soon: half of the time is chance, so that nobody is met by all at the same moment."""
+        """Schedule a reconnect with exponential backoff and jitter."""
         if not self._is_open or peer in self._redials or peer not in self._nodes:
             return
         failures = self._failures[peer] = self._failures.get(peer, 0) + 1
@@ -309,7 +308,7 @@ class Wire(Transport):
                 link.end(reason, "the members of the group have changed")
 
     def _look_after(self) -> None:
-        """Every LOOK_SECONDS. If it comes late, it was we who did not listen, and nobody was silent."""
+        """Check timeouts and dial missing peers. A late call indicates a local stall."""
         now = self._clock.monotonic()
         links = [*self._young, *self._dialling.values(), *self._live.values()]
         if now - self._looked_at > LOOK_SECONDS + STALL_SECONDS:
@@ -326,7 +325,7 @@ class Wire(Transport):
             self._look_timer = self._clock.call_later(LOOK_SECONDS, self._look_after)
 
     def _note(self, kind: str, reason: str, text: str) -> None:
-        """Count it, and say it now and then."""
+        """Count a failure and log it, rate-limited per reason."""
         self._count(kind, reason)
         now = self._clock.monotonic()
         if now - self._logged_at.get((kind, reason), -LOG_SECONDS) >= LOG_SECONDS:

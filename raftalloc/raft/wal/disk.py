@@ -1,4 +1,4 @@
-"""The disk of production beneath the Raft log: files of this machine, and one thread that writes and syncs them."""
+"""The production `LogDisk`: local files, written and synced by one background thread."""
 
 from __future__ import annotations
 
@@ -20,18 +20,17 @@ Item = TypeVar("Item")
 
 
 class SystemLogFile:
-    """A file by its descriptor."""
+    """A `LogFile` that owns a file descriptor."""
 
     def __init__(self, descriptor: int) -> None:
-        """Takes the descriptor over."""
         self._descriptor = descriptor
 
     def size(self) -> int:
-        """Bytes, what was preallocated included."""
+        """Return the size in bytes, including preallocated space."""
         return os.fstat(self._descriptor).st_size
 
     def read(self, offset: int, count: int) -> bytes:
-        """Up to `count` bytes; fewer at the end of the file."""
+        """Read `count` bytes, or fewer at the end of the file."""
         parts: list[bytes] = []
         while count > 0:
             part = os.pread(self._descriptor, min(count, _READ_BYTES), offset)
@@ -43,18 +42,18 @@ class SystemLogFile:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def write_at(self, offset: int, content: bytes) -> None:
-        """All of `content`; a short write is gone on with, and then says why it was short."""
+        """Write all of `content`. Continuing after a short write surfaces its cause."""
         written = os.pwrite(self._descriptor, content, offset)
         while written < len(content):
             rest = memoryview(content)[written:]
             written += os.pwrite(self._descriptor, rest, offset + written)
 
     def sync(self) -> None:
-        """Wait for fdatasync. The interpreter is let go meanwhile."""
+        """Call fdatasync, which releases the GIL."""
         os.fdatasync(self._descriptor)
 
     def close(self) -> None:
-        """Let go, without a sync."""
+        """Close without syncing. Idempotent."""
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
             os.close(descriptor)
@@ -64,39 +63,36 @@ _Job = tuple["Callable[[], None]", "Callable[[OSError | None], None]"]
 
 
 class _Line(Generic[Item]):
-    """Things handed from thread to thread, a byte in a pipe for each.
+    """A queue between threads that signals each item with one byte on a pipe.
 
-    A pipe is written to without the interpreter's lock, so that who is woken by it can go on at once. A queue is not:
-    there the one that is woken waits for that lock, and is woken again. That is half of what it costs.
+    A pipe write releases the GIL, so the consumer can run immediately. With `queue.Queue` it would
+    wake, block on the GIL and have to wake again.
     """
 
     def __init__(self) -> None:
-        """Two descriptors, until `close`."""
         self._items: deque[Item] = deque()
         self.ears, self._mouth = os.pipe()
 
     def put(self, item: Item) -> None:
-        """Hand it on."""
         self._items.append(item)
         os.write(self._mouth, b"\0")
 
     def get(self) -> Item:
-        """The next; waits for it."""
+        """Block until an item is available and return it."""
         os.read(self.ears, 1)
         return self._items.popleft()
 
     def close(self) -> list[Item]:
-        """Answers what nobody took."""
+        """Close the pipe and return the unconsumed items."""
         os.close(self.ears)
         os.close(self._mouth)
         return list(self._items)
 
 
 class SystemLogDisk:
-    """Files of this machine. The thread starts with the first `submit`, and ends with `close`."""
+    """Local WAL storage. The worker thread runs from the first `submit` until `close`."""
 
     def __init__(self) -> None:
-        """Touches nothing."""
         self._files = SystemDisk()
         self._thread: threading.Thread | None = None
         self._jobs: _Line[_Job | threading.Event | None]
@@ -104,15 +100,15 @@ class SystemLogDisk:
         self._loop: asyncio.AbstractEventLoop
 
     def make_directory(self, path: str) -> None:
-        """Also its parents."""
+        """Create a directory and its parents."""
         self._files.make_directory(path)
 
     def list(self, path: str) -> list[str]:
-        """Names in a directory, sorted; empty where there is none."""
+        """Return the sorted names in a directory, or an empty list if it does not exist."""
         return self._files.list(path)
 
     def create(self, path: str, size: int) -> SystemLogFile:
-        """A new file whose blocks are reserved, so that a full disk shows here and not later."""
+        """Create a preallocated file, so that a full disk fails here and not on a later write."""
         descriptor = open_patiently(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, _MODE)
         try:
             os.posix_fallocate(descriptor, 0, size)
@@ -122,28 +118,28 @@ class SystemLogDisk:
         return SystemLogFile(descriptor)
 
     def open(self, path: str, *, writable: bool) -> SystemLogFile:
-        """A file that is there."""
+        """Open an existing file."""
         flags = os.O_RDWR if writable else os.O_RDONLY
         return SystemLogFile(os.open(path, flags | os.O_CLOEXEC))
 
     def rename(self, old: str, new: str) -> None:
-        """In one step."""
+        """Rename a file atomically."""
         Path(old).replace(new)
 
     def remove(self, path: str) -> None:
-        """The name; the space follows."""
+        """Unlink a file."""
         Path(path).unlink()
 
     def sync_directory(self, path: str) -> None:
-        """Names made, renamed and removed in it are on the disk when this returns."""
+        """Make file creations, renames and removals in a directory durable."""
         sync_directory(path)
 
     def lock(self, path: str) -> Callable[[], None]:
-        """Hold `path` for this process; the kernel lets go when the process dies, however it does."""
+        """Lock a file. The kernel releases the lock if the process dies."""
         return self._files.lock(path)
 
     def submit(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
-        """Hand `work` to the thread; `done` is called on the loop, which is always the same."""
+        """Run `work` on the thread, then `done` on the loop. Always call from the same loop."""
         if self._thread is None:
             self._jobs, self._answers = _Line(), _Line()
             self._loop = asyncio.get_running_loop()
@@ -153,20 +149,20 @@ class SystemLogDisk:
         self._jobs.put((work, done))
 
     def drain(self) -> None:
-        """Block until everything submitted has run."""
+        """Block until all submitted work has run."""
         if self._thread is not None:
             reached = threading.Event()
             self._jobs.put(reached)
             reached.wait()
 
     def close(self) -> None:
-        """Let the thread finish what it was given, and end."""
+        """Finish the submitted work and stop the thread."""
         if self._thread is not None:
             self._jobs.put(None)
             self._thread.join()
             self._thread = None
             self._jobs.close()
-            # A loop that was closed meanwhile has nobody left to tell.
+            # Drop the callbacks if the loop has already closed.
             is_there = not self._loop.is_closed()
             if is_there:
                 self._loop.remove_reader(self._answers.ears)
@@ -185,7 +181,7 @@ class SystemLogDisk:
 def _outcome(
     work: Callable[[], None], done: Callable[[OSError | None], None]
 ) -> Callable[[], None]:
-    """Run `work`; what is to be called on the loop then."""
+    """Run `work` and return the completion callback for the event loop."""
     bug: Exception
     try:
         work()

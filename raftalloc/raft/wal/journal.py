@@ -1,11 +1,12 @@
-"""The durable Raft log: entries, term and vote of one replica, in one write-ahead log.
+"""The write-ahead log of one replica's entries, term and vote, with group commit.
 
-Changes gather in memory; `sync` writes all that gathered as one batch and one fdatasync, off the event loop, and the
-next batch gathers meanwhile. What is said to others must wait until `durable_mark` has reached the `mark` there was
-when it was put together. A disk that fails once is not believed again: after an error nothing becomes durable any more.
+Changes accumulate in memory. `sync` writes them as one batch with one fdatasync, off the event
+loop, while the next batch accumulates. A message that depends on a change must wait until
+`durable_sequence` reaches the `change_sequence` at which it was built. After any I/O error, no
+further write is attempted.
 
-The entries are kept in memory too. Below `first_index` they are in a snapshot; of those only the last one's term and
-the group's configuration are known. Format, damage and tearing: records.py, segments.py, recovery.py.
+Entries from `first_index` on are also held in memory. Of the compacted prefix, only the last term
+and the cluster configuration are retained.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ INCARNATION_BYTES: Final = 16
 
 @contextmanager
 def _said(directory: str) -> Iterator[None]:
-    """What the disk answers, as what it means here."""
+    """Convert `OSError` to `DataDirectoryError`."""
     try:
         yield
     except OSError as error:
@@ -50,15 +51,17 @@ def _said(directory: str) -> Iterator[None]:
 
 
 def check_log(disk: LogDisk, directory: str, identity: Identity) -> None:
-    """See by the headers of its files that a log can be this one's. Raises DataDirectoryError; changes nothing."""
+    """Verify ownership from the segment headers, read-only. Raises `DataDirectoryError`."""
     with _said(directory):
         check_directory(disk, directory, identity)
 
 
 class Journal:
-    """The log of one replica, open. Methods in pysyncobj's spelling are those of its Journal.
+    """An open WAL. The camelCase methods implement pysyncobj's journal interface.
 
-    on_durable: called on the event loop whenever more is durable. on_fatal: called once, with a ReplicaFailed.
+    Attributes:
+        on_durable: Called on the event loop after each sync.
+        on_fatal: Called once, with `ReplicaFailed`, if a write fails.
     """
 
     def __init__(
@@ -70,9 +73,10 @@ class Journal:
         token: Callable[[int], bytes],
         segment_bytes: int = SEGMENT_BYTES,
     ) -> None:
-        """Read the log in `directory`, which exists; what was read is durable when this returns.
+        """Recover the log in an existing directory and make its contents durable.
 
-        token: so many unpredictable bytes. Raises DataDirectoryError, and then has changed nothing but the lock file.
+        `token(n)` returns n unpredictable bytes. An invalid log raises `DataDirectoryError`, with
+        only the lock file modified.
         """
         self.on_durable: Callable[[], None] = lambda: None
         self.on_fatal: Callable[[Exception], None] = lambda _error: None
@@ -82,7 +86,7 @@ class Journal:
             disk, directory, identity, token=token, segment_bytes=segment_bytes
         )
         self._contents = Contents()
-        # Before anything is touched: it may be another's.
+        # Check before locking: the directory may belong to another replica.
         check_log(disk, directory, identity)
         with _said(directory):
             self._unlock = disk.lock(f"{directory}/{LOCK}")
@@ -123,77 +127,80 @@ class Journal:
         self._appender.resume(found)
         self._contents = found.contents
 
-    # What is durable
+    # State and durability
 
     @property
     def is_new(self) -> bool:
-        """Whether nothing was ever written to it."""
+        """Whether no batch has ever been written."""
         return self._appender.batch == 0
 
     @property
     def mark(self) -> int:
-        """Counts changes. What is put together now may leave once `durable_mark` is there."""
+        """The number of changes made since the log was opened."""
         return self._mark
 
     @property
     def durable_mark(self) -> int:
-        """All changes up to this are on the disk."""
+        """The `change_sequence` up to which all changes are on disk."""
         return self._durable_mark
 
     @property
     def is_writing(self) -> bool:
-        """Whether `on_durable` is yet to be called for a write that is under way."""
+        """Whether a write is in progress, so that `on_durable` is still to be called."""
         return self._writing is not None
 
     @property
     def durable_index(self) -> int:
-        """Last index up to which the log as it is now is on the disk."""
+        """The last index up to which the current log is on disk."""
         return self._durable_index
 
     @property
     def durable_vote(self) -> tuple[int, str | None]:
-        """Current term, and who has the vote in it, on the disk."""
+        """The (term, voted for) pair on disk."""
         return self._durable_vote
 
     @property
     def first_index(self) -> int:
-        """Of the first entry that is kept; 1 before any compaction."""
+        """The index of the first retained entry; 1 before any compaction."""
         return self._contents.base
 
     @property
     def last_index(self) -> int:
-        """Of the last entry, durable or not; first_index - 1 where there is none."""
+        """The index of the last entry, durable or not; `first_index - 1` if the log is empty."""
         return self._contents.next_index - 1
 
     @property
     def incarnation(self) -> bytes:
-        """Of this data directory: another one each time it is made."""
+        """The random id assigned when this data directory was created."""
         return self._contents.incarnation
 
     @property
     def promise(self) -> bytes:
-        """The configuration that this replica would begin a group with; empty, or the same for ever."""
+        """The configuration promised during bootstrap, or empty. Immutable once set."""
         return self._contents.promise
 
     def identify(self, incarnation: bytes = b"") -> bool:
-        """Draw an incarnation, where there is none and none is given; whether the log is of a version without any."""
+        """Assign an incarnation, random by default, if the log has none.
+
+        Returns True for a legacy log, which has records but had no incarnation.
+        """
         if self._contents.incarnation:
             return False
         self._change((INCARNATION, 0, 0, incarnation or self._token(INCARNATION_BYTES)))
         return self._appender.batch > 0
 
     def set_promise(self, members: bytes) -> None:
-        """Once. Not durable before `durable_mark` says so."""
+        """Record the bootstrap promise, once. It becomes durable with the next sync."""
         assert not self._contents.promise, "it was promised already"
         self._change((PROMISE, 0, 0, members))
 
     @property
     def base_members(self) -> bytes:
-        """The group's configuration as of the entry before the first; empty where none was noted."""
+        """The encoded configuration as of `first_index - 1`, or empty if none was recorded."""
         return self._contents.base_members
 
     def term_at(self, index: int) -> int:
-        """Of an entry, or of the one before the first; -1 where that is not known."""
+        """Return the term of a retained entry or of the last compacted one, otherwise -1."""
         contents = self._contents
         at = index - contents.start
         if 0 <= at < len(contents.entries):
@@ -201,7 +208,7 @@ class Journal:
         return contents.base_term if index == contents.base - 1 > 0 else -1
 
     def batch_from(self, index: int, bytes_max: int) -> tuple[list[Entry], int]:
-        """Entries from `index` on, one at least, until they hold `bytes_max`; and how much they hold."""
+        """Return entries from `index` and their size, stopping once it reaches `bytes_max`."""
         at = index - self._contents.start
         assert at >= 0, f"entry {index} is forgotten"
         batch = self._contents.entries[at : at + BATCH_ENTRIES_MAX]
@@ -214,7 +221,7 @@ class Journal:
         return batch, size
 
     def tail_from(self, last_index: int, entries_max: int, bytes_max: int) -> int:
-        """The first of so many entries, of so many bytes, that end at `last_index`."""
+        """Return the start of the longest range that ends at `last_index` within both limits."""
         entries, start = self._contents.entries, self._contents.start
         at = last_index + 1 - start
         lowest, size = max(0, at - entries_max), 0
@@ -227,26 +234,26 @@ class Journal:
 
     @property
     def skips(self) -> Mapping[int, str]:
-        """Why entries must not be given to the state machine, by index; without those that a snapshot has."""
+        """The reason for each skipped entry, by index, excluding compacted entries."""
         return self._contents.skips
 
     def skip(self, index: int, at_ms: int, reason: str) -> None:
-        """Never give this entry to the state machine. It must be there."""
+        """Mark an existing entry so that it is never applied."""
         self._change((SKIP, index, at_ms, reason.encode()))
 
     @property
     def failure(self) -> Exception | None:
-        """What ended it."""
+        """The write error that disabled this log, if any."""
         return self._failure
 
     def sync(self) -> None:
-        """Write what gathered; while a write is under way, what gathers follows it by itself."""
+        """Start writing pending records. If a write is in progress, they follow it."""
         if self._writing is None and self._pending and self._failure is None and self._is_open:
             write = self._plan()
             self._disk.submit(write.run, lambda error: self._finish(write, error))
 
     def flush(self) -> None:
-        """Block until everything is durable, or nothing can be any more. Calls nobody back but on_fatal."""
+        """Block until all records are durable or a write fails. Does not call `on_durable`."""
         self._disk.drain()
         if self._writing is not None:
             self._settle(self._writing.error)
@@ -260,7 +267,7 @@ class Journal:
                 self._settle(None)
 
     def close(self, *, refused: bool = False) -> None:
-        """Flush, and let others open it. May be called twice. refused: leave it as it was read."""
+        """Flush, unless `discard_pending` is set, and release the lock. Idempotent."""
         if not self._is_open:
             return
         self._is_open = False
@@ -276,7 +283,7 @@ class Journal:
     def _plan(self) -> Write:
         records, self._pending = self._pending, []
         if self._contents.commit != self._commit_written and records[-1][0] != COMMIT:
-            # Nobody waits for it, so it goes where a batch goes anyway.
+            # The commit index is only a hint, so piggyback it on this batch.
             records.append((COMMIT, self._contents.commit, 0, b""))
         self._commit_written = self._contents.commit
         self._writing = write = self._appender.plan(records, self._contents)
@@ -288,12 +295,11 @@ class Journal:
         return write
 
     def _finish(self, write: Write, error: OSError | None) -> None:
-        """On the event loop, after the disk is done."""
         if self._writing is not write:
             return
         self._settle(error)
         if self._failure is None and self._is_open:
-            # The disk first: it is what everybody waits for.
+            # Start the next write before the callback: the disk is the critical path.
             self.sync()
             self.on_durable()
 
@@ -304,7 +310,7 @@ class Journal:
             self._durable_index = self._writing_index
             self._durable_vote = self._writing_vote
             return
-        # Whatever a later sync said, it could not be believed: the kernel may have dropped the pages.
+        # Never retry: the kernel may have dropped the dirty pages, so a later sync proves nothing.
         self._failure = ReplicaFailed(
             f"{self._appender.path}: the Raft log cannot be written ({error.strerror or error}); nothing was "
             f"acknowledged behind index {self._durable_index}; make room on the disk or replace it, then start this "
@@ -318,10 +324,10 @@ class Journal:
         self._pending.append(record)
         self._mark += 1
 
-    # pysyncobj's Journal
+    # Log operations, including pysyncobj's journal interface
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Append an entry; behind `clear` it may have any index that is not below the first."""
+        """Append an entry. An empty log accepts any index from `first_index` on."""
         contents = self._contents
         if not contents.entries and idx != contents.next_index:
             self._change((BASE, idx, 0, b""))
@@ -330,7 +336,7 @@ class Journal:
         self._mark += 1
 
     def extend(self, commands: Sequence[bytes], term: int) -> int:
-        """Append entries of one term behind the last; answers the index of the first. At least one."""
+        """Append one or more commands in one term and return the first new index."""
         first = self._contents.next_index
         self._contents.append(commands[0], first, term)
         self._contents.entries += [
@@ -343,7 +349,7 @@ class Journal:
         return first
 
     def take(self, entries: Sequence[Entry]) -> None:
-        """Append entries as they come from a leader: one behind the other. At least one; raises as `add`."""
+        """Append one or more consecutive entries received from the leader."""
         contents, first = self._contents, entries[0][1]
         if not contents.entries and first != contents.next_index:
             self._change((BASE, first, 0, b""))
@@ -352,30 +358,31 @@ class Journal:
         self._mark += len(entries)
 
     def clear(self) -> None:
-        """Forget all entries."""
+        """Discard all entries."""
         if self._contents.entries:
             self._truncate(self._contents.start - 1)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803
-        """Forget the entries from this position on: they were in conflict with the leader's."""
+        """Truncate conflicting entries from this list position (not log index) on."""
         if entryFrom < len(self._contents.entries):
             self._truncate(self._contents.start + entryFrom - 1)
 
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N802, N803
-        """Forget the entries below this position: a snapshot has them."""
+        """Compact the entries before this list position (not log index)."""
         if 0 < entryTo <= len(self._contents.entries):
             before = self._contents.entries[entryTo - 1]
             self.rebase(before[1] + 1, before[2])
 
     def rebase(self, first_index: int, term_before: int, members: bytes = b"") -> None:
-        """Keep entries from `first_index` on; beyond the end, begin anew there. Files go once that is durable.
+        """Discard entries before `first_index`, which may be beyond the end of the log.
 
-        term_before, members: of the entry at first_index - 1, which a snapshot has, and the configuration as of it.
+        `term_before` and `members` describe the snapshot at `first_index - 1`. Obsolete segments
+        are deleted once the change is durable.
         """
         self._change((BASE, first_index, term_before, members))
 
     def install(self, index: int, term: int, members: bytes) -> None:
-        """Behind a snapshot of `index`: entries that follow the same entry stay, others were never committed."""
+        """Rebase onto a snapshot, keeping later entries only if the log matches it."""
         if self.term_at(index) != term and index <= self.last_index:
             self._truncate(index - 1)
         self.rebase(index + 1, term, members or self.base_members)
@@ -393,41 +400,41 @@ class Journal:
         entries = self._contents.entries
         if entries or isinstance(item, slice) or self._contents.base == 1:
             return entries[item]
-        # pysyncobj knows no empty log: it is shown the entry that the snapshot ends with.
+        # pysyncobj assumes a non-empty log, so present the snapshot's last entry as a no-op.
         return (_NO_OP, self._contents.base - 1, self._contents.base_term)
 
     def entries_after(self, index: int, last: int, limit: int = BATCH_ENTRIES_MAX) -> list[Entry]:
-        """Those above `index`, up to `last`, but no more than `limit` of them."""
+        """Return at most `limit` entries in the range (index, last]."""
         start = self._contents.start
         return self._contents.entries[index + 1 - start : min(last, index + limit) + 1 - start]
 
     def __len__(self) -> int:
-        """As pysyncobj counts: 0 only where nothing has ever been."""
+        """Count entries for pysyncobj. A fully compacted log has one placeholder."""
         return len(self._contents.entries) or int(self._contents.base > 1)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
-        """Remember it as a hint; written with the next batch, or by `onOneSecondTimer`."""
+        """Record the commit hint, to be written with the next batch or by `onOneSecondTimer`."""
         self._contents.commit = raftCommitIndex
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
-        """As far as it is known: 1 at least, as pysyncobj has it, all that a snapshot has, never behind the end."""
+        """Return the commit hint, clamped to the log. pysyncobj requires at least 1."""
         return max(1, self.first_index - 1, min(self._contents.commit, self.last_index))
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
-        """Note term and vote. Not durable before `durable_mark` says so."""
+        """Record the term and vote. They become durable with the next sync."""
         if (term, votedForNodeId) != (self._contents.current_term, self._contents.vote):
             self._change(vote_record(term, votedForNodeId))
 
     def getCurrentTerm(self) -> int:  # noqa: N802
-        """The current term."""
+        """Return the current term."""
         return self._contents.current_term
 
     def getVotedForNodeId(self) -> str | None:  # noqa: N802
-        """Who has this replica's vote in the current term."""
+        """Return the candidate voted for in the current term, if any."""
         return self._contents.vote
 
     def onOneSecondTimer(self) -> None:  # noqa: N802
-        """Write the commit index where it moved and nothing else was written."""
+        """Persist the commit hint if no other write has carried it."""
         self._hint_commit()
         self.sync()
 

@@ -1,4 +1,4 @@
-"""What a Raft log says once its records are put together: entries, term, vote. In memory."""
+"""The in-memory Raft state obtained by applying WAL records in order."""
 
 from __future__ import annotations
 
@@ -21,21 +21,24 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 Entry = tuple[bytes, int, int]
-"""command, index, term: as pysyncobj has them, and sends them."""
+"""(command, index, term), as in pysyncobj."""
 
 
 class Impossible(Exception):
-    """A record that cannot follow those before it; its argument says why."""
+    """A record contradicts the records before it."""
 
 
 @dataclass(slots=True)
 class Contents:
-    """Entries from index `start` on, without gaps.
+    """Consecutive entries, with the term, vote and other persistent state.
 
-    base: the first index that is kept; below is what a snapshot has. start > base while reading a log whose older
-    segments are gone, until the record that says so is met. base_term: term of the entry before `base`.
-    base_members: the group's configuration as of that entry; empty where none was noted. skips: why an entry is not to
-    be given to the state machine, by its index.
+    Attributes:
+        start: Index of `entries[0]`. While recovering a log whose oldest segments were deleted, it
+            exceeds `base` until the corresponding BASE record is read.
+        base: First retained index. Earlier entries are in a snapshot.
+        base_term: Term of the entry at `base - 1`.
+        base_members: Encoded configuration as of that entry, or empty if none was recorded.
+        skips: The reason for each skipped entry, by index.
     """
 
     entries: list[Entry] = field(default_factory=list)
@@ -52,16 +55,16 @@ class Contents:
 
     @property
     def next_index(self) -> int:
-        """Of the entry that would be appended."""
+        """The index of the next entry to append."""
         return self.start + len(self.entries)
 
     @property
     def last_term(self) -> int:
-        """Of the last entry, here or in the snapshot."""
+        """The term of the last entry, retained or compacted."""
         return self.entries[-1][2] if self.entries else self.base_term
 
     def append(self, command: bytes, index: int, term: int) -> None:
-        """Put an entry at the end. Raises Impossible."""
+        """Append an entry, or raise `Impossible` if it is out of sequence."""
         entries = self.entries
         before = entries[-1][2] if entries else self.base_term
         if index != self.start + len(entries) or term < before:
@@ -71,7 +74,7 @@ class Contents:
         entries.append((command, index, term))
 
     def extend(self, entries: Sequence[Entry]) -> None:
-        """Put entries at the end, all or none. Raises Impossible."""
+        """Append all entries, or none and raise `Impossible` if one is out of sequence."""
         expected, before = self.next_index, self.last_term
         for _, index, term in entries:
             if index != expected or term < before:
@@ -82,7 +85,7 @@ class Contents:
         self.entries += entries
 
     def add(self, records: list[Record]) -> None:
-        """Put records at the end. Raises Impossible."""
+        """Apply records in order. Raises `Impossible` on an inconsistent record."""
         entries = self.entries
         expected = self.start + len(entries)
         term = self.last_term
@@ -122,21 +125,21 @@ class Contents:
             raise Impossible(f"a record is of kind {kind}, which this build does not know")
 
     def truncate(self, last_index: int) -> None:
-        """Forget what is above `last_index`."""
+        """Discard the entries after `last_index`."""
         if not self.base - 1 <= last_index < self.next_index:
             raise Impossible(
                 f"cut back to {last_index}, outside {self.base}..{self.next_index - 1}"
             )
         self._keep_skips(self.base, last_index)
         if last_index < self.start:
-            # It was in a segment that is gone, and so was what it cut; a later BASE record covers both.
+            # The truncation point is in a deleted segment. A later BASE record covers the gap.
             self.entries.clear()
             self.start = last_index + 1
         else:
             del self.entries[last_index + 1 - self.start :]
 
     def rebase(self, first_index: int, term_before: int, members: bytes = b"") -> None:
-        """Forget what is below `first_index`; beyond the end, begin anew there."""
+        """Discard entries before `first_index`, which may be beyond the end of the log."""
         if first_index < self.base:
             raise Impossible(f"the first index went back from {self.base} to {first_index}")
         self.base, self.base_term, self.base_members = first_index, term_before, members
@@ -154,5 +157,5 @@ class Contents:
 
 
 def vote_record(term: int, vote: str | None) -> Record:
-    """The current term, and who has this replica's vote in it."""
+    """Build the record for the current term and vote."""
     return (VOTE, term, 0, b"" if vote is None else b"+" + vote.encode())

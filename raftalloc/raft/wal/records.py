@@ -1,22 +1,23 @@
-"""Records of the Raft log, and the batches that are written at once.
+"""Encoding of WAL records and batches.
 
-A record is `crc | length | kind | a | b | payload`, little-endian; the CRC32C is over all after it, and begins with the
-segment's seed, so that a record of another segment does not pass for one of this.
+A record is `crc | length | kind | a | b | payload`, little-endian. The CRC32C covers the rest of
+the record and is seeded per segment, so a record from another segment fails the check.
 
-    BATCH      a: number of the batch   b: its bytes, this head and its end included   payload: the segment's nonce
-    ENTRY      a: index                 b: term               payload: the command
-    VOTE       a: term                                        payload: nothing for no vote, else `+` and who has it
-    TRUNCATE   a: last index kept                             what is above was in conflict with the leader's
-    BASE       a: first index kept      b: term before it     payload: the group's configuration before it, if known;
-                                                              what is below is in a snapshot
-    COMMIT     a: commit index, as known when it was written; a hint, that may lag
-    SKIP       a: index                 b: ms since 1970          payload: why the entry is not to be applied
-    INCARNATION                                               payload: this data directory's, drawn when it was made
-    PROMISE                                                   payload: the configuration that it would begin with
-    SEAL       a: sequence of the next segment                payload: the nonce; in no batch, but behind the last
+    Kind         a                      b                  Payload
+    BATCH        batch number           total batch bytes  segment nonce
+    ENTRY        index                  term               command
+    VOTE         term                                      `+` and the candidate id, or empty
+    TRUNCATE     last retained index
+    BASE         first retained index   preceding term     preceding configuration, if known
+    COMMIT       commit hint (may lag)
+    SKIP         index                  Unix time in ms    reason for skipping the entry
+    INCARNATION                                            random id of the data directory
+    PROMISE                                                bootstrap configuration
+    SEAL         next segment number                       segment nonce
 
-A BATCH holds all records up to its end, then zeros up to a multiple of 8, then the nonce again. One batch is written
-and synced before the next: of all there is on the disk, only the last batch can be torn.
+A batch is a BATCH header, its records, zero padding to a multiple of 8 bytes, and the nonce again.
+A SEAL follows a segment's last batch. Each batch is synced before the next is written, so only the
+last one can be torn.
 """
 
 from __future__ import annotations
@@ -62,17 +63,16 @@ HEAD_BYTES: Final = RECORD_BYTES + NONCE_BYTES
 
 
 class Damage(Exception):
-    """Bytes that are not what was written: where, and what is wrong there."""
+    """Corrupt or incomplete data at a file offset."""
 
     def __init__(self, offset: int, problem: str) -> None:
-        """`offset` in the file."""
         super().__init__(f"offset {offset}: {problem}")
         self.offset = offset
         self.problem = problem
 
 
 def encode_record(record: Record, seed: int) -> bytes:
-    """One record as it is written."""
+    """Encode a record with its checksum."""
     kind, a, b, payload = record
     assert len(payload) <= PAYLOAD_BYTES_MAX
     body = _BODY.pack(len(payload), kind, a, b) + payload
@@ -80,7 +80,7 @@ def encode_record(record: Record, seed: int) -> bytes:
 
 
 def batch_bytes(records: list[Record]) -> int:
-    """Length of a batch of these."""
+    """Return the encoded size of a batch of these records."""
     content = RECORD_BYTES * len(records) + sum([len(payload) for _, _, _, payload in records])
     return _aligned(HEAD_BYTES + content) + NONCE_BYTES
 
@@ -88,10 +88,10 @@ def batch_bytes(records: list[Record]) -> int:
 def encode_batch(
     number: int, records: list[Record], *, seed: int, nonce: bytes, length: int = 0
 ) -> bytes:
-    """A batch as it is written; its length is a multiple of 8. `length`: batch_bytes, where that is known."""
+    """Encode a batch. Pass `length` if `batch_bytes` has already been computed."""
     length = length or batch_bytes(records)
     parts = [encode_record((BATCH, number, length, nonce), seed)]
-    # As encode_record does: this is where a busy log spends its time.
+    # `encode_record` is inlined because this is the hot loop.
     pack_crc, pack_body = _CRC.pack, _BODY.pack
     for kind, a, b, payload in records:
         body = pack_body(len(payload), kind, a, b) + payload
@@ -102,7 +102,7 @@ def encode_batch(
 
 
 def decode_head(data: bytes, at: int, *, seed: int, nonce: bytes) -> tuple[int, int]:
-    """Number and length of the batch that begins at `at`. Raises Damage."""
+    """Return the number and length of the batch at `offset`. Raises `Damage`."""
     if at + HEAD_BYTES > len(data):
         raise Damage(at, "the head of a batch is cut short")
     crc, length, kind, number, total = _HEAD.unpack_from(data, at)
@@ -114,7 +114,7 @@ def decode_head(data: bytes, at: int, *, seed: int, nonce: bytes) -> tuple[int, 
 
 
 def decode_records(data: bytes, at: int, total: int, *, seed: int, nonce: bytes) -> list[Record]:
-    """What is in the batch at `at`, whose head is well. Raises Damage with the offset of the first bad record."""
+    """Decode a batch whose header is valid. Raises `Damage` at the first bad record."""
     end = at + total - NONCE_BYTES
     if end + NONCE_BYTES > len(data):
         raise Damage(at, "a batch is cut short by the end of the file")

@@ -1,7 +1,8 @@
-"""Reading a Raft log from its segments, and refusing what is damaged, another's, or newer. Changes nothing.
+"""Read and verify a WAL without modifying it.
 
-Only the end of the last segment may be unreadable, and only as a write that was cut short leaves it: then the log ends
-before it. Anything else that is not as it was written is refused, with file, offset and what to do.
+A torn write at the end of the last segment is tolerated, and the log ends before it. Any other
+corruption is reported with its file, offset and a remedy. Logs of other replicas and logs in newer
+formats are refused.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from raftalloc.ports import LogDisk
 
 STOCK_JOURNAL: Final = "journal"
-"""The file of pysyncobj's own journal, which earlier versions wrote."""
+"""File name of pysyncobj's journal, which is not supported."""
 REMEDY: Final = (
     "nothing was changed; check the disk, then move this replica's data directory away, let it start empty and give it "
     "its seat again (raftalloc replica replace), if a majority of the group is well without it"
@@ -39,7 +40,7 @@ REMEDY: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A file of the log."""
+    """A WAL segment file."""
 
     path: str
     header: Header
@@ -47,12 +48,16 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A log as it was found.
+    """The result of reading a WAL. Offsets refer to the last segment unless noted.
 
-    last: number of the last whole batch, at `last_at` of the last segment (0: none there), with `last_bytes`. end:
-    where the next batch belongs. torn_end: where the rubbish of a write that was cut short ends; `end` where there is
-    none. size: of the last segment's file. sealed_at: where the last but one has its seal, or lacks it; 0: there is no
-    such segment.
+    Attributes:
+        last_batch: Number of the last complete batch.
+        last_batch_offset: Its offset, or 0 if the last segment has no batch.
+        last_batch_data: Its encoded bytes.
+        end: Offset for the next batch.
+        torn_end: End of a torn write, or `end` if there is none.
+        size: File size of the last segment.
+        seal_offset: Position for the previous segment's seal, or 0 if there is only one segment.
     """
 
     segments: list[Segment]
@@ -67,9 +72,9 @@ class Found:
 
 
 def check_directory(disk: LogDisk, directory: str, identity: Identity | None) -> list[Segment]:
-    """The segments, by their headers alone. Raises DataDirectoryError.
+    """List the segments, verifying only their headers. Raises `DataDirectoryError`.
 
-    identity: whose log it must be; None accepts any, but only one.
+    All segments must belong to `identity` or, if that is None, to the same replica.
     """
     names = disk.list(directory)
     if STOCK_JOURNAL in names:
@@ -101,9 +106,9 @@ def read_log(
     identity: Identity | None,
     visit: Callable[[Segment, int, int, list[Record]], None] | None = None,
 ) -> Found | None:
-    """The whole log; None where there is no segment. Raises DataDirectoryError.
+    """Read the whole log, or return None if it has no segments. Raises `DataDirectoryError`.
 
-    visit: called for each batch with its segment, offset, number and records.
+    `visit` is called with the segment, offset, number and records of each batch.
     """
     segments = check_directory(disk, directory, identity)
     if not segments:
@@ -149,7 +154,7 @@ def read_log(
 
 
 class _Scan:
-    """One segment, batch by batch."""
+    """Applies the batches of one segment to a `LogState`."""
 
     def __init__(
         self,
@@ -167,7 +172,10 @@ class _Scan:
         self.torn_end = HEADER_BYTES
 
     def run(self, data: bytes, last_of_segment: int | None) -> None:
-        """Raises Damage. last_of_segment: this one's last batch, as the next segment says; None in the last."""
+        """Scan the segment, or raise `Damage`.
+
+        `last_of_segment` is its final batch number, from the next segment's header if there is one.
+        """
         if self._segment.header.batch != self.number:
             raise Damage(0, f"it follows batch {self._segment.header.batch}, not {self.number}")
         while self.end < len(data) and self.number != last_of_segment:
@@ -175,7 +183,7 @@ class _Scan:
                 self._batch(data)
             except Damage:
                 if data.endswith(bytes(len(data) - self.end)):
-                    break  # zeros, as they were reserved
+                    break  # unused preallocated space
                 if last_of_segment is not None:
                     raise
                 self._check_last(data)
@@ -187,7 +195,7 @@ class _Scan:
             raise Damage(self.end, f"batches {self.number + 1}..{last_of_segment} are missing")
 
     def _check_last(self, data: bytes) -> None:
-        """Raises Damage where another segment followed this one, which is the last that there is."""
+        """Raise `Damage` if the last segment is sealed, which means its successor is lost."""
         header = self._segment.header
         if data.startswith(seal_of(header), self.end):
             following = header.sequence + 1
@@ -203,7 +211,7 @@ class _Scan:
         try:
             self._contents.add(records)
         except Impossible as error:
-            # Its checksums are right: this was written so, and no tail that may be cut.
+            # The checksums are valid, so this is not a torn write and must not be discarded.
             raise _refusal(self._segment.path, Damage(at, str(error))) from error
         if self._visit is not None:
             self._visit(self._segment, at, number, records)

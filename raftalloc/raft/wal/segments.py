@@ -1,12 +1,14 @@
-"""The files of the Raft log: their names, their headers, and whether an end that cannot be read was torn or damaged.
+"""WAL segment files: naming, headers and torn write detection.
 
-    00000000000000000001.wal     sequence; the last one is written to
-    <4096 bytes of header> <batch> <batch> ... <seal, once there is a next one> <zeros up to the size that was reserved>
+Segments are numbered from 00000000000000000001.wal, and only the last is appended to:
 
-The seal of a segment is durable before anything in the next one counts: a log whose newest segments are gone would end
-earlier than it did, and look whole. Versions without it neither write it nor read so far.
+    header (4096 bytes) | batch | batch | ... | seal | preallocated zeros
 
-A header is `magic | format | length | crc`, which every format keeps, then msgpack, then its CRC32C.
+A segment is durably sealed before the next one receives a batch. Without the seal, a log that lost
+its newest segments would look complete. Versions that predate seals ignore them.
+
+A header is `magic | format | length | crc`, fixed across formats, followed by a msgpack body and
+its CRC32C.
 """
 
 from __future__ import annotations
@@ -34,19 +36,19 @@ UNFINISHED: Final = ".tmp"
 HEADER_BYTES: Final = 4096
 SEAL_BYTES: Final = HEAD_BYTES
 SECTOR: Final = 512
-"""What a disk writes wholly or not at all."""
+"""The unit that a disk writes atomically, in bytes."""
 _PREFIX: Final = struct.Struct("<8sII")
 _CRC: Final = struct.Struct("<I")
 _BODY_AT: Final = _PREFIX.size + _CRC.size
 
 
 class NewerFormat(Exception):
-    """Written by a newer raftalloc; the format is its argument."""
+    """The segment needs a newer raftalloc. The argument is its format version."""
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Whose log it is."""
+    """The replica that owns a log."""
 
     cluster_id: str
     replica_id: str
@@ -54,12 +56,15 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """What a segment begins with. With it, a log needs no older segment than that of its first index.
+    """The log's state at the start of a segment, which allows deleting older segments.
 
-    sequence: of the segment, from 1, without gaps. batch: number of the last batch before it. next_index: of the next
-    entry at that point. base, base_term, base_members: first index kept, and term and configuration before it.
-    current_term, vote (None: nobody), commit, incarnation, promise: as they were then. Segments of earlier versions
-    lack those with a default.
+    Field names are stored. Fields with defaults may be absent in older segments. Those not listed
+    here are as in `LogState`.
+
+    Attributes:
+        sequence: Segment number, consecutive from 1.
+        batch: Number of the last batch before this segment.
+        nonce: Random bytes that delimit batches and seed their checksums.
     """
 
     cluster_id: str
@@ -79,34 +84,34 @@ class Header:
 
     @property
     def identity(self) -> Identity:
-        """Whose segment it is."""
+        """The replica that owns this segment."""
         return Identity(self.cluster_id, self.replica_id)
 
     @property
     def seed(self) -> int:
-        """What the checksums of its records begin with."""
+        """The initial CRC value for this segment's records."""
         return int(value(self.nonce))
 
 
 def name_of(sequence: int) -> str:
-    """Its file's name; names sort as sequences do."""
+    """Return a segment's file name, zero-padded so that names sort numerically."""
     return f"{sequence:020d}{SUFFIX}"
 
 
 def sequence_of(name: str) -> int | None:
-    """None for what is no segment's name."""
+    """Return the sequence number in a file name, or None if it is not a segment."""
     stem = name.removesuffix(SUFFIX)
     return int(stem) if stem != name and len(stem) == 20 and stem.isdecimal() else None
 
 
 def nonce_of(token: bytes) -> bytes:
-    """`token` without a zero byte: what was never written is zeros, and shall not look like it."""
+    """Replace the zero bytes in `token`, so that a nonce never looks like unwritten space."""
     assert len(token) == NONCE_BYTES
     return bytes(byte or 1 for byte in token)
 
 
 def encode_header(header: Header) -> bytes:
-    """HEADER_BYTES of it."""
+    """Encode a header, padded to `HEADER_BYTES`."""
     body: bytes = msgpack.packb(asdict(header))
     prefix = _PREFIX.pack(MAGIC, FORMAT, len(body))
     data = prefix + _CRC.pack(value(prefix)) + body + _CRC.pack(value(body))
@@ -115,12 +120,12 @@ def encode_header(header: Header) -> bytes:
 
 
 def seal_of(header: Header) -> bytes:
-    """SEAL_BYTES that say, behind the last batch of this segment, that there is a next one."""
+    """Encode the record that marks this segment as having a successor."""
     return encode_record((SEAL, header.sequence + 1, 0, header.nonce), header.seed)
 
 
 def decode_header(data: bytes) -> Header:
-    """Raises NewerFormat, or Damage."""
+    """Decode and verify a header. Raises `NewerFormat` or `Damage`."""
     if len(data) < HEADER_BYTES:
         raise Damage(0, "the file is shorter than a segment's header")
     magic, found, length = _PREFIX.unpack_from(data)
@@ -143,11 +148,12 @@ def decode_header(data: bytes) -> Header:
 
 
 def check_torn(data: bytes, at: int, number: int, header: Header) -> None:
-    """Raises Damage unless the unreadable batch at `at` of the last segment is one whose writing was cut short.
+    """Raise `Damage` unless the unreadable batch at `offset` is a torn final write.
 
-    It is, if nothing that was written later follows it, and if one of its sectors was never written: those are zeros,
-    because segments are reserved as zeros and written once. Rot in the last batch leaves no such sector - but where
-    a command holds a whole sector of zeros itself, rot beside it cannot be told from a tear.
+    A batch is torn if no later batch follows it and one of its sectors is all zeros, since segments
+    are preallocated as zeros and written once. Bit rot leaves no such sector. However, if a command
+    itself contains a sector of zeros, bit rot in the last batch is indistinguishable from a torn
+    write.
     """
     seed, nonce = header.seed, header.nonce
     found = data.find(nonce, at)

@@ -1,8 +1,11 @@
-"""The writing end of the Raft log: batches into segments, each synced before the next.
+"""Append batches to WAL segments, syncing each before the next.
 
-`plan` is called on the event loop and touches nothing; `Write.run` may block, and is run off it. A new segment is made
-under another name, with its header synced, and only then renamed: a segment that has its name has its header. Once
-that name is on the disk the segment before it is sealed, and only then the first batch is written.
+`SegmentWriter.plan` runs on the event loop and does no I/O. `BatchWrite.run` blocks and runs off
+the loop.
+
+A new segment is created under a temporary name and renamed once its header is synced, so every
+segment has a valid header. When the rename is durable, the previous segment is sealed. Only then is
+the first batch written.
 """
 
 from __future__ import annotations
@@ -33,14 +36,15 @@ if TYPE_CHECKING:
     from raftalloc.raft.wal.recovery import Found
 
 FIRST_SEGMENT_BYTES: Final = 1 << 20
-"""Each segment is twice as large as the one before it, up to what is configured: a small log takes little room."""
+"""Segments double from this size up to the configured limit, so a small log uses little space."""
 
 
 @dataclass(slots=True)
 class Write:
-    """A batch on its way, and the segment it begins where it does not fit into the current one.
+    """A planned write of one batch.
 
-    seal, seal_at: what the current one, if there is any, ends with then, and where.
+    If the batch does not fit, `new_segment` is created for it, and `seal` is written at
+    `seal_offset` in the previous segment, if any.
     """
 
     appender: Appender
@@ -54,7 +58,7 @@ class Write:
     error: OSError | None = None
 
     def run(self) -> None:
-        """Write, and wait until it is on the disk. Raises OSError; then nothing may be written any more."""
+        """Write and sync the batch. After an `OSError`, no further write is allowed."""
         try:
             self.appender.write(self)
         except OSError as error:
@@ -64,7 +68,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class _Before:
-    """The log as the disk has it once the batch before is there: for the header of a segment."""
+    """The log's state after the previous batch, for the next segment header."""
 
     next_index: int = 1
     base: int = 1
@@ -78,7 +82,7 @@ class _Before:
 
 
 class Appender:
-    """Where the next batch goes."""
+    """Tracks the write position and rotates segments."""
 
     def __init__(
         self,
@@ -89,7 +93,6 @@ class Appender:
         token: Callable[[int], bytes],
         segment_bytes: int,
     ) -> None:
-        """Nothing is open; `resume` goes on with what was found. token: so many unpredictable bytes."""
         self._disk = disk
         self._directory = directory
         self._identity = identity
@@ -105,11 +108,11 @@ class Appender:
         self.segments: list[Segment] = []
 
     def resume(self, found: Found) -> None:
-        """Make what was found durable, and go on behind it. Raises OSError.
+        """Make a recovered log durable and prepare to append to it. Raises `OSError`.
 
-        A process that was killed, or whose sync failed, leaves in the kernel what may not be on the disk; only the last
-        batch can be that. It is written again, since a sync alone may have nothing to do. What a torn write left is
-        made zeros, or it would stand behind later batches.
+        After a crash or failed sync, the last batch may exist only in the page cache. It is
+        rewritten because a sync alone skips pages marked clean. A torn write is zeroed so that its
+        remains cannot follow later batches.
         """
         self.segments = list(found.segments)
         self._file = file = self._disk.open(found.segments[-1].path, writable=True)
@@ -125,7 +128,7 @@ class Appender:
         self._remember(found.contents)
 
     def _seal_again(self, segment: Segment, at: int) -> None:
-        """Whoever made the last one may have been killed before, or have been of a version without seals."""
+        """Rewrite a seal, which a crash or an older version may have omitted."""
         file = self._disk.open(segment.path, writable=True)
         try:
             file.write_at(at, seal_of(segment.header))
@@ -134,7 +137,7 @@ class Appender:
             file.close()
 
     def plan(self, records: list[Record], after: Contents) -> Write:
-        """The next batch; `after` is the log with it, `records` all that came since the last."""
+        """Encode and position the next batch. `state_after` must already include `records`."""
         length = batch_bytes(records)
         begins: Segment | None = None
         seal, seal_at = b"", self._offset
@@ -155,7 +158,7 @@ class Appender:
         return write
 
     def drop_below(self, index: int) -> list[Segment]:
-        """Forget the segments that hold only what is below `index`; answers them, their files are there yet."""
+        """Detach the segments entirely below `index` and return them for deletion."""
         kept = 0
         while kept + 1 < len(self.segments) and self.segments[kept + 1].header.next_index <= index:
             kept += 1
@@ -164,17 +167,17 @@ class Appender:
 
     @property
     def path(self) -> str:
-        """Of the segment that is written to, or the directory while there is none."""
+        """The path of the current segment, or the directory if there is none."""
         return self.segments[-1].path if self.segments else self._directory
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the current segment."""
         if self._file is not None:
             self._file.close()
             self._file = None
 
     def write(self, write: Write) -> None:
-        """What `Write.run` does."""
+        """Perform a planned write and delete its obsolete segments."""
         if write.begins is not None:
             self._begin(write.begins, write)
         assert self._file is not None
@@ -182,7 +185,7 @@ class Appender:
         self._file.sync()
         for segment in write.drops:
             self._disk.remove(segment.path)
-            # One by one, so that what is left never has a gap.
+            # Sync each removal so that a crash cannot leave a gap between segments.
             self._disk.sync_directory(self._directory)
 
     def _begin(self, segment: Segment, write: Write) -> None:
