@@ -73,74 +73,116 @@ class Sample:
 
 # Unlabelled gauges: (name, help, `GaugeSample` field).
 _PLAIN: Final = (
-    ("raftalloc_raft_is_leader", "1 while this replica leads the group.", "is_leader"),
-    ("raftalloc_raft_has_leader", "1 while this replica knows of a leader.", "has_leader"),
-    ("raftalloc_ready", "1 while this replica can serve, as /readyz says.", "is_ready"),
-    ("raftalloc_raft_term", "Current term of Raft.", "term"),
-    ("raftalloc_raft_commit_index", "Last index known to be committed.", "commit_index"),
-    ("raftalloc_raft_applied_index", "Last index given to the state machine.", "applied_index"),
-    ("raftalloc_state_index", "Last index that carried commands and is in the state.", "log_index"),
-    ("raftalloc_store_index", "Last index that the event store has taken.", "stored_index"),
-    ("raftalloc_snapshot_index", "Index of the newest snapshot, 0 without one.", "snapshot_index"),
+    (
+        "raftalloc_raft_is_leader",
+        "1 if this replica is the leader and accepts commands. Sums to 1 in a healthy cluster.",
+        "is_leader",
+    ),
+    ("raftalloc_raft_has_leader", "1 if this replica knows of a leader.", "has_leader"),
+    (
+        "raftalloc_ready",
+        "1 if this replica can serve requests, as reported by /readyz.",
+        "is_ready",
+    ),
+    ("raftalloc_raft_term", "Current Raft term. Increases with every election.", "term"),
+    ("raftalloc_raft_commit_index", "Last log index known to be committed.", "commit_index"),
+    (
+        "raftalloc_raft_applied_index",
+        "Last log index applied, including Raft's internal entries.",
+        "applied_index",
+    ),
+    (
+        "raftalloc_state_index",
+        (
+            "Index of the last applied entry that carried commands. "
+            "Trails the applied index by Raft's internal entries."
+        ),
+        "log_index",
+    ),
+    ("raftalloc_store_index", "Last log index accepted by the event store.", "stored_index"),
+    (
+        "raftalloc_snapshot_index",
+        "Log index of the newest snapshot, or 0 if there is none.",
+        "snapshot_index",
+    ),
     (
         "raftalloc_store_backlog_blocks",
-        "Blocks that wait for the event store.",
+        "Event blocks waiting to be stored. Sustained growth means the disk is too slow.",
         "store_backlog_blocks",
     ),
     (
         "raftalloc_submit_waiting_commands",
-        "Commands that wait for a log entry or for its commit.",
+        "Commands waiting to be proposed or committed.",
         "submit_waiting_commands",
     ),
     ("raftalloc_allocations_live", "Live allocations.", "allocations_live"),
     (
         "raftalloc_divergence_index",
-        "Index at which this replica was found to differ from the others; 0: it was not.",
+        (
+            "Log index at which this replica diverged from its peers, or 0 if it has not. "
+            "A diverged replica stops serving."
+        ),
         "divergence_index",
     ),
     (
         "raftalloc_divergence_agreed_index",
-        "Highest index at which a majority was seen to have this replica's digest.",
+        (
+            "Highest log index at which a majority confirmed this replica's digest. "
+            "Advances about once a second while entries are written."
+        ),
         "agreed_index",
     ),
     (
         "raftalloc_divergence_replicas",
-        "Other replicas that differ from the majority.",
+        "Other replicas whose digest differs from the majority's.",
         "differing",
     ),
-    ("raftalloc_queue_requests", "Requests that wait for resources.", "requests_waiting"),
+    ("raftalloc_queue_requests", "Pending requests waiting for resources.", "requests_waiting"),
     (
         "raftalloc_quotas_over_rules",
-        "Quotas that hold more than their rules allow, of which some is to end after a grace.",
+        (
+            "Quotas whose usage exceeds their rules. "
+            "Some of their allocations will end when the grace period expires."
+        ),
         "quotas_over",
     ),
     (
         "raftalloc_quotas_bursting",
-        "Quotas that pass their limits for a while, by a burst.",
+        "Quotas currently using a burst to exceed their limits.",
         "quotas_bursting",
     ),
 )
 _KINDS: Final = (
-    ("raftalloc_kind_capacity_units", "Capacity by kind, in canonical units.", "capacity"),
-    ("raftalloc_kind_used_units", "Used by allocations, by kind, in canonical units.", "used"),
+    (
+        "raftalloc_kind_capacity_units",
+        (
+            "Capacity by resource kind, in canonical units: "
+            "1024 per GB of memory or disk, and 1000 per unit of any other kind."
+        ),
+        "capacity",
+    ),
+    ("raftalloc_kind_used_units", "Capacity used by allocations, in canonical units.", "used"),
     (
         "raftalloc_kind_reserved_units",
-        "Held by open reservations and not drawn, by kind, in canonical units.",
+        "Capacity held by open reservations and not yet allocated, in canonical units.",
         "held",
     ),
     (
         "raftalloc_kind_available_units",
-        "Free on ready nodes and providers, by kind, in canonical units.",
+        "Free capacity on ready nodes and providers, in canonical units.",
         "available",
     ),
     (
         "raftalloc_kind_measured_units",
-        "In use by the reports of nodes, whoever uses it, by kind, in canonical units.",
+        (
+            "Usage reported by nodes, including usage outside allocations, in canonical units. "
+            "0 if no node reports this kind."
+        ),
         "measured",
     ),
     (
         "raftalloc_kind_measured_capacity_units",
-        "Capacity of the nodes that report how much is in use, by kind, in canonical units.",
+        "Capacity of the nodes that report usage of this kind, in canonical units.",
         "measured_capacity",
     ),
 )
@@ -148,22 +190,51 @@ _KINDS: Final = (
 
 # Event counters: (name, help, event type, event field used as the label).
 _EVENTS: Final = (
-    ("raftalloc_allocations_ended", "Allocations ended.", events.Ended, "reason"),
+    (
+        "raftalloc_allocations_ended",
+        "Allocations ended, by reason, such as RELEASED, LEASE_EXPIRED or DURATION_ENDED.",
+        events.Ended,
+        "reason",
+    ),
     (
         "raftalloc_requests_withdrawn",
-        "Requests that left the queue ungranted.",
+        (
+            "Requests that left the queue without a grant, by reason, "
+            "such as CANCELLED, DEADLINE or RESERVATION_ENDED."
+        ),
         events.Withdrawn,
         "reason",
     ),
-    ("raftalloc_rejections", "Commands refused by the state of the group.", events.Refused, "code"),
-    ("raftalloc_quotas_passed", "Rules of soft quotas that a grant passed.", QuotaPassed, "rule"),
+    (
+        "raftalloc_rejections",
+        "Commands rejected by the state machine, by rejection code.",
+        events.Refused,
+        "code",
+    ),
+    (
+        "raftalloc_quotas_passed",
+        (
+            "Soft quota rules exceeded by a grant, by rule: "
+            "limit, borrowing, allocations, agent or agent_allocations."
+        ),
+        QuotaPassed,
+        "rule",
+    ),
     (
         "raftalloc_budgets_reached",
-        "Thresholds of budgets that were reached.",
+        "Budget thresholds reached, in thousandths of the budget. 1000 means it is exhausted.",
         BudgetReached,
         "thousandths",
     ),
-    ("raftalloc_quota_adjustments", "Times that rules adjusted quotas.", QuotaAdjusted, "quota"),
+    (
+        "raftalloc_quota_adjustments",
+        (
+            "Automatic quota adjustments. "
+            "A high rate means the quota is too small or its rule is too sensitive."
+        ),
+        QuotaAdjusted,
+        "quota",
+    ),
 )
 
 
@@ -197,72 +268,100 @@ class Metrics:
         self._registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._registry)
         info = self._gauge(
-            "raftalloc_replica_info", "Always 1; who this is.", "replica", "cluster", "version"
+            "raftalloc_replica_info",
+            "Always 1. The labels identify the replica, its cluster and its version.",
+            "replica",
+            "cluster",
+            "version",
         )
         info.labels(replica_id, cluster_id, version).set(1)
         self._rpc_seconds = self._histogram(
-            "raftalloc_rpc_seconds", "Time to answer a call.", _LATENCY_SECONDS, "method"
+            "raftalloc_rpc_seconds",
+            "RPC latency, including forwarding to the leader. Streams are recorded when they end.",
+            _LATENCY_SECONDS,
+            "method",
         )
-        self._rpcs = self._counter("raftalloc_rpcs", "Calls answered.", "method", "code")
+        self._rpcs = self._counter(
+            "raftalloc_rpcs", "Completed RPCs, by method and gRPC status code.", "method", "code"
+        )
         self._of_rpc: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
-        self._rpcs_open = self._gauge("raftalloc_rpcs_open", "Calls being worked on.")
+        self._rpcs_open = self._gauge("raftalloc_rpcs_open", "RPCs in progress, including streams.")
         self._handshakes = self._counter(
-            "raftalloc_grpc_handshakes", "TLS handshakes that began at the gRPC port."
+            "raftalloc_grpc_handshakes",
+            "TLS handshakes started on the gRPC port. Clients reuse connections, "
+            "so a high rate suggests unauthenticated traffic.",
         )
         self._forwarded = self._counter(
-            "raftalloc_rpcs_forwarded", "Calls handed on to the leader.", "method"
+            "raftalloc_rpcs_forwarded",
+            "RPCs forwarded to the leader. A high rate means clients are not following the leader.",
+            "method",
         )
         self._commit_seconds = self._histogram(
             "raftalloc_commit_seconds",
-            "From the proposal of a log entry on this leader until it is applied.",
+            "Time from proposing a log entry on this leader to applying it, "
+            "including the Raft log sync on a quorum.",
             _LATENCY_SECONDS,
         )
         self._journal_seconds = self._histogram(
             "raftalloc_journal_sync_seconds",
-            "Time that the Raft log takes to write and fdatasync what gathered.",
+            "Time to write and fdatasync one Raft log batch. A lower bound on commit latency.",
             _LATENCY_SECONDS,
         )
         self._links = {
             "refused": self._counter(
                 "raftalloc_raft_links_refused",
-                "Connections to or from the Raft port that came to nothing.",
+                "Failed inbound and outbound Raft connection attempts, by reason. "
+                "The reason unreachable counts attempts to dial a member that is down.",
                 "reason",
             ),
             "lost": self._counter(
-                "raftalloc_raft_links_lost", "Links to other members that were lost.", "reason"
+                "raftalloc_raft_links_lost",
+                "Established Raft connections lost, by reason, "
+                "such as closed, silent, queue_full or replaced.",
+                "reason",
             ),
             "dropped": self._counter(
                 "raftalloc_raft_messages_dropped",
-                "What members sent that is no message of Raft.",
+                "Invalid messages from peers, by reason: malformed, unknown_kind or bad_field. "
+                "Any increase indicates a bug or a version mismatch.",
                 "reason",
             ),
         }
         self._entry_commands = self._histogram(
-            "raftalloc_entry_commands", "Commands in one log entry.", _BATCH_COMMANDS
+            "raftalloc_entry_commands",
+            "Commands per log entry. Grows with load, because commands that arrive "
+            "during a commit are batched into the next entry.",
+            _BATCH_COMMANDS,
         )
         self._store_seconds = self._histogram(
             "raftalloc_store_seconds",
-            "Time that the event store takes to append a block, to fsync, to write a snapshot.",
+            "Event store latency, by operation: append, fsync or snapshot. "
+            "If the store runs in a separate process, append measures only the handoff.",
             _LATENCY_SECONDS,
             "operation",
         )
         self._estimates = {way: self._estimate(way) for way in ("early", "late")}
         self._grants = self._counter("raftalloc_grants", "Allocations granted.")
-        self._queued = self._counter("raftalloc_requests_queued", "Requests put into the queue.")
+        self._queued = self._counter("raftalloc_requests_queued", "Requests added to the queue.")
         self._counted = [
             (self._counter(name, text, label), event, label) for name, text, event, label in _EVENTS
         ]
         self._bursts = self._counter(
-            "raftalloc_quota_bursts", "Bursts of quotas that began, or whose time was up.", "change"
+            "raftalloc_quota_bursts",
+            "Quota bursts that started (BEGUN) or expired with usage still above a limit (SPENT).",
+            "change",
         )
         self._invalid = self._counter(
-            "raftalloc_invalid_requests", "Requests refused as malformed before the log."
+            "raftalloc_invalid_requests", "Malformed requests rejected before reaching the log."
         )
         self._fast_path = self._counter(
             "raftalloc_fast_path_commands", "Commands decided by the compiled fast path."
         )
         errors = self._counter(
-            "raftalloc_observer_errors", "Exceptions raised by observers.", "observer"
+            "raftalloc_observer_errors",
+            "Exceptions raised by observers, such as metrics or watch. "
+            "They indicate a bug but do not stop the replica.",
+            "observer",
         )
         for observer in _OBSERVERS:
             errors.labels(observer)
@@ -358,7 +457,10 @@ class Metrics:
 
     def _estimate(self, way: str) -> Histogram:
         side = {"early": "before", "late": "after"}[way]
-        text = f"By how much requests started {side} the estimate that was given of it."
+        text = (
+            f"Estimation error for requests that started {side} their estimated start time. "
+            "An exact estimate counts as 0 seconds late."
+        )
         return self._histogram(f"raftalloc_start_{way}_seconds", text, _ESTIMATE_SECONDS)
 
     def _counter(self, name: str, text: str, *labels: str) -> Counter:
@@ -390,7 +492,11 @@ class _Gauges(Collector):
         sample = self._sample()
         for name, text, field in _PLAIN:
             yield GaugeMetricFamily(name, text, value=float(getattr(sample, field)))
-        nodes = GaugeMetricFamily("raftalloc_nodes", "Nodes by state.", labels=["state"])
+        nodes = GaugeMetricFamily(
+            "raftalloc_nodes",
+            "Nodes by state: READY, CORDONED, DRAINING or LOST. Excludes providers.",
+            labels=["state"],
+        )
         for state, count in sample.nodes:
             nodes.add_metric([state], count)
         yield nodes
@@ -400,7 +506,9 @@ class _Gauges(Collector):
                 family.add_metric([use.kind], float(getattr(use, field)))
             yield family
         ratio = GaugeMetricFamily(
-            "raftalloc_kind_used_ratio", "Used by capacity, by kind, 0 to 1.", labels=["kind"]
+            "raftalloc_kind_used_ratio",
+            "Fraction of capacity used by allocations, from 0 to 1.",
+            labels=["kind"],
         )
         for use in sample.kinds:
             ratio.add_metric([use.kind], use.used / use.capacity if use.capacity else 0.0)

@@ -102,7 +102,7 @@ class Link:
                 self._queue.append(memoryview(frame))
                 self._queued += len(frame)
                 if self._queued > QUEUE_BYTES_MAX + len(frame):
-                    self.end("queue_full", f"{self._queued} bytes wait to be sent")
+                    self.end("queue_full", f"the send queue overflowed at {self._queued} bytes")
                     return False
                 self._pump()
             else:
@@ -114,11 +114,11 @@ class Link:
         """Close the connection on a timeout, or ping it if idle. Call periodically."""
         if not self.is_live:
             if now - self._began_at > HANDSHAKE_SECONDS:
-                self.end("too_slow", "the handshake was not done in time")
+                self.end("too_slow", "the handshake timed out")
         elif now - self._heard_at > DEAD_SECONDS:
-            self.end("silent", f"nothing was heard for {DEAD_SECONDS:g} s")
+            self.end("silent", f"no data received for {DEAD_SECONDS:g} s")
         elif self._partial_since is not None and now - self._partial_since > FRAME_SECONDS:
-            self.end("too_slow", "a frame did not come to its end in time")
+            self.end("too_slow", "timed out receiving a frame")
         elif now - self._said_at > PING_SECONDS:
             self.send([ping])
 
@@ -149,7 +149,7 @@ class Link:
         if self.is_over:
             stream.abort()
         elif stream.is_to_itself:
-            self.end("unreachable", "the connection is one to itself")
+            self.end("unreachable", "the socket connected to itself")
         elif self.dialled:
             first = self.channel.begin()
             if first:
@@ -212,10 +212,10 @@ class Link:
             return
         message = decode(head, body)
         if message["type"] != "hello":
-            raise BadMessage("no_hello", f"{message['type']} came before hello")
+            raise BadMessage("no_hello", f"received {message['type']} before hello")
         problem = self._owner.judge(self, message)
         if problem:
-            self.end(problem, f"it calls itself {message['from']!r}")
+            self.end(problem, f"the peer identifies itself as {message['from']!r}")
             return
         self.peer = message["from"]
         self._say_hello()

@@ -70,7 +70,9 @@ class Encoder:
     def frame(self, head: Message, body: Sequence[bytes] = ()) -> bytes:
         """Encode a single frame, copying the body once."""
         packed: bytes = self._pack(head)
-        assert len(packed) <= HEAD_BYTES_MAX, f"{head['type']} has {len(packed)} bytes of head"
+        assert len(packed) <= HEAD_BYTES_MAX, (
+            f"{head['type']} header is too large: {len(packed)} bytes"
+        )
         if not body:
             return LENGTHS.pack(len(packed), 0) + packed
         lengths = LENGTHS.pack(len(packed), sum(map(len, body)))
@@ -153,7 +155,7 @@ def decode(head: bytes, body: Body) -> Message:
     if type(message) is dict and "entries" in message:
         message["entries"] = _entries_of(message.get("prevLogIdx"), message["entries"], body)
     elif body:
-        raise BadMessage("malformed", "a body, and no entries that it could hold")
+        raise BadMessage("malformed", "the frame has a body but no entries")
     return check(message)
 
 
@@ -169,7 +171,7 @@ def unpack(head: bytes) -> object:
             max_ext_len=0,
         )
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
-        raise BadMessage("malformed", f"the head is no msgpack: {type(error).__name__}") from error
+        raise BadMessage("malformed", f"invalid msgpack header: {type(error).__name__}") from error
 
 
 def _parts(entries: Sequence[LogEntry]) -> Iterator[tuple[LogEntry | None, Sequence[LogEntry]]]:
@@ -200,14 +202,14 @@ def _runs(entries: Sequence[LogEntry]) -> list[int]:
 def _entries_of(previous: object, described: object, body: Body) -> list[LogEntry]:
     """Rebuild the entries after `prev_index` from the header's descriptor and the body."""
     if type(previous) is not int or type(described) is not list or len(described) != 2:
-        raise BadMessage("malformed", "the entries are not described")
+        raise BadMessage("malformed", "invalid entry descriptor")
     packed, runs = described
     if type(packed) is not bytes or len(packed) % 4 or type(runs) is not list or len(runs) % 2:
-        raise BadMessage("malformed", "the entries are not described")
+        raise BadMessage("malformed", "invalid entry descriptor")
     count = len(packed) // 4
     lengths = struct.unpack(f"<{count}I", packed)
     if sum(lengths) != len(body) or 0 in lengths:
-        raise BadMessage("malformed", "the entries do not fill the body")
+        raise BadMessage("malformed", "the entry lengths do not match the body")
     terms = _terms_of(runs, count)
     entries: list[LogEntry] = []
     at = 0
@@ -223,7 +225,7 @@ def _terms_of(runs: list[object], count: int) -> list[int]:
     terms: list[int] = []
     for term, times in zip(runs[::2], runs[1::2], strict=True):
         if not _is_count(term) or not _is_count(times) or times > count - len(terms):
-            raise BadMessage("malformed", "the terms of the entries are not numbers of them")
+            raise BadMessage("malformed", "invalid term or run length in the entry descriptor")
         terms += [term] * times
     if len(terms) != count:
         raise BadMessage("malformed", "not every entry has a term")

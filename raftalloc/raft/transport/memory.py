@@ -65,7 +65,7 @@ class LocalNetwork:
     def join(self, transport: LocalTransport) -> None:
         """Attach a transport and connect it to all reachable peers."""
         here = transport.replica_id
-        assert here not in self._transports, f"two replicas are called {here}"
+        assert here not in self._transports, f"duplicate replica id {here}"
         self._transports[here] = transport
         for there, other in self._transports.items():
             if there != here and self.reaches(here, there):

@@ -146,11 +146,11 @@ _ROWS: Final[dict[str, tuple[tuple[str, Any, int, int, bool], ...]]] = {
 def check(message: object) -> dict[str, Any]:
     """Return the message if it matches its schema, or raise `BadMessage`."""
     if type(message) is not dict:
-        raise BadMessage("malformed", f"a message is a dictionary, not {type(message).__name__}")
+        raise BadMessage("malformed", f"expected a dictionary, got {type(message).__name__}")
     kind = message.get("type")
     rows = _ROWS.get(kind) if type(kind) is str else None
     if type(kind) is not str or rows is None:
-        raise BadMessage("unknown_kind", f"there is no message of type {_shown(kind)}")
+        raise BadMessage("unknown_kind", f"unknown message type: {_shown(kind)}")
     for name, expected, low, high, may_miss in rows:
         value: Any = message.get(name, _MISSING)
         if value is _MISSING and may_miss:
@@ -170,7 +170,7 @@ def _check_plain(kind: str, name: str, value: object, depth: int) -> None:
     if type(value) is dict:
         items = list(value.values())
         if not all(type(key) is str for key in value):
-            raise BadMessage("bad_field", f"{kind}.{name} has a key that is no text")
+            raise BadMessage("bad_field", f"{kind}.{name} has a non-string key")
     elif type(value) is list:
         items = value
     else:

@@ -158,7 +158,7 @@ class Wire(Transport):
         for timer in self._redials.values():
             timer.cancel()
         for link in [*self._young, *self._dialling.values(), *self._live.values()]:
-            link.end("stopping", "this replica leaves the network")
+            link.end("stopping", "this replica is shutting down")
 
     # Connection callbacks
 
@@ -203,7 +203,7 @@ class Wire(Transport):
         self._apart_since.pop(link.peer, None)
         old = self._live.pop(link.peer, None)
         if old is not None:
-            old.end("replaced", "the member has connected anew")
+            old.end("replaced", "the peer opened a new connection")
             self.disconnected(link.peer)
         self._live[link.peer] = link
         if link.peer not in self._nodes:
@@ -240,7 +240,7 @@ class Wire(Transport):
             self._live.pop(peer, None)
             return
         kind = "lost" if link.is_live else "refused"
-        self._note(kind, reason, f"{peer or 'somebody'} at {link.address}: {problem}")
+        self._note(kind, reason, f"{peer or 'unknown peer'} at {link.address}: {problem}")
         if was_live:
             del self._live[peer]
             self._guests.leave(peer)
@@ -258,17 +258,17 @@ class Wire(Transport):
     def _admit(self, address: str) -> Link | None:
         """Accept an inbound connection, subject to the rate and handshake limits."""
         if not self._doorman.admits(address):
-            self._note("refused", "too_many", f"{address} tries too often")
+            self._note("refused", "too_many", f"{address} exceeded the connection rate limit")
             return None
         if len(self._young) >= HANDSHAKES_MAX:
             oldest = next(iter(self._young))
-            oldest.end("crowded_out", "too many handshakes are under way")
+            oldest.end("crowded_out", "too many concurrent handshakes")
         link = Link(self, self._channel(server=True), self._clock, dialled="", address=address)
         self._young[link] = None
         return link
 
     def _accept_failed(self, error: OSError) -> None:
-        self._note("refused", "no_resources", f"a connection cannot be taken: {error}")
+        self._note("refused", "no_resources", f"cannot accept a connection: {error}")
 
     def _dial(self, peer: str, *, out_of_turn: bool = False) -> None:
         """Dial a disconnected peer if our id is lower, or regardless of id as a fallback."""
@@ -305,7 +305,7 @@ class Wire(Transport):
             timer.cancel()
         for link in (self._dialling.get(peer), self._live.get(peer)):
             if link is not None:
-                link.end(reason, "the members of the group have changed")
+                link.end(reason, "the cluster membership has changed")
 
     def _look_after(self) -> None:
         """Check timeouts and dial missing peers. A late call indicates a local stall."""
@@ -331,4 +331,4 @@ class Wire(Transport):
         if now - self._logged_at.get((kind, reason), -LOG_SECONDS) >= LOG_SECONDS:
             self._logged_at[kind, reason] = now
             level = logging.DEBUG if reason in ("unreachable", "closed") else logging.WARNING
-            logger.log(level, "Raft link %s (%s): %s", kind, reason, text)
+            logger.log(level, "Raft transport: %s (%s): %s", kind, reason, text)

@@ -46,7 +46,7 @@ def _said(directory: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise DataDirectoryError(
-            f"{directory}: the Raft log cannot be opened ({error}); check the directory and its disk"
+            f"{directory}: cannot open the Raft log ({error}); check the directory and its disk"
         ) from error
 
 
@@ -119,7 +119,7 @@ class Journal:
             return
         if found.torn_end > found.end:
             logger.warning(
-                "%s: cut off a write of up to %d bytes that was not finished, behind index %d",
+                "%s: discarding a torn write of up to %d bytes after index %d",
                 found.segments[-1].path,
                 found.torn_end - found.end,
                 found.contents.next_index - 1,
@@ -191,7 +191,7 @@ class Journal:
 
     def set_promise(self, members: bytes) -> None:
         """Record the bootstrap promise, once. It becomes durable with the next sync."""
-        assert not self._contents.promise, "it was promised already"
+        assert not self._contents.promise, "the bootstrap promise is already set"
         self._change((PROMISE, 0, 0, members))
 
     @property
@@ -210,7 +210,7 @@ class Journal:
     def batch_from(self, index: int, bytes_max: int) -> tuple[list[Entry], int]:
         """Return entries from `index` and their size, stopping once it reaches `bytes_max`."""
         at = index - self._contents.start
-        assert at >= 0, f"entry {index} is forgotten"
+        assert at >= 0, f"entry {index} has been compacted"
         batch = self._contents.entries[at : at + BATCH_ENTRIES_MAX]
         size = 0
         for count, (command, _, _) in enumerate(batch, 1):
@@ -312,9 +312,9 @@ class Journal:
             return
         # Never retry: the kernel may have dropped the dirty pages, so a later sync proves nothing.
         self._failure = ReplicaFailed(
-            f"{self._appender.path}: the Raft log cannot be written ({error.strerror or error}); nothing was "
-            f"acknowledged behind index {self._durable_index}; make room on the disk or replace it, then start this "
-            "replica again"
+            f"{self._appender.path}: cannot write the Raft log ({error.strerror or error}); "
+            f"no entry after index {self._durable_index} was acknowledged; "
+            "free disk space or replace the disk, then restart this replica"
         )
         self._failure.__cause__ = error
         self.on_fatal(self._failure)

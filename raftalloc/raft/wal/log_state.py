@@ -113,22 +113,20 @@ class Contents:
             self.commit = a
         elif kind == SKIP:
             if a >= self.next_index:
-                raise Impossible(
-                    f"entry {a} is to be skipped, the log ends at {self.next_index - 1}"
-                )
+                raise Impossible(f"cannot skip entry {a}: the log ends at {self.next_index - 1}")
             self.skips[a] = payload.decode()
         elif kind == INCARNATION:
             self.incarnation = payload
         elif kind == PROMISE:
             self.promise = payload
         else:
-            raise Impossible(f"a record is of kind {kind}, which this build does not know")
+            raise Impossible(f"unknown record kind {kind}")
 
     def truncate(self, last_index: int) -> None:
         """Discard the entries after `last_index`."""
         if not self.base - 1 <= last_index < self.next_index:
             raise Impossible(
-                f"cut back to {last_index}, outside {self.base}..{self.next_index - 1}"
+                f"cannot truncate to {last_index}, outside {self.base}..{self.next_index - 1}"
             )
         self._keep_skips(self.base, last_index)
         if last_index < self.start:
@@ -141,7 +139,7 @@ class Contents:
     def rebase(self, first_index: int, term_before: int, members: bytes = b"") -> None:
         """Discard entries before `first_index`, which may be beyond the end of the log."""
         if first_index < self.base:
-            raise Impossible(f"the first index went back from {self.base} to {first_index}")
+            raise Impossible(f"the first index decreased from {self.base} to {first_index}")
         self.base, self.base_term, self.base_members = first_index, term_before, members
         self._keep_skips(first_index, self.next_index)
         if first_index >= self.next_index:

@@ -104,12 +104,12 @@ def encode_batch(
 def decode_head(data: bytes, at: int, *, seed: int, nonce: bytes) -> tuple[int, int]:
     """Return the number and length of the batch at `offset`. Raises `Damage`."""
     if at + HEAD_BYTES > len(data):
-        raise Damage(at, "the head of a batch is cut short")
+        raise Damage(at, "truncated batch header")
     crc, length, kind, number, total = _HEAD.unpack_from(data, at)
     if extend(seed, data[at + 4 : at + HEAD_BYTES]) != crc:
-        raise Damage(at, "the checksum of the head of a batch is wrong")
+        raise Damage(at, "batch header checksum mismatch")
     if kind != BATCH or length != NONCE_BYTES or data[at + RECORD_BYTES : at + HEAD_BYTES] != nonce:
-        raise Damage(at, "no batch begins here")
+        raise Damage(at, "expected a batch header")
     return number, total
 
 
@@ -117,7 +117,7 @@ def decode_records(data: bytes, at: int, total: int, *, seed: int, nonce: bytes)
     """Decode a batch whose header is valid. Raises `Damage` at the first bad record."""
     end = at + total - NONCE_BYTES
     if end + NONCE_BYTES > len(data):
-        raise Damage(at, "a batch is cut short by the end of the file")
+        raise Damage(at, "a batch extends past the end of the file")
     records: list[Record] = []
     position = at + HEAD_BYTES
     unpack, size = _HEAD.unpack_from, RECORD_BYTES
@@ -127,11 +127,11 @@ def decode_records(data: bytes, at: int, total: int, *, seed: int, nonce: bytes)
         if after > end:
             raise Damage(position, "a record is longer than its batch")
         if extend(seed, data[position + 4 : after]) != crc:
-            raise Damage(position, "the checksum of a record is wrong")
+            raise Damage(position, "record checksum mismatch")
         records.append((kind, a, b, data[position + size : after]))
         position = after
     if data[position:end].strip(b"\0") or data[end : end + NONCE_BYTES] != nonce:
-        raise Damage(position, "the end of a batch is not as it was written")
+        raise Damage(position, "corrupt batch trailer")
     return records
 
 

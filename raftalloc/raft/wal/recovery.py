@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 STOCK_JOURNAL: Final = "journal"
 """File name of pysyncobj's journal, which is not supported."""
 REMEDY: Final = (
-    "nothing was changed; check the disk, then move this replica's data directory away, let it start empty and give it "
-    "its seat again (raftalloc replica replace), if a majority of the group is well without it"
+    "nothing was changed; check the disk; if a majority of the cluster is healthy without this "
+    "replica, move its data directory away, start it empty and run `raftalloc replica replace`"
 )
 
 
@@ -79,7 +79,7 @@ def check_directory(disk: LogDisk, directory: str, identity: Identity | None) ->
     names = disk.list(directory)
     if STOCK_JOURNAL in names:
         raise DataDirectoryError(
-            f"{directory}/{STOCK_JOURNAL}: written by a raftalloc before its own Raft log; "
+            f"{directory}/{STOCK_JOURNAL}: unsupported log format from an older raftalloc; "
             "nothing was changed; use that version, or another data directory"
         )
     segments: list[Segment] = []
@@ -177,7 +177,9 @@ class _Scan:
         `last_of_segment` is its final batch number, from the next segment's header if there is one.
         """
         if self._segment.header.batch != self.number:
-            raise Damage(0, f"it follows batch {self._segment.header.batch}, not {self.number}")
+            raise Damage(
+                0, f"the segment follows batch {self._segment.header.batch}, not {self.number}"
+            )
         while self.end < len(data) and self.number != last_of_segment:
             try:
                 self._batch(data)
@@ -199,7 +201,7 @@ class _Scan:
         header = self._segment.header
         if data.startswith(seal_of(header), self.end):
             following = header.sequence + 1
-            raise Damage(self.end, f"segment {following}, which follows it, is missing")
+            raise Damage(self.end, f"the next segment, {following}, is missing")
 
     def _batch(self, data: bytes) -> None:
         at, header = self.end, self._segment.header
@@ -224,8 +226,8 @@ def _read_header(disk: LogDisk, path: str) -> Header:
         return decode_header(file.read(0, HEADER_BYTES))
     except NewerFormat as error:
         raise DataDirectoryError(
-            f"{path}: written in format {error}, this build knows {FORMAT}; nothing was changed; "
-            "use a newer raftalloc"
+            f"{path}: written in format {error}, but this build supports format {FORMAT}; "
+            "nothing was changed; use a newer raftalloc"
         ) from error
     except Damage as damage:
         raise _refusal(path, damage) from damage

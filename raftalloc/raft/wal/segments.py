@@ -115,7 +115,7 @@ def encode_header(header: Header) -> bytes:
     body: bytes = msgpack.packb(asdict(header))
     prefix = _PREFIX.pack(MAGIC, FORMAT, len(body))
     data = prefix + _CRC.pack(value(prefix)) + body + _CRC.pack(value(body))
-    assert len(data) <= HEADER_BYTES, "the ids of cluster and replica are bounded"
+    assert len(data) <= HEADER_BYTES, "the segment header is too large"
     return data.ljust(HEADER_BYTES, b"\0")
 
 
@@ -127,24 +127,24 @@ def seal_of(header: Header) -> bytes:
 def decode_header(data: bytes) -> Header:
     """Decode and verify a header. Raises `NewerFormat` or `Damage`."""
     if len(data) < HEADER_BYTES:
-        raise Damage(0, "the file is shorter than a segment's header")
+        raise Damage(0, "truncated segment header")
     magic, found, length = _PREFIX.unpack_from(data)
     if magic != MAGIC:
-        raise Damage(0, "this is no segment of a Raft log")
+        raise Damage(0, "not a Raft log segment")
     if value(data[: _PREFIX.size]) != _CRC.unpack_from(data, _PREFIX.size)[0]:
-        raise Damage(0, "the checksum of the header's beginning is wrong")
+        raise Damage(0, "segment header prefix checksum mismatch")
     if found > FORMAT:
         raise NewerFormat(found)
     body = data[_BODY_AT : _BODY_AT + length]
     after = _BODY_AT + length
     if after + _CRC.size > HEADER_BYTES or value(body) != _CRC.unpack_from(data, after)[0]:
-        raise Damage(_BODY_AT, "the checksum of the header is wrong")
+        raise Damage(_BODY_AT, "segment header checksum mismatch")
     if data[after + _CRC.size : HEADER_BYTES].strip(b"\0"):
-        raise Damage(after + _CRC.size, "the rest of the header is not zeros")
+        raise Damage(after + _CRC.size, "non-zero padding in the segment header")
     try:
         return Header(**msgpack.unpackb(body))
     except (ValueError, TypeError) as error:
-        raise Damage(_BODY_AT, f"the header cannot be read ({error})") from error
+        raise Damage(_BODY_AT, f"cannot decode the segment header ({error})") from error
 
 
 def check_torn(data: bytes, at: int, number: int, header: Header) -> None:
@@ -160,14 +160,14 @@ def check_torn(data: bytes, at: int, number: int, header: Header) -> None:
     while found >= 0:
         start = found - (HEAD_BYTES - NONCE_BYTES)
         if start > at and _number_at(data, start, seed, nonce) > number:
-            raise Damage(at, f"damaged, for what was written later is well (offset {start})")
+            raise Damage(at, f"corrupt batch, followed by a valid batch at offset {start}")
         found = data.find(nonce, found + 1)
     try:
         _, length = decode_head(data, at, seed=seed, nonce=nonce)
     except Damage:
         length = HEAD_BYTES
     if not _has_unwritten_sector(data, at, min(at + length, len(data))):
-        raise Damage(at, "damaged, for every sector of it was written")
+        raise Damage(at, "corrupt batch: every sector was written, so it is not a torn write")
 
 
 def _number_at(data: bytes, at: int, seed: int, nonce: bytes) -> int:
