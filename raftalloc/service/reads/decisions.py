@@ -1,7 +1,7 @@
-"""What a request was decided on: the state just before an event, and the request as it was then.
+"""Explain a past decision by reconstructing the state and request it was based on.
 
-An event of the log is found by its index and its number within the entry. The state before it is the one after the
-entry before, and the fold of the events of its own entry that came first: exactly what the decision saw.
+An event is identified by its log index and its sequence number within the entry. The decision saw
+the state after the previous entry plus the earlier events of its own entry.
 """
 
 from __future__ import annotations
@@ -52,12 +52,14 @@ _WHICH: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What was decided, on what. Of Preempting the request is the one that room is made for.
+    """A decision and its explanation.
 
-    quota: which held more than its rules allow, or has spent a budget, where room is made for nobody; the request is
-    then the victim's own, as if it gave back and asked anew.
-    runner_up: the node that it would have been without the one that was chosen. candidates: the two, as the policy saw
-    them, where they can be compared.
+    Attributes:
+        request: The request being decided. For `Preempting`, this is the preemptor.
+        runner_up: The node that would have been chosen had the winner been unavailable.
+        candidates: The policy's view of the winner and runner-up, if they are comparable.
+        quota: For a preemption without a preemptor, the quota that exceeded its limits or budget.
+            `request` is then the victim's, as if released and resubmitted.
     """
 
     event: Event
@@ -72,13 +74,16 @@ class Decision:
 
 
 def decision(state: State, block: entries.Block, sequence: int) -> Decision:
-    """Of the event `sequence` of a block. `state`: before the block; it is used up. Raises InvalidRequest."""
+    """Explain event `sequence` of a block. Raises `InvalidRequest` if it is not a decision.
+
+    `state` must be the state before the block, and is modified.
+    """
     happened = entries.decode_events(block.events)
     if sequence >= len(happened):
         problem = f"{sequence} is above the last event of index {block.index}"
         raise InvalidRequest("event_sequence", problem, f"there are {len(happened)}, from 0 on")
     item = happened[sequence]
-    # What migrates was decided with the grant of its replacement, just before.
+    # A migration is decided by the preceding event, the grant of its replacement.
     decided = sequence - isinstance(item.event, Migrating)
     machine.fold(state, happened[:decided], index=block.index, at_ms=block.at_ms)
     asked = entries.decode_entry(block.entry).asked[item.cause] if item.cause >= 0 else None
@@ -94,14 +99,14 @@ def decision(state: State, block: entries.Block, sequence: int) -> Decision:
 
 
 def _start(state: State, event: Event, asked: Asked | None) -> Decision | None:
-    """Of a request; None where the event is about none."""
+    """Explain an admission decision, or return None if the event has no request."""
     request = _request_of(state, event)
     if request is None and asked is not None and isinstance(asked.command, Allocate):
         request = as_queued(state, asked.command, asked.origin)
     if request is None:
         return None
     if isinstance(event, Granted):
-        # Those before it have started; this one is the next.
+        # Earlier members have already started, so explain only the next one.
         request = replace(request, count=1, gang=False)
     explanation = explain_queued(state, request)
     found = Decision(event, request, explanation, certify(state, request))
@@ -109,7 +114,7 @@ def _start(state: State, event: Event, asked: Asked | None) -> Decision | None:
 
 
 def _move(state: State, event: Event, asked: Asked | None) -> Decision | None:
-    """Of a migration, granted or refused; None where the event is about none."""
+    """Explain a granted or rejected migration, or return None for other events."""
     command = asked.command if asked is not None else None
     if isinstance(event, Granted) and event.replaces:
         number = event.replaces
@@ -133,7 +138,7 @@ def _move(state: State, event: Event, asked: Asked | None) -> Decision | None:
 
 
 def _forced(state: State, event: Event) -> Decision | None:
-    """Of a victim that makes room for nobody; None where the event is about none."""
+    """Explain a preemption that enforces a quota or budget, or return None for other events."""
     if not isinstance(event, Preempting) or event.preemptor > 0:
         return None
     row = state.leases.row(event.allocation_id)
@@ -145,7 +150,10 @@ def _forced(state: State, event: Event) -> Decision | None:
 
 
 def _left_by(state: State, live: Allocation, command: Command | None) -> str:
-    """The node or provider that is left: that of the drain, which may try again by itself, or where it stands."""
+    """Return the node or provider being vacated.
+
+    This is the target of a drain or of its automatic retry, otherwise the allocation's node.
+    """
     if isinstance(command, Drain):
         return command.node_id
     tried = {each.node_id for each in state.fleet.drains.values() if each.retry_ms <= state.now_ms}
@@ -154,7 +162,7 @@ def _left_by(state: State, live: Allocation, command: Command | None) -> str:
 
 
 def _request_of(state: State, event: Event) -> Queued | None:
-    """As it waits, or is about to."""
+    """Return the pending request that an event creates or refers to."""
     if isinstance(event, Queued):
         return event
     if isinstance(event, Granted | Preempting):
@@ -167,12 +175,12 @@ def _request_of(state: State, event: Event) -> Queued | None:
 def _with_runner_up(
     state: State, found: Decision, instead: Callable[[], str], among: Mask | None
 ) -> Decision:
-    """Where a grant would have gone without the node that it was given (`instead`), and how the two compare."""
+    """Add the node that `choose_node` picks without the winner, and compare the two."""
     event, told = found.event, found.explanation
     if not isinstance(event, Granted) or told.verdict != FITS_NOW:
         return found
     if not event.node_id or found.request.reservation_id:
-        return found  # of providers alone, or where the window is: there was no choice of a node
+        return found  # Provider-only and reserved requests have no choice of node.
     evolve(state, NodeStateChanged(event.node_id, CORDONED))
     runner_up = instead()
     evolve(state, NodeStateChanged(event.node_id, READY))

@@ -1,11 +1,11 @@
-"""Forecasts of now, made for whoever asks and shared between them; and how wrong those turned out that were given.
+"""Cache start time forecasts and measure their accuracy.
 
-A forecast is made in the process of a reader of past states (service/reads/past_states.py), off the serving path: the event loop
-passes bytes on and waits, for a bounded time. One is made at a time. It is used again while the state is the same, and
-for up to ten times as long as it took, so that who asks without pause costs a tenth of a core at most.
+Forecasts run one at a time in a query worker (`past_states.py`), and callers wait for a bounded
+time. A result is reused while the state is unchanged, or for up to ten times its computation time,
+so continuous polling costs about a tenth of a core.
 
-When a request starts of which this replica has given an estimate, the error goes to the metrics: of the first estimate
-that it gave. Nothing of this is in the log: an estimate can be made again from it at any time.
+When a request starts, the error of this replica's first estimate for it is recorded as a metric.
+Estimates are not logged because they can be recomputed from the log.
 """
 
 from __future__ import annotations
@@ -31,37 +31,36 @@ if TYPE_CHECKING:
     from raftalloc.service.reads.past_states import PastStates
 
 SECONDS_MAX: Final = 5.0
-"""How long who asks waits for a forecast; it is finished all the same, for who asks next."""
+"""Maximum wait for a forecast. After a timeout it still completes, for later callers."""
 REUSED_SECONDS_MAX: Final = 5.0
 GIVEN_MAX: Final = 100_000
-"""Estimates that are remembered until their request starts or leaves."""
+"""Maximum number of estimates tracked until their requests start or are withdrawn."""
 
 logger = get_logger(__name__)
 
 
 class Estimating(Protocol):
-    """Who can tell when waiting requests would start."""
+    """A source of start time forecasts for pending requests."""
 
     async def newest(self, request_ids: Sequence[int]) -> Forecast | None:
-        """A forecast that knows these, which wait and are told of it; None: it takes too long."""
+        """Return a forecast to report for these pending requests, or None on timeout."""
 
 
 def estimate_of(found: Forecast | None, request_id: int) -> Estimate:
-    """What a forecast says of a request that waits."""
+    """Return a request's estimate, or `NOT_READY` if there is no forecast."""
     return found.of(request_id) if found is not None else Estimate(0, NOT_READY, 0, 0)
 
 
 class StillEstimates:
-    """Of a state that stands still, in the process that holds it. The last one is kept."""
+    """Forecasts a read-only state in the current process, caching the latest result."""
 
     def __init__(self, state: Callable[[], State]) -> None:
-        """`state`: where to find it."""
         self._state = state
         self._of: State | None = None
         self._last: Forecast | None = None
 
     async def newest(self, request_ids: Sequence[int]) -> Forecast | None:
-        """See Estimating."""
+        """Return the cached forecast if it covers these requests, otherwise compute one."""
         state, last = self._state(), self._last
         is_of_now = last is not None and state is self._of and last.index == state.index
         if last is None or not is_of_now or not last.knows(request_ids):
@@ -70,7 +69,10 @@ class StillEstimates:
 
 
 class Estimates:
-    """Of this replica. on_error: hears by how many ms a request started later than was said; below 0: earlier."""
+    """Forecasts the live state in a query worker.
+
+    `on_error` receives the actual minus the estimated start time, in ms.
+    """
 
     def __init__(
         self,
@@ -80,7 +82,6 @@ class Estimates:
         clock: Clock,
         on_error: Callable[[int], None] = lambda _error_ms: None,
     ) -> None:
-        """Nothing is done before somebody asks."""
         self._engine = engine
         self._past = past
         self._clock = clock
@@ -93,7 +94,7 @@ class Estimates:
         engine.on_jump(self._given.clear)
 
     async def newest(self, request_ids: Sequence[int]) -> Forecast | None:
-        """See Estimating."""
+        """Return a forecast for these requests and track its accuracy; None if unavailable."""
         requests = self._engine.state.queue.requests
         index = max((requests[each].index for each in request_ids if each in requests), default=0)
         found = await self._newest(index, request_ids)
@@ -102,7 +103,7 @@ class Estimates:
         return found
 
     async def _newest(self, index: int, request_ids: Sequence[int]) -> Forecast | None:
-        """That knows these, which waited at `index`."""
+        """Wait for a forecast at or after `index` that covers these requests."""
         until = self._clock.monotonic() + SECONDS_MAX
         while not self._serves(index, request_ids):
             if self._clock.monotonic() >= until:
@@ -115,14 +116,14 @@ class Estimates:
         return self._last
 
     async def close(self) -> None:
-        """Stop what is under way. May be called twice."""
+        """Cancel any running forecast. Idempotent."""
         work, self._work = self._work, None
         if work is not None:
             work.cancel()
             await asyncio.wait([work])
 
     def _remember(self, found: Forecast, request_ids: Sequence[int]) -> None:
-        """Those that still wait are held against what happens."""
+        """Save the first estimate of each pending request to compare with its actual start."""
         for ident in request_ids:
             start_ms = found.starts.get(ident, 0)
             waits = ident in self._engine.state.queue.requests
@@ -138,7 +139,7 @@ class Estimates:
         return last.index == self._engine.index or self._clock.monotonic() < self._reused_until
 
     async def _within(self, work: asyncio.Task[None], until: float) -> bool:
-        """Wait for it, for so long; answers whether it failed or is not done."""
+        """Wait for `work` until the deadline. Return True if it failed or timed out."""
         timer = asyncio.create_task(self._clock.sleep(max(0.0, until - self._clock.monotonic())))
         try:
             await asyncio.wait([work, timer], return_when=asyncio.FIRST_COMPLETED)
@@ -160,11 +161,11 @@ class Estimates:
             self._work = None
 
     def _decided(self, decided: Decided) -> None:
-        """Compare the estimates that were given with what has come."""
+        """Report the estimation error of requests that started, and drop withdrawn ones."""
         if not self._given:
             return
         for event in only(decided.happened, Granted, "request_id", self._given):
-            if event.request_id in self._given:  # its first member
+            if event.request_id in self._given:  # Count only the first member.
                 self._on_error(self._engine.state.now_ms - self._given.pop(event.request_id))
         for event in only(decided.happened, Withdrawn, "request_id", self._given):
             del self._given[event.request_id]

@@ -1,12 +1,12 @@
-"""When waiting requests would start: the state goes on by itself on a fork, until each has started or cannot.
+"""Predict when pending requests will start by advancing time on a fork of the state.
 
-It is what a what-if that only lets time pass would come to, by the code that the log is decided by (service/reads/whatif.py),
-so the whole queue is foretold at once. A forecast is a function of the state alone, no clock and no chance: every
-replica, at any later time, finds the same for the same index. So no estimate has to be kept to be judged afterwards.
+The simulation uses the real state machine (`whatif.py`) and covers the whole queue at once. It
+depends only on the state, so any replica can reproduce a forecast for the same index and estimates
+need not be stored.
 
-What is taken for granted is named with every estimate (`assumptions`). Two of it are done to the fork before it goes
-on: leases are renewed until the end of the duration, since holders do renew; and no further preemption begins, since
-looking for victims every 15 seconds would be most of the steps there are.
+Every estimate lists its `assumptions`. Two require changes to the fork: leases last for their full
+duration, since holders normally renew; and preemption is disabled, since a victim search every 15
+seconds would dominate the simulation.
 """
 
 from __future__ import annotations
@@ -27,9 +27,11 @@ if TYPE_CHECKING:
     from raftalloc.service.reads.whatif import Taken
 
 STEPS_MAX: Final = 5_000
-"""Moments at which something falls due that a forecast looks at."""
+"""Maximum number of deadlines to simulate."""
 LINES_MAX: Final = 20_000
-"""Lines that wait, summed over those moments: each may be tried at each. It is what a forecast costs: some seconds."""
+"""Maximum queue buckets summed over all steps. Each step may try every bucket, so this bounds a
+forecast to a few seconds.
+"""
 EVENTS_MAX: Final = 100_000
 
 NOTHING_ENDS: Final = "NOTHING_ENDS"
@@ -42,7 +44,7 @@ UNKNOWN_BECAUSE: Final = {
     TOO_FAR: "more would happen before its start than is looked at",
     NOT_READY: "it is still being worked out; ask again",
 }
-"""Why there is no estimate, in words."""
+"""Display text for each reason that an estimate is unavailable."""
 
 _ALWAYS: Final = (
     "nobody else asks for anything",
@@ -55,7 +57,10 @@ _NO_PREEMPTION: Final = "nobody is preempted who has not been told yet"
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """When one request would start. start_ms 0: unknown, and `unknown` is why. index, at_ms: of the state it is of."""
+    """A request's predicted start, based on the state at `index` and `at_ms`.
+
+    If `start_ms` is 0, `unknown` gives the reason.
+    """
 
     start_ms: int
     unknown: str
@@ -65,10 +70,14 @@ class Estimate:
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """The starts of all that waited. over: when the wait of those that do not start ends.
+    """Predicted start times for the pending requests.
 
-    until_ms: how far it looked. back_ms: when the first thing was given back; 0: nothing was. is_whole: whether it went
-    as far as a forecast goes; else no further than for who was wanted.
+    Attributes:
+        until_ms: End of the simulated period.
+        first_release_ms: When capacity was first released, or 0 if never.
+        is_complete: False if the simulation stopped early, once its target requests were resolved.
+        starts: Start time in ms by request id.
+        timeouts: End of the wait in ms, for requests that do not start.
     """
 
     index: int
@@ -82,11 +91,11 @@ class Forecast:
 
     @property
     def assumptions(self) -> tuple[str, ...]:
-        """What it takes for granted, in words."""
+        """The forecast's assumptions, as display text."""
         return (*_ALWAYS, _NO_PREEMPTION) if self.may_preempt else _ALWAYS
 
     def of(self, request_id: int) -> Estimate:
-        """The estimate of one request that waited then; of any other nothing is known."""
+        """Return a request's estimate. It is unknown if the request was not pending at `index`."""
         start_ms, unknown = self.starts.get(request_id, 0), ""
         if not start_ms:
             over_ms = self.over.get(request_id, 0)
@@ -94,19 +103,19 @@ class Forecast:
         return Estimate(start_ms, unknown, self.index, self.at_ms)
 
     def packed(self) -> list[Any]:
-        """As msgpack can have it."""
+        """Convert to a list that msgpack can encode."""
         numbers = [self.index, self.at_ms, self.until_ms, self.back_ms]
         lists = [*self.starts.items()], [*self.over.items()]
         return [*numbers, self.may_preempt, self.is_whole, *lists]
 
     @classmethod
     def unpacked(cls, values: Sequence[Any]) -> Forecast:
-        """The inverse."""
+        """Rebuild a forecast from the result of `pack`."""
         *numbers, starts, over = values
-        return cls(*numbers, dict(starts), dict(over))  # type: ignore[call-arg]  # six of them
+        return cls(*numbers, dict(starts), dict(over))  # type: ignore[call-arg]  # six scalars
 
     def knows(self, request_ids: Iterable[int]) -> bool:
-        """Whether it has looked far enough for these."""
+        """Return whether the simulation ran far enough for these requests."""
         return self.is_whole or all(
             each in self.starts or each in self.over for each in request_ids
         )
@@ -116,9 +125,9 @@ class Forecast:
 
 
 def forecast(state: State, wanted: Iterable[int] = ()) -> Forecast:
-    """Foretell the starts of all that waits, or until those wanted are known. Changes nothing.
+    """Predict starts for `targets`, or all pending requests, without modifying the state.
 
-    O(state), and as much as LINES_MAX and STEPS_MAX allow.
+    Costs O(state), plus simulation bounded by `BUCKET_VISITS_MAX` and `STEPS_MAX`.
     """
     fork = Fork(state, entries_max=STEPS_MAX, events_max=EVENTS_MAX)
     may_preempt = fork.state.queue.settings.preemption == LOWER_PRIORITY
@@ -138,7 +147,7 @@ def forecast(state: State, wanted: Iterable[int] = ()) -> Forecast:
 
 
 class _Run:
-    """What has come of those that wait, so far."""
+    """The progress of one forecast."""
 
     def __init__(self, state: State, wanted: Iterable[int]) -> None:
         self.left: dict[int, None] = dict.fromkeys(state.queue.requests)
@@ -148,7 +157,7 @@ class _Run:
         self.back_ms = 0
 
     def go(self, fork: Fork) -> bool:
-        """Until those wanted, or all, are known, or it goes too far; answers whether it went to the end."""
+        """Step until the targets are resolved or a limit is hit. Return False if stopped early."""
         had_wanted, lines_left = bool(self.wanted), LINES_MAX
         try:
             while self.left and lines_left > 0 and (self.wanted or not had_wanted):
@@ -158,11 +167,11 @@ class _Run:
                     return True
                 self.note(taken)
         except TooMuch:
-            return True  # what is left starts further away than is looked
+            return True  # The remaining requests start beyond the simulation limit.
         return not self.left or lines_left <= 0
 
     def note(self, taken: Taken) -> None:
-        """One step of the fork."""
+        """Record the starts, timeouts and releases of one step."""
         for _, at_ms, item in taken.happened:
             match item.event:
                 case Granted(request_id=ident) if ident in self.left:
@@ -180,7 +189,7 @@ class _Run:
 
 
 def _assume(state: State) -> None:
-    """Let a fork be such that leases hold and nobody else is preempted."""
+    """Disable lease expiry and new preemptions on a forked state."""
     settings = state.queue.settings
     state.queue.settings = replace(settings, preemption=NO_PREEMPTION)
     for ident, waiting in state.queue.requests.items():

@@ -1,6 +1,6 @@
-"""Reads that need more than a view of the state: ended allocations and history, from the event store.
+"""Look up ended allocations and allocation history in the event store.
 
-What lives is read from `engine.state` through `core.views`, synchronously; nothing here does that again.
+Active allocations are read synchronously from the state through `core.query.views`.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ if TYPE_CHECKING:
 INDEX_MAX: Final = (1 << 63) - 1
 PAGE_BLOCKS: Final = 64
 BLOCKS_MAX: Final = 4096
-"""Blocks that one history page looks at: beyond, it answers what it has and where to go on."""
+"""Maximum blocks scanned per page. At the limit, a partial page and a cursor are returned."""
 
 
 @dataclass(frozen=True, slots=True)
 class Past:
-    """An allocation that ended (`granted` set), or a request withdrawn before it started (`queued` set).
+    """An ended allocation (`granted` is set) or a withdrawn request (`queued` is set).
 
-    granted: with the resources, lease and end that held last.
+    `granted` reflects the final resources, lease expiry and end time.
     """
 
     granted: Granted | None
@@ -58,7 +58,7 @@ class Past:
 
 @dataclass(frozen=True, slots=True)
 class HistoryRow:
-    """One grant, and its end where it has ended (`ended_ms` 0: live). demand: what it holds, or held last."""
+    """A grant and its end. `ended_ms` is 0 while active; `demand` is the latest size."""
 
     granted: Granted
     demand: Vector
@@ -70,22 +70,21 @@ class HistoryRow:
 
 @dataclass(frozen=True, slots=True)
 class HistoryPage:
-    """Rows, newest grant first. next_before: what to ask for next; 0: there is no more."""
+    """History rows, newest grant first. `next_before` is the next page's cursor, or 0 at the end."""
 
     rows: tuple[HistoryRow, ...]
     next_before: int
 
 
 class Queries:
-    """Asks state and store."""
+    """Read-only queries that combine the current state with the event store."""
 
     def __init__(self, *, engine: Engine, store: EventReader) -> None:
-        """Reads only."""
         self._engine = engine
         self._store = store
 
     async def find(self, number: int) -> Allocation | Waiting | Past | None:
-        """An allocation or request by any of its ids; None if it was never given or its end has left the store."""
+        """Find an allocation or request by id. Return None if it never existed or was pruned."""
         state = self._engine.state
         live = views.allocation(state, number) or views.waiting(state, number)
         if live is not None or number <= 0:
@@ -94,7 +93,7 @@ class Queries:
         return await self._past(number)
 
     async def unknown(self, field: str, number: int) -> Rejection:
-        """Why there is nothing to be told of an id: it was never given, or what it was for has left the store."""
+        """Build the rejection for an unknown id, noting whether it may have been pruned."""
         lowest = await self._store.read(0, 1)
         was_given = 0 < number < self._engine.state.next_id
         gone = was_given and bool(lowest) and not is_first(lowest[0][1])
@@ -102,9 +101,10 @@ class Queries:
         return Rejection(rejections.UNKNOWN_ALLOCATION, field, str(number), numbers)
 
     async def decision_of(self, number: int) -> tuple[int, int] | None:
-        """Index and number within the entry of the event that decided last about an allocation or request.
+        """Return (index, sequence) of the latest decision on an allocation or request.
 
-        That is Preempting, unless it was spared; else Granted; else Queued. None: it has left the store, or never was.
+        Prefers a `Preempting` that was not cancelled, then `Granted`, then `Queued`. Returns None
+        if the store has none.
         """
         await self._engine.stored(self._engine.index)
         queued, spared, position = None, False, INDEX_MAX
@@ -127,7 +127,7 @@ class Queries:
         return queued
 
     async def queued_of(self, request_id: int) -> tuple[int, Queued] | None:
-        """Since which index a request waited, and as what; None: it never did, or that has left the store."""
+        """Return a request's `Queued` event with its index, or None if the store has none."""
         await self._engine.stored(self._engine.index)
         position = INDEX_MAX
         while blocks := await find_allocation(self._store, request_id, position, PAGE_BLOCKS):
@@ -139,7 +139,7 @@ class Queries:
         return None
 
     async def block_at(self, index: int) -> bytes | None:
-        """The block of an index; None where there is none."""
+        """Return the block at `index`, or None if there is none."""
         await self._engine.stored(self._engine.index)
         found = await self._store.read(index, 1)
         return found[0][1] if found and found[0][0] == index else None
@@ -154,10 +154,10 @@ class Queries:
         limit: int = 100,
         before: int = 0,
     ) -> HistoryPage:
-        """Grants of an agent or workflow (one of them is required) within [from_ms, to_ms], newest first.
+        """Return an agent's or workflow's grants within [from_ms, to_ms], newest first.
 
-        `to_ms` 0: now. `before`: `next_before` of the page before. A page holds whole entries, so it may have a few
-        more rows than `limit`. Raises InvalidRequest where neither is named.
+        A `to_ms` of 0 means now. `before` is the previous page's `next_before`. Entries are never
+        split, so a page may exceed `limit`. Raises `InvalidRequest` if neither id is given.
         """
         if not agent_id and not workflow_id:
             raise InvalidRequest(
@@ -188,9 +188,9 @@ class Queries:
         return HistoryPage(tuple(rows), next_before)
 
     async def _row(self, scan: _Scan, grant: _Grant) -> HistoryRow:
-        """Its end is in the blocks that were scanned, or in the state, or in a block newer than the page.
+        """Build a row, finding the grant's end in the scan, the state or a newer block.
 
-        Where the end was scanned, so was every change of size before it.
+        If the scan saw the end, it also saw every resize before it.
         """
         number, demand = grant.event.allocation_id, grant.event.demand
         reason, ended_ms = scan.ends.get(number, ("", 0))
@@ -207,7 +207,7 @@ class Queries:
         return HistoryRow(grant.event, demand, grant.at_ms, grant.index, ended_ms, reason)
 
     async def _last_size(self, number: int) -> Vector:
-        """What an allocation held after it was resized last; empty where it never was."""
+        """Return an allocation's demand after its last resize, or () if it was never resized."""
         for _, data in await self._store.find(resized_key(number), INDEX_MAX, 1):
             for item in reversed(entries.decode_events(entries.decode_block(data).events)):
                 if isinstance(item.event, Resized) and item.event.allocation_id == number:
@@ -215,7 +215,7 @@ class Queries:
         return ()
 
     async def _past(self, number: int) -> Past | None:
-        """Look through the blocks of one id, newest first: its end comes before its beginning."""
+        """Reconstruct a finished allocation or request by scanning its events, newest first."""
         reason, ended_ms, position = "", 0, INDEX_MAX
         replacement = -1
         resized: Resized | None = None
@@ -231,7 +231,7 @@ class Queries:
                         case Withdrawn(request_id=found) if found == number:
                             reason, ended_ms = item.event.reason, block.at_ms
                         case Migrating() | Stayed() if item.event.allocation_id == number:
-                            if replacement < 0:  # the last of them counts
+                            if replacement < 0:  # The latest event wins.
                                 replacement = getattr(item.event, "replacement", 0)
                         case Resized(allocation_id=found) if found == number:
                             resized = resized or item.event
@@ -249,7 +249,7 @@ class Queries:
 
 
 def _as_last(granted: Granted, resized: Resized | None, renewed: Renewed | None) -> Granted:
-    """The grant with what the last change of size and the last renewal made of it."""
+    """Return the grant updated with its last resize and renewal."""
     if resized is not None:
         demand, suppliers, devices = resized.demand, resized.suppliers, resized.devices
         granted = replace(granted, demand=demand, suppliers=suppliers, devices=devices)
@@ -266,10 +266,10 @@ class _Grant:
 
 
 class _Scan:
-    """What a walk back through the blocks of one agent or workflow has found."""
+    """Results of a backward scan over an agent's or workflow's blocks."""
 
     def __init__(self, agent_id: str, workflow_id: str, from_ms: int, to_ms: int) -> None:
-        """Both ids must match where both are given."""
+        """Set the filter. If both ids are given, both must match."""
         self._agent_id = agent_id
         self._workflow_id = workflow_id
         self._from_ms = from_ms
@@ -279,13 +279,13 @@ class _Scan:
         self.sizes: dict[int, Vector] = {}
 
     def take(self, block: entries.Block) -> None:
-        """Its events, last first."""
+        """Scan a block's events, newest first."""
         for item in reversed(entries.decode_events(block.events)):
             event = item.event
             if isinstance(event, Ended):
                 self.ends[event.allocation_id] = (event.reason, block.at_ms)
             elif isinstance(event, Resized):
-                self.sizes.setdefault(event.allocation_id, event.demand)  # the last of them counts
+                self.sizes.setdefault(event.allocation_id, event.demand)  # The latest resize wins.
             elif isinstance(event, Granted) and self._wants(event, block.at_ms):
                 self.grants.append(_Grant(event, block.at_ms, block.index))
 

@@ -1,11 +1,11 @@
-"""Past states: what the state was at an index, or at a time, answered from outside the serving path.
+"""Serve queries on past states from a pool of query worker processes.
 
-A READER is a process of its own that holds one past state (service/reads/rewind.py) and answers reads from it; what-ifs run
-there too, on a copy. This module is its replica's side: it finds the index, feeds the reader the blocks it needs, page
-by page, and keeps how many readers there are, how many callers wait for one, and how long one may take, within bounds.
-The event loop does no more than pass bytes on; the live state is in another process and cannot be touched.
+Each worker holds one past state (`rewind.py`) and runs what-if simulations on copies of it. This
+module runs in the replica: it resolves the log index, streams blocks to a worker, and limits the
+number of workers, waiting callers and the query time. The event loop only forwards bytes, and
+workers cannot touch the live state.
 
-A caller that goes away does not end the work: who asks again finds the state where the reader left it.
+Cancelling a caller does not cancel the work, so a retry reuses the worker's progress.
 """
 
 from __future__ import annotations
@@ -34,35 +34,35 @@ if TYPE_CHECKING:
 
 READERS_MAX: Final = 2
 WAITING_MAX: Final = 16
-"""Callers that wait for a reader; what comes on top is Overloaded."""
+"""Maximum callers waiting for a worker. Further calls raise `Overloaded`."""
 PAGE_BLOCKS: Final = 128
 SECONDS_MAX: Final = 60.0
-"""Of one piece of work; then its reader is ended."""
+"""Time limit per query, after which the worker is killed."""
 IDLE_SECONDS: Final = 60.0
-"""A reader that nobody asks for so long is ended: it holds a whole state."""
+"""Stop a worker after this much idle time, since it holds a full state in memory."""
 _CALLER_ERRORS: Final = ("Rejected", "InvalidRequest")
 ANSWERED: Final = "answered"
-"""What a reader says first where a result follows; else it is the name of an error, and its details."""
+"""Status of a successful (status, result) reply. A failure is (error name, details)."""
 
 logger = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class At:
-    """A moment of the log: an index, or the last index whose entry is not later than `time_ms`. Neither: now."""
+    """A log position: `index`, the last entry at or before `time_ms`, or now if both are 0."""
 
     index: int = 0
     time_ms: int = 0
 
     @property
     def is_now(self) -> bool:
-        """Whether no moment is named."""
+        """Whether neither an index nor a time is set."""
         return not (self.index or self.time_ms)
 
 
 @dataclass(frozen=True, slots=True)
 class _Question:
-    """What a reader is asked at an index. until_index: of a report, how far it goes on from there; -1: it does not."""
+    """A worker call. `until_index` is the end of a report's range, or -1 for other queries."""
 
     name: str
     arguments: tuple[object, ...]
@@ -71,17 +71,16 @@ class _Question:
 
 
 class ReaderError(Exception):
-    """What the reader's servicer raised: a name and bytes for whoever asked to make an exception of."""
+    """An error from a query worker, with the name and details needed to reconstruct it."""
 
     def __init__(self, name: str, detail: Any) -> None:
-        """As they came."""
         super().__init__(name)
         self.name = name
         self.detail = detail
 
 
 class PastStates:
-    """Every past state that this replica answers from."""
+    """The replica's pool of query workers."""
 
     def __init__(
         self,
@@ -95,7 +94,7 @@ class PastStates:
         seconds_max: float = SECONDS_MAX,
         idle_seconds: float = IDLE_SECONDS,
     ) -> None:
-        """`program`: module and arguments of the reader. Nothing is started before somebody asks."""
+        """Create an empty pool. `program` is the worker's module followed by its arguments."""
         self._engine = engine
         self._store = store
         self._spawn = spawn
@@ -112,16 +111,20 @@ class PastStates:
         self._closed = False
 
     async def ask(self, at: At, question: str, *arguments: object) -> bytes:
-        """The reader's answer to `question` at that moment.
+        """Run a worker method on the state at a log position and return the encoded result.
 
-        Raises InvalidRequest for a moment that has not come, Compacted for one that is gone, Overloaded when too many
-        ask, Unavailable where it takes too long or the reader ends, and ReaderError for what the reader refuses.
+        Raises:
+            InvalidRequest: The position is in the future.
+            Compacted: The position is no longer retained.
+            Overloaded: Too many callers are waiting.
+            Unavailable: The worker timed out or exited.
+            ReaderError: The worker returned an error.
         """
         index = await self._index_of(at)
         return await self._do(index, _Question(question, arguments))
 
     async def report(self, begin: At, until: At, until_ms: int, request: bytes) -> bytes:
-        """What a report over the log from one moment to another comes to. Raises as `ask`."""
+        """Compute a report between two log positions. Raises the same errors as `query`."""
         last = await self._index_of(until)
         first = min(last, await self._index_of(begin))
         return await self._do(first, _Question("report", (request,), last, until_ms))
@@ -134,7 +137,7 @@ class PastStates:
         return await asyncio.shield(work)
 
     async def close(self) -> None:
-        """End every reader. May be called twice."""
+        """Stop all workers. Idempotent."""
         self._closed = True
         for reader in list(self._readers):
             self._end(reader)
@@ -144,15 +147,15 @@ class PastStates:
             await asyncio.wait([*self._ending, *self._working])
 
     def _done(self, work: asyncio.Task[Any]) -> None:
-        """Its caller may have gone, and would not hear of what went wrong."""
+        """Log a failed query, since its caller may have been cancelled."""
         self._working.discard(work)
         if not work.cancelled() and work.exception() is not None:
             logger.debug("no past state", why=str(work.exception()))
 
-    # -- which index -------------------------------------------------------------------------------
+    # Index resolution
 
     async def _index_of(self, at: At) -> int:
-        """The index that is meant; every block up to it is in the store."""
+        """Resolve a position to an index and wait until its blocks are stored."""
         head = self._engine.index
         await self._engine.stored(head)
         if at.is_now:
@@ -166,7 +169,7 @@ class PastStates:
         return at.index
 
     async def _index_at(self, time_ms: int, head: int) -> int:
-        """The last index that is not later."""
+        """Return the last index at or before `time_ms`."""
         now_ms = max(self._cluster_clock.now_ms(), self._engine.state.now_ms)
         if time_ms > now_ms:
             remedy = f"it is {now_ms} in the group; ask a what-if to advance the clock"
@@ -174,7 +177,7 @@ class PastStates:
         return max(0, min(head, await first_since(self._store, time_ms + 1) - 1))
 
     async def _missing(self, index: int, block_index: int) -> Exception:
-        """Why the state at `index` cannot be had: the block before `block_index` is not there."""
+        """Build the error for a query at `index` when the block before `block_index` is missing."""
         lowest, _ = await self._store.bounds()
         if block_index > lowest:
             return DataDirectoryError(
@@ -183,10 +186,10 @@ class PastStates:
         snapshots = [each for each in await self._store.snapshots() if each >= block_index - 1]
         return Compacted(index, min(snapshots, default=self._engine.index))
 
-    # -- readers -----------------------------------------------------------------------------------
+    # Worker management
 
     async def _take(self, index: int) -> _Reader:
-        """A reader that is free, from now on ours: one that stands there already, if possible."""
+        """Acquire an idle worker, preferring one that is already at `index`."""
         if self._waiting >= WAITING_MAX:
             raise Overloaded(f"{self._waiting} others wait for a past state; try again")
         self._waiting += 1
@@ -248,13 +251,13 @@ class PastStates:
             await self._give_back(reader)
 
     async def _rewind(self, reader: _Reader, index: int) -> None:
-        """Feed the reader what it needs to stand at `index`."""
+        """Bring the worker's state to `index`."""
         reader.at = -1
         reached = int(await reader.call("rewind", index))
         await self._go_on(reader, reached, index)
 
     async def _go_on(self, reader: _Reader, reached: int, index: int) -> None:
-        """Feed the reader the blocks behind where it stands, up to an index."""
+        """Send the worker the blocks after `reached`, up to `index`."""
         reader.at = -1
         while reached < index:
             page = await self._store.read(reached + 1, PAGE_BLOCKS)
@@ -267,7 +270,7 @@ class PastStates:
         reader.at = index
 
     def _end(self, reader: _Reader, *, slow: bool = False) -> None:
-        """Stop its process; who waits for an answer hears that it has gone."""
+        """Kill the worker's process, failing any call in progress."""
         reader.is_slow = reader.is_slow or slow
         child, reader.child, reader.at = reader.child, None, -1
         if child is not None:
@@ -283,10 +286,9 @@ class PastStates:
 
 
 class _Reader:
-    """A reader process, and what is known of it. at: the index that it stands at; -1: nowhere yet."""
+    """A handle to a query worker. `index` is the position of its state, or -1 if unknown."""
 
     def __init__(self) -> None:
-        """Not started."""
         self.child: Child | None = None
         self.at = -1
         self.is_busy = False
@@ -294,7 +296,7 @@ class _Reader:
         self.idle: Timer | None = None
 
     def taken(self) -> _Reader:
-        """It is ours until it is given back."""
+        """Mark the worker busy and cancel its idle timer."""
         if self.idle is not None:
             self.idle.cancel()
             self.idle = None
@@ -302,7 +304,7 @@ class _Reader:
         return self
 
     async def call(self, method: str, *arguments: object) -> Any:
-        """Ask, and wait for the answer. Raises EOFError when the process has gone."""
+        """Call a worker method. Raises `EOFError` if the process has exited."""
         child = self.child
         if child is None:
             raise EOFError("the reader was ended")

@@ -1,8 +1,8 @@
-"""A state that is taken back to an index: the newest snapshot at or below it, and the fold of the blocks behind it.
+"""Reconstruct the state at an index from the nearest earlier snapshot and later blocks.
 
-This is the side of a past state that does the work: it runs in a process of its own (service/reads/past_states.py feeds it), holds
-one state at a time, and reads nothing but snapshots. Every block's chain is checked on the way, as at a restart, so a
-past state is the state that was, or an error.
+This runs in a query worker, which holds one state at a time and reads only snapshots from disk;
+`past_states.py` sends it the blocks. As in recovery, the hash chain is verified at every block, so
+the result is either exact or an error.
 """
 
 from __future__ import annotations
@@ -20,35 +20,33 @@ if TYPE_CHECKING:
 
 
 class SnapshotDirectory(Protocol):
-    """Where snapshots are found: whole ones, each index with its state and manifest."""
+    """Read access to complete snapshots."""
 
     def indices(self) -> list[int]:
-        """Newest first."""
+        """Return the snapshot indices, newest first."""
 
     def load_at(self, index: int) -> tuple[int, bytes, bytes] | None:
-        """The newest at or below an index."""
+        """Return (index, state, manifest) of the newest snapshot at or below `index`."""
 
 
 class MissingBlocks(Exception):
-    """The block at `index` does not continue the state: those between have left the store."""
+    """Blocks between the current state and `index` are missing from the store."""
 
     def __init__(self, index: int) -> None:
-        """Name the block."""
         super().__init__(f"nothing leads to the block at index {index}")
         self.index = index
 
 
 class Rewound:
-    """One state, at the index that was last asked for."""
+    """A state positioned at the most recently requested index."""
 
     def __init__(self, snapshots: SnapshotDirectory) -> None:
-        """At the beginning."""
         self._snapshots = snapshots
         self.state = State.genesis()
         self.chain: bytes = entries.CHAIN_START
 
     def rewind(self, index: int) -> int:
-        """Stand at or below `index`; answers where: blocks from the next index on are to be folded."""
+        """Move to the closest state at or below `index` and return its index, to fold from."""
         here = self.state.index
         nearest = next((each for each in self._snapshots.indices() if each <= index), 0)
         if nearest <= here <= index:
@@ -60,9 +58,9 @@ class Rewound:
         return self.state.index
 
     def fold(self, blocks: Sequence[tuple[int, bytes]], until: int) -> None:
-        """Come forward by the blocks up to an index; the first one behind it must continue them too.
+        """Apply blocks up to `until`, and check that the following block extends the chain.
 
-        Raises MissingBlocks, DataDirectoryError; then it stands at the beginning again.
+        On `MissingBlocks` or `DataDirectoryError`, the state is reset to genesis.
         """
         for index, data in blocks:
             previous = self.chain
@@ -77,11 +75,11 @@ class Rewound:
                 raise
 
     def forget(self) -> None:
-        """Stand at the beginning, and hold nothing."""
+        """Discard the state and return to genesis."""
         self.state, self.chain = State.genesis(), entries.CHAIN_START
 
     def fork(self) -> State:
-        """A copy that has nothing in common with the state: O(state)."""
+        """Return an independent copy of the state. Costs O(state)."""
         return entries.decode_state(entries.encode_state(self.state))
 
     def _check_missing(self, chain: bytes, index: int, data: bytes) -> None:
@@ -95,7 +93,7 @@ class Rewound:
 
 
 def _continues(chain: bytes, data: bytes) -> bool:
-    """Whether a block is the one behind `chain`. One that cannot be read is not missing: it is damaged."""
+    """Return whether a block extends `chain`. Also True if unreadable: corrupt, not missing."""
     try:
         block = entries.decode_block(data)
     except ValueError:

@@ -1,10 +1,11 @@
-"""What-if: commands on a fork of the state, by the code that the log is decided by.
+"""Simulate commands on a fork of the state, using the real state machine.
 
-A FORK is a copy of a state that goes its own way (`codec` to bytes and back: nothing is shared). A step is an entry of
-its own, encoded and decoded as on a replica, at the fork's own time; letting time pass is what a leader does meanwhile:
-a Tick at each time at which something is due. So what a fork answers is what the same entries would have come to.
+A fork is copied by serialization, so it shares nothing with the original. Each command is a
+separate entry, encoded and decoded as on a replica. Advancing time applies a `Tick` at every
+deadline, as a leader would. The results therefore match what the same entries would produce in the
+cluster.
 
-How much may happen in one fork is bounded; what goes on for too long is also ended from outside (service/reads/past_states.py).
+A fork limits its entries and events; `past_states.py` also enforces a time limit.
 """
 
 from __future__ import annotations
@@ -27,39 +28,42 @@ PROPOSER: Final = "what-if"
 
 
 class TooMuch(Exception):
-    """More would happen than a fork may do."""
+    """The simulation exceeded its entry or event limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """What came of one step. outcome: of its command; None where time passed. at_ms: the fork's clock after it."""
+    """The result of one step, ending at `at_ms`. `outcome` is None if it only advanced time."""
 
     index: int
     at_ms: int
     outcome: Outcome | None
     happened: tuple[tuple[int, int, Happened], ...]
-    """(index, time, event), in order."""
+    """(index, time in ms, event), in order."""
 
 
 class Fork:
-    """A copy of a state, and its clock."""
+    """A copy of a state with its own simulated clock."""
 
     def __init__(
         self, state: State, *, now_ms: int = 0, entries_max: int = 0, events_max: int = 0
     ) -> None:
-        """`now_ms`: what time it is, where it is later than the state's. 0 of what is bounded: as above. O(state)."""
+        """Copy the state in O(state) and start at the later of its time and `now_ms`.
+
+        A limit of 0 selects the module default.
+        """
         self.state = entries.decode_state(entries.encode_state(state))
         self.now_ms = max(now_ms, state.now_ms)
         self._entries_max = self._entries_left = entries_max or ENTRIES_MAX
         self._events_max = self._events_left = events_max or EVENTS_MAX
 
     def ask(self, asked: Asked) -> Taken:
-        """One command, now. Raises TooMuch."""
+        """Apply one command at the current time. Raises `TooMuch`."""
         applied = self._apply(asked)
         return self._taken(applied.outcomes[0], self._dated(applied))
 
     def advance(self, length_ms: int) -> Taken:
-        """Let time pass; what falls due on the way happens at its own time. Raises TooMuch."""
+        """Advance the clock, firing each timer at its deadline. Raises `TooMuch`."""
         until_ms = self.now_ms + length_ms
         happened: list[tuple[int, int, Happened]] = []
         while True:
@@ -73,7 +77,7 @@ class Fork:
         return self._taken(None, happened)
 
     def step(self) -> Taken | None:
-        """Let time pass until the next thing falls due, and that happen; None: nothing ever will. Raises TooMuch."""
+        """Fire the next timer, or return None if there is none. Raises `TooMuch`."""
         due_ms = machine.next_due_ms(self.state)
         if not due_ms:
             return None
@@ -81,7 +85,7 @@ class Fork:
         return self._taken(None, self._dated(self._apply(Asked(Tick()))))
 
     def _apply(self, asked: Asked) -> machine.Applied:
-        """As a replica does it: the entry takes the way through its bytes."""
+        """Apply a command after a round trip through the entry codec, as on a replica."""
         self._entries_left -= 1
         if self._entries_left < 0 or self._events_left < 0:
             raise TooMuch(

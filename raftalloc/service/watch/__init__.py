@@ -1,1 +1,1 @@
-"""The watch package."""
+"""Event watches. Start with `streams`; `subscriptions` matches and buffers live events."""

@@ -1,7 +1,8 @@
-"""The event log as a stream: first what is stored, then what happens, each event once and in order.
+"""Stream stored and then live events, in order and exactly once.
 
-A stream reads the store until it is close to the head; then it begins to listen, remembers the head of that moment,
-reads up to exactly there, and goes on with what it heard since. So there is neither a gap nor a double.
+A stream reads from the store until it is near the head of the log. It then subscribes, notes the
+current head, reads the store up to exactly that index, and continues with the live events buffered
+meanwhile. The handover leaves no gaps or duplicates.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
 PAGE_ENTRIES: Final = 64
 CLOSE_INDICES: Final = 256
-"""This near to the head a stream begins to listen."""
+"""A stream subscribes to live events once it is within this many indices of the head."""
 FEW: Final = 64
 MESSAGES_MAX: Final = 250
 REST_SECONDS_MAX: Final = 1.0
@@ -36,9 +37,9 @@ STOPPING: Final = "this replica is stopping"
 
 @dataclass(frozen=True, slots=True)
 class Seens:
-    """Some events; every one up to and including `index` has been given. Without events: a sign of life.
+    """A stream message that completes delivery through `index`. An empty one is a keepalive.
 
-    `filters`: so many of the stream's filters, of all that there ever were, are heard.
+    `filters` counts the filters activated on the stream so far, including dropped ones.
     """
 
     parts: tuple[Part, ...]
@@ -47,11 +48,11 @@ class Seens:
 
     @property
     def events(self) -> tuple[Seen, ...]:
-        """All of them, where the stream has one filter."""
+        """All events in the batch. Intended for streams with a single filter."""
         return tuple(seen for _, events in self.parts for seen in events)
 
     def passed(self) -> list[tuple[Seen, list[int]]]:
-        """Each once and in order, with the numbers of the filters that it passes."""
+        """Return each event once, in order, with the numbers of the filters it matches."""
         found: dict[tuple[int, int], tuple[Seen, list[int]]] = {}
         for number, events in self.parts:
             for seen in events:
@@ -61,7 +62,7 @@ class Seens:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page of events. next_index: where to go on; head_index + 1 at the end."""
+    """A page of events. Resume at `next_index`, which is `head_index + 1` on the last page."""
 
     events: tuple[Seen, ...]
     next_index: int
@@ -71,7 +72,7 @@ class Page:
 
 @dataclass(frozen=True, slots=True)
 class BlockPage:
-    """A page of blocks, (index, bytes). from_the_first: the lowest of the store is the first there ever was."""
+    """A page of (index, block) pairs. `has_full_history` means that no blocks were pruned."""
 
     blocks: tuple[tuple[int, bytes], ...]
     next_index: int
@@ -81,7 +82,7 @@ class BlockPage:
 
 
 class Watches:
-    """Every stream and page of events that this replica gives out."""
+    """Serves this replica's event streams and paginated event reads."""
 
     def __init__(
         self,
@@ -93,7 +94,7 @@ class Watches:
         buffer_entries: int = 4096,
         life_seconds: float = 5.0,
     ) -> None:
-        """`buffer_entries`: how far a reader may fall behind. `life_seconds`: between signs of life."""
+        """Subscribe to the engine. A watcher may fall up to `buffer_entries` entries behind."""
         self._engine = engine
         self._store = store
         self._clock = clock
@@ -109,21 +110,28 @@ class Watches:
 
     @property
     def watchers(self) -> int:
-        """Streams that are open."""
+        """Number of open streams."""
         return len(self._streams)
 
     def watch(self, from_index: int, wanted: EventFilter) -> AsyncGenerator[Seens, None]:
-        """Events from `from_index` on (0: from now on), and then as they happen.
+        """Stream events starting at `from_index`, or only new events if it is 0.
 
-        Raises Compacted at once where the index has left the store, Overloaded when there are too many watchers or this
-        one reads too slowly, ReplicaFailed when the replica stops. Close it (`aclosing`) when done.
+        Close the generator when done, for example with `aclosing`.
+
+        Raises:
+            Compacted: `from_index` has been pruned; raised before any event is delivered.
+            Overloaded: There are too many watchers, or this one reads too slowly.
+            ReplicaFailed: The replica is stopping.
         """
         return self.watch_many(from_index, Change([wanted]), None)
 
     async def watch_many(
         self, from_index: int, first: Change, changes: AsyncIterator[Change] | None
     ) -> AsyncGenerator[Seens, None]:
-        """The same for several filters: the `first` from that index on, those that come by `changes` from then on."""
+        """Stream events like `watch`, for several filters.
+
+        Filters in `initial` apply from `from_index`; those in `changes` apply from their arrival.
+        """
         self._refuse_closed()
         jumps = self._jumps
         if len(self._streams) >= self._watchers_max:
@@ -175,13 +183,13 @@ class Watches:
             backlog.close()
 
     async def read(self, from_index: int, limit: int, wanted: EventFilter) -> Page:
-        """Events of up to `limit` entries from `from_index` on (0: from the lowest). Raises Compacted."""
+        """Return the matching events of up to `limit` entries. See `read_blocks`."""
         page = await self.blocks(from_index, limit)
         events = tuple(seen for _, data in page.blocks for seen in _of_block(data, wanted))
         return Page(events, page.next_index, page.head_index, page.lowest_index)
 
     async def blocks(self, from_index: int, limit: int) -> BlockPage:
-        """Up to `limit` blocks from `from_index` on (0: from the lowest), as they are stored. Raises Compacted."""
+        """Return up to `limit` raw blocks from `from_index` (0: oldest). Raises `Compacted`."""
         jumps = self._jumps
         await self._refuse_compacted(from_index or 1 << 62)
         head = self._engine.index
@@ -192,7 +200,7 @@ class Watches:
         self._refuse_jumped(jumps)
         blocks = [(index, data) for index, data in blocks if index <= head]
         last = blocks[-1][0] if blocks else head
-        # With fewer blocks than asked for there may still be more: a page also ends by its bytes.
+        # A short page need not be the last, because pages also have a byte limit.
         more = bool(blocks) and last < head
         is_whole = is_first(lowest[0][1]) if lowest else not head
         return BlockPage(
@@ -200,7 +208,7 @@ class Watches:
         )
 
     def close(self) -> None:
-        """End every stream with ReplicaFailed. May be called twice."""
+        """End every stream with `ReplicaFailed`. Idempotent."""
         if not self._closed:
             self._closed = True
             self._unsubscribe()
@@ -217,13 +225,12 @@ class Watches:
             raise
 
     async def _heard(self, backlog: Backlog, position: int, filters: int) -> Seens:
-        """What was heard from `position` on; without events: nothing that is wanted, for a while."""
+        """Wait for live events from `position` on, returning an empty batch on timeout."""
         heard = await backlog.listen(self._life_seconds) or Heard(self._engine.index)
         parts = tuple(part for part in heard.parts if part[1][0].index >= position)
         return Seens(parts, max(heard.index, position - 1), heard.filters or filters)
 
     def _is_quiet(self, given_at: float) -> bool:
-        """Whether a sign of life is due."""
         return self._clock.monotonic() - given_at >= self._life_seconds
 
     def _refuse_closed(self) -> None:
@@ -231,12 +238,12 @@ class Watches:
             raise ReplicaFailed(STOPPING)
 
     def _refuse_jumped(self, jumps: int) -> None:
-        """What was read since may be without its middle."""
+        """Fail if a snapshot was installed during the read, which may then span a gap."""
         if jumps != self._jumps:
             raise Unavailable(JUMPED)
 
     def _jumped(self) -> None:
-        """The state was replaced: entries that were never decided here are missing from every stream."""
+        """End all streams, since they have missed the entries that the snapshot covers."""
         self._jumps += 1
         for backlog in self._streams:
             backlog.end(Unavailable(JUMPED))
@@ -244,7 +251,7 @@ class Watches:
     async def _stored_page(
         self, position: int, end: int, audience: Audience
     ) -> tuple[tuple[Part, ...], int]:
-        """What this audience wants of the next stored blocks up to index `end`, and where to go on."""
+        """Return the matches in the next stored page, up to `end`, and the next index to read."""
         blocks = await self._store.read(position, PAGE_ENTRIES)
         blocks = [(index, data) for index, data in blocks if index <= end]
         if not blocks:
@@ -258,7 +265,7 @@ class Watches:
         return tuple(found), blocks[-1][0] + 1
 
     async def _refuse_compacted(self, index: int) -> None:
-        """Below the lowest block there may be nothing because nothing ever was: the chain tells."""
+        """Raise `Compacted` if `index` was pruned. The hash chain shows if older blocks existed."""
         lowest = await self._store.read(0, 1)
         if not lowest:
             head = self._engine.index
@@ -272,16 +279,16 @@ class Watches:
 
 
 def rest_seconds(watchers: int) -> float:
-    """For how long a stream that was given something is given nothing more, so that others get their turn.
+    """Return how long a stream pauses after a message, for fairness between watchers.
 
-    A message costs more than an event in it. So few streams hear of everything at once, and many get MESSAGES_MAX
-    a second together: whoever was not spoken to lately still hears at once.
+    A message costs more than an event within it. A few watchers are not throttled; many share
+    `MESSAGES_PER_SECOND_MAX`. An idle stream still gets its next event immediately.
     """
     return min(REST_SECONDS_MAX, max(0, watchers - FEW) / MESSAGES_MAX)
 
 
 def is_first(data: bytes) -> bool:
-    """Whether nothing was ever before this block."""
+    """Return whether a block is the first in the hash chain."""
     block = entries.decode_block(data)
     return block.chain == entries.next_chain(
         entries.CHAIN_START, block.index, block.entry, block.events

@@ -1,11 +1,11 @@
-"""Who listens to what happens: listeners by what they want, so that an event costs only those who want it.
+"""Match events to watch filters and buffer them for each stream.
 
-Each listener stands under one thing that its filter names: a subject, else an agent, a workflow, or types. An event is
-looked up under each of its own; of an entry that is columns, objects are made only of rows that somebody may want.
+`SubscriptionIndex` is an inverted index, so an event costs time only for subscriptions that may
+match it. Each subscription is indexed by its most selective field: subject, then agent, workflow or
+event types. For columnar entries, only candidate rows are materialized.
 
-What one stream of events has heard and not yet given out: bounded, and with the reason why it ends.
-
-The filters of one stream of events, which come and go while it is open.
+Each stream has a bounded `StreamBuffer` and a set of `StreamFilters` that can change while it is
+open.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _ALL: Final = ""
 
 @dataclass(frozen=True, slots=True)
 class EventFilter:
-    """Which events are wanted; what is empty or 0 does not filter. `types` are names of core.events."""
+    """An event filter. Empty or zero fields match everything; `types` are event class names."""
 
     types: tuple[str, ...] = ()
     agent_id: str = ""
@@ -49,7 +49,7 @@ class EventFilter:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """One event, where and when. sequence: its number within the entry, counted before filtering."""
+    """An event with its log position. `sequence` is its place in the entry before filtering."""
 
     index: int
     sequence: int
@@ -60,14 +60,14 @@ class Seen:
 def pick(
     index: int, at_ms: int, happened: Iterable[Happened], wanted: EventFilter
 ) -> Iterator[Seen]:
-    """What is wanted of an entry."""
+    """Yield the events of an entry that match a filter."""
     for sequence, item in enumerate(happened):
         if is_wanted(item.event, wanted):
             yield Seen(index, sequence, at_ms, item.event)
 
 
 def is_wanted(event: Event, wanted: EventFilter) -> bool:
-    """Whether an event passes every filter that is set."""
+    """Return whether an event matches every field set in the filter."""
     kind = type(event)
     return (
         (not wanted.types or kind.__name__ in wanted.types)
@@ -79,43 +79,41 @@ def is_wanted(event: Event, wanted: EventFilter) -> bool:
 
 _ANY: Final = EventFilter()
 Part: TypeAlias = "tuple[int, Sequence[Seen]]"
-"""The number of a filter, and events of one entry that it lets through."""
+"""A filter number and the events of one entry that match the filter."""
 
 
 class Listener:
-    """One filter of a stream, and its number among those of the stream."""
+    """One filter of a stream, identified by its number within the stream."""
 
     def __init__(self, backlog: Backlog, wanted: EventFilter, number: int = 0) -> None:
-        """Hears nothing until it joins an audience."""
         self.wanted = wanted
         self.number = number
         self._backlog = backlog
 
     def hear(self, index: int, events: Sequence[Seen]) -> None:
-        """An entry was decided, with these events that are wanted."""
+        """Buffer the matching events of an entry."""
         self._backlog.add(index, (self.number, events))
 
 
 class Audience:
-    """Every listener, by what it wants."""
+    """Subscriptions indexed by filter field and value."""
 
     def __init__(self) -> None:
-        """Nobody listens."""
-        # What is named -> its value -> listeners, in the order in which they came.
+        # Field name -> value -> subscriptions, in insertion order.
         self._under: dict[str, dict[str | int, dict[Listener, None]]] = {
             name: {} for name in (*_NAMED, _ALL)
         }
-        # How many of them want each type; "": every type.
+        # Subscription count per event type; "" counts those that accept any type.
         self._types: Counter[str] = Counter()
 
     def join(self, listener: Listener) -> None:
-        """It hears of every entry from now on that has something for it."""
+        """Add a subscription, effective from the next entry."""
         for name, value in _places_of(listener.wanted):
             self._under[name].setdefault(value, {})[listener] = None
         self._types.update(listener.wanted.types or [""])
 
     def leave(self, listener: Listener) -> None:
-        """It hears nothing more. Also if it never joined."""
+        """Remove a subscription if it is present."""
         for name, value in _places_of(listener.wanted):
             some = self._under[name].get(value, {})
             if listener not in some:
@@ -126,7 +124,7 @@ class Audience:
         self._types.subtract(listener.wanted.types or [""])
 
     def tell(self, decided: Decided) -> None:
-        """What became of an entry, to those who want something of it."""
+        """Deliver an entry's events to the matching subscriptions."""
         found = self.find(decided.index, decided.at_ms, decided.happened)
         for listener, events in found.items():
             listener.hear(decided.index, events)
@@ -134,7 +132,7 @@ class Audience:
     def find(
         self, index: int, at_ms: int, happened: Sequence[Happened]
     ) -> dict[Listener, Sequence[Seen]]:
-        """Who wants something of an entry, and what."""
+        """Return an entry's matching events, grouped by subscription."""
         everything = self._under[_ALL].get(0)
         whole: dict[Listener, Sequence[Seen]] = {}
         if everything and happened:
@@ -150,7 +148,7 @@ class Audience:
         return {**whole, **heard}
 
     def _who(self, event: Event) -> Iterator[Listener]:
-        """Those who stand under anything that the event speaks of: no listener does twice."""
+        """Yield each subscription indexed under one of the event's attributes, once."""
         under = self._under
         if by := under["type"]:
             yield from by.get(type(event).__name__, ())
@@ -161,7 +159,7 @@ class Audience:
             yield from by.get(getattr(event, name), ())
 
     def _perhaps_wanted(self, happened: Sequence[Happened]) -> Iterable[tuple[int, Event]]:
-        """Events, with their numbers in the entry, among which are all that anybody wants."""
+        """Return (sequence, event) for a superset of the events matching a nonempty filter."""
         if not any(self._under[name] for name in _NAMED):
             return ()
         if not isinstance(happened, Happenings):
@@ -176,7 +174,7 @@ class Audience:
         return sorted(found, key=itemgetter(0))
 
     def _rows(self, columns: Columns) -> Column:
-        """Places of those of one type that somebody may want."""
+        """Return the rows of one event type that may match a subscription."""
         kind, under = columns.layout.record_type, self._under
         if kind.__name__ in under["type"]:
             return np.arange(columns.count)
@@ -192,7 +190,7 @@ class Audience:
 
 
 def _places_of(wanted: EventFilter) -> list[tuple[str, str | int]]:
-    """What a listener stands under: the one thing that the fewest events speak of."""
+    """Return the (field, value) index keys for a filter's most selective field."""
     for name in ("subject", *_TEXTS):
         if value := getattr(wanted, name):
             return [(name, value)]
@@ -200,12 +198,12 @@ def _places_of(wanted: EventFilter) -> list[tuple[str, str | int]]:
 
 
 EVENTS_MAX: Final = 1_024
-"""Given out at a time, so that others get their turn in between; an entry is not divided, however many it has."""
+"""Soft limit on events per message, for fairness between streams. Entries are never split."""
 
 
 @dataclass(slots=True)
 class Heard:
-    """Parts of entries up to `index`. filters: if not 0, so many of the stream's are heard from there on."""
+    """Matches through `index`. A nonzero `filters` is the number of filters activated by then."""
 
     index: int
     parts: list[Part] = field(default_factory=list)
@@ -213,10 +211,9 @@ class Heard:
 
 
 class Backlog:
-    """Entries that something was heard of. Belongs to one stream, which is its only reader."""
+    """A bounded queue of undelivered matches, read by a single stream."""
 
     def __init__(self, clock: Clock, entries_max: int) -> None:
-        """Nothing was heard yet."""
         self._clock = clock
         self._entries_max = entries_max
         self._heard: deque[Heard] = deque()
@@ -225,17 +222,17 @@ class Backlog:
         self._timer: Timer | None = None
 
     def add(self, index: int, part: Part) -> None:
-        """An entry was decided, with these events that one of the stream's filters lets through."""
+        """Buffer the events of an entry that match one filter."""
         if heard := self._at(index):
             heard.parts.append(part)
 
     def begin(self, index: int, filters: int) -> None:
-        """So many filters, of all that the stream ever had, are heard from behind this entry on."""
+        """Record that the stream's first `filters` filters are in effect after entry `index`."""
         if heard := self._at(index):
             heard.filters = filters
 
     def end(self, error: Exception) -> None:
-        """Nothing more comes; the first reason counts."""
+        """End the stream with an error. Only the first error is kept."""
         self._error = self._error or error
         self._wake.set()
 
@@ -246,14 +243,14 @@ class Backlog:
         self.end(error)
 
     def close(self) -> None:
-        """Nobody reads any more."""
+        """Discard buffered events and cancel the timer."""
         self._heard.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     async def rest(self, seconds: float) -> None:
-        """Let what happens gather for so long."""
+        """Wait for `seconds` while events accumulate."""
         if not seconds:
             return
         rested = asyncio.Event()
@@ -261,7 +258,10 @@ class Backlog:
         await rested.wait()
 
     async def listen(self, seconds: float) -> Heard | None:
-        """What was heard; None after `seconds` without. What is left is given out before the end is raised."""
+        """Return buffered matches, or None after `seconds` without any.
+
+        The error that ended the stream is raised only once the buffer is empty.
+        """
         if not self._heard and self._error is None:
             self._timer = self._clock.call_later(seconds, self._wake.set)
             await self._wake.wait()
@@ -280,8 +280,8 @@ class Backlog:
         return found
 
     def _at(self, index: int) -> Heard | None:
-        """Where what is heard of the newest entry belongs. None: the stream has ended."""
-        # Once one is dropped, the next must be too: the stream ends there, and is resumed without a gap.
+        """Return the buffer slot for the newest entry, or None if the stream has ended."""
+        # After one entry is dropped, drop all later ones so that the client resumes without a gap.
         if self._error is not None:
             return None
         if not self._heard or self._heard[-1].index != index:
@@ -296,37 +296,40 @@ class Backlog:
 
 
 FILTERS_MAX: Final = 4_096
-"""Of one stream, at a time."""
+"""Maximum number of active filters per stream."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """Filters that a stream has from now on, and numbers of those that it has no longer."""
+    """Filters to add to a stream, and the numbers of the filters to drop."""
 
     added: Sequence[EventFilter] = ()
     dropped: Sequence[int] = ()
 
 
 class Filters:
-    """Each has a number: how many came before it on this stream."""
+    """The filters of one stream, numbered from 0 in the order they were added."""
 
     def __init__(self, backlog: Backlog, first: Change) -> None:
-        """They hear of nothing until they join an audience, but of what is asked of `audience`."""
+        """Put the filters in a private index, used for stored events until `attach`."""
         self.audience = Audience()
         self.count = 0
-        """Of all that there ever were."""
+        """Number of filters ever added, including dropped ones."""
         self._backlog = backlog
         self._listeners: dict[int, Listener] = {}
         self._change(first)
 
     def join(self, audience: Audience) -> None:
-        """Hear of what happens from now on."""
+        """Join the shared index to receive live events."""
         self.audience = audience
         for listener in self._listeners.values():
             audience.join(listener)
 
     async def follow(self, changes: AsyncIterator[Change], head: Callable[[], int]) -> None:
-        """Make these changes as they come; one that cannot be made ends the stream. head: index of the last entry."""
+        """Apply changes as they arrive, ending the stream on an invalid one.
+
+        `head` returns the last applied index.
+        """
         try:
             async for change in changes:
                 self._change(change)
@@ -335,7 +338,7 @@ class Filters:
             self._backlog.end(error)
 
     def leave(self) -> None:
-        """Hear nothing more."""
+        """Stop receiving events."""
         for listener in self._listeners.values():
             self.audience.leave(listener)
 

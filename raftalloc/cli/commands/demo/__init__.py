@@ -1,5 +1,6 @@
-"""The demonstration: a group of three, 1,000 nodes, agents at work, and a leader killed in the middle.
+"""Failover demo: run agents against three replicas and 1,000 nodes, and kill the leader.
 
-`workload` says what agents ask for and `fleet` from whom; `agents` run it and keep what was acknowledged; `stage` is
-the run; `oracle` judges the event logs afterwards and believes no counter of the servers; `report` is what it came to.
+Start with `stage`, which drives the run. `fleet` and `workload` define capacity and jobs; `agents`
+submits the jobs and records acknowledgements. `oracle` then checks the event logs without trusting
+server counters, and `report` summarizes the result.
 """

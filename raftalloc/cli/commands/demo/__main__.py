@@ -1,4 +1,4 @@
-"""`python -m raftalloc.cli.demo`."""
+"""Entry point for `python -m raftalloc.cli.commands.demo`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""The agents of the demonstration: each asks, works, renews, gives back, forgets - and writes down what it was told.
+"""Simulated agents that request, renew, release and abandon allocations.
 
-What an agent was told goes into Acknowledged before anything else is done with it; the oracle holds the group to it.
+Each acknowledgement is recorded before the agent acts on it, so the oracle can check it against the
+event logs.
 """
 
 from __future__ import annotations
@@ -22,18 +23,17 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 CALL_SECONDS: Final = 20.0
-"""An agent goes on asking for so long: far longer than the group is without a leader."""
+"""Retry deadline per call, far longer than a failover."""
 QUEUE_SECONDS: Final = WAIT_MS / 1000 + CALL_SECONDS
 PROBE_AGENT: Final = "auditor_00"
 
 
 class Crew:
-    """All agents of a run; they share one client, as the agents of one machine would."""
+    """All agents of a run. They share one client, like agents on the same machine."""
 
     def __init__(
         self, client: Client, board: Board, acknowledged: Acknowledged, tally: Tally
     ) -> None:
-        """`acknowledged` and `tally` grow."""
         self._client = client
         self._board = board
         self._told = acknowledged
@@ -41,14 +41,14 @@ class Crew:
         self._probes = 0
 
     async def work(self, agent_id: str, seed: int, ended: asyncio.Event) -> None:
-        """One agent: job after job until `ended`; the last is finished."""
+        """Run one agent's jobs until `stop` is set, finishing the current job."""
         for job in jobs(agent_id, seed):
             if ended.is_set():
                 return
             await self._do(job)
 
     async def probe(self) -> None:
-        """One small request, made and given back: whether writes are taken."""
+        """Allocate and release a small request to test whether the cluster accepts writes."""
         self._probes += 1
         request = allocator_pb2.AllocateRequest(
             agent_id=PROBE_AGENT,
@@ -80,7 +80,7 @@ class Crew:
     async def _ask(
         self, request: allocator_pb2.AllocateRequest
     ) -> allocator_pb2.AllocateResponse | None:
-        """The answer, or None where there was none in time: then nothing is known, and leases clean up."""
+        """Submit a request. Return None on timeout; lease expiry cleans up any unseen grant."""
         loop = asyncio.get_running_loop()
         self._told.asked[request.workflow_id] = request.count or 1
         asked = loop.time()
@@ -110,7 +110,7 @@ class Crew:
             self._tally.granted += 1
 
     async def _queue(self, job: Job, queued: allocator_pb2.Queued) -> list[tuple[int, int]]:
-        """Wait until what was queued is granted or withdrawn."""
+        """Wait until a queued request is granted or withdrawn."""
         self._told.queued[queued.request_id] = job.workflow_id
         self._tally.queued += 1
         held = await self._board.granted(
@@ -122,7 +122,7 @@ class Crew:
         return held
 
     async def _part(self, job: Job, held: list[tuple[int, int]]) -> None:
-        """Renew, give back, or forget."""
+        """Renew, release or abandon the allocations as the job specifies."""
         match job.ending:
             case Ending.ABANDON:
                 self._tally.abandoned += len(held)
@@ -172,7 +172,7 @@ class Crew:
     async def _cancel(
         self, request: allocator_pb2.AllocateRequest, queued: allocator_pb2.Queued
     ) -> None:
-        """Withdraw members that have not started; those that have meanwhile are left to their lease."""
+        """Cancel pending members. Any that started meanwhile are left to expire."""
         cancel = allocator_pb2.CancelRequest(
             request_id=queued.request_id, agent_id=request.agent_id
         )

@@ -1,6 +1,6 @@
-"""Where agents look whether what they queued for has been granted: one Watch for all of them.
+"""Notify agents of grants for queued requests through one shared watch.
 
-A Watch resumes at another replica where it was, so an agent hears of its grant across the death of a leader.
+The watch resumes on another replica after a failure, so no grant is missed during failover.
 """
 
 from __future__ import annotations
@@ -19,17 +19,16 @@ if TYPE_CHECKING:
 
 
 class Board:
-    """Grants by allocation id, and requests that were withdrawn, as the log has them."""
+    """Tracks grants and withdrawn requests from the event log."""
 
     def __init__(self) -> None:
-        """Nothing heard yet."""
         self._granted: dict[int, str] = {}
         self._withdrawn: set[int] = set()
         self._changed = asyncio.Condition()
 
     @contextlib.asynccontextmanager
     async def following(self, client: Client) -> AsyncIterator[None]:
-        """Watch from now on, while inside. What breaks the watch for good is raised at the end."""
+        """Watch new events for the duration of the context. Watch failures are raised on exit."""
         status = await client.admin.status()
         task = asyncio.create_task(self._follow(client, status.applied_index + 1))
         try:
@@ -44,9 +43,9 @@ class Board:
     async def granted(
         self, request_id: int, count: int, waiting: int, seconds: float
     ) -> list[tuple[int, int]]:
-        """(allocation id, fencing token) of `waiting` of the request's `count` members, fewer if it is withdrawn.
+        """Wait for `waiting` of a request's `count` members and return (id, fencing token) pairs.
 
-        After `seconds` with neither: what there is.
+        Returns fewer if the request is withdrawn or `seconds` elapse.
         """
         members = range(request_id, request_id + count)
 
@@ -72,7 +71,7 @@ class Board:
             async for response in responses:
                 for event in response.events:
                     if event.type == "Granted":
-                        # Kept as it came: few are ever asked for, so few are taken apart.
+                        # Parse lazily, since few grants are ever looked up.
                         self._granted[event.subject] = event.detail_json
                     else:
                         self._withdrawn.add(event.subject)

@@ -1,4 +1,4 @@
-"""After the work: wait until the replicas stand still at one index, and read the whole log of each."""
+"""Wait for the replicas to converge after the workload, then read their digests and logs."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _UTILIZATION: Final = "/raftalloc.api.v1.Usage/Utilization"
 
 @dataclass(frozen=True, slots=True)
 class Digests:
-    """What the replicas say of their states at one index."""
+    """Each replica's digests and invariant check result at one index."""
 
     index: int
     by_replica: dict[str, tuple[str, str]]
@@ -33,18 +33,18 @@ class Digests:
 
     @property
     def equal(self) -> bool:
-        """Whether chain and content digests are the same everywhere."""
+        """Whether all replicas have the same chain and content digests."""
         return len(set(self.by_replica.values())) == 1
 
     @property
     def sound(self) -> str:
-        """`ok`, or the first complaint of a replica about its own state."""
+        """The first invariant violation reported by a replica, or `ok`."""
         complaints = [each for each in self.invariants.values() if each != "ok"]
         return complaints[0] if complaints else "ok"
 
 
 async def wait_idle(group: LocalGroup, leader: str) -> int:
-    """Until nothing is allocated and nothing waits, since leases run out; what is left after IDLE_SECONDS."""
+    """Wait up to `IDLE_SECONDS` for allocations and requests to expire; return the number left."""
     loop = asyncio.get_running_loop()
     give_up = loop.time() + IDLE_SECONDS
     while True:
@@ -59,7 +59,7 @@ async def wait_idle(group: LocalGroup, leader: str) -> int:
 
 
 async def digests(group: LocalGroup) -> Digests:
-    """Of all replicas at the same index. Raises Unavailable where they do not come to stand at one in time."""
+    """Fetch all replicas' digests at one index. Raises `Unavailable` if they do not converge."""
     loop = asyncio.get_running_loop()
     give_up = loop.time() + STILL_SECONDS
     last = "no answer"
@@ -95,7 +95,7 @@ def _all_answered(
 
 
 async def logs(group: LocalGroup, through_index: int, *replica_ids: str) -> dict[str, Log]:
-    """The events of those replicas, or all, up to an index, each read from that replica itself."""
+    """Read events through an index directly from the given replicas (default: all)."""
     shared: dict[tuple[int, int], tuple[str, Seen]] = {}
     return {
         name: await _log(group, name, through_index, shared)
@@ -109,7 +109,7 @@ async def _log(
     through_index: int,
     shared: dict[tuple[int, int], tuple[str, Seen]],
 ) -> Log:
-    """One replica's. An event that came byte for byte the same from another replica is kept once."""
+    """Read one replica's log, sharing events identical to another replica's to save memory."""
     found: list[Seen] = []
     index = 1
     while index <= through_index:

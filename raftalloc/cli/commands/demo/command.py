@@ -1,4 +1,4 @@
-"""`raftalloc demo`, and `python -m raftalloc.cli.demo` for scripts/demo."""
+"""The `raftalloc demo` command and the entry point for `scripts/demo`."""
 
 from __future__ import annotations
 
@@ -58,10 +58,10 @@ def demo(
     keep: Keep = False,
     directory: Parent = Path(DEFAULT_DIRECTORY),
 ) -> None:
-    """Start three replicas, let agents work, kill the leader, and account for every grant.
+    """Run a workload on three replicas, kill the leader, and verify every grant.
 
-    Exits with 0 only if nothing was lost, granted twice or overcommitted and the replicas are equal. What a failed run
-    leaves is kept.
+    Exits with 0 only if no grant was lost, duplicated or over capacity and all replicas agree. The
+    data of a failed run is kept.
     """
     plan = _plan(quick, nodes, agents, seconds, seed)
     perform(plan, directory, report_to=STDOUT if as_json else "", keep=keep)
@@ -79,21 +79,21 @@ def script(
     keep: Keep = False,
     directory: Parent = Path(DEFAULT_DIRECTORY),
 ) -> None:
-    """Start three replicas, let agents work, kill the leader, and account for every grant."""
+    """Run a workload on three replicas, kill the leader, and verify every grant."""
     with answering(as_json=json_file == STDOUT):
         plan = _plan(quick, nodes, agents, seconds, seed)
         perform(plan, directory, report_to=json_file, keep=keep)
 
 
 def main() -> None:
-    """What `python -m raftalloc.cli.demo` runs."""
+    """Run the demo as a standalone program."""
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
     app.command()(script)
     app(prog_name="scripts/demo")
 
 
 def perform(plan: Plan, parent: Path, *, report_to: str, keep: bool) -> None:
-    """Run, report, and leave with the exit code."""
+    """Run the demo and print its report, exiting with a nonzero code on failure."""
     if report_to not in ("", STDOUT) and not Path(report_to).resolve().parent.is_dir():
         raise InvalidRequest("json", f"{report_to} is in no directory", "make the directory first")
     parent.mkdir(parents=True, exist_ok=True)
@@ -130,7 +130,7 @@ def _plan(quick: bool, nodes: int, agents: int | None, seconds: float | None, se
 
 
 async def _played(plan: Plan, directory: Path, console: Console) -> Report | None:
-    """Play it through; None after Ctrl-C. The replicas are ended either way."""
+    """Run on a new local cluster, always stopping it afterwards. Return None on Ctrl-C."""
     group = LocalGroup.create(directory, cluster_id="demo", any_ports=True)
     scene = Scene(plan, group)
     show = Show(scene, console)
@@ -142,7 +142,7 @@ async def _played(plan: Plan, directory: Path, console: Console) -> Report | Non
 
 
 def _keep(report: Report, scene: Scene, directory: Path) -> None:
-    """Beside the data of a run that failed: its report, and what the callers were told."""
+    """Save a failed run's report and client acknowledgements with its data."""
     (directory / "report.json").write_text(_text(report, directory), encoding="utf-8")
     told = asdict(scene.told)
     told["released"] = sorted(scene.told.released)
@@ -157,6 +157,6 @@ def _write(text: str, to: str) -> None:
 
 
 def _text(report: Report, kept: Path | None) -> str:
-    """kept: where the run's data is, if it is kept."""
+    """Format the report as JSON. `kept` is the data directory, if it is retained."""
     record = {**report.plain(), "kept_in": str(kept) if kept else ""}
     return json.dumps(record, indent=2) + "\n"

@@ -1,4 +1,4 @@
-"""Numbers that look random and follow from a seed alone, so that a run's workload can be asked for again."""
+"""A seeded pseudorandom generator for reproducible workloads."""
 
 from __future__ import annotations
 
@@ -14,14 +14,13 @@ _GOLDEN: Final = 0x9E3779B97F4A7C15
 
 
 class Dice:
-    """SplitMix64 (Steele, Lea, Flood, OOPSLA 2014): a counter, well mixed."""
+    """The SplitMix64 generator (Steele, Lea, Flood, OOPSLA 2014)."""
 
     def __init__(self, seed: int) -> None:
-        """Two seeds that differ give streams that look unrelated."""
         self._state = seed & _MASK
 
     def roll(self) -> int:
-        """In 0 .. 2^64 - 1."""
+        """Return an integer in [0, 2**64)."""
         self._state = (self._state + _GOLDEN) & _MASK
         mixed = self._state
         mixed = ((mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
@@ -29,13 +28,13 @@ class Dice:
         return mixed ^ (mixed >> 31)
 
     def between(self, low: int, high: int) -> int:
-        """In low .. high, both included."""
+        """Return an integer in [low, high]."""
         return low + self.roll() % (high - low + 1)
 
     def pick(self, items: Sequence[Item]) -> Item:
-        """One of them."""
+        """Return a random item."""
         return items[self.roll() % len(items)]
 
     def percent(self, chance: int) -> bool:
-        """True in `chance` of 100 cases."""
+        """Return True with a probability of `chance` percent."""
         return self.roll() % 100 < chance

@@ -1,6 +1,7 @@
-"""Whom the demonstration's agents ask: 1,000 nodes of four sorts, four providers, quotas for the five agent types.
+"""The demo fleet: four node types, four providers and quotas for five agent types.
 
-Nodes are plentiful, since a fleet is; providers, large GPUs and quotas are scarce: requests wait, or are refused.
+Nodes are plentiful. Providers, large GPUs and quotas are scarce, so some requests are queued or
+rejected.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ ZONES: Final = ("north", "south", "east", "west")
 
 @dataclass(frozen=True, slots=True)
 class Sort:
-    """Nodes of one make. share: how many of every 20 nodes."""
+    """A node configuration. `share` is its count in every 20 nodes."""
 
     name: str
     share: int
@@ -35,7 +36,7 @@ SORTS: Final = (
     Sort("gpu", 1, {"cpu": 32, "memory": 256, "disk": 1000, "network": 25_000}, ("T4",) * 4),
 )
 LARGE_GPU_EVERY: Final = 10
-"""Of the GPU nodes every tenth has two A100 in place of the four T4."""
+"""Every tenth GPU node has two A100s instead of four T4s."""
 PROVIDERS: Final[Mapping[str, Mapping[str, int]]] = {
     "llm-gateway": {"api_quota": 20_000},
     "regulation-feed": {"api_quota.regulations": 3000},
@@ -53,12 +54,12 @@ QUOTAS: Final[Mapping[str, tuple[str, Mapping[str, int]]]] = {
 
 
 def canonical(amounts: Mapping[str, int]) -> dict[str, int]:
-    """Whole units -> canonical units."""
+    """Convert whole units to canonical units."""
     return {kind: amount * scale_of(kind) for kind, amount in amounts.items()}
 
 
 def registrations(count: int = NODES) -> list[fleet_pb2.RegisterNodeRequest]:
-    """Providers first, then `count` nodes, all static: nobody sends heartbeats for them."""
+    """Build registrations for the providers, then `count` nodes. None needs heartbeats."""
     makes = [sort for sort in SORTS for _ in range(sort.share)]
     providers = [
         fleet_pb2.RegisterNodeRequest(
@@ -66,7 +67,7 @@ def registrations(count: int = NODES) -> list[fleet_pb2.RegisterNodeRequest]:
         )
         for name, capacity in PROVIDERS.items()
     ]
-    # A stride that shares no factor with the makes mixes them, so that any `count` has all sorts.
+    # A stride coprime with the list length interleaves the node types.
     return providers + [_node(row, makes[row * 7 % len(makes)]) for row in range(count)]
 
 
@@ -87,7 +88,7 @@ def _node(row: int, sort: Sort) -> fleet_pb2.RegisterNodeRequest:
 
 
 def quotas() -> list[quotas_pb2.SetQuotaRequest]:
-    """Parents before their children."""
+    """Build the quota requests, parents first."""
     return [
         quotas_pb2.SetQuotaRequest(agent_type=name, parent=parent, limits=canonical(limits))
         for name, (parent, limits) in QUOTAS.items()

@@ -1,7 +1,7 @@
-"""Adds up what is live, grant by grant, on every node, device and provider, and in every quota.
+"""Recompute usage per node, device, provider and quota to detect overcommitment.
 
-An accountant of its own: it knows the events and the law of conservation, and none of the server's code. A row that was
-made smaller under its holders is no fault; a grant that takes what is not there is.
+The ledger uses only events and shares no accounting code with the server. Reducing capacity below
+current usage is allowed; granting beyond capacity is a violation.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ _ANCESTORS_MAX: Final = 1000
 
 @dataclass(slots=True)
 class _Row:
-    """A node or provider as the events leave it.
+    """Capacity and usage of a node or provider.
 
-    devices: used units by number; there may be more than device_count where some were taken away under their holders.
+    `devices` holds the used units per device. It can be longer than `device_count` if devices were
+    removed while in use.
     """
 
     capacity: dict[str, int] = field(default_factory=dict)
@@ -35,7 +36,7 @@ class _Row:
 
 @dataclass(slots=True)
 class _Quota:
-    """A quota node; a kind without a limit is not limited."""
+    """A quota. Resource kinds absent from `limits` are unlimited."""
 
     parent: str = ""
     limits: dict[str, int] = field(default_factory=dict)
@@ -43,9 +44,12 @@ class _Quota:
 
 @dataclass(frozen=True, slots=True)
 class _Holding:
-    """What a live allocation took.
+    """Resources held by an active allocation.
 
-    parts: (row, kind, amount). devices: (number, units) on its node. agent_type: the quota it is charged to.
+    Attributes:
+        parts: (supplier, resource kind, amount) tuples.
+        devices: (device number, units) pairs on its node.
+        agent_type: The quota it is charged to.
     """
 
     node_id: str
@@ -55,10 +59,9 @@ class _Holding:
 
 
 class Ledger:
-    """Folds one log; `faults` grows."""
+    """Replays one replica's log and collects `violations`."""
 
     def __init__(self, replica: str) -> None:
-        """Nothing registered, nothing granted."""
         self.faults: list[Fault] = []
         self._replica = replica
         self._rows: dict[str, _Row] = defaultdict(_Row)
@@ -67,7 +70,7 @@ class Ledger:
         self._live: dict[int, _Holding] = {}
 
     def take(self, event: Seen) -> None:
-        """Fold one event."""
+        """Update usage for one event and check any grant."""
         match event.type:
             case "NodeRegistered":
                 self._register(event)
@@ -133,7 +136,7 @@ class Ledger:
                 row.devices[number] += sign * units
 
     def _path(self, agent_type: str) -> Iterable[str]:
-        """The quota of an agent type and all above it. A quota that is moved while in use would carry its use along."""
+        """Yield an agent type's quota and its ancestors. Reparenting in use is not modelled."""
         name = agent_type
         for _ in range(_ANCESTORS_MAX):
             if not name:

@@ -1,4 +1,4 @@
-"""An event log as the judges read it: the API's events, with their details taken apart."""
+"""Parsed events and violation records for the demo's checks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """One event of a log. detail: its fields, as the API's `detail_json` has them."""
+    """An API event, with `detail_json` parsed into `detail`."""
 
     index: int
     sequence: int
@@ -22,37 +22,37 @@ class Seen:
     detail: Mapping[str, object]
 
     def text(self, name: str) -> str:
-        """A field that is a string."""
+        """Return a string field."""
         value = self.detail[name]
         assert isinstance(value, str), f"{self.type}.{name} is {value!r}"
         return value
 
     def number(self, name: str) -> int:
-        """A field that is an integer."""
+        """Return an integer field."""
         value = self.detail[name]
         assert isinstance(value, int), f"{self.type}.{name} is {value!r}"
         return value
 
     def amounts(self, name: str) -> dict[str, int]:
-        """A field that maps kinds, or device numbers, to amounts; sorted by key."""
+        """Return a field of amounts by resource kind or device number, sorted by key."""
         value = self.detail[name]
         assert isinstance(value, dict), f"{self.type}.{name} is {value!r}"
         return {str(key): int(value[key]) for key in sorted(value)}
 
     def names(self, name: str) -> list[str]:
-        """A field that is a list of strings."""
+        """Return a string list field."""
         value = self.detail[name]
         assert isinstance(value, list), f"{self.type}.{name} is {value!r}"
         return [str(item) for item in value]
 
 
 Log = tuple[Seen, ...]
-"""All events of one replica, as it gives them."""
+"""All events of one replica, in the order received."""
 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One thing that must not be. index: of the log entry, 0 where there is none."""
+    """A failed check. `index` is the log entry involved, or 0 if there is none."""
 
     check: str
     replica: str
@@ -61,5 +61,5 @@ class Fault:
 
 
 def seen(event: Event) -> Seen:
-    """An event as the API gives it -> what the judges read."""
+    """Parse an API event's details."""
     return Seen(event.index, event.sequence, event.type, json.loads(event.detail_json))

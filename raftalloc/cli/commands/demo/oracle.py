@@ -1,12 +1,12 @@
-"""Judges a run from the event logs of its replicas and from what its callers were told. Pure functions, no trust.
+"""Check the replicas' event logs against the acknowledgements that clients received.
 
-Inputs: `Log`, the events of one replica in order, and `Acknowledged`, every answer a caller got. Nothing here reads
-a counter, digest or invariant that a server computed. Each check answers Faults; no Faults, no complaint.
+The checks are pure functions and use no counter, digest or invariant computed by a server. Each
+returns a list of violations:
 
-    lost            an acknowledged grant, release or queueing that some replica's log does not have
-    duplicated      one job granted more often than asked, or an allocation id or fencing token given twice
-    over_capacity   a grant that took a node, device, provider or quota above what it had at that moment (ledger.py)
-    disagreements   replicas whose logs differ, and logs with a hole or out of order
+- `find_lost`: an acknowledged grant, release or queued request is missing from a log.
+- `find_duplicates`: a job got too many grants, or an allocation id or fencing token was reused.
+- `find_over_capacity`: a grant overcommitted a node, device, provider or quota (`ledger.py`).
+- `find_disagreements`: logs differ between replicas, have gaps or are out of order.
 """
 
 from __future__ import annotations
@@ -24,16 +24,21 @@ if TYPE_CHECKING:
     from raftalloc.cli.commands.demo.log import Seen
 
 DISAGREEMENTS_MAX: Final = 10
-"""Of two logs: after so many the point is made."""
+"""Maximum number of differences reported per pair of logs."""
 
 
 @dataclass(slots=True)
 class Acknowledged:
-    """What callers were told, and what they asked for.
+    """The requests that clients sent and the acknowledgements they received.
 
-    asked: workflow -> members asked for. Every job of a run is a workflow of its own, so that a job that was granted
-    twice shows whatever became of its idempotency. grants: allocation id -> (fencing token or 0 if not told, workflow).
-    queued: request id -> workflow. released: allocation ids.
+    Each job has its own workflow, so duplicate grants are detected independently of idempotency
+    keys.
+
+    Attributes:
+        asked: Number of members requested, by workflow.
+        grants: (fencing token or 0 if unknown, workflow), by allocation id.
+        queued: Workflow by request id.
+        released: Ids of released allocations.
     """
 
     asked: dict[str, int] = field(default_factory=dict)
@@ -42,12 +47,12 @@ class Acknowledged:
     released: set[int] = field(default_factory=set)
 
     def count(self) -> int:
-        """Grants that somebody was told of."""
+        """Return the number of acknowledged grants."""
         return len(self.grants)
 
 
 def lost(acknowledged: Acknowledged, logs: Mapping[str, Log]) -> list[Fault]:
-    """What was acknowledged and is not in the log of every replica."""
+    """Find acknowledged operations that are missing from any replica's log."""
     return [
         fault for replica, log in logs.items() for fault in _lost_in(acknowledged, replica, log)
     ]
@@ -62,7 +67,7 @@ def _lost_in(acknowledged: Acknowledged, replica: str, log: Log) -> Iterable[Fau
         if e.type == "Ended" and e.text("reason") == "RELEASED"
     }
     for allocation_id, (token, workflow) in acknowledged.grants.items():
-        # An answer that was asked for again after the allocation had ended no longer has the token.
+        # A retry that arrives after the allocation has ended returns no token.
         if allocation_id not in tokens or token not in (0, tokens[allocation_id]):
             yield Fault(
                 "lost", replica, 0, f"grant {allocation_id} with token {token} ({workflow})"
@@ -76,7 +81,7 @@ def _lost_in(acknowledged: Acknowledged, replica: str, log: Log) -> Iterable[Fau
 
 
 def duplicated(acknowledged: Acknowledged, logs: Mapping[str, Log]) -> list[Fault]:
-    """What was granted more than once."""
+    """Find duplicate grants, ids, fencing tokens and command executions."""
     return [
         fault
         for replica, log in logs.items()
@@ -118,7 +123,7 @@ def _answered_twice(replica: str, log: Log) -> Iterable[Fault]:
             continue
         attempt = (event.number("session"), event.number("sequence"), event.text("key"))
         attempts[attempt] += 1
-        # A free-form key may serve again a day after it expired; a sequence of a session never does.
+        # A free-form key may be reused a day after it expires; a session sequence number never is.
         if attempts[attempt] == 2:
             yield Fault(
                 "duplicated", replica, event.index, f"idempotency {attempt} carried out twice"
@@ -126,7 +131,7 @@ def _answered_twice(replica: str, log: Log) -> Iterable[Fault]:
 
 
 def over_capacity(logs: Mapping[str, Log]) -> list[Fault]:
-    """Grants above what was there, from the events alone, at every prefix."""
+    """Find grants that exceeded capacity at any point in a log."""
     faults = []
     for replica, log in logs.items():
         ledger = Ledger(replica)
@@ -137,7 +142,7 @@ def over_capacity(logs: Mapping[str, Log]) -> list[Fault]:
 
 
 def disagreements(logs: Mapping[str, Log]) -> list[Fault]:
-    """Where the replicas' logs differ, and where one is not in order."""
+    """Find differences between the logs, and gaps or misordered events within each."""
     faults = [fault for replica, log in logs.items() for fault in _out_of_order(replica, log)]
     replicas = list(logs)
     for replica in replicas[1:]:

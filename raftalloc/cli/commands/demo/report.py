@@ -1,4 +1,4 @@
-"""What a run came to. The names of the figures are part of the surface: scripts read them (docs/cli.md)."""
+"""The demo's result. `Report` field names are public JSON keys."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """The oracle's complaints, one list a check."""
+    """The oracle's violations, grouped by check."""
 
     lost: Sequence[Fault]
     duplicated: Sequence[Fault]
@@ -26,15 +26,17 @@ class Judgement:
     disagreements: Sequence[Fault]
 
     def all(self) -> list[Fault]:
-        """Every complaint."""
+        """Return the violations of all checks."""
         return [*self.lost, *self.duplicated, *self.over_capacity, *self.disagreements]
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """A run. lost, duplicated, over_capacity: how many different things, not how many replicas said so.
+    """The result of a run.
 
-    failover_ms: from SIGKILL to the first answer to a request made after it, as a caller sees it; None: never.
+    `lost`, `duplicated` and `over_capacity` count distinct violations across replicas.
+    `failover_ms` is the client-observed time from SIGKILL to the first response to a later request,
+    or None if there was none.
     """
 
     acknowledged: int
@@ -62,19 +64,19 @@ class Report:
 
     @property
     def passed(self) -> bool:
-        """Whether nothing was lost, doubled or overcommitted, and all replicas agree and are sound."""
+        """Whether grants were acknowledged, failover completed and every check passed."""
         clean = self.lost == self.duplicated == self.over_capacity == 0 and not self.faults
         sound = self.digests_equal and self.invariants == "ok"
         return clean and sound and self.acknowledged > 0 and self.failover_ms is not None
 
     def plain(self) -> dict[str, Plain]:
-        """As JSON has it."""
+        """Return the report as a JSON-serializable dictionary."""
         return {**asdict(self), "passed": self.passed}
 
 
 @dataclass(frozen=True, slots=True)
 class Course:
-    """How a run went, apart from its verdict. Times are seconds of the event loop's clock."""
+    """The size and timeline of a run. Times are in seconds on the event loop's clock."""
 
     replicas: int
     nodes: int
@@ -95,7 +97,7 @@ def report_of(
     judgement: Judgement,
     events: int,
 ) -> Report:
-    """Put together what was measured and what was judged."""
+    """Combine the measurements and check results into a report."""
     latencies = tally.latencies_ms()
     failover = tally.first_answer_after(course.killed_at)
     seconds = course.ended - course.began
@@ -128,5 +130,5 @@ def report_of(
 
 
 def _different(faults: Sequence[Fault]) -> int:
-    """Each thing counts once, however many replicas show it."""
+    """Count each violation once, however many replicas show it."""
     return len({(fault.index, fault.message) for fault in faults})

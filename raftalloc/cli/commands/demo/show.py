@@ -1,4 +1,4 @@
-"""How a run looks while it goes: a live screen on a terminal, else lines."""
+"""Display demo progress: a live view on a terminal, plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ RECENT_CALLS: Final = 2000
 
 
 class Show:
-    """Shows one Scene on one console."""
+    """Renders a run's state to a console."""
 
     def __init__(self, scene: Scene, console: Console) -> None:
-        """`console`: stdout, or stderr where stdout is for JSON."""
+        """Create a display. `console` must use stderr if the JSON report goes to stdout."""
         self._scene = scene
         self._console = console
         self._started = 0.0
@@ -48,7 +48,7 @@ class Show:
         )
 
     def say(self, words: str) -> None:
-        """A step of the run."""
+        """Record and display a step of the run."""
         at = asyncio.get_running_loop().time() - self._started if self._started else 0.0
         self._scene.steps.append((at, words))
         if not self._console.is_terminal:
@@ -56,7 +56,7 @@ class Show:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Keep showing while inside."""
+        """Refresh the display for the duration of the context."""
         self._started = asyncio.get_running_loop().time()
         task = asyncio.create_task(self._frames() if self._console.is_terminal else self._lines())
         try:
@@ -113,7 +113,7 @@ class Show:
 
 
 def draw_report(report: Report, console: Console) -> None:
-    """The verdict, for people."""
+    """Print the final report as a table."""
     failover = "never" if report.failover_ms is None else f"{report.failover_ms:.0f} ms"
     rows = [
         ("acknowledged grants", str(report.acknowledged), report.acknowledged > 0),

@@ -1,7 +1,9 @@
-"""One run of the demonstration, from empty directory to verdict.
+"""Drive one demo run.
 
-start the group -> register the fleet -> agents at work -> SIGKILL the leader -> another leads -> start it again
--> agents stop, leases run out -> digests at one index -> read every log -> judge
+1. Start the cluster, register the fleet and start the agents.
+2. Kill the leader with SIGKILL, wait for failover and restart the killed replica.
+3. Stop the agents and let their leases expire.
+4. Compare digests at one index, then read and check every replica's log.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ CATCH_UP_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The size of a run; seconds from the moment the agents begin."""
+    """Run parameters. Times are in seconds from the start of the workload."""
 
     nodes: int
     agents: int
@@ -43,20 +45,20 @@ class Plan:
 
     @property
     def kill_after(self) -> float:
-        """When the leader is killed."""
+        """Seconds until the leader is killed."""
         return self.seconds * 0.4
 
     @property
     def restart_after(self) -> float:
-        """When it is started again."""
+        """Seconds until the killed replica is restarted."""
         return self.seconds * 0.65
 
 
 @dataclass(slots=True)
 class Scene:
-    """What a display shows of a run; the stage keeps it current. now: the event loop's clock.
+    """The progress of a run, shared with the display.
 
-    steps: (seconds since the start, what happened).
+    `started_at` is on the event loop's clock. `steps` holds (elapsed seconds, message) pairs.
     """
 
     plan: Plan
@@ -71,7 +73,10 @@ class Scene:
 
 
 async def run(scene: Scene, say: Callable[[str], None]) -> Report:
-    """Play it. The group is started here; whoever opened it stops it. Raises what keeps it from a verdict."""
+    """Start the cluster, run the demo and return its report.
+
+    The caller stops the cluster. Errors that prevent a verdict propagate.
+    """
     plan, group = scene.plan, scene.group
     say(f"starting {len(group.replica_ids)} replicas")
     group.start()
@@ -100,14 +105,14 @@ async def _register(client: Client, scene: Scene) -> None:
             await client.fleet.register_node(requests[row])
             scene.registered += 1
 
-    # Providers first, one by one: an agent must not find a fleet without them.
+    # Register providers first so that agents never see a fleet without them.
     for row in range(len(fleet.PROVIDERS)):
         await one(row)
     await asyncio.gather(*(one(row) for row in range(len(fleet.PROVIDERS), len(requests))))
 
 
 async def _load(scene: Scene, crew: Crew, say: Callable[[str], None]) -> Course:
-    """Agents at work, the leader killed and started again meanwhile."""
+    """Run the agents while killing and restarting the leader."""
     plan, group = scene.plan, scene.group
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
@@ -148,7 +153,7 @@ async def _load(scene: Scene, crew: Crew, say: Callable[[str], None]) -> Course:
 
 
 async def _until(moment: float, agents: list[asyncio.Task[None]]) -> None:
-    """Wait; an agent that breaks is a fault of the run and is raised at once."""
+    """Wait until `deadline`, raising immediately if an agent fails."""
     left = moment - asyncio.get_running_loop().time()
     if left <= 0:
         return
@@ -158,13 +163,13 @@ async def _until(moment: float, agents: list[asyncio.Task[None]]) -> None:
 
 
 async def _kill_leader(scene: Scene, crew: Crew, say: Callable[[str], None]) -> tuple[float, str]:
-    """SIGKILL. Answers when, and who leads then."""
+    """Kill the leader and return the time of the kill and the new leader's id."""
     loop = asyncio.get_running_loop()
     scene.killed = await scene.group.wait_leader()
     say(f"SIGKILL to the leader {scene.killed}, pid {scene.group.pid(scene.killed)}")
     killed_at = loop.time()
     await scene.group.kill(scene.killed)
-    # Requests of their own, one after the other, so that the gap is seen to within the pause between them.
+    # Send regular probes to measure the outage to within `PROBE_SECONDS`.
     probes: list[asyncio.Task[None]] = []
     while (
         scene.tally.first_answer_after(killed_at) is None
@@ -181,7 +186,7 @@ async def _kill_leader(scene: Scene, crew: Crew, say: Callable[[str], None]) -> 
 
 
 async def _finish(agents: list[asyncio.Task[None]]) -> None:
-    """Let the agents end; those that do not are cancelled: what they hold, their leases give back."""
+    """Wait for the agents and cancel stragglers. Lease expiry frees their allocations."""
     _, pending = await asyncio.wait(agents, timeout=FINISH_SECONDS)
     for agent in pending:
         agent.cancel()

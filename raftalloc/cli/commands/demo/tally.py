@@ -1,4 +1,4 @@
-"""What the agents of a run have seen so far: counts for the display and the report, times for the figures."""
+"""Client-side counters and latencies for the demo's display and report."""
 
 from __future__ import annotations
 
@@ -8,10 +8,13 @@ from dataclasses import dataclass, field
 
 @dataclass(slots=True)
 class Tally:
-    """Grows while the agents work. Times are seconds of the event loop's clock.
+    """Statistics collected by the agents.
 
-    calls: (asked, answered) of every Allocate that was answered, whatever the answer. granted counts members.
-    late: given back or renewed too late. unanswered: calls that had no answer by their deadline.
+    Attributes:
+        calls: (sent, received) event loop times in seconds for each completed `Allocate` call.
+        granted: Allocations granted, counting each array member.
+        late: Renewals, releases and cancellations rejected because they came too late.
+        unanswered: Calls with no response by their deadline.
     """
 
     calls: list[tuple[float, float]] = field(default_factory=list)
@@ -29,16 +32,16 @@ class Tally:
     by_kind: Counter[str] = field(default_factory=Counter)
 
     def latencies_ms(self) -> list[float]:
-        """Of every answered call, sorted."""
+        """Return the sorted latencies of all completed calls."""
         return sorted((answered - asked) * 1000 for asked, answered in self.calls)
 
     def first_answer_after(self, moment: float) -> float | None:
-        """Seconds from `moment` to the first answer to a call that was made after it."""
+        """Return the seconds from `since` to the first response to a call sent after it."""
         answers = [answered for asked, answered in self.calls if asked >= moment]
         return min(answers) - moment if answers else None
 
     def counts(self) -> dict[str, int]:
-        """All counters by name."""
+        """Return all counters by name."""
         return {
             "granted": self.granted,
             "queued": self.queued,
@@ -55,7 +58,7 @@ class Tally:
 
 
 def quantile(ordered: list[float], share: float) -> float:
-    """Of sorted values, the least that `share` of them do not exceed (nearest rank); 0 of none."""
+    """Return the nearest-rank quantile of sorted values, or 0 if there are none."""
     if not ordered:
         return 0.0
     rank = -(-int(share * 10_000) * len(ordered) // 10_000)

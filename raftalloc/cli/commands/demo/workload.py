@@ -1,12 +1,12 @@
-"""What the five kinds of compliance agents ask for, job by job. Pure: a seed gives a workload.
+"""Generate reproducible jobs for five types of compliance agent.
 
-    policy_analyzer   reads policies with a language model: little CPU, much API quota
+    policy_analyzer   reads policies with a language model: little CPU, high API quota
     gap_assessment    compares controls with evidence: database connections and searches
-    risk_analyzer     scores risks: memory, shares of GPUs, now and then a whole large one
-    auditor           samples records: disk and connections, in zones, sometimes with urgency
-    data_processor    works evidence off in arrays and gangs: CPU, memory, network, cache
+    risk_analyzer     scores risks: memory, fractional GPUs, occasionally a whole A100
+    auditor           samples records: disk and connections in one zone, sometimes critical
+    data_processor    processes evidence in arrays and gangs: CPU, memory, network, cache
 
-Every job has a lease and a duration, so that whatever becomes of its agent its resources come back.
+Every job has a lease and a duration, so its resources are freed even if the agent fails.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ CRITICAL: Final = types_pb2.PRIORITY_CRITICAL
 
 
 class Ending(Enum):
-    """How an agent parts with what it holds."""
+    """The way a job's allocations end."""
 
     RELEASE = "released"
     RENEW = "renewed once, then released"
@@ -46,7 +46,7 @@ class Ending(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One request, how long the work takes, and how it ends."""
+    """A request, how long to hold its allocations and how to end them."""
 
     request: allocator_pb2.AllocateRequest
     hold_ms: int
@@ -54,18 +54,18 @@ class Job:
 
     @property
     def workflow_id(self) -> str:
-        """Of this job alone."""
+        """The workflow id, unique to this job."""
         return self.request.workflow_id
 
     @property
     def count(self) -> int:
-        """Members asked for."""
+        """Number of members requested."""
         return self.request.count or 1
 
 
 @dataclass(frozen=True, slots=True)
 class _Shape:
-    """What one sort of work needs; resources in canonical units."""
+    """The requirements of a job, with resources in canonical units."""
 
     resources: dict[str, int]
     priority: types_pb2.Priority.ValueType
@@ -138,13 +138,13 @@ SHAPES: Final[dict[str, Callable[[Dice], _Shape]]] = {
 
 
 def agent_ids(count: int) -> list[str]:
-    """`count` agents, the five kinds in turn: policy_analyzer_01, gap_assessment_01 ..."""
+    """Return `count` ids, cycling through the types: policy_analyzer_01, gap_assessment_01, ..."""
     kinds = list(SHAPES)
     return [f"{kinds[row % len(kinds)]}_{row // len(kinds) + 1:02d}" for row in range(count)]
 
 
 def jobs(agent_id: str, seed: int) -> Iterator[Job]:
-    """The work of one agent, without end. The agent type is left for the group to derive from the id."""
+    """Yield an agent's jobs forever. The cluster derives the agent type from the id."""
     kind = agent_id.rpartition("_")[0]
     dice = Dice(seed)
     number = 0
