@@ -45,9 +45,7 @@ if TYPE_CHECKING:
     from raftalloc.core.state.root import State
 
 DECIDING: Final = (Granted, Queued, Refused, Preempting, Migrating)
-_WHICH: Final = (
-    "name the event of a request: one that was granted, queued, refused, preempted or moved"
-)
+_WHICH: Final = "choose a Granted, Queued, Refused, Preempting or Migrating event"
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +78,10 @@ def decision(state: State, block: entries.Block, sequence: int) -> Decision:
     """
     happened = entries.decode_events(block.events)
     if sequence >= len(happened):
-        problem = f"{sequence} is above the last event of index {block.index}"
-        raise InvalidRequest("event_sequence", problem, f"there are {len(happened)}, from 0 on")
+        problem = f"{sequence} is past the last event at index {block.index}"
+        raise InvalidRequest(
+            "event_sequence", problem, f"the entry has {len(happened)} events, numbered from 0"
+        )
     item = happened[sequence]
     # A migration is decided by the preceding event, the grant of its replacement.
     decided = sequence - isinstance(item.event, Migrating)
@@ -93,7 +93,7 @@ def decision(state: State, block: entries.Block, sequence: int) -> Decision:
         or _start(state, item.event, asked)
     )
     if found is None or not isinstance(item.event, DECIDING):
-        problem = f"a {type(item.event).__name__} of index {block.index} decides about no request"
+        problem = f"the {type(item.event).__name__} event at index {block.index} is not a scheduling decision"
         raise InvalidRequest("event_sequence", problem, _WHICH)
     return replace(found, event=item.event, index=block.index, at_ms=block.at_ms)
 

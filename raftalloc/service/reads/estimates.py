@@ -155,7 +155,7 @@ class Estimates:
             took = self._clock.monotonic() - began
             self._reused_until = began + took + min(10 * took, REUSED_SECONDS_MAX)
         except (RaftallocError, ReaderError) as error:
-            logger.info("no forecast", why=str(error))
+            logger.info("forecast failed", why=str(error))
             raise
         finally:
             self._work = None

@@ -39,20 +39,20 @@ WAIT_ENDS_FIRST: Final = "WAIT_ENDS_FIRST"
 TOO_FAR: Final = "TOO_FAR"
 NOT_READY: Final = "NOT_READY"
 UNKNOWN_BECAUSE: Final = {
-    NOTHING_ENDS: "nothing that runs is known to end before its wait is over: no duration was given",
-    WAIT_ENDS_FIRST: "its wait is over before what is known to end makes room for it",
-    TOO_FAR: "more would happen before its start than is looked at",
-    NOT_READY: "it is still being worked out; ask again",
+    NOTHING_ENDS: "no allocation has a duration that ends before the request's wait timeout",
+    WAIT_ENDS_FIRST: "the request's wait timeout expires before enough capacity is released",
+    TOO_FAR: "the start is beyond the forecast's simulation limit",
+    NOT_READY: "the estimate is still being computed; try again",
 }
 """Display text for each reason that an estimate is unavailable."""
 
 _ALWAYS: Final = (
-    "nobody else asks for anything",
-    "what runs ends when its duration does, not before; what has none runs on",
+    "no new requests arrive",
+    "allocations run for their full duration, or indefinitely if they have none",
     "leases are renewed",
-    "nodes, quotas and the settings of the queue stay as they are",
+    "nodes, quotas and queue settings do not change",
 )
-_NO_PREEMPTION: Final = "nobody is preempted who has not been told yet"
+_NO_PREEMPTION: Final = "no new preemptions start"
 
 
 @dataclass(frozen=True, slots=True)

@@ -161,7 +161,7 @@ class Queries:
         """
         if not agent_id and not workflow_id:
             raise InvalidRequest(
-                "agent_id", "neither agent nor workflow is named", "name one of them"
+                "agent_id", "an agent or workflow is required", "set agent_id or workflow_id"
             )
         await self._engine.stored(self._engine.index)
         scan = _Scan(agent_id, workflow_id, from_ms, to_ms or INDEX_MAX)

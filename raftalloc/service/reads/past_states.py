@@ -150,7 +150,7 @@ class PastStates:
         """Log a failed query, since its caller may have been cancelled."""
         self._working.discard(work)
         if not work.cancelled() and work.exception() is not None:
-            logger.debug("no past state", why=str(work.exception()))
+            logger.debug("historical query failed", why=str(work.exception()))
 
     # Index resolution
 
@@ -164,7 +164,7 @@ class PastStates:
             return await self._index_at(at.time_ms, head)
         if at.index > head:
             raise InvalidRequest(
-                "at_index", f"{at.index} has not come yet", f"this replica is at index {head}"
+                "at_index", f"{at.index} is beyond the end of the log", f"use an index up to {head}"
             )
         return at.index
 
@@ -172,8 +172,8 @@ class PastStates:
         """Return the last index at or before `time_ms`."""
         now_ms = max(self._cluster_clock.now_ms(), self._engine.state.now_ms)
         if time_ms > now_ms:
-            remedy = f"it is {now_ms} in the group; ask a what-if to advance the clock"
-            raise InvalidRequest("at_time_ms", f"{time_ms} has not come yet", remedy)
+            remedy = f"the cluster time is {now_ms}; use a what-if simulation to look ahead"
+            raise InvalidRequest("at_time_ms", f"{time_ms} is in the future", remedy)
         return max(0, min(head, await first_since(self._store, time_ms + 1) - 1))
 
     async def _missing(self, index: int, block_index: int) -> Exception:
@@ -181,7 +181,7 @@ class PastStates:
         lowest, _ = await self._store.bounds()
         if block_index > lowest:
             return DataDirectoryError(
-                f"the event store is damaged: nothing leads to the block at index {block_index}"
+                f"the event store is damaged: blocks are missing before index {block_index}"
             )
         snapshots = [each for each in await self._store.snapshots() if each >= block_index - 1]
         return Compacted(index, min(snapshots, default=self._engine.index))
@@ -191,7 +191,7 @@ class PastStates:
     async def _take(self, index: int) -> _Reader:
         """Acquire an idle worker, preferring one that is already at `index`."""
         if self._waiting >= WAITING_MAX:
-            raise Overloaded(f"{self._waiting} others wait for a past state; try again")
+            raise Overloaded(f"{self._waiting} historical queries are already waiting; try again")
         self._waiting += 1
         try:
             async with self._free:
@@ -243,9 +243,9 @@ class PastStates:
             self._refuse_closed()
             if reader.is_slow:
                 raise Unavailable(
-                    f"this takes longer than {self._seconds_max:g} s: ask for less, or at an index after a snapshot"
+                    f"the query took longer than {self._seconds_max:g} s; narrow it or use an index just after a snapshot"
                 ) from gone
-            raise Unavailable("the process that works on past states has gone; try again") from gone
+            raise Unavailable("the query worker exited; try again") from gone
         finally:
             timer.cancel()
             await self._give_back(reader)
@@ -307,7 +307,7 @@ class _Reader:
         """Call a worker method. Raises `EOFError` if the process has exited."""
         child = self.child
         if child is None:
-            raise EOFError("the reader was ended")
+            raise EOFError("the query worker was stopped")
         await child.send(msgpack.packb((method, arguments)))
         said, result = msgpack.unpackb(await child.receive())
         if said == ANSWERED:

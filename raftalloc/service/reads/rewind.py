@@ -33,7 +33,7 @@ class MissingBlocks(Exception):
     """Blocks between the current state and `index` are missing from the store."""
 
     def __init__(self, index: int) -> None:
-        super().__init__(f"nothing leads to the block at index {index}")
+        super().__init__(f"blocks are missing before index {index}")
         self.index = index
 
 

@@ -89,7 +89,7 @@ class Fork:
         self._entries_left -= 1
         if self._entries_left < 0 or self._events_left < 0:
             raise TooMuch(
-                f"more than {self._entries_max} entries or {self._events_max} events would come of it"
+                f"the simulation would produce more than {self._entries_max} entries or {self._events_max} events"
             )
         entry = entries.decode_entry(entries.encode_entry(Entry(self.now_ms, PROPOSER, (asked,))))
         applied = machine.apply(self.state, entry, self.state.index + 1)

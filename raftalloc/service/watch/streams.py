@@ -28,9 +28,7 @@ CLOSE_INDICES: Final = 256
 FEW: Final = 64
 MESSAGES_MAX: Final = 250
 REST_SECONDS_MAX: Final = 1.0
-JUMPED: Final = (
-    "this replica was far behind and took its state from another; go on there from the last index"
-)
+JUMPED: Final = "this replica caught up from a snapshot; resume on another replica after the last index received"
 DELIVERY_FAILED: Final = "event delivery failed; resume the watch after the last index received"
 STOPPING: Final = "this replica is stopping"
 
@@ -136,7 +134,7 @@ class Watches:
         jumps = self._jumps
         if len(self._streams) >= self._watchers_max:
             raise Overloaded(
-                f"{len(self._streams)} watchers are open, no more are allowed; end one"
+                f"the limit of {len(self._streams)} watchers has been reached; close one and try again"
             )
         backlog = Backlog(self._clock, self._buffer_entries)
         filters = Filters(backlog, first)

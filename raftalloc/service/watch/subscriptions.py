@@ -287,7 +287,9 @@ class Backlog:
         if not self._heard or self._heard[-1].index != index:
             if len(self._heard) >= self._entries_max:
                 self.end(
-                    Overloaded("this watcher reads too slowly; go on from the last index it saw")
+                    Overloaded(
+                        "this watcher reads too slowly; resume after the last index received"
+                    )
                 )
                 return None
             self._heard.append(Heard(index))
@@ -346,11 +348,13 @@ class Filters:
         for row, number in enumerate(change.dropped):
             listener = self._listeners.pop(number, None)
             if listener is None:
-                problem = f"{number} is the number of no filter of this stream"
-                raise InvalidRequest(f"dropped[{row}]", problem, "drop each that was added once")
+                problem = f"this stream has no filter number {number}"
+                raise InvalidRequest(
+                    f"dropped[{row}]", problem, "drop only filters that are currently active"
+                )
             self.audience.leave(listener)
         if len(self._listeners) + len(change.added) > FILTERS_MAX:
-            problem = f"makes more than {FILTERS_MAX} filters on this stream"
+            problem = f"exceeds the limit of {FILTERS_MAX} filters per stream"
             raise InvalidRequest("added", problem, "open another stream")
         for wanted in change.added:
             listener = self._listeners[self.count] = Listener(self._backlog, wanted, self.count)

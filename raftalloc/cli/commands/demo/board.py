@@ -38,7 +38,7 @@ class Board:
             task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await task
-            assert not broken, "the watch ended by itself"
+            assert not broken, "the watch ended unexpectedly"
 
     async def granted(
         self, request_id: int, count: int, waiting: int, seconds: float

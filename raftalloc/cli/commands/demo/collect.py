@@ -62,7 +62,7 @@ async def digests(group: LocalGroup) -> Digests:
     """Fetch all replicas' digests at one index. Raises `Unavailable` if they do not converge."""
     loop = asyncio.get_running_loop()
     give_up = loop.time() + STILL_SECONDS
-    last = "no answer"
+    last = "no response"
     while loop.time() < give_up:
         statuses = await group.statuses(with_digest=True, seconds=CALL_SECONDS)
         answers = _all_answered(statuses)
@@ -81,7 +81,7 @@ async def digests(group: LocalGroup) -> Digests:
         )
         await asyncio.sleep(_PAUSE_SECONDS)
     raise Unavailable(
-        f"the replicas did not come to stand at one index in {STILL_SECONDS:g} s: {last}"
+        f"the replicas did not reach the same index within {STILL_SECONDS:g} s: {last}"
     )
 
 

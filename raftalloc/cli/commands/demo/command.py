@@ -34,16 +34,22 @@ QUICK_AGENTS: Final = 100
 NODES: Final = 1000
 STDOUT: Final = "-"
 
-Quick = Annotated[bool, typer.Option("--quick", help="A run of less than a minute.")]
-Nodes = Annotated[int, typer.Option(min=20, help="Nodes of the fleet.")]
-Agents = Annotated[int | None, typer.Option(min=5, help="Agents; left out: 200, or 100 if quick.")]
-Seconds = Annotated[
-    float | None, typer.Option(min=1, help="Of load; left out: 60, or 20 if quick.")
+Quick = Annotated[bool, typer.Option("--quick", help="Run a shorter demo (under a minute).")]
+Nodes = Annotated[int, typer.Option(min=20, help="Number of nodes to register.")]
+Agents = Annotated[
+    int | None, typer.Option(min=5, help="Number of agents (default: 200, or 100 with --quick).")
 ]
-Seed = Annotated[int, typer.Option(help="Of the workload.")]
-Keep = Annotated[bool, typer.Option("--keep", help="Keep the data directory of a run that passed.")]
+Seconds = Annotated[
+    float | None,
+    typer.Option(min=1, help="Workload duration in seconds (default: 60, or 20 with --quick)."),
+]
+Seed = Annotated[int, typer.Option(help="Random seed for the workload.")]
+Keep = Annotated[
+    bool, typer.Option("--keep", help="Keep the data directory even if the run passes.")
+]
 Parent = Annotated[
-    Path, typer.Option("--directory", "-d", metavar="DIR", help="Where its data directory is made.")
+    Path,
+    typer.Option("--directory", "-d", metavar="DIR", help="Parent directory for the demo's data."),
 ]
 
 
@@ -70,7 +76,8 @@ def demo(
 def script(
     quick: Quick = False,
     json_file: Annotated[
-        str, typer.Option("--json", metavar="FILE", help="Write the report there; - is stdout.")
+        str,
+        typer.Option("--json", metavar="FILE", help="Write a JSON report to FILE (- for stdout)."),
     ] = "",
     nodes: Nodes = NODES,
     agents: Agents = None,
@@ -95,18 +102,20 @@ def main() -> None:
 def perform(plan: Plan, parent: Path, *, report_to: str, keep: bool) -> None:
     """Run the demo and print its report, exiting with a nonzero code on failure."""
     if report_to not in ("", STDOUT) and not Path(report_to).resolve().parent.is_dir():
-        raise InvalidRequest("json", f"{report_to} is in no directory", "make the directory first")
+        raise InvalidRequest(
+            "json", f"the directory for {report_to} does not exist", "create the directory first"
+        )
     parent.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="demo-", dir=parent))
     console = output.console(error=report_to == STDOUT)
     try:
         report = asyncio.run(_played(plan, directory, console))
     except BaseException:
-        console.print(f"no verdict; the data, with the log of each replica, is kept in {directory}")
+        console.print(f"the demo did not finish; its data and replica logs are kept in {directory}")
         raise
     if report is None:
         shutil.rmtree(directory)
-        console.print("stopped; the replicas have been ended and their data removed")
+        console.print("interrupted; the replicas were stopped and their data removed")
         raise typer.Exit(int(Exit.INTERRUPTED))
     kept = keep or not report.passed
     if report_to:

@@ -119,7 +119,7 @@ class Ledger:
         holding = self._live.pop(event.number("allocation_id"), None)
         if holding is None:
             self._complain(
-                event, f"allocation {event.number('allocation_id')} ended and was not live"
+                event, f"allocation {event.number('allocation_id')} ended but was not active"
             )
         else:
             self._add(holding, -1)
@@ -148,15 +148,18 @@ class Ledger:
         for supplier, kind, _ in holding.parts:
             row = self._rows.get(supplier)
             if row is None:
-                self._complain(event, f"{supplier} gives {kind} and is not there")
+                self._complain(event, f"{kind} was allocated on unregistered supplier {supplier}")
             elif row.used[kind] > row.capacity.get(kind, 0):
                 has = row.capacity.get(kind, 0)
-                self._complain(event, f"{supplier} gives {row.used[kind]} of {kind} and has {has}")
+                self._complain(
+                    event,
+                    f"{supplier} has {row.used[kind]} of {kind} allocated, above its capacity of {has}",
+                )
 
     def _check_devices(self, event: Seen, holding: _Holding, asked: int) -> None:
         if sum(units for _, units in holding.devices) != asked:
             self._complain(
-                event, f"devices {holding.devices} are not the {asked} of gpu that were asked"
+                event, f"devices {holding.devices} do not add up to the {asked} gpu units requested"
             )
         row = self._rows.get(holding.node_id)
         for number, _ in holding.devices:
@@ -164,7 +167,9 @@ class Ledger:
                 self._complain(event, f"{holding.node_id} has no device {number}")
             elif row.devices[number] > DEVICE_UNITS:
                 given = row.devices[number]
-                self._complain(event, f"{holding.node_id} gives {given} of device {number}")
+                self._complain(
+                    event, f"{holding.node_id} has {given} units allocated on device {number}"
+                )
 
     def _check_quotas(self, event: Seen, holding: _Holding, demand: Mapping[str, int]) -> None:
         for name in self._path(holding.agent_type):
@@ -173,7 +178,8 @@ class Ledger:
                 used = self._charged[name][kind]
                 if kind in limits and used > limits[kind]:
                     self._complain(
-                        event, f"quota {name} has {used} of {kind} and allows {limits[kind]}"
+                        event,
+                        f"quota {name} uses {used} of {kind}, above its limit of {limits[kind]}",
                     )
 
     def _complain(self, event: Seen, message: str) -> None:

@@ -103,14 +103,14 @@ def _duplicated_in(asked: Mapping[str, int], replica: str, log: Log) -> Iterable
         workflows[workflow] += 1
         ids[allocation_id] += 1
         if workflow in asked and workflows[workflow] == asked[workflow] + 1:
-            message = f"job {workflow} asked for {asked[workflow]} and was granted more"
+            message = f"job {workflow} requested {asked[workflow]} allocations but was granted more"
             yield Fault("duplicated", replica, event.index, message)
         if ids[allocation_id] == 2:
             yield Fault(
-                "duplicated", replica, event.index, f"allocation id {allocation_id} given twice"
+                "duplicated", replica, event.index, f"allocation id {allocation_id} issued twice"
             )
         if token <= token_before:
-            message = f"fencing token {token} after {token_before}: it must rise with every grant"
+            message = f"fencing token {token} after {token_before}: tokens must strictly increase"
             yield Fault("duplicated", replica, event.index, message)
         token_before = max(token, token_before)
     yield from _answered_twice(replica, log)
@@ -126,7 +126,10 @@ def _answered_twice(replica: str, log: Log) -> Iterable[Fault]:
         # A free-form key may be reused a day after it expires; a session sequence number never is.
         if attempts[attempt] == 2:
             yield Fault(
-                "duplicated", replica, event.index, f"idempotency {attempt} carried out twice"
+                "duplicated",
+                replica,
+                event.index,
+                f"command with idempotency key {attempt} applied twice",
             )
 
 
@@ -156,7 +159,12 @@ def _out_of_order(replica: str, log: Sequence[Seen]) -> Iterable[Fault]:
         at = (event.index, event.sequence)
         follows = at == (before[0], before[1] + 1) or (at[0] > before[0] and at[1] == 0)
         if not follows:
-            yield Fault("disagreement", replica, event.index, f"event {at} stands after {before}")
+            yield Fault(
+                "disagreement",
+                replica,
+                event.index,
+                f"event {at} is out of sequence after {before}",
+            )
         before = at
 
 

@@ -103,7 +103,7 @@ class Show:
             grid.add_row(*(f"[bold]{value}[/] {name}" for name, value in counts[start : start + 4]))
         kinds = ", ".join(f"{name} {count}" for name, count in sorted(tally.by_kind.items()))
         recent = sorted((b - a) * 1000 for a, b in tally.calls[-RECENT_CALLS:])
-        figures = f"latest answers: p50 {quantile(recent, 0.5):.1f} ms, p99 {quantile(recent, 0.99):.1f} ms"
+        figures = f"recent latency: p50 {quantile(recent, 0.5):.1f} ms, p99 {quantile(recent, 0.99):.1f} ms"
         running = self._scene.group.running()
         replicas = "  ".join(
             f"[green]{name} up[/]" if name in running else f"[red]{name} DOWN[/]"
@@ -121,20 +121,20 @@ def draw_report(report: Report, console: Console) -> None:
         ("duplicated", str(report.duplicated), report.duplicated == 0),
         ("over capacity", str(report.over_capacity), report.over_capacity == 0),
         ("replicas equal", "yes" if report.digests_equal else "NO", report.digests_equal),
-        ("conservation laws", report.invariants, report.invariants == "ok"),
+        ("invariants", report.invariants, report.invariants == "ok"),
         (
-            f"{report.killed} killed, {report.new_leader} led after",
+            f"failover from {report.killed} to {report.new_leader}",
             failover,
             report.failover_ms is not None,
         ),
         ("allocations/s", f"{report.allocations_per_s:.0f}", None),
-        ("p50 / p99 of an answer", f"{report.p50_ms:.1f} / {report.p99_ms:.1f} ms", None),
+        ("latency p50 / p99", f"{report.p50_ms:.1f} / {report.p99_ms:.1f} ms", None),
         (
             "replicas, nodes, agents",
             f"{report.replicas}, {report.nodes}, {report.agents}",
             None,
         ),
-        ("log", f"{report.index} entries, {report.events} events a replica", None),
+        ("log", f"{report.index} entries, {report.events} events per replica", None),
     ]
     grid = Table.grid(padding=(0, 3))
     for name, value, good in rows:

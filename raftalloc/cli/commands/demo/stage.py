@@ -82,7 +82,7 @@ async def run(scene: Scene, say: Callable[[str], None]) -> Report:
     group.start()
     await group.wait_answering()
     leader = await group.wait_leader()
-    say(f"{leader} leads")
+    say(f"{leader} is the leader")
     async with Client(group.endpoints, tls=group.tls) as client:
         say(
             f"registering {plan.nodes} nodes, {len(fleet.PROVIDERS)} providers, {len(fleet.QUOTAS)} quotas"
@@ -117,7 +117,7 @@ async def _load(scene: Scene, crew: Crew, say: Callable[[str], None]) -> Course:
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     scene.began = began = loop.time()
-    say(f"{plan.agents} agents at work for {plan.seconds:g} s")
+    say(f"running {plan.agents} agents for {plan.seconds:g} s")
     ids = agent_ids(plan.agents)
     agents = [
         asyncio.create_task(crew.work(agent_id, plan.seed * 1_000_003 + row, ended))
@@ -127,16 +127,16 @@ async def _load(scene: Scene, crew: Crew, say: Callable[[str], None]) -> Course:
         await _until(began + plan.kill_after, agents)
         killed_at, new_leader = await _kill_leader(scene, crew, say)
         await _until(began + plan.restart_after, agents)
-        say(f"{scene.killed} is started again")
+        say(f"restarting {scene.killed}")
         group.start(scene.killed)
         await _until(began + plan.seconds, agents)
     finally:
         ended.set()
         load_ended = loop.time()
-        say("agents finish their last jobs")
+        say("waiting for agents to finish their last jobs")
         await _finish(agents)
     await group.wait_answering(scene.killed, seconds=CATCH_UP_SECONDS)
-    say("waiting until the last leases run out")
+    say("waiting for the remaining leases to expire")
     left = await collect.wait_idle(group, await group.wait_leader())
     scene.finished = True
     return Course(
@@ -166,7 +166,7 @@ async def _kill_leader(scene: Scene, crew: Crew, say: Callable[[str], None]) -> 
     """Kill the leader and return the time of the kill and the new leader's id."""
     loop = asyncio.get_running_loop()
     scene.killed = await scene.group.wait_leader()
-    say(f"SIGKILL to the leader {scene.killed}, pid {scene.group.pid(scene.killed)}")
+    say(f"sending SIGKILL to the leader {scene.killed}, pid {scene.group.pid(scene.killed)}")
     killed_at = loop.time()
     await scene.group.kill(scene.killed)
     # Send regular probes to measure the outage to within `PROBE_SECONDS`.
@@ -180,8 +180,8 @@ async def _kill_leader(scene: Scene, crew: Crew, say: Callable[[str], None]) -> 
     new_leader = await scene.group.wait_leader(other_than=scene.killed)
     await asyncio.gather(*probes)
     gap = scene.tally.first_answer_after(killed_at)
-    waited = "" if gap is None else f", requests answered again after {gap * 1000:.0f} ms"
-    say(f"{new_leader} leads{waited}")
+    waited = "" if gap is None else f"; service resumed after {gap * 1000:.0f} ms"
+    say(f"{new_leader} is the leader{waited}")
     return killed_at, new_leader
 
 
@@ -200,7 +200,7 @@ async def _judge(scene: Scene, course: Course, say: Callable[[str], None]) -> Re
     say(f"reading the event log of each replica up to index {found.index}")
     logs = await collect.logs(scene.group, found.index)
     events = max(len(log) for log in logs.values())
-    say(f"judging {events} events a replica")
+    say(f"checking {events} events per replica")
     judgement = await asyncio.to_thread(_judgement, scene.told, logs)
     return report_of(course, scene.tally, scene.told.count(), found, judgement, events)
 

@@ -40,7 +40,7 @@ class Ending(Enum):
 
     RELEASE = "released"
     RENEW = "renewed once, then released"
-    ABANDON = "forgotten: its lease runs out"
+    ABANDON = "abandoned until its lease expires"
     RUN_OUT = "kept until its duration ends"
 
 
