@@ -1,8 +1,8 @@
-"""Backfill against Slurm.
+"""Backfill compared with Slurm.
 
-CT-57: slurm, src/plugins/sched/backfill/backfill.c, the example in the header: nodes lx[01-08], a job runs on
-lx[01-04]; the top pending job needs five nodes including lx05, so it is reserved on lx05 and four others; the next job,
-which would run past that, wants any three nodes and may start now on lx[06-08] only.
+The example is from the header of src/plugins/sched/backfill/backfill.c. A job runs on lx[01-04] of eight nodes.
+The top pending job needs five nodes including lx05, so it reserves lx05 and four others. The next job needs any
+three nodes and would run past that start, so it may use only lx[06-08].
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def fleet(talk: Talk) -> None:
 
 
 @pytest.mark.parametrize("backfill", [commands.CONSERVATIVE, commands.EASY])
-def test_ct_57_only_the_nodes_that_the_top_job_does_not_need(backfill):
+def test_slurm_only_the_nodes_that_the_top_job_does_not_need(backfill):
     talk = Talk()
     fleet(talk)
     talk.ask(1000, SetQueue(order=commands.PRIORITY, backfill=backfill))
@@ -64,7 +64,7 @@ def test_without_backfill_the_later_job_takes_what_the_top_job_waits_for():
 
 
 def test_easy_protects_the_first_and_conservative_the_second_too():
-    """Flux and Slurm: EASY is "only the first blocked job is protected"."""
+    """As in Flux and Slurm, EASY backfill protects only the first blocked job."""
     for backfill, may_pass in ((commands.EASY, True), (commands.CONSERVATIVE, False)):
         talk = Talk()
         talk.ask(1000, SetQueue(order=commands.PRIORITY, backfill=backfill))

@@ -1,4 +1,4 @@
-"""CT-53, CT-54, CT-59: what use is charged as, by the examples of Slurm's pages (tres.shtml, reservations.shtml)."""
+"""Billing compared with the examples in Slurm's tres.shtml and reservations.shtml."""
 
 from __future__ import annotations
 
@@ -46,19 +46,19 @@ def parts(cpu: int, memory_gb: int, gpu: int = 0, licences: int = 0) -> list[tup
         (MAX_GPU, parts(1, 8, gpu=1), 4),  # the page prints 3.0; its own formula gives 4
     ],
 )
-def test_ct_53_billing_weights_by_their_three_modes(mode: str, asked: list, billing: int):
+def test_slurm_billing_weights_by_their_three_modes(mode: str, asked: list, billing: int):
     assert in_billing_units(Rates(WEIGHTS, mode).bill(asked)) == billing
 
 
 @pytest.mark.parametrize(
     ("cpu", "memory_gb", "hundredths"), [(1, 60, 1600), (16, 1, 1625), (16, 60, 3100)]
 )
-def test_ct_54_a_node_is_billed_by_what_of_it_is_taken(cpu: int, memory_gb: int, hundredths: int):
+def test_slurm_a_node_is_billed_by_what_of_it_is_taken(cpu: int, memory_gb: int, hundredths: int):
     hundredfold = {key: 100 * rate for key, rate in WEIGHTS.items()}
     assert in_billing_units(Rates(hundredfold, SUM).bill(parts(cpu, memory_gb))) == hundredths
 
 
-def test_ct_59_two_who_may_use_a_reservation_and_do_not_are_charged_half_each():
+def test_slurm_two_who_may_use_a_reservation_and_do_not_are_charged_half_each():
     ledger = Ledger("agent_type", from_ms=0)
     made = ReservationMade(
         7, "planner", "shared", "w", "local", 2, (("cpu", 3001),), "n1", ("n1",), (), 1000, 2001

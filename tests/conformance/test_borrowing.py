@@ -1,7 +1,7 @@
-"""By how much somebody borrows, against its source.
+"""Dominant share of borrowed resources compared with Kueue.
 
-CT-5 .. CT-12: Kueue, pkg/cache/scheduler/fair_sharing_test.go (TestDominantResourceShare), in thousandths, rounded up
-as Kueue shows them; here shares are exact fractions.
+The cases are from TestDominantResourceShare in pkg/cache/scheduler/fair_sharing_test.go. Our shares are exact
+fractions, rounded up to thousandths here to match Kueue.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ BEYOND_ALL = 1 << 63
 
 
 def own(name: str, parent: str = ROOT, weight: int = 1000, borrowing: int = -1, **kinds: int):
-    """A quota with a nominal; root has one of 0 where nothing else is said."""
+    """Build a quota with a nominal amount. The root's nominal quota defaults to 0."""
     bound = vector({"gpu": borrowing}) if borrowing >= 0 else ()
     return QuotaNode(name, parent, weight=weight, allowance=Allowance(vector(kinds), bound))
 
 
 def shares(*tree: QuotaNode, asks: dict[str, int] | None = None, **uses: int) -> dict[str, int]:
-    """The shares of `cq` and of the group above it, where cq uses something and asks for more."""
+    """Return the shares of `cq` and its parent, given its usage and a further request."""
     talk = Talk()
     models = ("T4",) * 64
     talk.ask(1000, node("n1", models, cpu=10_000_000, disk__spot=10**9, disk__demand=10**9))
@@ -58,14 +58,14 @@ def two(weight: int = 1000):
         ({"cpu": 3000, "gpu": 3000}, {}, 100),
         ({"cpu": 1000}, {"cpu": 4000}, 300),
     ],
-    ids=["ct_5", "ct_6", "ct_7_with_what_is_asked"],
+    ids=["gpu_dominant", "cpu_dominant", "including_the_request"],
 )
 def test_the_greatest_of_all_kinds(uses, asks, expected):
     assert shares(*two(), asks=asks, **uses) == {"cq": expected}
 
 
-def test_ct_8_flavors_are_kinds_of_their_own():
-    """Kueue adds up flavors of one resource: 5 of 200 is 25. Here each has its own total: 5 of 120."""
+def test_kueue_flavors_are_kinds_of_their_own():
+    """Kueue sums a resource's flavors (5 of 200 is 25 thousandths). Here each has its own total: 5 of 120."""
     tree = [own(ROOT, "", disk__spot=0, disk__demand=0), own("lender", disk__demand=100 * 1024)]
     tree += [own("cq", disk__demand=20 * 1024, disk__spot=80 * 1024)]
     uses = {"disk__demand": 15 * 1024, "disk__spot": 5 * 1024}
@@ -73,27 +73,27 @@ def test_ct_8_flavors_are_kinds_of_their_own():
 
 
 @pytest.mark.parametrize(("weight", "expected"), [(2000, 100), (500, 400), (0, BEYOND_ALL)])
-def test_ct_9_by_weight(weight, expected):
+def test_kueue_by_weight(weight, expected):
     assert shares(*two(weight), gpu=7000) == {"cq": expected}
 
 
 @pytest.mark.parametrize(("used", "weight"), [(501, 1000), (800, 300_000)])
-def test_ct_10_a_little_is_not_nothing(used, weight):
+def test_kueue_a_little_is_not_nothing(used, weight):
     tree = own(ROOT, "", cpu=0), own("lender", cpu=1000_000), own("cq", weight=weight, cpu=500_000)
     assert shares(*tree, cpu=used * 1000) == {"cq": 1}
 
 
-def test_ct_11_a_group_has_a_share():
+def test_kueue_a_group_has_a_share():
     tree = own(ROOT, "", gpu=45_000), own("group", weight=2000), own("cq", "group", gpu=5000)
     assert shares(*tree, gpu=10_000) == {"group": 50, "cq": 100}
 
 
-def test_ct_12_of_what_only_root_has():
+def test_kueue_of_what_only_root_has():
     tree = own(ROOT, "", gpu=50_000), own("group", weight=2000), own("cq", "group", gpu=0)
     assert shares(*tree, gpu=10_000) == {"group": 100, "cq": 200}
 
 
-def test_ct_12_a_borrowing_limit_makes_less_of_it():
+def test_kueue_a_borrowing_limit_makes_less_of_it():
     tree = (
         own(ROOT, "", gpu=50_000),
         own("group", borrowing=10_000, gpu=0),

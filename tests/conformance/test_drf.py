@@ -1,9 +1,10 @@
-"""Weighted DRF against its sources.
+"""Weighted dominant resource fairness compared with the paper and with Mesos.
 
-CT-33: Ghodsi et al., "Dominant Resource Fairness", NSDI'11, the example of sections 1 and 4 with its table.
-CT-37..39, CT-42: Mesos, src/tests/sorter_tests.cpp (DRFSorter); ties by name there, by arrival here.
-CT-34, CT-35: the same, section 5: asset fairness and competitive equilibrium from equal incomes, which the paper argues
-against, and what is otherwise here. CT-36: the same, section 3, the properties.
+Ghodsi et al., "Dominant Resource Fairness" (NSDI'11): the example of sections 1 and 4, the properties of
+section 3, and the alternatives rejected in section 5 (asset fairness and competitive equilibrium from equal
+incomes).
+
+Mesos, src/tests/sorter_tests.cpp (DRFSorter). Mesos breaks ties by name; raftalloc breaks them by arrival.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def talk() -> Talk:
 
 
 def filled(talk: Talk, capacity: dict[str, int], tasks: dict[str, dict[str, int]]) -> list[str]:
-    """The agent types in the order in which their tasks start, on one node that becomes free at once."""
+    """Return agent types in task start order after a whole node becomes free."""
     talk.ask(1000, FAIR, node("n1", **capacity), allocate("x", **capacity))
     for name, demand in tasks.items():
         talk.ask(1001, allocate(name, count=50, wait_ms=90_000, **demand))
@@ -45,7 +46,7 @@ def filled(talk: Talk, capacity: dict[str, int], tasks: dict[str, dict[str, int]
     return [grant.agent_type for grant in talk.happened(Granted)]
 
 
-def test_ct_33_the_papers_example(talk):
+def test_drf_the_papers_example(talk):
     order = filled(
         talk,
         {"cpu": 9000, "memory": 18 * 1024},
@@ -58,7 +59,7 @@ def test_ct_33_the_papers_example(talk):
         assert Fraction(*drf.share_of(talk.state, name)) == Fraction(2, 3)
 
 
-def test_ct_34_unlike_asset_fairness_nobody_gets_less_than_an_equal_part_would_give(talk):
+def test_drf_unlike_asset_fairness_nobody_gets_less_than_an_equal_part_would_give(talk):
     """Asset fairness gives A 2.52 and B 2.16 tasks; half of the fleet would hold 2.25 and 1.5 of them."""
     order = filled(
         talk,
@@ -68,8 +69,8 @@ def test_ct_34_unlike_asset_fairness_nobody_gets_less_than_an_equal_part_would_g
     assert (order.count("a"), order.count("b")) == (3, 2)
 
 
-def test_ct_35_unlike_equal_incomes_both_end_with_the_same_share(talk):
-    """The equilibrium uses up both kinds, by 45/11 and 18/11 tasks: A's share is then far above B's."""
+def test_drf_unlike_equal_incomes_both_end_with_the_same_share(talk):
+    """The equilibrium exhausts both resources with 45/11 and 18/11 tasks, leaving A's share far above B's."""
     a, b = Fraction(45, 11), Fraction(18, 11)
     assert a + 3 * b == 9
     assert 4 * a + b == 18
@@ -85,7 +86,7 @@ def test_ct_35_unlike_equal_incomes_both_end_with_the_same_share(talk):
 
 
 class Sorter:
-    """Mesos' sorter: clients and what they hold of 100 CPU and 100 of memory, in order of their share."""
+    """Order clients by their share of 100 CPU and 100 memory, as the Mesos sorter does."""
 
     def __init__(self, talk: Talk) -> None:
         self.talk = talk
@@ -110,7 +111,7 @@ class Sorter:
         return sorted(self.held, key=lambda name: (ranks[name, drf.ANY_KIND], name))
 
 
-def test_ct_37_to_39_mesos_sorts_by_dominant_share(talk):
+def test_mesos_sorts_by_dominant_share(talk):
     sorter = Sorter(talk)
     sorter.hold("a", 5, 5)
     sorter.hold("b", 6, 6)
@@ -123,7 +124,7 @@ def test_ct_37_to_39_mesos_sorts_by_dominant_share(talk):
     assert sorter.sorted() == ["c", "b", "d"]
 
 
-def test_ct_42_mesos_sorts_by_weighted_share(talk):
+def test_mesos_sorts_by_weighted_share(talk):
     sorter = Sorter(talk)
     sorter.hold("a", 5, 5)
     sorter.hold("b", 6, 6, weight=2)
@@ -133,8 +134,8 @@ def test_ct_42_mesos_sorts_by_weighted_share(talk):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_ct_36_fairness_on_random_instances(seed):
-    """The paper's properties, for tasks that are small beside the fleet: what one task can change is allowed for."""
+def test_drf_fairness_on_random_instances(seed):
+    """Check the paper's properties for small tasks, with a tolerance of one task."""
     dice, talk = SeededDice(seed), Talk()
     talk.rig.judged = False
     capacity = {"cpu": 40_000, "memory": 40 * 1024}
@@ -172,7 +173,7 @@ tasks_of = st.fixed_dictionaries({"cpu": amounts, "memory": amounts})
 
 
 def counts_of(tasks: dict[str, Task]) -> dict[str, int]:
-    """How many tasks of each type start where the fleet has 40,000 of both kinds and everybody wants all of it."""
+    """Count started tasks by type, with 40,000 units of each resource and saturating demand."""
     state = State.genesis()
     capacity = (("cpu", 40_000), ("memory", 40_000))
     hold = allocate("x", cpu=40_000, memory=40_000)
@@ -186,8 +187,8 @@ def counts_of(tasks: dict[str, Task]) -> dict[str, int]:
 
 @settings(max_examples=15, deadline=None)
 @given(tasks_of, tasks_of, tasks_of, tasks_of)
-def test_ct_36_who_asks_for_what_it_does_not_need_runs_no_more_for_it(mine, lie, other, third):
-    """Strategy-proofness; what one task of anybody can change is allowed for."""
+def test_drf_who_asks_for_what_it_does_not_need_runs_no_more_for_it(mine, lie, other, third):
+    """Check strategy-proofness, with a tolerance of one task per user."""
     honest = counts_of({"a": mine, "b": other, "c": third})["a"]
     held = counts_of({"a": lie, "b": other, "c": third})["a"]
     useful = min(held * lie[kind] // mine[kind] for kind in mine)

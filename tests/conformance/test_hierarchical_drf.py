@@ -1,7 +1,7 @@
-"""Hierarchical DRF without the starvation of the naive one, and without a group's lesser members pushing in.
+"""Hierarchical DRF must not starve a leaf or favor a group with many small members.
 
-CT-44: Volcano, docs/design/hdrf.md, after Bhattacharya et al., "Hierarchical Scheduling for Diverse Datacenter
-Workloads" (SoCC'13): both examples, of the two faults that a naive tree of dominant shares has.
+Both examples of how a naive tree fails are from Volcano's docs/design/hdrf.md, which follows Bhattacharya et
+al., "Hierarchical Scheduling for Diverse Datacenter Workloads" (SoCC'13).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def tree(talk: Talk, parents: dict[str, str]) -> None:
 
 
 def filled(talk: Talk, capacity: dict[str, int], tasks: dict[str, dict[str, int]]) -> list[str]:
-    """The agent types in the order in which their tasks start on one node, until nothing more fits."""
+    """Fill one node and return agent types in task start order."""
     talk.rig.judged = False
     talk.ask(1000, FAIR, node("n1", **capacity), allocate("x", **capacity))
     for name, demand in tasks.items():
@@ -40,15 +40,15 @@ def filled(talk: Talk, capacity: dict[str, int], tasks: dict[str, dict[str, int]
     return [grant.agent_type for grant in talk.happened(Granted)]
 
 
-def test_ct_44_a_sibling_that_holds_another_kind_is_scaled_to_the_share_of_who_asks():
-    """(10, 0) scaled by 0.5 / 1 is (5, 0): the group counts for a half."""
+def test_volcano_a_sibling_that_holds_another_kind_is_scaled_to_the_share_of_who_asks():
+    """(10, 0) scaled by 0.5 / 1 is (5, 0), so the group's share is one half."""
     group = group_of(1000, [(1000, {0: 10}), (1000, {1: 5})], [10, 10], 1)
     assert Fraction(*group.share((5, 10), 1)) == Fraction(1, 2)
     assert Fraction(*group.share((10, 10), 0)) == 1
 
 
-def test_ct_44_the_starved_leaf_gets_half_of_its_kind():
-    """n1 and n2_2 want GPUs, n2_1 has all cores: by halves, whatever the cores are."""
+def test_volcano_the_starved_leaf_gets_half_of_its_kind():
+    """n1 and n2_2 split the GPUs evenly although n2_1 holds all cores."""
     talk = Talk()
     tree(talk, {"n1": "", "n2": "", "n2_1": "n2", "n2_2": "n2"})
     tasks = {"n2_1": {"cpu": 1000}, "n1": {"memory": 1000}, "n2_2": {"memory": 1000}}
@@ -56,8 +56,8 @@ def test_ct_44_the_starved_leaf_gets_half_of_its_kind():
     assert {name: order.count(name) for name in tasks} == {"n1": 5, "n2_2": 5, "n2_1": 10}
 
 
-def test_ct_44_the_starved_leaf_gets_half_of_what_comes_back_later_too():
-    """Naively n2, which holds all cores, would never get back a unit of the other kind."""
+def test_volcano_the_starved_leaf_gets_half_of_what_comes_back_later_too():
+    """In a naive tree n2, which holds all cores, would never regain a unit of the other resource."""
     talk = Talk()
     tree(talk, {"n1": "", "n2": "", "n2_1": "n2", "n2_2": "n2"})
     filled(talk, {"cpu": 10_000, "memory": 10_000}, {"n2_1": {"cpu": 1000}, "n1": {"memory": 1000}})
@@ -71,8 +71,8 @@ def test_ct_44_the_starved_leaf_gets_half_of_what_comes_back_later_too():
     assert order == ["n2_2"] * 5 + ["n1"] * 5
 
 
-def test_ct_44_a_saturated_leaf_does_not_let_its_sibling_take_two_thirds():
-    """Of cores a third for each who wants them; of the other kind half for n3_2 and half for n4, not 2/3 and 1/3."""
+def test_volcano_a_saturated_leaf_does_not_let_its_sibling_take_two_thirds():
+    """Cores are split in thirds. n3_2 and n4 split the other resource evenly, not 2:1."""
     talk = Talk()
     tree(talk, {"n1": "", "n2": "", "n3": "", "n3_1": "n3", "n3_2": "n3", "n4": ""})
     other = {"memory": 1000}
@@ -83,7 +83,7 @@ def test_ct_44_a_saturated_leaf_does_not_let_its_sibling_take_two_thirds():
 
 
 def test_many_members_that_hold_little_do_not_push_in_before_another_group():
-    """Equal teams, twenty types in one of them: naive rescaling would hand each of the twenty its first before all."""
+    """Naive rescaling would serve all twenty members of one team before an equally weighted team."""
     talk = Talk()
     tree(talk, {"a": "", "b": "", "a1": "a"} | {f"b{n}": "b" for n in range(20)})
     tasks = {name: {"cpu": 1000} for name in ("a1", *(f"b{n}" for n in range(20)))}
@@ -128,7 +128,7 @@ def trees(draw: st.DrawFn) -> dict[str, str]:
 
 
 class Bare:
-    """A state by itself, for what takes many steps."""
+    """A state without the test harness, for tests with many steps."""
 
     def __init__(self) -> None:
         self.state, self.index = State.genesis(), 0
@@ -145,7 +145,7 @@ class Bare:
     parents=trees(), data=st.data(), weights=st.lists(st.sampled_from((500, 1000, 3000)), min_size=8, max_size=8)
 )  # fmt: skip
 def test_nobody_starves_in_any_tree(parents, data, weights):
-    """While one task after the other ends, and each type asks for one more, all have their turn again and again."""
+    """Every type is served repeatedly while tasks end and are resubmitted."""
     bare = Bare()
     bare.ask(FAIR, node("n1", cpu=12_000, memory=12_000))
     for name, weight in zip(parents, weights, strict=False):

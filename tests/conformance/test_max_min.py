@@ -1,7 +1,8 @@
-"""Exact max-min of what can be divided: Doorman's numbers as its document has them, and what the rule promises.
+"""Exact max-min fairness for divisible resources.
 
-CT-77, CT-78, CT-80..82: doorman, doc/algorithms.md (FAIR_SHARE); CT-81 and CT-82 come out of Doorman's code otherwise,
-which stops after two rounds. CT-86: HTCondor, group quotas: with fewer slots they scale down by ratio, and never up.
+The cases are from Doorman's doc/algorithms.md (FAIR_SHARE). Doorman's code stops after two rounds and so
+differs in the five-client cases. HTCondor's group quotas scale down proportionally when slots are scarce, but
+never up.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from raftalloc.core.model.quota_spec import Allowance, QuotaNode
 from tests.core.support.commands import Talk, allocate, node, provider, quota
 
 PUBLISHED = {
-    "ct_77": (120, [(1000, 1), (50, 1), (10, 1)], ["60", "50", "10"]),
-    "ct_78": (120, [(1000, 1), (60, 1), (10, 1)], ["55", "55", "10"]),
-    "ct_80": (1000, [(2000, 10), (500, 10), (700, 30)], ["200", "200", "600"]),
-    "ct_81": (100, [(5, 1), (22, 1), (24, 1), (30, 1), (100, 1)], ["5", "22", "24", "49/2", "49/2"]),
-    "ct_82": (100, [(1, 1), (21, 1), (25, 1), (50, 1), (100, 1)], ["1", "21", "25", "53/2", "53/2"]),
+    "doorman_one_unsatisfied": (120, [(1000, 1), (50, 1), (10, 1)], ["60", "50", "10"]),
+    "doorman_two_unsatisfied": (120, [(1000, 1), (60, 1), (10, 1)], ["55", "55", "10"]),
+    "doorman_weighted": (1000, [(2000, 10), (500, 10), (700, 30)], ["200", "200", "600"]),
+    "doorman_overgrant_24": (100, [(5, 1), (22, 1), (24, 1), (30, 1), (100, 1)], ["5", "22", "24", "49/2", "49/2"]),
+    "doorman_overgrant_25": (100, [(1, 1), (21, 1), (25, 1), (50, 1), (100, 1)], ["1", "21", "25", "53/2", "53/2"]),
     "no_weight": (100, [(30, 1), (60, 0), (60, 0)], ["30", "35", "35"]),
 }  # fmt: skip
 
@@ -58,7 +59,7 @@ def test_nobody_has_less_than_its_part_of_the_whole_would_be(capacity, asked):
 
 @given(st.integers(0, 3000), wants)
 def test_nobody_would_rather_have_what_another_has(capacity, asked):
-    """Envy-freeness, by weight: who wants more has the most for its weight."""
+    """Weighted envy-freeness: an unsatisfied user has the largest share per unit of weight."""
     got = shared(capacity, asked)
     levels = [share * Fraction(1, weight) for share, (_, weight) in zip(got, asked, strict=True)]
     for share, level, (amount, _) in zip(got, levels, asked, strict=True):
@@ -95,7 +96,7 @@ def ruled(name: str, nominal: int, *, borrowing: int = -1, lending: int = -1) ->
     return QuotaNode(name, "", allowance=Allowance((("cpu", nominal),), borrows, lends))
 
 
-def test_ct_86_group_quotas_scale_down_by_ratio(talk):
+def test_htcondor_group_quotas_scale_down_by_ratio(talk):
     talk.ask(1000, node("n1", cpu=15_000))
     talk.ask(
         1000,
@@ -108,8 +109,8 @@ def test_ct_86_group_quotas_scale_down_by_ratio(talk):
     assert entitled(talk, "cpu", "physics", "chemistry") == {"physics": 10_000, "chemistry": 5_000}
 
 
-def test_ct_86_and_never_up_but_for_what_is_left_over(talk):
-    """30 slots for quotas of 20 and 10 leave nothing over; of 60 the rest goes by weight, which is equal."""
+def test_htcondor_group_quotas_never_scale_up(talk):
+    """Quotas of 20 and 10 use all of 30 slots. With 60 slots, the surplus is split by their equal weights."""
     talk.ask(1000, node("n1", cpu=60_000))
     talk.ask(
         1000,

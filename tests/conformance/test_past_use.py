@@ -1,8 +1,9 @@
-"""Shares by past use: Slurm's Fair Tree and classic factor, Kueue's admission fair sharing, KAI's time-based share.
+"""Fair sharing by historical usage compared with Kueue, KAI Scheduler and Slurm.
 
-CT-31: kueue, keps/4136-admission-fair-sharing. CT-45: kai-scheduler, docs/time-based-fairshare/README.md. CT-47, CT-49
-to CT-51: trees for slurm, doc/html/fair_tree.shtml, which has no numbers of its own; ties as the page has them, which
-the shipped code does not do. CT-52: slurm, doc/html/classic_fair_share.shtml, figure 3.
+Kueue: keps/4136-admission-fair-sharing. KAI Scheduler: docs/time-based-fairshare/README.md.
+
+Slurm: figure 3 of doc/html/classic_fair_share.shtml, and trees constructed for doc/html/fair_tree.shtml, which
+has no numeric example. Ties follow that page, although Slurm's code does not.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ FIGURE_3 = {
 
 
 def nodes_of(tree: dict[Any, Any], parent: str = "root") -> list[tuple[QuotaNode, int]]:
-    """Quota nodes with what each is to use; amounts stand at the leaves."""
+    """Return the quotas with their intended usage, which is set on the leaves."""
     found = []
     for (name, weight), below in tree.items():
         used = 0 if isinstance(below, dict) else below
@@ -40,7 +41,7 @@ def nodes_of(tree: dict[Any, Any], parent: str = "root") -> list[tuple[QuotaNode
 
 
 def lived(tree: dict[Any, Any]) -> Talk:
-    """A day in which everyone held so many cores for an hour, and now nothing."""
+    """Simulate a day in which each user held its cores for an hour and then released them."""
     talk = Talk()
     talk.rig.judged = False
     nodes = nodes_of(tree)
@@ -65,13 +66,13 @@ def factors(talk: Talk) -> dict[str, float]:
 
 
 def level(talk: Talk, name: str) -> float:
-    """LF = S / U of a node."""
+    """Return a quota's level fairshare, LF = S / U."""
     levels = fair_tree.named_levels(talk.state, talk.state.quotas.row(name))
     over, under = next(share for each, share in levels if each == name)
     return under / over if over else float("inf")
 
 
-def test_ct_31_one_sample_of_five_minutes_by_a_half_life_of_a_week():
+def test_kueue_one_sample_of_five_minutes_by_a_half_life_of_a_week():
     talk = Talk()
     talk.ask(0, commands.SetQueue(half_life_ms=168 * HOUR), node("n1", cpu=10**9))
     talk.ask(0, allocate("a", cpu=10**9))
@@ -85,7 +86,7 @@ def test_ct_31_one_sample_of_five_minutes_by_a_half_life_of_a_week():
         assert used / 10**9 == pytest.approx(factor, abs=1e-9)
 
 
-def test_ct_31_what_was_just_admitted_counts_at_once_for_the_sample_that_it_is_admitted_in():
+def test_kueue_what_was_just_admitted_counts_at_once_for_the_sample_that_it_is_admitted_in():
     """The entry penalty of the KEP, A x request."""
     talk = Talk()
     talk.ask(
@@ -99,7 +100,7 @@ def test_ct_31_what_was_just_admitted_counts_at_once_for_the_sample_that_it_is_a
     assert used / past.weight(past.looks_ms()) == pytest.approx(1000 * 3.43764e-4, rel=1e-6)
 
 
-def test_ct_45_24_gpu_hours_of_ten_gpus_in_ten_hours():
+def test_kai_24_gpu_hours_of_ten_gpus_in_ten_hours():
     talk = Talk()
     talk.ask(DAY, commands.SetQueue(reset=DAILY), node("n1", ("a100",) * 10))
     talk.ask(DAY, allocate("a", gpu=8000, duration_ms=3 * HOUR))
@@ -115,8 +116,8 @@ def test_ct_45_24_gpu_hours_of_ten_gpus_in_ten_hours():
 
 
 @pytest.mark.parametrize(("factor", "entitled"), [(0, 500), (500, 250), (1000, 0), (2000, 0)])
-def test_ct_45_what_over_its_own_quota_is_left_to_who_has_used_all(factor, entitled):
-    """KAI's W' = max(0, W + k x (W - U)): of two queues of equal weight one has had the fleet until now."""
+def test_kai_what_over_its_own_quota_is_left_to_who_has_used_all(factor, entitled):
+    """KAI's W' = max(0, W + k x (W - U)), where one of two equal queues has used the whole fleet."""
     talk, later = Talk(), DAY + 10 * LOOK_MS
     talk.ask(DAY, commands.SetQueue(reset=DAILY, past_weight=factor), node("n1", cpu=1000))
     talk.ask(DAY, allocate("a", cpu=1000))
@@ -126,7 +127,7 @@ def test_ct_45_what_over_its_own_quota_is_left_to_who_has_used_all(factor, entit
     assert dict(found["b"])["cpu"] == 1000 - entitled
 
 
-def test_ct_47_fair_tree():
+def test_slurm_fair_tree():
     talk = lived(FIGURE_3)
     levels = {name: round(level(talk, name), 4) for name in "ABCDEFG"}
     inf = float("inf")
@@ -135,7 +136,7 @@ def test_ct_47_fair_tree():
     assert factors(talk) == pytest.approx(expected, abs=1e-4)
 
 
-def test_ct_47_is_the_order_of_the_queue():
+def test_slurm_fair_tree_is_the_order_of_the_queue():
     talk = lived(FIGURE_3)
     at_ms = DAY + 3 * HOUR
     talk.ask(at_ms, allocate("x", cpu=1_000_000))
@@ -151,7 +152,7 @@ def test_ct_47_is_the_order_of_the_queue():
     ]
 
 
-def test_ct_49_all_that_have_used_nothing_are_first():
+def test_slurm_all_that_have_used_nothing_are_first():
     tree = {
         ("A1", 1): {("a1", 1): 0, ("a2", 1): 0},
         ("B1", 1): {("b1", 1): 0, ("b2", 1): 0},
@@ -160,13 +161,13 @@ def test_ct_49_all_that_have_used_nothing_are_first():
     assert factors(lived(tree)) == {"a1": 1, "a2": 1, "b1": 1, "b2": 1, "c1": 0.2}
 
 
-def test_ct_50_groups_that_tie_have_their_members_merged():
+def test_slurm_groups_that_tie_have_their_members_merged():
     tree = {("A1", 1): {("a1", 1): 10, ("a2", 1): 30}, ("B1", 1): {("b1", 1): 20, ("b2", 1): 20}}
     assert factors(lived(tree)) == {"a1": 1, "b1": 0.75, "b2": 0.75, "a2": 0.25}
 
 
-def test_ct_51_also_three_of_them():
-    """Slurm's code ranks c1 below a1, although nobody has a better level than c1."""
+def test_slurm_three_tied_groups_are_merged():
+    """Slurm's code ranks c1 below a1, although no user has a higher level fairshare than c1."""
     tree = {
         ("A1", 1): {("a1", 1): 10, ("a2", 1): 30},
         ("B1", 1): {("b1", 1): 20, ("b2", 1): 20},
@@ -184,7 +185,7 @@ def test_a_user_that_ties_with_a_group_has_the_rank_of_its_best():
     assert factors(lived(tree)) == {"a1": 1, "u": 1, "a2": 0.5, "v": 0.25}
 
 
-def test_ct_52_the_classic_factor():
+def test_slurm_the_classic_factor():
     talk = lived(FIGURE_3)
     expected = {
         "B": 0.3875, "C": 0.3, "E": 0.25, "F": 0.145833,

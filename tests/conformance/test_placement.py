@@ -1,16 +1,18 @@
-"""Placement against Kueue, Nomad and Kubernetes.
+"""Placement compared with Kueue, Nomad, Kubernetes and YuniKorn.
 
-CT-32: kueue, keps/2724-topology-aware-scheduling, balanced placement: twelve pods over two domains of ten; greedy
-10 + 2, balanced 6 + 6.
-CT-60: nomad, nomad/structs/funcs.go, ScoreFitBinPack and its spread: of a full, a half full and an empty node bin
-packing prefers them in that order, spreading in the other.
-CT-61: nomad, scheduler/feasible/stack.go: a service looks at ceil(log2 N) nodes, 13 of 5,000. CT-64: kubernetes,
-pkg/scheduler/schedule_one.go: numFeasibleNodesToFind, 500 of 10,000. Here all are looked at: the best is found wherever
-it is registered.
-CT-66: kubernetes, BalancedAllocation of two resources: (1 - |f1 - f2| / 2) x 100, of .5 and .9: 80.
-CT-71: yunikorn-site, docs/user_guide/sorting_policies.md: a node with 90 % of its CPU and 50 % of its memory in use is
-used to 70 % where both weigh the same, to 82 % where CPU weighs four times as much. YuniKorn is told the weights; here
-they are how scarce a kind is in the fleet, so that memory that is four times as plentiful weighs a quarter.
+Kueue, keps/2724-topology-aware-scheduling: twelve pods over two domains of ten are placed 10 + 2 greedily, or 6
++ 6 when balanced.
+
+Nomad, ScoreFitBinPack in nomad/structs/funcs.go: bin packing prefers fuller nodes, and spreading emptier ones.
+
+Nomad (scheduler/feasible/stack.go) samples ceil(log2 N) nodes, or 13 of 5,000. Kubernetes
+(numFeasibleNodesToFind in pkg/scheduler/schedule_one.go) samples 500 of 10,000. raftalloc considers every node.
+
+Kubernetes, BalancedAllocation: (1 - |f1 - f2| / 2) x 100 is 80 for fractions of 0.5 and 0.9.
+
+yunikorn-site, docs/user_guide/sorting_policies.md: 90% CPU and 50% memory is 70% utilization with equal
+weights, or 82% with weights of 4:1. YuniKorn's weights are configured; ours follow each resource's scarcity in
+the fleet.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from tests.core.support.commands import allocate, node
 
 
 def entered(*blocks):
-    """A state, and where the last block's grants went."""
+    """Return the state and the placements of the last block's grants."""
     state, went = State.genesis(), []
     for index, block in enumerate(blocks, 1):
         applied = apply(state, Entry(1000, "r1", tuple(map(Asked, block))), index)
@@ -44,7 +46,7 @@ def entered(*blocks):
 
 
 @pytest.mark.parametrize(("layout", "counts"), [(GANG_PACK, [2, 10]), (GANG_SPREAD, [6, 6])])
-def test_ct_32_twelve_over_two_domains_of_ten(layout, counts):
+def test_kueue_twelve_over_two_domains_of_ten(layout, counts):
     fleet = [
         node(f"{rack}{at}", cpu=5000, attributes=(("rack", rack),))
         for rack in "xy"
@@ -63,7 +65,7 @@ def test_ct_32_twelve_over_two_domains_of_ten(layout, counts):
         (commands.SPREAD, ["empty", "half", "full"]),
     ],
 )
-def test_ct_60_packing_prefers_the_full_node_and_spreading_the_empty_one(policy, order):
+def test_nomad_packing_prefers_the_full_node_and_spreading_the_empty_one(policy, order):
     names = ("empty", "half", "full")
     used = {"half": (1024, 2048), "full": (1948, 3996)}
     blocks: list[list[Command]] = [[node(name, cpu=2048, memory=4096) for name in names]]
@@ -80,7 +82,7 @@ def test_ct_60_packing_prefers_the_full_node_and_spreading_the_empty_one(policy,
 
 
 @pytest.mark.parametrize(
-    ("nodes", "peer_looks_at"), [(5000, 13), (10_000, 500)], ids=["ct_61", "ct_64"]
+    ("nodes", "peer_looks_at"), [(5000, 13), (10_000, 500)], ids=["nomad", "kubernetes"]
 )
 def test_the_best_of_all_nodes_is_found_where_peers_look_at_a_few(nodes, peer_looks_at):
     assert peer_looks_at in (math.ceil(math.log2(nodes)), nodes * max(5, 50 - nodes // 125) // 100)
@@ -89,7 +91,7 @@ def test_the_best_of_all_nodes_is_found_where_peers_look_at_a_few(nodes, peer_lo
     assert went == ["last"]
 
 
-def test_ct_66_balanced_allocation_of_a_half_and_nine_tenths_is_80():
+def test_kubernetes_balanced_allocation_of_a_half_and_nine_tenths_is_80():
     command = allocate("a", cpu=5000, memory=9216, policy=commands.BALANCED)
     state, _ = entered([node("n1", cpu=10_000, memory=10_240)])
     queued = as_queued(state, command, commands.Origin())
@@ -101,7 +103,7 @@ def test_ct_66_balanced_allocation_of_a_half_and_nine_tenths_is_80():
 
 
 @pytest.mark.parametrize(("plenty", "expected"), [(1, 70), (4, 82)])
-def test_ct_71_utilisation_of_a_node_by_weighted_kinds(plenty, expected):
+def test_yunikorn_utilisation_of_a_node_by_weighted_kinds(plenty, expected):
     others = [node("others", memory=(plenty - 1) * 10_240)] if plenty > 1 else []
     half_used = allocate("x", cpu=9000, memory=5120)
     state, went = entered([node("n1", cpu=10_000, memory=10_240), *others], [half_used])

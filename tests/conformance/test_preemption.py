@@ -1,15 +1,19 @@
-"""Preemption against its sources.
+"""Preemption compared with Slurm, Kubernetes, Nomad and Kueue.
 
-CT-58: Slurm, doc/html/preempt.shtml, "Future Ideas": the fewest victims, which Slurm itself does not find.
-CT-65: Kubernetes, pkg/scheduler/framework/preemption/preemption.go, pickOneNodeForPreemption: each rule alone, in its
-order; its first rule speaks of PodDisruptionBudgets, which have no counterpart here.
-Kubernetes' sum of (priority + MaxInt32 + 1) puts fewer victims before lower ones; here that is said as two rules.
-CT-62: nomad, scheduler/feasible/preemption.go, the least distance between what is asked for and what a victim holds:
-Nomad adds victims greedily by it. Here victims are compared as sets; of those four the same one goes. Where several
-alone suffice, Nomad takes the one closest in size and this the one that started last.
-CT-30: Kueue evicts two workloads, one of which then evicts the preemptor (kueue#14543; keps/1714-fair-sharing sketches
-a proof that it cannot). Here only strictly lower priorities are victims, so no victim can evict its preemptor.
-CT-63: nomad, nomad/blocked_evals.go: capacity that comes between the snapshot and the block must not be missed.
+Slurm, doc/html/preempt.shtml, "Future Ideas": choose the fewest victims, which Slurm itself does not do.
+
+Kubernetes, pickOneNodeForPreemption in pkg/scheduler/framework/preemption/preemption.go: each rule in order,
+except PodDisruptionBudgets, which have no counterpart. Its sum of (priority + MaxInt32 + 1) is two rules here:
+fewer victims, then lower priorities.
+
+Nomad, scheduler/feasible/preemption.go, greedily adds the victim closest in size to the request. raftalloc
+compares sets of victims and picks the same one in Nomad's example. If several would each suffice, it picks the
+newest.
+
+Nomad, nomad/blocked_evals.go: capacity freed while a request is being evaluated must not be missed.
+
+kueue#14543: a victim evicts its preemptor, despite the proof sketch in keps/1714-fair-sharing. That cannot
+happen here because victims have strictly lower priority.
 """
 
 from __future__ import annotations
@@ -42,8 +46,8 @@ def nodes(talk: Talk, *names: str, cpu: int = 1000) -> None:
         talk.ask(1000, node(name, cpu=cpu, attributes=(("name", name),)))
 
 
-def test_ct_58_one_victim_and_the_youngest(talk):
-    """n[1-5], one-node jobs 17, 18, 19 on n1, n2, n3; a job of high priority wants three nodes: only 19 need go."""
+def test_slurm_one_victim_and_the_youngest(talk):
+    """Jobs 17, 18 and 19 each hold one of five nodes. A three-node job needs to preempt only 19."""
     nodes(talk, "n1", "n2", "n3", "n4", "n5")
     for at_ms, job in enumerate(("17", "18", "19"), 1001):
         talk.ask(at_ms, allocate(job, cpu=1000, constraints=on(f"n{int(job) - 16}")))
@@ -62,7 +66,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("rule", CASES)
-def test_ct_65_each_rule_alone(talk, rule):
+def test_kubernetes_each_rule_alone(talk, rule):
     nodes(talk, "n1", "n2")
     held = [
         (*each, name) for name, some in zip(("n1", "n2"), CASES[rule], strict=True) for each in some
@@ -75,7 +79,7 @@ def test_ct_65_each_rule_alone(talk, rule):
     assert [g.node_id for g in talk.happened(Granted)] == ["n2"]
 
 
-def test_ct_65_the_last_rule_is_the_first_node(talk):
+def test_kubernetes_the_last_rule_is_the_first_node(talk):
     nodes(talk, "n1", "n2")
     talk.ask(1001, allocate("v", cpu=1000, count=2, gang=True))
     talk.ask(2000, allocate("x", cpu=1000, priority=HIGH, wait_ms=9000))
@@ -83,7 +87,7 @@ def test_ct_65_the_last_rule_is_the_first_node(talk):
 
 
 def test_kubernetes_reprieves_what_need_not_go(talk):
-    """Of the lower ones on a node as many stay as can, those of higher priority first."""
+    """Spare as many lower-priority allocations as possible, highest priority first."""
     nodes(talk, "n1", cpu=4000)
     for priority in (LOW, MEDIUM, LOW, MEDIUM):
         talk.ask(1001, allocate("v", cpu=1000, priority=priority))
@@ -91,7 +95,7 @@ def test_kubernetes_reprieves_what_need_not_go(talk):
     assert [e.allocation_id for e in talk.happened(Preempting)] == [1, 3]
 
 
-def test_ct_62_of_nomads_four_the_same_one_goes(talk):
+def test_nomad_example_selects_the_same_victim(talk):
     held = ((2048, 512, 4096), (1024, 400, 1024), (8192, 200, 1024), (2048, 500, 4096))
     cpu, memory, disk = map(sum, zip(*held, strict=True))
     talk.ask(1000, node("n1", cpu=cpu, memory=memory, disk=disk))
@@ -102,7 +106,7 @@ def test_ct_62_of_nomads_four_the_same_one_goes(talk):
     assert [e.allocation_id for e in talk.happened(Preempting)] == [1]
 
 
-def test_ct_30_a_victim_never_evicts_its_preemptor(talk):
+def test_kueue_a_victim_never_evicts_its_preemptor(talk):
     nodes(talk, "n1", cpu=4000)
     talk.ask(1001, allocate("a", cpu=3000, priority=LOW), allocate("a", cpu=1000, priority=LOW))
     talk.ask(1002, allocate("b", cpu=4000, priority=MEDIUM, wait_ms=9000, duration_ms=5000))
@@ -117,7 +121,7 @@ def test_ct_30_a_victim_never_evicts_its_preemptor(talk):
     assert sorted(g.demand for g in talk.happened(Granted)) == [(("cpu", 1000),), (("cpu", 3000),)]
 
 
-def test_ct_30_equal_priorities_preempt_nobody(talk):
+def test_kueue_equal_priorities_preempt_nobody(talk):
     nodes(talk, "n1", cpu=4000)
     talk.ask(1001, allocate("a", cpu=3000), allocate("a", cpu=1000))
     talk.ask(1002, allocate("b", cpu=4000, wait_ms=9000))
@@ -126,7 +130,7 @@ def test_ct_30_equal_priorities_preempt_nobody(talk):
 
 
 @pytest.mark.parametrize("release_first", [True, False])
-def test_ct_63_room_that_comes_while_a_request_is_decided_is_not_missed(talk, release_first):
+def test_nomad_room_that_comes_while_a_request_is_decided_is_not_missed(talk, release_first):
     nodes(talk, "n1")
     talk.ask(1001, allocate("a", cpu=1000))
     asks = [commands.Release(1, 1, "a"), allocate("b", cpu=1000, wait_ms=9000)]
@@ -134,7 +138,7 @@ def test_ct_63_room_that_comes_while_a_request_is_decided_is_not_missed(talk, re
     assert [g.agent_type for g in talk.happened(Granted)] == ["b"]
 
 
-def test_ct_63_a_node_that_comes_starts_what_waits_in_the_same_entry(talk):
+def test_nomad_a_node_that_comes_starts_what_waits_in_the_same_entry(talk):
     nodes(talk, "n1")
     talk.ask(1001, allocate("a", cpu=1000))
     talk.ask(1002, allocate("b", cpu=1000, wait_ms=9000), node("n2", cpu=1000))

@@ -1,10 +1,13 @@
-"""The quota tree against its sources.
+"""The quota tree compared with Kueue.
 
-CT-1 .. CT-3: Kueue, site/content/en/docs/concepts/cluster_queue.md and cohort.md: nominal quota, borrowing limit and
-lending limit of two teams in one cohort.
-CT-4: Kueue, keps/79-hierarchical-cohorts: T(x) >= -borrowingLimit(x) after every admission, release and change. T is
-computed here anew, by the words of the KEP; what is available, by those of pkg/cache/scheduler/resource_node.go.
-Kueue's root of a cohort is here a root with a nominal (0 where all quota is the teams'), or a node that may borrow 0.
+site/content/en/docs/concepts/cluster_queue.md and cohort.md: nominal quota, borrowing limit and lending limit
+for two teams in one cohort.
+
+keps/79-hierarchical-cohorts: T(x) >= -borrowingLimit(x) after every admission, release and change. The
+reference model computes T from the KEP, and available quota as in pkg/cache/scheduler/resource_node.go.
+
+A cohort's root corresponds to a root with a nominal quota (0 if the teams own everything), or to a quota with a
+borrowing limit of 0.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ Rules = dict[str, dict[str, int]]
 
 
 def team(name: str, parent: str = ROOT, **rules: dict[str, int]) -> QuotaNode:
-    """A node with a nominal, a borrowing or a lending limit."""
+    """Build a quota with a nominal amount, borrowing limit or lending limit."""
     own, borrowing, lending = (
         vector(rules.get(n, {})) for n in ("nominal", "borrowing", "lending")
     )
@@ -34,7 +37,7 @@ def team(name: str, parent: str = ROOT, **rules: dict[str, int]) -> QuotaNode:
 
 
 def two_teams(a: Rules, b: Rules) -> Talk:
-    """team-a with 9 CPU and 36 Gi, team-b with 12 and 48, on a fleet that has more than both."""
+    """Create team-a (9 CPU, 36 Gi) and team-b (12 CPU, 48 Gi) on a fleet with spare capacity."""
     talk = Talk()
     talk.ask(1000, node("n1", cpu=90_000, memory=400 * GI))
     tree = (
@@ -47,7 +50,7 @@ def two_teams(a: Rules, b: Rules) -> Talk:
 
 
 def may_use(talk: Talk, who: str, kind: str, unit: int) -> int:
-    """How many units one gets, one after the other, of no more than 100."""
+    """Count the units granted one at a time, up to 100."""
     for count in range(100):
         if talk.ask(2000 + count, allocate(who, **{kind: unit})).status != GRANTED:
             return count
@@ -55,23 +58,23 @@ def may_use(talk: Talk, who: str, kind: str, unit: int) -> int:
 
 
 @pytest.mark.parametrize(("kind", "unit", "units"), [("cpu", 1000, 21), ("memory", GI, 84)])
-def test_ct_1_a_team_may_use_what_the_other_leaves(kind, unit, units):
+def test_kueue_a_team_may_use_what_the_other_leaves(kind, unit, units):
     assert may_use(two_teams({}, {}), "a", kind, unit) == units
 
 
-def test_ct_2_up_to_its_borrowing_limit():
+def test_kueue_up_to_its_borrowing_limit():
     assert may_use(two_teams({"borrowing": {"cpu": 1000}}, {}), "a", "cpu", 1000) == 10
 
 
-def test_ct_3_up_to_the_lending_limit_of_the_other():
+def test_kueue_up_to_the_lending_limit_of_the_other():
     assert may_use(two_teams({}, {"lending": {"cpu": 1000}}), "a", "cpu", 1000) == 10
 
 
-def test_ct_3_which_may_itself_still_use_all():
+def test_kueue_lender_can_use_its_whole_quota():
     assert may_use(two_teams({}, {"lending": {"cpu": 1000}}), "b", "cpu", 1000) == 21
 
 
-def test_ct_1_holds_of_a_node_that_may_borrow_nothing_as_of_a_root():
+def test_kueue_borrowing_holds_for_a_node_that_may_borrow_nothing_as_of_a_root():
     talk = Talk()
     talk.ask(1000, node("n1", cpu=90_000))
     cohort = team("cohort", borrowing={"cpu": 0})
@@ -84,7 +87,7 @@ def test_ct_1_holds_of_a_node_that_may_borrow_nothing_as_of_a_root():
     assert may_use(talk, "elsewhere", "cpu", 1000) == 69, "root is open: only the fleet bounds it"
 
 
-def test_ct_1_holds_of_a_cluster_wide_kind():
+def test_kueue_borrowing_holds_for_a_cluster_wide_kind():
     talk = Talk()
     talk.ask(1000, provider("openai", api_quota__openai=90_000))
     kind = "api_quota.openai"
@@ -102,7 +105,7 @@ def test_what_is_given_back_may_be_borrowed_again():
     assert may_use(talk, "a", "cpu", 1000) == 12
 
 
-# -- CT-4 ------------------------------------------------------------------------------------------
+# -- Kueue's hierarchical cohorts ------------------------------------------------------------------
 
 
 PARENTS = [-1, 0, 0, 1, 1, 2, 3]
@@ -119,7 +122,7 @@ STEPS = st.lists(
 
 
 class Both:
-    """The arrays, and the words."""
+    """The production arrays paired with the reference model."""
 
     def __init__(self, rules: list[tuple[int | None, int | None, int | None]]) -> None:
         self.naive = Forest(list(PARENTS))
@@ -165,7 +168,7 @@ class Both:
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.tuples(AMOUNT, AMOUNT, AMOUNT), min_size=7, max_size=7), STEPS)
-def test_ct_4_no_charge_within_what_is_available_breaks_the_law(rules, steps):
+def test_kueue_no_charge_within_what_is_available_exceeds_a_borrowing_limit(rules, steps):
     both = Both(rules)
     for what, row, value in steps:
         legal_before = both.naive.illegal()
@@ -174,7 +177,9 @@ def test_ct_4_no_charge_within_what_is_available_breaks_the_law(rules, steps):
                 if both.lending.available(both.chain(row), 1).amount < value:
                     continue
                 both.charge(row, value)
-                assert set(both.naive.illegal()) <= set(legal_before), "a charge broke the law"
+                assert set(both.naive.illegal()) <= set(legal_before), (
+                    "a charge exceeded a borrowing limit"
+                )
             case "release":
                 both.charge(row, -min(value, both.naive.nodes[row].own))
                 assert set(both.naive.illegal()) <= set(legal_before)
@@ -189,7 +194,7 @@ def test_ct_4_no_charge_within_what_is_available_breaks_the_law(rules, steps):
 
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.tuples(AMOUNT, AMOUNT, AMOUNT), min_size=7, max_size=7), st.integers(0, 6))
-def test_ct_4_all_that_is_available_can_be_charged_and_no_more(rules, row):
+def test_kueue_all_that_is_available_can_be_charged_and_no_more(rules, row):
     both = Both(rules)
     amount = both.lending.available(both.chain(row), 1).amount
     if not 0 <= amount < NO_LIMIT:

@@ -1,10 +1,11 @@
-"""Reclaim against its sources.
+"""Reclaim compared with Kueue and YuniKorn.
 
-CT-13 .. CT-27: Kueue, pkg/scheduler/preemption/preemption_fair_test.go (TestFairPreemptions) at ff69552e79: teams of
-one cohort with 3 CPU each; the first that runs of each goes first. Kueue's default asks two rules one after the other;
-here only the first of them, LessThanOrEqualToFinalShare, is enough (docs/quotas.md says why).
-CT-30, CT-30b: kueue#14543, and another of its sort found by search.
-CT-67 .. CT-70: yunikorn-site, docs/user_guide/preemption.md. CT-72: the same, quota_preemption.md.
+Kueue, TestFairPreemptions in pkg/scheduler/preemption/preemption_fair_test.go at ff69552e79: teams in one
+cohort own 3 CPU each, and each team's first listed workload is evicted first. Kueue tries two strategies by
+default; raftalloc uses only the first, LessThanOrEqualToFinalShare. The eviction cycles are kueue#14543 and a
+similar case found by search.
+
+yunikorn-site: docs/user_guide/preemption.md and quota_preemption.md.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ Running = Mapping[str, tuple[int, ...]]
 
 
 def team(name: str, cpu: int = 0, parent: str = ROOT, weight: int = 1000) -> QuotaNode:
-    """A node with its own quota."""
+    """Build a team with a nominal quota."""
     return QuotaNode(name, parent, weight=weight, allowance=Allowance(vector({"cpu": cpu * CORE})))
 
 
 class Cohort(Talk):
-    """A closed tree on a fleet that has more. The first that runs of each started last."""
+    """A closed quota tree on a fleet with spare capacity. Each team's first listed allocation is its newest."""
 
     def __init__(
         self, *teams: QuotaNode, running: Running, cpu: int = 0, protected: str = ""
@@ -53,7 +54,7 @@ class Cohort(Talk):
                     self.sizes[outcome.subject] = name, sizes[at]
 
     def victims(self, who: str, cpu: int, priority: int = MEDIUM) -> dict[str, list[int]]:
-        """The sizes of those who go for a request, by team."""
+        """Return the sizes of a request's victims, by team."""
         self.ask(3000, allocate(who, cpu=cpu * CORE, priority=priority, wait_ms=90_000))
         found: dict[str, list[int]] = {}
         for event in self.happened(Preempting):
@@ -69,13 +70,13 @@ def three(running: Running, **weights: int) -> Cohort:
 
 ONES = {"a": (1, 1, 1), "b": (1,) * 5, "c": (1,)}
 CASES: dict[str, tuple[Running, tuple[str, int], dict[str, list[int]]]] = {
-    "ct_13_an_owner_takes_back": (ONES, ("c", 1), {"b": [1]}),
-    "ct_14_who_borrows_less_takes_from_who_borrows_more": (ONES, ("a", 1), {"b": [1]}),
-    "ct_17_nobody_borrows": ({"a": (1,) * 3, "b": (1,) * 3, "c": (1,) * 3}, ("c", 1), {}),
-    "ct_18_it_would_only_turn_round": ({"a": (1,) * 3, "b": (1,) * 5}, ("a", 2), {}),
-    "ct_19_an_owner_takes_back_what_is_whole": ({"b": (9,)}, ("a", 2), {"b": [9]}),
-    "ct_20_it_would_borrow_more": ({"a": (2,), "b": (7,)}, ("a", 5), {}),
-    "ct_21_and_again": ({"b": (2, 2, 3)}, ("a", 6), {}),
+    "kueue_an_owner_takes_back": (ONES, ("c", 1), {"b": [1]}),
+    "kueue_who_borrows_less_takes_from_who_borrows_more": (ONES, ("a", 1), {"b": [1]}),
+    "kueue_nobody_borrows": ({"a": (1,) * 3, "b": (1,) * 3, "c": (1,) * 3}, ("c", 1), {}),
+    "kueue_it_would_only_turn_round": ({"a": (1,) * 3, "b": (1,) * 5}, ("a", 2), {}),
+    "kueue_an_owner_takes_back_what_is_whole": ({"b": (9,)}, ("a", 2), {"b": [9]}),
+    "kueue_it_would_borrow_more": ({"a": (2,), "b": (7,)}, ("a", 5), {}),
+    "kueue_and_again": ({"b": (2, 2, 3)}, ("a", 6), {}),
 }
 
 
@@ -85,24 +86,24 @@ def test_fair_preemption_of_kueue(case):
     assert three(running).victims(*asks) == expected
 
 
-def test_ct_15_two_small_victims_rather_than_one_that_falls_below_its_own():
-    """Kueue ends the 3 of a, which is then left with 1 of its own 3. Here each gives what it borrowed."""
+def test_kueue_two_small_victims_rather_than_one_that_falls_below_its_own():
+    """Kueue evicts a's 3-CPU workload, leaving it 1 of its nominal 3. Here each team loses only what it borrowed."""
     assert three({"a": (3, 1), "b": (2, 3)}).victims("c", 3) == {"a": [1], "b": [2]}
 
 
-def test_ct_25_a_weight_of_two_borrows_twice_as_much():
+def test_kueue_a_weight_of_two_borrows_twice_as_much():
     running = {"a": (1,) * 3, "b": (1,) * 6}
     assert three(running, a=2000).victims("a", 2) == {"b": [1, 1]}
 
 
-def test_ct_26_a_weight_of_zero_keeps_its_own_alone():
+def test_kueue_a_weight_of_zero_keeps_its_own_alone():
     running = {"a": (1,) * 3, "b": (1,) * 6}
     assert three(running, b=0).victims("a", 3) == {"b": [1, 1, 1]}
     assert three(running, b=0).victims("a", 4) == {}
 
 
-def test_ct_27_a_tree():
-    """What Kueue orders by five priorities starts here one after the other."""
+def test_kueue_a_tree():
+    """Start order stands in for the five priorities in Kueue's test."""
     talk = Cohort(
         team("left", 5, weight=2000),
         team("a", 1, "left", 2000),
@@ -117,14 +118,14 @@ def test_ct_27_a_tree():
     assert talk.victims("a", 5) == {"b": [1, 1], "c": [1, 1], "e": [1]}
 
 
-def test_ct_30_no_victim_takes_back_what_was_taken():
-    """Kueue ends both of a for the 4 of b, whereupon the 1 of a takes back its own from b, and all begins anew."""
+def test_kueue_no_victim_takes_back_what_was_taken():
+    """Kueue evicts both of a's workloads for b's 4 CPU. Then a reclaims 1 CPU from b, and the cycle repeats."""
     talk = Cohort(team("a", 1), team("b", 3), running={"a": (3, 1)})
     assert talk.victims("b", 4) == {}
 
 
-def test_ct_30b_nor_where_nobody_falls_below_its_own():
-    """Kueue ends both of c, which owns nothing, and then the 5 of a for the 1 of c."""
+def test_kueue_no_eviction_cycle_above_nominal_quota():
+    """Kueue evicts both workloads of c, which has no nominal quota, then a's 5 CPU for c's 1 CPU."""
     talk = Cohort(team("a", 3), team("b", 2), team("c", 0), running={"c": (3, 1)})
     assert talk.victims("a", 5) == {}
 
@@ -133,7 +134,7 @@ def test_ct_30b_nor_where_nobody_falls_below_its_own():
 
 
 def settled(talk: Cohort, asks: dict[str, int], reclaim: int = commands.OWN) -> dict[str, int]:
-    """What each holds once everybody has asked for so many single cores, and nothing changes any more."""
+    """Submit single-core requests and return each team's usage once it is stable."""
     talk.ask(2500, SetQueue(reclaim=reclaim))
     for who, count in asks.items():
         talk.ask(3000, allocate(who, cpu=CORE, count=count, wait_ms=10**9))
@@ -145,36 +146,36 @@ def settled(talk: Cohort, asks: dict[str, int], reclaim: int = commands.OWN) -> 
     return held
 
 
-def test_ct_67_down_to_what_is_owned_and_no_further():
+def test_yunikorn_down_to_what_is_owned_and_no_further():
     talk = Cohort(team("a", 5), team("b", 5), running={"a": (1,) * 10, "b": (1,) * 2}, cpu=2)
     assert settled(talk, {"b": 8}) == {"a": 7, "b": 5}
 
 
-def test_ct_67_and_shared_where_all_that_is_borrowed_is():
+def test_yunikorn_and_shared_where_all_that_is_borrowed_is():
     talk = Cohort(team("a", 5), team("b", 5), running={"a": (1,) * 10, "b": (1,) * 2}, cpu=2)
     assert settled(talk, {"b": 8}, commands.FAIR) == {"a": 6, "b": 6}
 
 
-def test_ct_68_what_is_never_preempted_stays():
+def test_yunikorn_what_is_never_preempted_stays():
     running = {"a": (1,) * 8, "b": (1,) * 8}
     talk = Cohort(*(team(name, 3) for name in "abc"), running=running, cpu=7, protected="b")
     assert settled(talk, {"c": 3}) == {"a": 5, "b": 8, "c": 3}
 
 
-def test_ct_69_what_is_owned_is_owned_at_any_priority():
-    """In YuniKorn a queue of low priority gets nothing back from one of higher priority: 6 / 12 / 0."""
+def test_yunikorn_what_is_owned_is_owned_at_any_priority():
+    """In YuniKorn a queue cannot reclaim from one of higher priority, which gives 6 / 12 / 0."""
     talk = Cohort(*(team(name, 6) for name in "abc"), running={"b": (1,) * 18})
     talk.ask(2600, allocate("c", cpu=CORE, count=6, wait_ms=10**9, priority=commands.LOW))
     assert settled(talk, {"a": 6}) == {"a": 6, "b": 6, "c": 6}
 
 
-def test_ct_70_both_tenants_give_back():
+def test_yunikorn_both_tenants_give_back():
     tenants = {"a": (1,) * 15, "b": (1,) * 15}
     talk = Cohort(*(team(name, 10) for name in ("a", "b", "system")), running=tenants)
     assert settled(talk, {"system": 15}) == {"a": 10, "b": 10, "system": 10}
 
 
-def test_ct_72_a_quota_that_is_lowered_below_its_use_gives_the_difference_back_after_its_delay():
+def test_yunikorn_a_quota_that_is_lowered_below_its_use_gives_the_difference_back_after_its_delay():
     def team_of(cores: int) -> ApplyQuotas:
         limits = vector({"cpu": cores * CORE})
         return ApplyQuotas(

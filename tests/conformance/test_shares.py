@@ -1,17 +1,20 @@
-"""Fair shares of one kind, by weight, against Armada, Doorman and HTCondor.
+"""Weighted fair shares of one resource compared with Armada, Doorman, HTCondor and Slurm.
 
-CT-73, CT-75: armada, internal/scheduler/scheduling, scheduling_test.go (fairness): demands against 100 CPU, capped.
-Armada stops filling after ten rounds or at 1 % unallocated; here the last task goes out too.
-CT-77, CT-78, CT-80: doorman, go/server/doorman/algorithm.go, FAIR_SHARE, subclients as weights. CT-81: the same, where
-Doorman's two rounds give three clients 24.333, one of which asked for 24: its document says max-min, and that is
-5 / 22 / 24 / 24.5 / 24.5. Shares here are the exact ones: nobody is ever given more than was asked for.
-CT-82: the same trap. Published is what the two rounds give, 1 / 21 / 26 / 26 / 26, and not what was asked for; of whole
-numbers only 25 for the third client fits that. Exact is 1 / 21 / 25 / 26.5 / 26.5.
-CT-85: HTCondor, manual, "User Priorities and Negotiation": priorities 5, 10, 20 share 28 slots as 4 : 2 : 1.
-CT-46: Slurm, priority_multifactor.shtml: partitions of weight 20 and 10 are worth 5000 and 2500, since
-weights count by their ratio to the largest. There are no partitions here; weights of agent types count by ratio alone.
-CT-76: doorman, doc/algorithms.md, PROPORTIONAL_SHARE: what is left over is shared by what was asked for, so who asks
-for more gets more. Decided otherwise here: max-min, where asking for more than one gets changes nothing.
+Armada, scheduling_test.go in internal/scheduler/scheduling: capped demands on 100 CPU. Armada stops after ten
+rounds or at 1% unallocated; raftalloc allocates everything.
+
+Doorman, FAIR_SHARE in go/server/doorman/algorithm.go, with subclients as weights. Its two rounds give 24.333 to
+a client that requested 24; exact max-min is 5 / 22 / 24 / 24.5 / 24.5. A second case publishes only the result,
+1 / 21 / 26 / 26 / 26. The only integer demand that fits its third client is 25, for which exact max-min is 1 /
+21 / 25 / 26.5 / 26.5.
+
+Doorman, PROPORTIONAL_SHARE in doc/algorithms.md, divides the surplus by demand. Under max-min, inflating an
+unmet demand changes nothing.
+
+HTCondor manual, "User Priorities and Negotiation": priorities 5, 10 and 20 share 28 slots as 4:2:1.
+
+Slurm, priority_multifactor.shtml: partition weights of 20 and 10 are normalized to 5000 and 2500. Agent type
+weights likewise matter only as ratios.
 """
 
 from __future__ import annotations
@@ -26,12 +29,24 @@ from tests.core.support.commands import Talk, allocate, node
 
 CASES = {
     # thousandths of a core: capacity, one task; name -> (asked, weight, expected)
-    "ct_73": (100_000, 1000, {"a": (1, 1, 1), "b": (1000, 1, 99)}),
-    "ct_75": (100_000, 1000, {"a": (1, 1, 1), "b": (40, 1, 40), "c": (1000, 1, 59)}),
-    "ct_77": (120_000, 1000, {"a": (1000, 1, 60), "b": (50, 1, 50), "c": (10, 1, 10)}),
-    "ct_78": (120_000, 1000, {"a": (1000, 1, 55), "b": (60, 1, 55), "c": (10, 1, 10)}),
-    "ct_80": (1_000_000, 10_000, {"a": (200, 10, 20), "b": (50, 10, 20), "c": (70, 30, 60)}),
-    "ct_81": (
+    "armada_two_queues": (100_000, 1000, {"a": (1, 1, 1), "b": (1000, 1, 99)}),
+    "armada_three_queues": (100_000, 1000, {"a": (1, 1, 1), "b": (40, 1, 40), "c": (1000, 1, 59)}),
+    "doorman_one_unsatisfied": (
+        120_000,
+        1000,
+        {"a": (1000, 1, 60), "b": (50, 1, 50), "c": (10, 1, 10)},
+    ),
+    "doorman_two_unsatisfied": (
+        120_000,
+        1000,
+        {"a": (1000, 1, 55), "b": (60, 1, 55), "c": (10, 1, 10)},
+    ),
+    "doorman_weighted": (
+        1_000_000,
+        10_000,
+        {"a": (200, 10, 20), "b": (50, 10, 20), "c": (70, 30, 60)},
+    ),
+    "doorman_overgrant_24": (
         100_000,
         500,
         {
@@ -42,7 +57,7 @@ CASES = {
             "e": (200, 1, 49),
         },
     ),
-    "ct_82": (
+    "doorman_overgrant_25": (
         100_000,
         500,
         {
@@ -53,14 +68,14 @@ CASES = {
             "e": (200, 1, 53),
         },
     ),
-    "ct_46": (7_500_000, 100_000, {"a": (75, 20, 50), "b": (75, 10, 25)}),
-    "ct_46_by_ratio": (7_500_000, 100_000, {"a": (75, 2, 50), "b": (75, 1, 25)}),
-    "ct_85": (28_000, 1000, {"a": (100, 4, 16), "b": (100, 2, 8), "c": (100, 1, 4)}),
+    "slurm": (7_500_000, 100_000, {"a": (75, 20, 50), "b": (75, 10, 25)}),
+    "slurm_by_ratio": (7_500_000, 100_000, {"a": (75, 2, 50), "b": (75, 1, 25)}),
+    "htcondor": (28_000, 1000, {"a": (100, 4, 16), "b": (100, 2, 8), "c": (100, 1, 4)}),
 }
 
 
 def started(capacity: int, unit: int, types: dict[str, tuple[int, int, int]]) -> dict[str, int]:
-    """Tasks of each type that start when all of a fleet becomes free at once."""
+    """Count the tasks of each type that start when the whole fleet becomes free."""
     talk = Talk()
     talk.rig.judged = False
     talk.ask(1000, commands.SetQueue(order=commands.FAIR_SHARE, ageing_ms=0))
@@ -84,7 +99,7 @@ def test_exact_max_min_shares_by_weight(case):
 
 
 def two_rounds(capacity: int, asked: list[int]) -> list[Fraction]:
-    """Doorman's FAIR_SHARE: an equal part, then an equal part of what is left, once more, and no further."""
+    """Model Doorman's FAIR_SHARE: equal shares, then two rounds of redistributing the remainder."""
     part = Fraction(capacity, len(asked))
     over = [each for each in asked if each > part]
     part += Fraction(sum(part - each for each in asked if each <= part), len(over))
@@ -95,7 +110,10 @@ def two_rounds(capacity: int, asked: list[int]) -> list[Fraction]:
 
 @pytest.mark.parametrize(
     ("case", "published"),
-    [("ct_81", [5, 22, 24.333, 24.333, 24.333]), ("ct_82", [1, 21, 26, 26, 26])],
+    [
+        ("doorman_overgrant_24", [5, 22, 24.333, 24.333, 24.333]),
+        ("doorman_overgrant_25", [1, 21, 26, 26, 26]),
+    ],
 )
 def test_two_rounds_give_more_than_was_asked_for_and_we_do_not(case, published):
     capacity, unit, types = CASES[case]
@@ -108,7 +126,7 @@ def test_two_rounds_give_more_than_was_asked_for_and_we_do_not(case, published):
     assert sum(ours) == sum(theirs) == capacity
 
 
-def test_ct_76_asking_for_more_than_one_gets_changes_nothing():
+def test_doorman_asking_for_more_than_one_gets_changes_nothing():
     asked = {"a": 1000, "b": 50, "c": 10}
     part = Fraction(120, 3)
     left = part - asked["c"]

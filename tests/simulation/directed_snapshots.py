@@ -335,7 +335,7 @@ async def _take_a_snapshot(order: list[str]) -> None:
 
 
 def the_log_forgets_what_is_on_the_disk() -> None:
-    """Design 9.3: and not before it is."""
+    """The log is compacted only after the snapshot that covers it is synced."""
     order: list[str] = []
     asyncio.run(_take_a_snapshot(order))
     assert order == ["durable", "forgotten"]

@@ -1,7 +1,7 @@
-"""Corrections taken away again, one at a time: a simulator that does not notice proves nothing.
+"""Mutants: each removes one safeguard, to show that the simulator detects the resulting bug.
 
-`stock` takes away all of `raftalloc/raft/protocol/handlers.py`: what is left is pysyncobj 0.3.17 as it comes. `faults` are those
-under which a mutant shows soonest; the others are drawn as well when they are asked for by name.
+`stock` replaces all of `raftalloc/raft/protocol/handlers.py` with the handlers of pysyncobj 0.3.17.
+Defect ids such as S1 and A1 are listed in docs/internals/consensus.md.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ KILLS = (faults.KILL, faults.KILL_ALL, faults.AIM, faults.ISOLATE, faults.SLOW)
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """`patches`: (owner, attribute, what stands there instead)."""
+    """A planted bug. `patches` holds (owner, attribute, replacement); `faults` expose the bug soonest."""
 
     name: str
     defect: str
@@ -75,14 +75,14 @@ def _any_term(self: Any, message: Any) -> bool:
 
 
 def _rewind(self: Any, node: Any, next_index: int, *, success: bool) -> None:
-    """As the stock engine, but that a success takes back as well."""
+    """Behave like pysyncobj, except that a successful response can also rewind progress."""
     if success:
         self._SyncObj__raftMatchIndex[node] = next_index - 1
     self._SyncObj__raftNextIndex[node] = min(next_index, self._last()[0] + 1)
 
 
 def _no_cut(self: Any, previous: int, entries: Any) -> None:
-    """What is in the way stays."""
+    """Keep conflicting entries."""
     last = self._last()[0]
     for entry in entries:
         if entry[1] > last:
@@ -90,7 +90,7 @@ def _no_cut(self: Any, previous: int, entries: Any) -> None:
 
 
 def _count_votes(self: Any, node: Any) -> int:
-    """A vote that comes twice counts twice."""
+    """Count duplicated votes."""
     self._voters[1].add((node, self.now(), len(self._voters[1])))
     return 1 + len({voter for voter in self._voters[1] if isinstance(voter, tuple)})
 
@@ -107,7 +107,7 @@ def _stand_at_once(self: Any) -> None:
 
 
 def _commit_early(self: Any) -> None:
-    """A leader commits what one replica less than a majority has."""
+    """Commit the leader's whole log without a quorum."""
     if self._SyncObj__raftState == LEADER:
         last = self._last()[0]
         if self._SyncObj__raftCommitIndex < last:
@@ -138,147 +138,147 @@ MUTANTS = {
         Mutant(
             "commit-unverified",
             "S1",
-            "a follower commits all that it has",
+            "a follower commits entries not matched against the leader's log",
             ((Handlers, "_committable", _commit_all),),
             TAILS,
         ),
         Mutant(
             "cut-always",
             "S2",
-            "a follower cuts its log behind every message",
+            "a follower truncates its log on every append",
             ((Handlers, "_take", _cut_always),),
             WIRE,
         ),
         Mutant(
             "never-cut",
             "S2",
-            "a follower keeps entries that conflict",
+            "a follower keeps conflicting entries",
             ((Handlers, "_take", _no_cut),),
             CUTS,
         ),
         Mutant(
             "answers-of-any-term",
             "S3",
-            "an answer of another term counts",
+            "responses from other terms are accepted",
             ((Handlers, "_is_of_this_term", _any_term),),
             WIRE,
         ),
         Mutant(
             "answers-rewind",
             "S3",
-            "an older answer takes back a newer one",
+            "a stale response undoes replication progress",
             ((Handlers, "_advance", _rewind), (Handlers, "_take", _cut_always)),
             WIRE,
         ),
         Mutant(
             "votes-counted",
             "S12",
-            "a vote that comes twice counts twice",
+            "a duplicated vote counts twice",
             ((Handlers, "_votes_of", _count_votes),),
             (faults.LOSS, faults.AIM, faults.KILL, faults.ISOLATE),
         ),
         Mutant(
             "vote-not-kept",
             "S4",
-            "a vote is forgotten by a restart",
+            "a vote is lost on restart",
             ((SyncObj, "_SyncObj__setCurrentTerm", _vote_in_memory),),
             KILLS,
         ),
         Mutant(
             "no-sync",
             "S5",
-            "nothing is synced",
+            "writes are never synced",
             ((SimulatedFile, "sync", lambda self: None),),
             CUTS_OF_POWER,
         ),
         Mutant(
             "no-gate",
             "S5",
-            "votes and answers leave before they are durable",
+            "votes and acknowledgements are sent before they are durable",
             ((Gate, "send", lambda self, node, message: self._transport.send(node, message)),),
             CUTS_OF_POWER,
         ),
         Mutant(
             "counts-itself",
             "S5",
-            "a leader counts itself for what is not durable on it",
+            "a leader counts its own unsynced entries toward a quorum",
             ((Quorum, "_own_match", lambda self: self._last()[0]),),
             CUTS_OF_POWER,
         ),
         Mutant(
             "votes-twice",
             "Raft 5.2",
-            "a replica votes for whoever asks",
+            "a replica votes more than once per term",
             ((Handlers, "_is_vote_free", lambda self, node: True),),
             CUTS,
         ),
         Mutant(
             "votes-for-the-short",
             "Raft 5.4.1",
-            "a replica votes for who lacks entries",
+            "a replica votes for a candidate with an outdated log",
             ((Handlers, "_has_all_of_ours", lambda self, message: True),),
             KILLS,
         ),
         Mutant(
             "no-consistency-check",
             "Raft 5.3",
-            "entries are appended behind others than the leader's",
+            "a follower skips the log consistency check",
             ((Handlers, "_mismatch", lambda self, previous, term: 0),),
             CUTS,
         ),
         Mutant(
             "commit-alone",
             "Raft 5.3",
-            "a leader commits what nobody else has",
+            "a leader commits without a quorum",
             ((Handlers, "ask_before_standing", _commit_early),),
             KILLS,
         ),
         Mutant(
             "commits-old-terms",
             "Raft 5.4.2",
-            "a leader commits an older term's entry because a majority has it",
+            "a leader commits an earlier term's entry by counting replicas",
             ((Quorum, "_may_commit", lambda self, index: True),),
             (*CUTS, faults.KILL, faults.AIM),
         ),
         Mutant(
             "leads-without-disk",
             "A1",
-            "a leader whose disk hangs leads on",
+            "a leader with a stalled disk does not step down",
             ((Quorum, "_step_down_stuck", lambda self: None),),
             (faults.SLOW_DISK, faults.ISOLATE),
         ),
         Mutant(
             "false-leader",
             "A1",
-            "a leader that reaches nobody leads on",
+            "an isolated leader does not step down",
             ((Quorum, "_step_down_alone", lambda self: None),),
             (faults.ISOLATE, faults.RING),
         ),
         Mutant(
             "read-without-quorum",
             "Raft 8",
-            "a leader answers reads without asking whether it still leads",
+            "a leader serves reads without confirming its leadership",
             ((Reading, "_confirmed_round", lambda self: self._round + 1),),
             (faults.ISOLATE, faults.PAUSE, faults.RING, faults.DRIFT),
         ),
         Mutant(
             "no-pre-vote",
             "A2",
-            "a replica that comes back deposes the leader",
+            "a rejoining replica deposes a healthy leader",
             ((Handlers, "ask_before_standing", _stand_at_once),),
             (faults.ISOLATE,),
         ),
         Mutant(
             "guests-disturb",
             "Raft 4.2.3",
-            "who is no member deposes a leader that is heard",
+            "a non-member deposes a healthy leader",
             ((Handlers, "_disturbs", lambda self, node: False),),
             CHANGES,
         ),
         Mutant(
             "two-changes-at-once",
             "S9",
-            "a change of the group does not wait for the last one",
+            "a membership change starts before the previous one commits",
             (
                 (Seating, "_is_changing", lambda self, since: False),
                 (Seating, "check_quorum", lambda self, seats: None),
@@ -295,21 +295,21 @@ MUTANTS = {
         Mutant(
             "learner-counts",
             "Raft 4.2.1",
-            "what a learner has counts for a commit",
+            "a learner counts toward the commit quorum",
             ((Quorum, "_counts_for_commit", lambda self, node: True),),
             CHANGES,
         ),
         Mutant(
             "config-applied-on-commit-only",
             "Raft 4.1",
-            "a configuration counts once it is committed",
+            "a configuration takes effect only when committed",
             ((Seating, "take_seats", _take_committed_seats),),
             CHANGES,
         ),
         Mutant(
             "fresh-votes",
             "S4",
-            "a replica that lost its disk votes as if nothing had been",
+            "a replica votes after losing its disk",
             (
                 (Seating, "_has_seat", lambda self, node, incarnation: True),
                 (Seating, "_may_vote", lambda self: True),
@@ -319,112 +319,112 @@ MUTANTS = {
         Mutant(
             "snapshot-clears-log",
             "S13",
-            "installing a snapshot drops what follows it",
+            "installing a snapshot discards later entries",
             ((Journal, "install", snapshots.clear_always),),
             SNAPSHOTS,
         ),
         Mutant(
             "older-snapshot-wins",
             "S14",
-            "a snapshot is installed though there is more",
+            "a stale snapshot replaces newer state",
             ((Installing, "_lacks", lambda self, index: True),),
             (faults.AWAY, faults.LOSS, faults.SLOW, faults.AIM),
         ),
         Mutant(
             "compact-unsynced",
-            "design 9.3",
-            "the log forgets what no synced snapshot has",
+            "durability",
+            "the log is compacted before the snapshot is synced",
             ((Engine, "_queue_snapshot", snapshots.compact_unsynced),),
             (faults.POWER, faults.KILL_ALL, faults.KILL),
         ),
         Mutant(
             "install-unkept",
             "Raft 7",
-            "a snapshot is installed that is not on the disk",
+            "a snapshot is installed without being persisted",
             ((Images, "keep", snapshots.keep_in_memory),),
             SNAPSHOTS,
         ),
         Mutant(
             "apply-while-installing",
             "Raft 7",
-            "entries are applied while the state is about to be replaced",
+            "entries are applied during snapshot installation",
             ((Installing, "is_paused", property(lambda self: bool(self._wants))),),
             (*SNAPSHOTS, faults.KILL_ALL, faults.ISOLATE),
         ),
         Mutant(
             "leads-without-state",
             "S8",
-            "a replica without state stands for election",
+            "a replica without state campaigns",
             ((Installing, "ask_before_standing", Offering.ask_before_standing),),
             (faults.WIPE, faults.KILL, faults.KILL_ALL),
         ),
         Mutant(
             "nobody-hands-on",
             "S8",
-            "a replica without state keeps the longest log to itself",
+            "a replica with the longest log but no state never becomes interim leader",
             ((Caretaking, "_may_stand_paused", lambda self: False),),
             (faults.WIPE, faults.KILL_ALL, faults.AWAY),
         ),
         Mutant(
             "no-snapshots-sent",
             "Raft 7",
-            "who is behind the log is left there",
+            "a follower behind the compacted log gets no snapshot",
             ((Offering, "_send_snapshot", snapshots.keep_quiet),),
             (faults.AWAY, faults.KILL),
         ),
         Mutant(
             "transfer-begins-anew",
             "A3",
-            "a compaction takes no transfer into account",
+            "compaction restarts snapshot transfers",
             ((Offering, "compact", snapshots.begin_transfers_anew),),
             (faults.AWAY, faults.SLOW),
         ),
         Mutant(
             "no-window",
             "A8",
-            "whatever is behind is sent at once",
+            "replication has no flow control",
             ((Sending, "_may_send", lambda self, flight: not (flight.probing and flight.probed)),),
             (faults.AWAY, faults.SLOW),
         ),
         Mutant(
             "no-idempotency",
-            "law 7",
-            "a retry is repeated, not answered",
+            "exactly-once",
+            "a retried command is applied again",
             ((machine, "recall", lambda state, asked: None),),
             KILLS,
         ),
         Mutant(
             "wall-clock",
-            "law 4",
-            "entries are stamped with the machine's wall clock",
+            "cluster time",
+            "entries are timestamped with the wall clock",
             ((ClusterClock, "stamp", _wall_clock),),
             (faults.JUMP, faults.KILL),
         ),
         Mutant(
             "gap-not-given-back",
-            "law 4",
-            "a time in which nobody led counts for sessions",
+            "cluster time",
+            "time without a leader counts toward session expiry",
             ((Sessions, "give_back", lambda self, gap_ms, now_ms: None),),
             (faults.JUMP, faults.KILL),
         ),
         Mutant(
             "no-alarm",
-            "alarm",
-            "nobody compares digests, and a bit has turned over",
+            "divergence",
+            "digests are not compared, so a bit flip goes undetected",
             ((divergence, "judge", lambda own, others, needed: divergence.Judgement.AGREED),),
             (faults.FLIP, faults.SLOW),
         ),
         Mutant(
             "no-vouching",
-            "alarm",
-            "a leader sends its state before anybody has seen that it is the others' too",
+            "divergence",
+            "a leader sends a snapshot before a majority confirms its digest",
             ((Vouching, "vouches", lambda self, index: True),),
             (faults.FLIP, faults.AWAY, faults.KILL, faults.ISOLATE, faults.SLOW),
         ),
         Mutant(
             "stock",
             "S1-S3, S12",
-            "pysyncobj's own handlers",
+            "pysyncobj's unmodified handlers",
             (
                 (
                     _LOG,
@@ -442,7 +442,7 @@ MUTANTS = {
 
 @contextlib.contextmanager
 def applied(name: str) -> Iterator[None]:
-    """With this correction taken away; an empty name takes nothing away."""
+    """Apply the named mutant within the context. An empty name applies none."""
     if not name:
         yield
         return
