@@ -1,15 +1,13 @@
-"""Published traces through the machine itself, as fast as it decides: what a task costs, and what became of them.
+"""Replay public traces through the state machine at full speed, and report cost per task and outcomes.
 
-Read where they are present (docs/traces.md), and never part of this project. Beside each trace the same number of plain
-requests in batches is measured, so that there is something to compare with in the same run.
+Missing traces are skipped (see docs/internals/testing.md). As a baseline, the same number of simple batched requests
+is measured in the same run.
 """
 
 from __future__ import annotations
 
-import os
 import time
 from dataclasses import dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.fastpath.kernel import KERNEL
@@ -22,14 +20,12 @@ from raftalloc.replay.traces.workload import make_workload
 from tests.bench.kernel import made
 from tests.bench.registry import Bench, Context
 from tests.bench.scale import Load
+from tests.trace_files import TRACES
 
 if TYPE_CHECKING:
     from tests.bench.figures import Figures
 
 NAME: Final = "replay"
-TRACES: Final = Path(
-    os.environ.get("TRACES", Path(__file__).resolve().parents[3] / "shared" / "traces")
-)
 _PLAIN: Final = "plain requests, 1000 nodes"
 _ROUNDS: Final = 5
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from raftalloc.core.model.commands import BEST_FIT, FGD, LEAST_WASTE, MEDIUM
@@ -11,8 +9,8 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.replay.offline.fgd_benchmark import _Draws, inflated, packing, row_of, typical
 from raftalloc.replay.traces.fleet import NodeSpec, read_fleet
 from raftalloc.replay.traces.tasks import Task, read_trace
+from tests.trace_files import TRACES
 
-TRACES = Path(__file__).resolve().parents[4] / "shared" / "traces"
 NODES = [
     NodeSpec(f"n{at}", (("cpu", 96_000), ("gpu", 8000), ("memory", 393_216)), ("G2",) * 8)
     for at in range(4)

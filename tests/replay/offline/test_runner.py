@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from raftalloc.core.model.commands import BEST_FIT, FIRST_FIT, LOW, WORST_FIT
@@ -10,8 +8,8 @@ from raftalloc.replay.report import report_of
 from raftalloc.replay.traces.fleet import NodeSpec, read_fleet
 from raftalloc.replay.traces.tasks import Task, read_trace
 from raftalloc.replay.traces.workload import make_workload
+from tests.trace_files import TRACES
 
-TRACES = Path(__file__).resolve().parents[4] / "shared" / "traces"
 ONE_CORE = [NodeSpec("n1", (("cpu", 1000), ("memory", 1024)))]
 
 
