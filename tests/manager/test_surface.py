@@ -222,7 +222,7 @@ def test_a_configuration_names_the_group(run: Run, group: LocalGroup) -> None:
 
 @pytest.mark.parametrize("number", range(7))
 def test_the_examples_of_the_python_page_run(number: int, tmp_path: Path) -> None:
-    page = (Path(__file__).parents[2] / "docs/python.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/guides/python.md").read_text(encoding="utf-8")
     examples = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     assert len(examples) == 7
     done = subprocess.run(

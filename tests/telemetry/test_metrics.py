@@ -16,7 +16,7 @@ from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
 from raftalloc.core.model.records import KindUse
 from raftalloc.telemetry.metrics import Metrics, Sample
 
-DOCS = Path(__file__).resolve().parents[2] / "docs" / "metrics.md"
+DOCS = Path(__file__).resolve().parents[2] / "docs" / "reference" / "metrics.md"
 SAMPLE = Sample(
     is_leader=True,
     has_leader=True,

@@ -81,7 +81,7 @@ def test_a_session_at_the_command_line(one_replica, raftalloc):
 
 
 @pytest.mark.usefixtures("one_replica")
-@pytest.mark.parametrize("page", ["queue.md", "quotas.md"])
+@pytest.mark.parametrize("page", ["concepts/scheduling.md", "concepts/quotas.md"])
 def test_the_commands_of_a_page_can_be_pasted_in_their_order(page: str):
     text = (Path(__file__).parents[3] / "docs" / page).read_text(encoding="utf-8")
     blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)

@@ -1,6 +1,6 @@
 """What the terms of a request allow, judged by loops over everything: of each grant, and of whoever waits.
 
-Written from docs/policies.md ("Terms"), as `reference` is from the design: it takes the events one by one, and asks of
+Written from docs/concepts/placement.md, as `reference` is from the design: it takes the events one by one, and asks of
 each grant in the world as it was before it. Which of the allowed nodes is taken is not asked here.
 """
 

@@ -1,4 +1,4 @@
-"""What each policy prefers, written as plainly as can be: dicts, loops and fractions, from docs/policies.md.
+"""Reference implementation of the policies in docs/concepts/placement.md, using dicts, loops and fractions.
 
 Judges the vectorised scorers of the core: both must rank any state alike.
 """

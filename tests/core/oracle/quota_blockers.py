@@ -1,4 +1,4 @@
-"""The part of the verifier of certificates that knows quotas: by the words of docs/quotas.md and of Kueue's formulas.
+"""Verify quota blockers against docs/concepts/quotas.md and Kueue's formulas.
 
 It reads views alone, and computes everything anew: what is charged where, what is own, lent and borrowed, what agents
 hold. Each rule of each node from the leaf up is one inequality, `asked <= left`, and no rule says anything of another.

@@ -1,0 +1,326 @@
+"""Generate docs/reference/ and the RPC table in docs/api.md. Run with `./scripts/docs`."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections import Counter
+from dataclasses import fields, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, get_args
+
+from raftalloc import errors
+from raftalloc.api.v1 import options_pb2
+from raftalloc.cli.output import EXIT_MEANINGS
+from raftalloc.cli.registry import load_all
+from raftalloc.core.model import events, rejections
+from raftalloc.core.model.records import KindUse
+from raftalloc.raft import membership
+from raftalloc.server import status
+from raftalloc.server.rpc import SERVICES
+from raftalloc.telemetry.metrics import Metrics, Sample
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+Row = tuple[str, ...]
+
+ROOT: Final = Path(__file__).resolve().parent.parent
+DOCS: Final = ROOT / "docs"
+SHARED_OPTION_MIN_COMMANDS: Final = 3
+
+# These constants have no description at run time. A code missing here fails the generator.
+END_REASON_MEANINGS: Final = {
+    events.RELEASED: "The allocation was released.",
+    events.LEASE_EXPIRED: "The lease was not renewed in time.",
+    events.DURATION_ENDED: "The requested duration elapsed.",
+    events.NODE_REMOVED: "The node or provider was removed.",
+    events.DRAINED: "The node's drain deadline passed.",
+    events.RESERVATION_ENDED: "The reservation that it drew from ended.",
+    events.CANCELLED: "The request was cancelled.",
+    events.DEADLINE: "The request reached its maximum wait.",
+    events.GANG_REDUCED: "The gang started without these members.",
+    events.PREEMPTED: "The allocation was preempted.",
+    events.MIGRATED: "The allocation was replaced by one on another node.",
+    events.MIGRATION_UNDONE: "The migration that created this allocation was cancelled.",
+}
+MEMBERSHIP_MEANINGS: Final = {
+    status.NO_OTHER_REPLICA: "No other voter can take over leadership.",
+    membership.UNKNOWN_REPLICA: "The replica is not a member.",
+    membership.REPLICA_EXISTS: "The replica is already a member.",
+    membership.LAST_VOTER: "The change would remove the last voter.",
+    membership.TOO_MANY_REPLICAS: "The cluster has the maximum number of replicas.",
+    membership.QUORUM_AT_RISK: "Too few voters would be reachable after the change.",
+    membership.CHANGE_UNDER_WAY: "Another membership change is in progress.",
+    membership.REPLICA_LEADS: "The replica to replace is the leader and has not lost its data.",
+}
+
+
+def inline(text: str) -> str:
+    """Join lines, and escape markup characters outside code spans."""
+    return re.sub(
+        r"(`[^`]*`)|\*|<(?!br>)", lambda match: match[1] or f"\\{match[0]}", " ".join(text.split())
+    )
+
+
+def code_list(names: Iterable[str]) -> str:
+    """Format names as comma-separated code spans."""
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def table(header: Row, rows: Iterable[Row]) -> str:
+    """Format a Markdown table, or return an empty string if there are no rows."""
+    head, *body = (
+        "| " + " | ".join(inline(cell).replace("|", "\\|") for cell in row) + " |"
+        for row in (header, *rows)
+    )
+    return "\n".join([head, "|---" * len(header) + "|", *body]) if body else ""
+
+
+def paragraphs(text: str) -> Iterator[str]:
+    """Convert plain text to Markdown. Paragraphs with indentation or columns keep their layout."""
+    for block in text.replace("\b\n", "").split("\n\n"):
+        yield f"```text\n{block}\n```" if "  " in block else inline(block)
+
+
+def parse_docstring(cls: type) -> tuple[str, dict[str, str]]:
+    """Split a class docstring into its description and its Attributes section."""
+    summary, _, section = inspect.cleandoc(cls.__doc__ or "").partition("Attributes:\n")
+    _, *parts = re.split(r"(?m)^ {4}(\w+):", section)
+    return summary, dict(zip(parts[::2], parts[1::2], strict=True))
+
+
+def attribute_list(attributes: Mapping[str, str]) -> str:
+    """Format attributes for a table cell, one per line."""
+    return "<br>".join(f"`{name}` {text}".strip() for name, text in attributes.items())
+
+
+def walk_commands(commands: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield every Typer group and command with its full name, depth first."""
+    for name, command in commands.items():
+        yield prefix + name, command
+        yield from walk_commands(getattr(command, "commands", {}), f"{prefix}{name} ")
+
+
+def parameter_row(parameter: Any) -> Row:
+    """Return the syntax and description of an option or argument."""
+    syntax = parameter.metavar or parameter.name.upper()
+    if parameter.param_type_name == "option":
+        flags = ", ".join([*parameter.opts, *parameter.secondary_opts])
+        syntax = flags if parameter.is_flag else f"{flags} {parameter.metavar or 'VALUE'}"
+    elif parameter.nargs == -1 and "..." not in syntax:
+        syntax += "..."
+    notes = [parameter.help or ""]
+    if parameter.required:
+        notes.append("Required.")
+    elif parameter.default and parameter.show_default:
+        notes.append(f"Default: `{parameter.default}`.")
+    if parameter.envvar:
+        notes.append(f"Environment: `{parameter.envvar}`.")
+    return f"`{syntax}`", " ".join(notes)
+
+
+def cli_page() -> Iterator[str]:
+    """Yield the command reference, describing shared options once."""
+    commands = dict(walk_commands(load_all()))
+    rows = {
+        name: [parameter_row(parameter) for parameter in command.params if not parameter.hidden]
+        for name, command in commands.items()
+    }
+    uses = Counter(row for own in rows.values() for row in own if row[0].startswith("`-"))
+    shared_rows = sorted(row for row, count in uses.items() if count >= SHARED_OPTION_MIN_COMMANDS)
+
+    yield "# Command reference"
+    yield "The [command line guide](../guides/cli.md) covers value formats and common tasks."
+    yield ", ".join(f"[{name}](#raftalloc-{name})" for name in sorted(commands) if " " not in name)
+    yield "## Exit codes"
+    yield table(("Code", "Meaning"), ((str(int(c)), text) for c, text in EXIT_MEANINGS.items()))
+    yield "## Shared options"
+    yield "Each command lists the shared options that it accepts. All accept `--help`."
+    yield table(("Option", "Description"), shared_rows)
+    for name, command in commands.items():
+        yield f"{'###' if ' ' in name else '##'} raftalloc {name}"
+        yield from paragraphs(command.help or "")
+        yield from paragraphs(command.epilog or "")
+        yield table(("Parameter", "Description"), (r for r in rows[name] if r not in shared_rows))
+        if flags := [row[0].strip("`") for row in rows[name] if row in shared_rows]:
+            yield f"Shared options: {code_list(flags)}."
+
+
+def option_row(block: str) -> Row | None:
+    """Parse a description, `Label: value` lines and a final `key = value` line, if present."""
+    description, _, last = block.rpartition("\n")
+    setting = re.fullmatch(r"(\S+) = (.+)", last)
+    if not setting:
+        return None
+    label = re.compile(r"(?m)^(Unit|Range|Values|Default): (.+)$")
+    facts = dict(label.findall(description))
+    default = "" if "Required." in description else facts.get("Default", setting[2])
+    allowed = " ".join(facts[name] for name in ("Values", "Range", "Unit") if name in facts)
+    return f"`{setting[1]}`", default, allowed, label.sub("", description)
+
+
+def configuration_page() -> Iterator[str]:
+    """Yield the configuration reference from the comment blocks of cluster.toml."""
+    yield "# Configuration reference"
+    yield (
+        "[`cluster.toml`](../../cluster.toml) is a complete example. Unknown keys are rejected. The "
+        "environment variable `RAFTALLOC_<SECTION>_<OPTION>` overrides an option, except for the "
+        "cluster id, replica addresses and quotas."
+    )
+    _, *sections = re.split(r"(?m)^(?=(?:# )?\[\S+\]$)", (ROOT / "cluster.toml").read_text("utf-8"))
+    for section in sections:
+        if "#" not in section:  # a further example of the previous section
+            continue
+        heading, _, body = re.sub(r"(?m)^# ?", "", section).strip().partition("\n")
+        blocks = [(block, option_row(block)) for block in body.split("\n\n")]
+        yield f"## `{heading}`"
+        yield from paragraphs(blocks[0][0])
+        yield table(("Option", "Default", "Values", "Description"), (r for _, r in blocks if r))
+        yield from paragraphs("\n\n".join(block for block, row in blocks[1:] if not row))
+
+
+def events_page() -> Iterator[str]:
+    """Yield the event reference."""
+    yield "# Event reference"
+    yield "[Event streams](../api.md#event-streams) filter by type and return the fields in `detail_json`."
+    rows = []
+    for event in get_args(events.Event):
+        summary, attributes = parse_docstring(event)
+        documented = {field.name: attributes.get(field.name, "") for field in fields(event)}
+        rows.append((f"`{event.__name__}`", summary, attribute_list(documented)))
+    yield table(("Type", "Description", "Fields"), sorted(rows))
+    yield "## End reasons"
+    yield "The `reason` of an `Ended` or `Withdrawn` event is one of these:"
+    yield table(
+        ("Reason", "Meaning"), ((f"`{r}`", END_REASON_MEANINGS[r]) for r in events.END_REASONS)
+    )
+    yield (
+        f"A reservation ends as `{events.COMPLETED}` when its window closes, as `{events.CANCELLED}`, "
+        f"or as `{events.BROKEN}` when its capacity is lost."
+    )
+
+
+def errors_page() -> Iterator[str]:
+    """Yield the reference of rejection codes and exceptions."""
+    yield "# Error reference"
+    yield "Codes are stable, but messages may change. See also [API errors](../api.md#errors)."
+    yield "## Rejections"
+    specs = {spec.code: spec for spec in rejections.SPECS}
+    yield table(
+        ("Code", "gRPC status", "Meaning", "Remedy"),
+        ((f"`{s.code}`", s.category, s.meaning, s.remedy) for s in specs.values()),
+    )
+    yield "## Membership rejections"
+    yield table(
+        ("Code", "gRPC status", "Meaning"),
+        (
+            (f"`{code}`", grpc_code.name, MEMBERSHIP_MEANINGS[code])
+            for code, grpc_code in status.OF_REJECTION.items()
+            if code not in specs
+        ),
+    )
+    yield "## Exceptions"
+    yield "These classes are defined in `raftalloc.errors`."
+    rows = []
+    for name, cls in inspect.getmembers(errors, inspect.isclass):
+        if issubclass(cls, errors.RaftallocError):
+            codes = (
+                code.name
+                for base, code in status.OF_ERROR
+                if base is not Exception and issubclass(cls, base)
+            )
+            grpc_status = "By code" if cls is errors.Rejected else next(codes, "")
+            base_name = cls.__bases__[0].__name__
+            summary, attributes = parse_docstring(cls)
+            rows.append(
+                (f"`{name}`", f"`{base_name}`", grpc_status, summary, attribute_list(attributes))
+            )
+    yield table(("Exception", "Base class", "gRPC status", "Description", "Attributes"), rows)
+
+
+def metrics_page() -> Iterator[str]:
+    """Yield the metric reference from a registry with placeholder values."""
+    zeros: list[Any] = [0] * len(fields(Sample))
+    sample = replace(Sample(*zeros), nodes=(("", 0),), kinds=(KindUse("", 0, 0, 0, 0),))
+    metrics = Metrics(replica_id="", cluster_id="", version="")
+    metrics.observe(lambda: sample)
+    rows = []
+    # prometheus_client has no public way to read the labels of a metric without samples.
+    for collector in metrics._registry._collector_to_names:
+        for family in collector.collect():
+            if not family.name.startswith("raftalloc_"):
+                continue
+            name = family.name + ("_total" if family.type == "counter" else "")
+            declared = getattr(collector, "_labelnames", None)
+            labels = family.samples[0].labels if declared is None else declared
+            rows.append((f"`{name}`", family.type, code_list(labels), family.documentation))
+    yield "# Metric reference"
+    yield (
+        "Each replica serves these and the standard `process_*` metrics at `/metrics`. The "
+        "[monitoring guide](../guides/monitor.md) covers label values and alerts."
+    )
+    yield table(("Metric", "Type", "Labels", "Description"), sorted(rows))
+
+
+def proto_summary(source: str, declaration: str) -> str:
+    """Return the first sentence of the comment above a declaration."""
+    comment = re.search(rf"(?m)((?:^ *//.*\n)+) *{declaration}\b", source)
+    if not comment:
+        raise SystemExit(f"docs: {declaration} has no comment")
+    text = " ".join(re.sub(r"(?m)^ *//", "", comment[1]).split())
+    return re.split(r"(?<=\.) ", text)[0]
+
+
+def rpc_tables() -> Iterator[str]:
+    """Yield a table of RPCs for each service that a replica serves."""
+    yield (
+        "[`options.proto`](../protos/raftalloc/api/v1/options.proto) defines the routes, "
+        "permissions and audit classes."
+    )
+    for service in SERVICES.values():
+        source = (ROOT / "protos" / service.file.name).read_text("utf-8")
+        body = source.partition(f"service {service.name} {{")[2]
+        rows = []
+        for method in service.methods:
+            policy = method.GetOptions().Extensions[options_pb2.policy]
+            values = (
+                policy.Route.Name(policy.route),
+                policy.Permission.Name(policy.permission),
+                policy.Audit.Name(policy.audit),
+            )
+            name = f"`{service.name}.{method.name}`"
+            summary = proto_summary(body, f"rpc {method.name}")
+            rows.append((name, summary, *(value.partition("_")[2].lower() for value in values)))
+        yield f"### [{service.name}](../protos/{service.file.name})"
+        yield proto_summary(source, f"service {service.name}")
+        yield table(("RPC", "Description", "Route", "Permission", "Audit"), rows)
+
+
+def join_blocks(blocks: Iterable[str]) -> str:
+    """Join the non-empty Markdown blocks."""
+    return "\n\n".join(filter(None, blocks)) + "\n"
+
+
+def generate() -> dict[Path, str]:
+    """Return the expected content of every generated file."""
+    pages = {
+        "cli.md": cli_page(),
+        "configuration.md": configuration_page(),
+        "events.md": events_page(),
+        "errors.md": errors_page(),
+        "metrics.md": metrics_page(),
+    }
+    notice = "<!-- Generated by ./scripts/docs. Do not edit. -->"
+    files = {DOCS / "reference" / name: join_blocks([notice, *p]) for name, p in pages.items()}
+    begin, end = "<!-- BEGIN GENERATED: rpcs -->", "<!-- END GENERATED -->"
+    before, rest = (DOCS / "api.md").read_text("utf-8").split(begin)
+    _, after = rest.split(end + "\n", 1)
+    files[DOCS / "api.md"] = before + join_blocks([begin, *rpc_tables(), end]) + after
+    return files
+
+
+if __name__ == "__main__":
+    for path, content in generate().items():
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(content, encoding="utf-8")
