@@ -53,7 +53,7 @@ def test_a_row_of_the_table_is_the_mean_and_the_extremes():
 
 
 def test_a_fleet_without_gpus_is_refused():
-    with pytest.raises(InvalidRequest, match="needs GPUs"):
+    with pytest.raises(InvalidRequest, match="requires GPUs"):
         packing([NodeSpec("n", (("cpu", 1000),))], PODS, FGD, 1)
 
 
