@@ -393,7 +393,7 @@ class Engine:
                     self._made_progress()
                 self._queued.clear()
                 await self._queued.wait()
-        except Exception as error:  # noqa: BLE001 - the boundary of a task: the replica dies of it
+        except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self.fail(error)
 
     async def _store_next(self, item: _Block | _Snapshot) -> None:

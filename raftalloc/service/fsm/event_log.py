@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
     from raftalloc.ports import EventStore
 
+INDEX_MAX: Final = (1 << 63) - 1
+
 
 class History:
     """A `ports.EventReader` that exposes only the blocks after the newest gap."""
@@ -51,9 +53,6 @@ class History:
     async def snapshots(self) -> list[int]:
         """Return the indices of complete snapshots, newest first."""
         return await self._store.snapshots()
-
-
-INDEX_MAX: Final = (1 << 63) - 1
 
 
 @dataclass(frozen=True, slots=True)

@@ -137,7 +137,7 @@ class Recorder:
                 self._work()
                 await self._clock.sleep(self._pace.pause_seconds)
             self._task = None
-        except Exception as error:  # noqa: BLE001 - the boundary of a task: the replica dies of it
+        except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self._failed(error)
 
     def _work(self) -> None:

@@ -37,6 +37,12 @@ if TYPE_CHECKING:
 
 _PAGE: Final = 1000
 
+STEP: Final = 50
+VALID_MS: Final = 600_000
+NODE_EVERY_MS: Final = 30_000
+EVERY_S: Final = 10.0
+REPORTS_MAX: Final = 500
+
 
 class Heartbeats:
     """The last heartbeat time of each node, in monotonic seconds."""
@@ -108,13 +114,6 @@ class Heartbeats:
             return
         self._heard[event.node_id] = now
         self._states.setdefault(event.node_id, READY)
-
-
-STEP: Final = 50
-VALID_MS: Final = 600_000
-NODE_EVERY_MS: Final = 30_000
-EVERY_S: Final = 10.0
-REPORTS_MAX: Final = 500
 
 
 class Reports:

@@ -212,7 +212,7 @@ class Submitter:
                     await self._propose_batch()
         except ReplicaFailed as error:
             self._close(error)
-        except Exception as error:  # noqa: BLE001 - the boundary of a task: the replica dies of it
+        except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self._close(ReplicaFailed(f"replica {self._replica_id} has stopped: {error}"))
             self._engine.fail(error)
 

@@ -157,7 +157,7 @@ class Ticker:
                 await self._rest(self._due_in())
         except ReplicaFailed:
             return  # The failure has already been reported.
-        except Exception as error:  # noqa: BLE001 - the boundary of a task: the replica dies of it
+        except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self._engine.fail(error)
 
     async def _rest(self, seconds: float) -> None:

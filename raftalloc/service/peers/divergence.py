@@ -51,6 +51,12 @@ SAID_CHAINS: Final = 6
 SAID_CONTENTS: Final = 16
 """More than one second's content checkpoints, because a majority needs reports for one index."""
 
+PATIENCE_SECONDS: Final = 8.0
+AHEAD_SECONDS: Final = 2
+"""Lead time for a requested checkpoint, in cluster seconds. Replicas gossip once a second."""
+FORGET_SECONDS: Final = 2.0
+"""Restart the verification timeout if `can_send` has not been polled for this long."""
+
 Point = tuple[int, int]
 """(log index, `CHAIN` or `CONTENT`)."""
 
@@ -299,13 +305,6 @@ def _is_content_due(state: State, before: int, entries: int) -> bool:
     while every < rows:
         every *= 2
     return state.index // every != before // every
-
-
-PATIENCE_SECONDS: Final = 8.0
-AHEAD_SECONDS: Final = 2
-"""Lead time for a requested checkpoint, in cluster seconds. Replicas gossip once a second."""
-FORGET_SECONDS: Final = 2.0
-"""Restart the verification timeout if `can_send` has not been polled for this long."""
 
 
 class Vouching:

@@ -138,7 +138,7 @@ class Backfill:
                     await gaps.changed.wait()
                 elif not self._peers.others or not await self._fetch(gap):
                     await self._clock.sleep(PAUSE_SECONDS)
-        except Exception as error:  # noqa: BLE001 - the boundary of a task: the replica dies of it
+        except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self._engine.fail(error)
 
     async def _fetch(self, gap: Gap) -> bool:

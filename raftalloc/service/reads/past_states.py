@@ -243,7 +243,7 @@ class PastStates:
             self._refuse_closed()
             if reader.is_slow:
                 raise Unavailable(
-                    f"the query took longer than {self._seconds_max:g} s; narrow it or use an index just after a snapshot"
+                    f"the query took longer than {self._seconds_max:g} s; narrow it or query just after a snapshot"
                 ) from gone
             raise Unavailable("the query worker exited; try again") from gone
         finally:

@@ -32,6 +32,11 @@ if TYPE_CHECKING:
     from raftalloc.ports import Clock, Timer
     from raftalloc.service.fsm.engine import Decided
 
+EVENTS_MAX: Final = 1_024
+"""Soft limit on events per message, for fairness between streams. Entries are never split."""
+FILTERS_MAX: Final = 4_096
+"""Maximum number of active filters per stream."""
+
 _TEXTS: Final = ("agent_id", "workflow_id")
 _NAMED: Final = ("subject", *_TEXTS, "type")
 _ALL: Final = ""
@@ -197,10 +202,6 @@ def _places_of(wanted: EventFilter) -> list[tuple[str, str | int]]:
     return [("type", name) for name in dict.fromkeys(wanted.types)] or [(_ALL, 0)]
 
 
-EVENTS_MAX: Final = 1_024
-"""Soft limit on events per message, for fairness between streams. Entries are never split."""
-
-
 @dataclass(slots=True)
 class Heard:
     """Matches through `index`. A nonzero `filters` is the number of filters activated by then."""
@@ -297,10 +298,6 @@ class Backlog:
         return self._heard[-1]
 
 
-FILTERS_MAX: Final = 4_096
-"""Maximum number of active filters per stream."""
-
-
 @dataclass(frozen=True, slots=True)
 class Change:
     """Filters to add to a stream, and the numbers of the filters to drop."""
@@ -336,7 +333,7 @@ class Filters:
             async for change in changes:
                 self._change(change)
                 self._backlog.begin(head(), self.count)
-        except Exception as error:  # noqa: BLE001 - the stream raises it, and is what is waited for
+        except Exception as error:  # noqa: BLE001 - re-raised by the stream
             self._backlog.end(error)
 
     def leave(self) -> None:
