@@ -447,12 +447,12 @@ class EventStore(EventReader, Protocol):
         """Return (index, state, manifest) of the newest intact snapshot, if any."""
 
     async def note(self) -> bytes:
-        """Return the value last passed to `write_metadata`, or empty bytes."""
+        """Return the value last passed to `set_note`, or empty bytes."""
 
     async def set_note(
         self, note: bytes, blocks: Sequence[tuple[int, bytes, Sequence[str]]]
     ) -> None:
-        """Store metadata and earlier (index, block, keys) records atomically and durably."""
+        """Store a metadata note and earlier (index, block, keys) records in one synced write."""
 
     async def sync(self) -> None:
         """Make all appended blocks durable."""

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 COMMAND_OFFSET: Final = 1
 """Length of an entry's type prefix, which is 0 for a proposal."""
+REASON_CHARACTERS_MAX = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,9 +131,6 @@ def _shown(segment: Segment, offset: int, batch: int, record: Record) -> Shown:
         payload=payload,
         entry=payload[COMMAND_OFFSET:] if is_proposal else None,
     )
-
-
-REASON_CHARACTERS_MAX = 500
 
 
 def skip_entry(

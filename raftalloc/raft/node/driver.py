@@ -114,7 +114,7 @@ class Driver:
         was_away, self._is_put_off = self._is_put_off, False
         try:
             seconds = self._tick(was_away)
-        except Exception as error:  # noqa: BLE001 - the boundary of the event loop: Raft dies of it
+        except Exception as error:  # noqa: BLE001 - reported to on_error, which stops the node
             self.stop()
             self._on_error(error)
             return

@@ -157,5 +157,5 @@ class Founding(Seating):
                 "running and empty (no response from: %s); if this replica lost its disk, "
                 "run `raftalloc replica replace`",
                 self.replica_id,
-                ", ".join(missing) or "nobody",
+                ", ".join(missing) or "none",
             )

@@ -34,6 +34,10 @@ logger = logging.getLogger(__name__)
 
 DISK_SECONDS: Final = 5.0
 """Time for which snapshots are ignored after a spool I/O error."""
+NAME: Final = "incoming.tmp"
+AHEAD_CHUNKS_MAX: Final = 8
+PIECE_BYTES: Final = 4 << 20
+"""Size of each read from the spool file, so that other disk work can run in between."""
 
 
 class Installing(Offering):
@@ -265,12 +269,6 @@ class Installing(Offering):
                 self._durable_waiters.append((mark, waiter))
             elif not waiter.done():
                 waiter.set_result(None)
-
-
-NAME: Final = "incoming.tmp"
-AHEAD_CHUNKS_MAX: Final = 8
-PIECE_BYTES: Final = 4 << 20
-"""Size of each read from the spool file, so that other disk work can run in between."""
 
 
 def remove_leftovers(disk: LogDisk, directory: str) -> None:

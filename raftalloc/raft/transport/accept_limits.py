@@ -14,6 +14,11 @@ if TYPE_CHECKING:
 BURST: Final = 64.0
 PER_SECOND: Final = 32.0
 ADDRESSES_MAX: Final = 4_096
+GUESTS_MAX: Final = 8
+"""Limit on connected non-members. A cluster has at most nine members."""
+LEADS: Final = frozenset(("append_entries", "snapshot_chunk"))
+"""Message types that a leader sends, which are not rate-limited."""
+ASKS: Final = frozenset(("request_vote", "pre_vote", "timeout_now"))
 
 
 class Doorman:
@@ -46,13 +51,6 @@ def _key_of(address: str) -> str:
         return address
     bits = int(ipaddress.IPv6Address(address.partition("%")[0])) >> 64
     return f"{bits:x}/64"
-
-
-GUESTS_MAX: Final = 8
-"""Limit on connected non-members. A cluster has at most nine members."""
-LEADS: Final = frozenset(("append_entries", "snapshot_chunk"))
-"""Message types that a leader sends, which are not rate-limited."""
-ASKS: Final = frozenset(("request_vote", "pre_vote", "timeout_now"))
 
 
 class Guests:

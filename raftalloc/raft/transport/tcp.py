@@ -225,7 +225,7 @@ class Wire(Transport):
         """Count and log an invalid message."""
         self._note("dropped", bad.reason, f"{link.peer}: {bad}")
 
-    def heard(self, link: Link) -> None:  # noqa: ARG002 - the same for all
+    def heard(self, link: Link) -> None:  # noqa: ARG002 - required by the protocol
         """Notify Raft that a batch of messages is complete."""
         self.on_heard()
 

@@ -188,7 +188,7 @@ def _outcome(
     except OSError as error:
         failed = error
         return lambda: done(failed)
-    except Exception as error:  # noqa: BLE001 - the boundary of the thread: raised again on the loop
+    except Exception as error:  # noqa: BLE001 - re-raised on the event loop
         bug = error
     else:
         return lambda: done(None)
