@@ -440,7 +440,7 @@ class EventStore(EventReader, Protocol):
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
         """Write an immutable snapshot directory and return its path and size in bytes.
 
-        The manifest is written last. All but two older snapshots are deleted.
+        The manifest is written last. The two newest snapshots are kept.
         """
 
     async def load_snapshot(self) -> tuple[int, bytes, bytes] | None:
