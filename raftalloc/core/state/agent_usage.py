@@ -1,8 +1,10 @@
-"""What each agent holds under which quota, and how much it may: limits per agent.
+"""Per-agent limits and the usage counted against them.
 
-The nearest node above an agent type that sets a limit for a kind decides, and counts all that the agent holds at and
-below that node, under whatever type. Kept only while some node limits agents; derived from what is live and held, and
-counted up once when the first such limit is set.
+For each kind, the nearest quota at or above the agent type that sets a per-agent limit applies. It
+counts all of the agent's usage in that subtree, under any agent type.
+
+Usage is derived from active allocations and open reservations. It is computed when the first
+per-agent limit is set and tracked only while one exists.
 """
 
 from __future__ import annotations
@@ -15,30 +17,29 @@ from raftalloc.core.model.quota_spec import NO_COUNT
 
 @dataclass(slots=True)
 class Holding:
-    """What one agent holds under one quota row: allocations, and canonical units by column."""
+    """One agent's allocation count and amounts (by kind column) under one quota."""
 
     allocations: int = 0
     amounts: dict[int, int] = field(default_factory=dict)
 
 
 class Holders:
-    """Limits per agent by row of the tree, and holdings by agent and row."""
+    """Per-agent limits by quota row, and usage by agent and quota row."""
 
     __slots__ = ("by_agent", "counts", "limits")
 
     def __init__(self) -> None:
-        """Start without limits."""
         self.limits: dict[int, dict[int, int]] = {}
         self.counts: dict[int, int] = {}
         self.by_agent: dict[str, dict[int, Holding]] = {}
 
     @property
     def active(self) -> bool:
-        """Whether any node limits agents."""
+        """Whether any quota sets a per-agent limit."""
         return bool(self.limits or self.counts)
 
     def rule(self, row: int, limits: Mapping[int, int], count: int) -> None:
-        """Replace the limits per agent of a node. The caller counts holdings up where these are the first."""
+        """Replace a quota's per-agent limits. The caller rebuilds usage if they are the first."""
         if limits:
             self.limits[row] = dict(limits)
         else:
@@ -53,7 +54,7 @@ class Holders:
     def change(
         self, agent: str, row: int, amounts: Mapping[int, int], *, allocations: int = 0
     ) -> None:
-        """An agent holds more, or less, under a row."""
+        """Add signed amounts to an agent's usage under a quota."""
         rows = self.by_agent.setdefault(agent, {})
         holding = rows.setdefault(row, Holding())
         holding.allocations += allocations
@@ -67,11 +68,11 @@ class Holders:
                 del self.by_agent[agent]
 
     def of(self, agent: str) -> dict[int, Holding]:
-        """What an agent holds, by row."""
+        """Return an agent's usage by quota row."""
         return self.by_agent.get(agent, {})
 
     def deciding(self, chain: list[int]) -> Iterator[tuple[int, int, int]]:
-        """(row, column, limit) of each kind that is limited for agents under the first node of a chain."""
+        """Yield (quota row, column, limit) for each kind's nearest limit in a leaf-first chain."""
         seen: dict[int, None] = {}
         for row in chain:
             for column, limit in self.limits.get(row, {}).items():
@@ -80,7 +81,7 @@ class Holders:
                     yield row, column, limit
 
     def deciding_count(self, chain: list[int]) -> tuple[int, int] | None:
-        """(row, limit) of the number of allocations of each agent; None: any number."""
+        """Return the nearest (quota row, limit) on allocation count, or None if unlimited."""
         for row in chain:
             if row in self.counts:
                 return row, self.counts[row]

@@ -1,13 +1,11 @@
-"""Which allocations each row of the fleet supplies: lists that lie in arrays, through the parts of the allocations.
+"""Derived indexes over the allocation table, by supplier and by label.
 
-A part is a row of the table of leases and one of its places; where a supplier gives several, the first stands for all.
-Parts are told as 1 + PLACES x row + place, and 0 is none: so what is on no list is all zero.
+The supplier index keeps an array-backed doubly linked list per node or provider. Each element is
+one part (resource kind) of an allocation, encoded as `1 + PARTS_MAX * row + position`. Zero is the
+null link, so zeroed arrays are empty. If a supplier provides several parts of an allocation, only
+the first is linked.
 
-`hang` and `unhang` are written in the part of Python that numba compiles, for `kernel`; see `lookup`.
-
-Labels of live allocations: which rows of the table of leases carry which.
-
-Derived from the leases and not part of the state's bytes.
+The fast-path kernel calls `link_part` and `unlink_part`, so they must compile with Numba.
 """
 
 from __future__ import annotations
@@ -28,19 +26,18 @@ _ROWS_MIN: Final = 64
 
 
 class Served:
-    """first: by supplier, the first part of its list. after, before: (rows, places), its neighbours there."""
+    """Allocation rows by supplier. `heads` is (suppliers,); the links are (rows, PARTS_MAX)."""
 
     __slots__ = ("_cells", "after", "before", "first")
 
     def __init__(self) -> None:
-        """Nobody supplies anything."""
         self.first: Column = np.zeros(_ROWS_MIN, np.int32)
         self.after: Column = np.zeros((0, PLACES), np.int32, order="F")
         self.before: Column = self.after.copy(order="F")
         self._look_at_cells()
 
     def make_room(self, rows: int, suppliers: int) -> None:
-        """For so many rows of the table, and of the fleet."""
+        """Grow the arrays to fit `rows` allocations and `suppliers` fleet rows."""
         if len(self.after) < rows:
             self.after, self.before = grown(self.after, rows), grown(self.before, rows)
         while len(self.first) < suppliers:
@@ -49,7 +46,7 @@ class Served:
             self._look_at_cells()
 
     def rows(self, supplier: int) -> list[int]:
-        """Rows of the allocations that it supplies, in no order that means anything."""
+        """Return a supplier's allocation rows, in unspecified order."""
         first, after, _ = self._cells
         part = first[supplier] if 0 <= supplier < len(first) else 0
         found = []
@@ -60,18 +57,18 @@ class Served:
         return found
 
     def put(self, row: int, suppliers: Sequence[int]) -> None:
-        """An allocation, by the suppliers of its parts."""
+        """Index an allocation, given the supplier of each part."""
         for place, supplier in _first_places(suppliers):
             self.make_room(0, supplier + 1)
             hang(row, place, supplier, *self._cells)
 
     def take(self, row: int, suppliers: Sequence[int]) -> None:
-        """The inverse."""
+        """Undo `add`."""
         for place, supplier in _first_places(suppliers):
             unhang(row, place, supplier, *self._cells)
 
     def fill(self, rows: Column, places: Column, suppliers: Column) -> None:
-        """Begin anew with these parts, each the first of its supplier."""
+        """Rebuild the lists from parallel arrays with one part per allocation and supplier."""
         self.first = np.zeros(len(self.first), np.int32)
         self.after = np.zeros((len(self.after), PLACES), np.int32, order="F")
         self.before = np.zeros((len(self.after), PLACES), np.int32, order="F")
@@ -92,7 +89,7 @@ class Served:
 
 
 def _first_places(suppliers: Sequence[int]) -> list[tuple[int, int]]:
-    """(place, supplier) of each supplier, where it comes first."""
+    """Return (position, supplier) for the first occurrence of each supplier."""
     return [
         (place, supplier)
         for place, supplier in enumerate(suppliers)
@@ -101,7 +98,7 @@ def _first_places(suppliers: Sequence[int]) -> list[tuple[int, int]]:
 
 
 def hang(row: int, place: int, supplier: int, first: Any, after: Any, before: Any) -> None:
-    """Put a part at the beginning of a supplier's list."""
+    """Insert a part at the head of a supplier's list."""
     part, other = 1 + PLACES * row + place, first[supplier]
     if other > 0:
         after[row, place] = other
@@ -110,7 +107,7 @@ def hang(row: int, place: int, supplier: int, first: Any, after: Any, before: An
 
 
 def unhang(row: int, place: int, supplier: int, first: Any, after: Any, before: Any) -> None:
-    """Take it off."""
+    """Remove a part from a supplier's list."""
     later, earlier = after[row, place], before[row, place]
     if later > 0:
         before[(later - 1) // PLACES, (later - 1) % PLACES] = earlier
@@ -123,19 +120,16 @@ def unhang(row: int, place: int, supplier: int, first: Any, after: Any, before: 
 
 
 class Labelled:
-    """Lease rows by label."""
+    """Allocation rows by label."""
 
     def __init__(self) -> None:
-        """Start with none."""
         self._rows: dict[Label, dict[int, None]] = {}
 
     def add(self, row: int, labels: tuple[Label, ...]) -> None:
-        """A row carries these."""
         for label in labels:
             self._rows.setdefault(label, {})[row] = None
 
     def remove(self, row: int, labels: tuple[Label, ...]) -> None:
-        """It is gone."""
         for label in labels:
             rows = self._rows[label]
             del rows[row]
@@ -143,10 +137,10 @@ class Labelled:
                 del self._rows[label]
 
     def rows(self, label: Label) -> list[int]:
-        """The rows that carry a label, in no order that means anything."""
+        """Return the rows that carry a label, in unspecified order."""
         return list(self._rows.get(label, ()))
 
 
 def labels_of_text(text: str) -> tuple[Label, ...]:
-    """Labels as the table of leases keeps them: one interned text for all of an allocation's."""
+    """Decode an allocation's labels from their interned string."""
     return cast("tuple[Label, ...]", nested_of_text(tuple[Label, ...], text))

@@ -1,9 +1,10 @@
-"""Live allocations: who holds what, from which rows, until when.
+"""The table of active allocations: a struct of arrays with a free list.
 
-A struct of arrays with a free list (design 9.1). An allocation ends at `ends_ms` (the promised run time) and,
-where it has a lease, at `expires_ms` unless renewed before, and as a victim at `preempt_ms`; what comes first is
-its deadline. Suppliers and amounts lie beside the kinds, at most KINDS_PER_REQUEST_MAX of them; devices are a
-64-bit set, each giving `device_amount` units.
+An allocation has up to `KINDS_PER_REQUEST_MAX` parts, each a kind, an amount and a supplier (node
+or provider). Its GPUs are a 64-bit mask, with `device_amount` units on each.
+
+Its deadline is the earliest nonzero value of `ends_ms` (duration), `expires_ms` (lease),
+`preempt_ms` and `migrate_ms`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from raftalloc.core.state.tombstones import Endings
 
 Mask = NDArray[np.bool_]
 Part = tuple[int, int, int]
-"""(kind, amount, supplier row): one kind of what an allocation holds."""
+"""One resource of an allocation: (kind column, amount, supplier row)."""
 
 _WIDTHS = {
     "id": 1,
@@ -60,7 +61,7 @@ _WIDTHS = {
     "replaces": 1,
 }
 _APPENDED = ("labels", "again", "wish", "replacement", "migrate_ms", "replaces")
-"""Columns that came later: not written down where they are all 0."""
+"""Optional columns, omitted from snapshots when all zero."""
 _NARROW = (
     "agent",
     "workflow",
@@ -74,14 +75,13 @@ _NARROW = (
     "suppliers",
     "protected",
 )
-"""Columns of rows, names and kinds that most rows write to."""
+"""Commonly populated columns whose small values fit a narrower integer type."""
 
 
 class Leases:
-    """The table of live allocations, by id; and which rows of it each supplier serves."""
+    """Active allocations, indexed by ID, supplier, deadline, reservation and preemptor."""
 
     def __init__(self) -> None:
-        """Start with none."""
         self.table = Table(_WIDTHS, appended=_APPENDED, narrow=_NARROW)
         self.lookup = Lookup(self.table.columns["id"])
         self.served = Served()
@@ -89,38 +89,37 @@ class Leases:
         self.by_reservation: dict[int, dict[int, None]] = {}
         self.victims: dict[int, dict[int, None]] = {}
         self.ended = Endings()
-        # How many end by their duration; derived.
+        # Derived: number of allocations with a fixed duration.
         self.ending = 0
-        # Allocations that migrate, and whose replacement is gone: `settle` has them stay.
+        # IDs of migrating allocations whose replacement ended. `settle` cancels these migrations.
         self.bereft: dict[int, None] = {}
 
         self._look_at_columns()
 
     @property
     def rows(self) -> dict[int, int]:
-        """Row by id, of all that is live: made for whoever asks. O(live allocations)."""
+        """A new mapping from allocation ID to row. Costs O(active allocations)."""
         rows = self.live_rows()
         return dict(zip(self.table.columns["id"][rows].tolist(), rows.tolist(), strict=True))
 
     def row(self, allocation_id: int) -> int:
-        """The row of a live allocation, or -1."""
+        """Return an active allocation's row, or -1."""
         return self.lookup.row(allocation_id)
 
     def rows_of(self, allocation_ids: Column) -> Column:
-        """The same of many."""
+        """Return the row of each ID, or -1 where it is not active."""
         return self.lookup.rows(allocation_ids)
 
     def get(self, row: int, column: str) -> int:
-        """One number of one allocation."""
         return self.table.columns[column].item(row)
 
     def set(self, row: int, column: str, value: int) -> None:
-        """Change it."""
+        """Write one cell, preserving the old row for any snapshot in progress."""
         self.table.keep(row)
         self.table.columns[column][row] = value
 
     def parts(self, row: int) -> list[Part]:
-        """(kind, amount, supplier row) of each kind it holds."""
+        """Return (kind column, amount, supplier row) for each resource of an allocation."""
         columns = self.table.columns
         count = columns["kind_count"].item(row)
         return list(
@@ -133,27 +132,27 @@ class Leases:
         )
 
     def devices(self, row: int) -> list[int]:
-        """The numbers of the devices it holds."""
+        """Return an allocation's GPU numbers."""
         return devices_of(self.get(row, "devices"))
 
     def deadline_ms(self, row: int) -> int:
-        """The earliest of lease, end, the end of a victim's grace, and of a migration; 0: none of them."""
+        """Return the earliest lease, duration, preemption or migration deadline, or 0."""
         by_itself = earlier(self.get(row, "expires_ms"), self.known_end_ms(row))
         return earlier(by_itself, self.get(row, "migrate_ms"))
 
     def known_end_ms(self, row: int) -> int:
-        """When it ends at the latest, by its duration or as a victim; 0: never by itself."""
+        """Return the earlier of the duration and preemption deadlines, or 0."""
         return earlier(self.get(row, "ends_ms"), self.get(row, "preempt_ms"))
 
     def known_ends(self) -> Column:
-        """(rows,): the same for the whole table."""
+        """Return `known_end_ms` for every row, with shape (rows,)."""
         ends, preempt = (
             self.table.columns[name][: self.table.high] for name in ("ends_ms", "preempt_ms")
         )
         return _earlier_of(ends, preempt)
 
     def deadlines_ms(self, rows: Column) -> Column:
-        """`deadline_ms` of many."""
+        """Return `deadline_ms` for each of `rows`."""
         expires, ends, preempt, migrate = (
             self.table.columns[name][rows]
             for name in ("expires_ms", "ends_ms", "preempt_ms", "migrate_ms")
@@ -161,23 +160,26 @@ class Leases:
         return _earlier_of(_earlier_of(expires, ends), _earlier_of(preempt, migrate))
 
     def renew_run(self, rows: Column, expires_ms: Column) -> None:
-        """Many leases run longer now, or as long."""
+        """Set lease expiry times, which must not be earlier than the current ones."""
         self.table.keep(rows)
         self.table.columns["expires_ms"][rows] = expires_ms
         self.due.put_off(rows)
 
     def watch(self, row: int) -> None:
-        """Its deadline has changed, or it is new."""
+        """Update the deadline index for a new or changed allocation."""
         self.due.note(row, self.deadline_ms(row))
 
     def live_rows(self) -> Column:
-        """Rows in use, rising."""
+        """Return the occupied rows in ascending order."""
         live = np.ones(self.table.high, np.bool_)
         live[self.table.free] = False
         return np.flatnonzero(live)
 
     def all_parts(self, rows: Column) -> tuple[Column, Column, Column, Column, Mask]:
-        """(parts,) each: row, kind, amount and supplier of all that these hold; and whether it has a supplier anew."""
+        """Flatten allocations into (row, kind, amount, supplier, is_first) arrays.
+
+        Each has shape (parts,). `is_first` marks an allocation's first part from each supplier.
+        """
         found = list(self._by_place(rows))
         of_row, anew = (np.concatenate([one[at] for one in found]) for at in (1, 2))
         kinds, amounts, suppliers = (
@@ -187,7 +189,7 @@ class Leases:
         return of_row, kinds, amounts, suppliers, anew
 
     def _by_place(self, rows: Column) -> Iterator[tuple[int, Column, Mask]]:
-        """Each place: which of these have a part there, and whether that is the first of its supplier."""
+        """Yield (position, rows with a part there, whether it is their first from its supplier)."""
         columns = self.table.columns
         counts, suppliers = columns["kind_count"][rows], columns["suppliers"]
         for place in range(max(1, int(counts.max(initial=0)))):
@@ -198,7 +200,7 @@ class Leases:
             yield place, held, anew
 
     def add(self, allocation_id: int) -> int:
-        """A row for a new allocation; the caller fills its columns and then calls `link`."""
+        """Add a row. The caller must fill its columns and then call `link`."""
         assert self.row(allocation_id) < 0, "an allocation id was given twice"
         row = self.table.add()
         self._look_at_columns()
@@ -207,32 +209,35 @@ class Leases:
         return row
 
     def make_room(self, more: int, suppliers: int) -> Column:
-        """For so many allocations more, from a fleet of so many rows. Answers what `Lookup.renew` does."""
+        """Grow to fit `extra` more allocations and `suppliers` fleet rows.
+
+        Return the result of `HashIndex.reserve_without_rehash`.
+        """
         self.table.make_room(more)
         self._look_at_columns()
         self.served.make_room(0, suppliers)
         return self.lookup.renew(more)
 
     def keep_run(self, allocation_ids: Column) -> None:
-        """These may be given back: somebody may still read what they are."""
+        """Preserve rows that a batch may release, if a snapshot is in progress."""
         if self.table.is_read:
             rows = self.rows_of(allocation_ids)
             self.table.keep(rows[rows >= 0])
 
     def carried_on(self, free_count: int, high: int) -> None:
-        """The kernel has written to the arrays, and these are the counts of the table now."""
+        """Update the row counts after the fast-path kernel has written to the arrays."""
         self.table.free_count, self.table.high = free_count, high
         self.lookup.count = self.table.count()
 
     def _look_at_columns(self) -> None:
-        """The table may have grown."""
+        """Point the indexes at the current arrays, which are replaced when the table grows."""
         if self.lookup.ids is not self.table.columns["id"] or not len(self.served.after):
             self.lookup.look_at(self.table.columns["id"])
             self.due.look_at(self.table.columns["id"])
             self.served.make_room(self.table.rows_allocated(), 0)
 
     def link(self, row: int, parts: Sequence[Part]) -> None:
-        """Put a filled row, which holds these parts, under its suppliers and its reservation."""
+        """Index a filled row by supplier, reservation and preemptor."""
         self.served.put(row, [supplier for _, _, supplier in parts])
         reservation_id = self.get(row, "reservation_id")
         if reservation_id:
@@ -243,17 +248,17 @@ class Leases:
         self.ending += self.get(row, "ends_ms") > 0
 
     def unlink(self, row: int) -> None:
-        """Take it off its suppliers."""
+        """Remove a row from the supplier index and from `timed_count`."""
         self.served.take(row, [supplier for _, _, supplier in self.parts(row)])
         self.ending -= self.get(row, "ends_ms") > 0
 
     def clear_parts(self, row: int) -> None:
-        """It holds nothing, until its new parts are written."""
+        """Zero an allocation's resources before a resize writes the new ones."""
         its_parts = ("kinds", "amounts", "suppliers", "kind_count", "devices", "device_amount")
         self.table.clear(row, its_parts, self.get(row, "kind_count"))
 
     def remove(self, row: int, reason: str, at_ms: int) -> None:
-        """Forget a live allocation, remembering that and why it ended."""
+        """Remove an allocation and leave a tombstone."""
         allocation_id, replacement = self.get(row, "id"), self.get(row, "replacement")
         self.unlink(row)
         reservation_id = self.get(row, "reservation_id")
@@ -271,7 +276,7 @@ class Leases:
         self.ended.add(EndedRecord(allocation_id, reason, at_ms, replacement))
 
     def set_victim(self, row: int, preemptor: int, preempt_ms: int) -> None:
-        """It is to end for a preemptor at a time; (0, 0): for none."""
+        """Schedule an allocation's preemption, or cancel it with (0, 0)."""
         before = self.get(row, "preemptor")
         if before:
             rows = self.victims[before]
@@ -284,7 +289,7 @@ class Leases:
         self.set(row, "preempt_ms", preempt_ms)
 
     def set_migration(self, row: int, replacement: int, migrate_ms: int) -> None:
-        """It is to end for its replacement, at a time or when it is given back (0); (0, 0): it stays."""
+        """Start a migration, or cancel it with (0, 0). A `migrate_ms` of 0 sets no deadline."""
         other = self.row(self.get(row, "replacement"))
         if other >= 0 and not replacement:
             self.set(other, "replaces", 0)
@@ -293,7 +298,7 @@ class Leases:
         self.bereft.pop(self.get(row, "id"), None)
 
     def _part(self, row: int) -> None:
-        """One of the two of a migration ends: it is over, or what migrates has lost its replacement."""
+        """Complete a migration if the original is ending, or orphan it if the replacement is."""
         if self.get(row, "replacement"):
             self.set_migration(row, 0, 0)
         replaces = self.get(row, "replaces")
@@ -301,19 +306,19 @@ class Leases:
             self.bereft[replaces] = None
 
     def victims_of(self, preemptor: int) -> list[int]:
-        """Ids of a preemptor's victims, lowest first."""
+        """Return the sorted IDs of a preemptor's victims."""
         return sorted(self.get(row, "id") for row in self.victims.get(preemptor, ()))
 
     def on(self, supplier: int) -> list[int]:
-        """Ids of the allocations that a row supplies, lowest first."""
+        """Return the sorted IDs of the allocations on a node or provider."""
         return sorted(self.get(row, "id") for row in self.served.rows(supplier))
 
     def drawn_from(self, reservation_id: int) -> list[int]:
-        """Ids of the allocations drawn from a reservation, lowest first."""
+        """Return the sorted IDs of the allocations made from a reservation."""
         return sorted(self.get(row, "id") for row in self.by_reservation.get(reservation_id, ()))
 
     def relink(self) -> None:
-        """Rebuild what is derived, after a restore."""
+        """Rebuild the derived indexes after a restore."""
         rows, columns = self.live_rows(), self.table.columns
         self._look_at_columns()
         self.lookup.fill(rows)
@@ -329,13 +334,13 @@ class Leases:
 
 
 def _earlier_of(one_ms: Column, other_ms: Column) -> Column:
-    """`earlier`, of many."""
+    """Apply `earlier_deadline` elementwise."""
     both: Column = np.minimum(one_ms, other_ms)
     return np.where(both > 0, both, np.maximum(one_ms, other_ms))
 
 
 def device_set(devices: Iterable[int]) -> int:
-    """Device numbers 0..63 as the bits of an int64."""
+    """Pack device numbers 0..63 into a signed 64-bit mask."""
     bits = 0
     for device in devices:
         bits |= 1 << device
@@ -343,10 +348,10 @@ def device_set(devices: Iterable[int]) -> int:
 
 
 def devices_of(bits: int) -> list[int]:
-    """The inverse."""
+    """Return the device numbers in a mask."""
     return [device for device in range(64) if bits >> device & 1] if bits else []
 
 
 def earlier(one_ms: int, other_ms: int) -> int:
-    """The earlier of two times, of which 0 says never."""
+    """Return the earlier of two deadlines, where 0 means never."""
     return min(one_ms, other_ms) if one_ms and other_ms else one_ms or other_ms

@@ -1,12 +1,13 @@
-"""Budgets over time: how much of a kind may be used at and below a quota node within a period, and what is spent of it.
+"""Accounting of cumulative resource usage against quota budgets.
 
-An ACCOUNT is what is spent of one budget. Nothing polls it: it knows what was spent until `as_of_ms`, and the rate
-since, so what is spent now, and the moment at which a threshold is reached, follow by whole numbers. Spent is what
-allocations hold, from the first millisecond to the last; what a reservation holds and nobody has drawn is not. The unit
-is one canonical unit for one millisecond (UNIT-MS), as in the ledger; records tell unit-seconds, which fit int64.
+Each account stores the amount spent up to `as_of_ms` and the constant rate since then. Current
+spending and threshold times follow by integer arithmetic, without polling. Allocations in the
+quota's subtree are charged for their whole lifetime; reserved but unallocated capacity is not.
+Accounts use unit-ms (one canonical unit for one millisecond), as the usage ledger does. Events use
+unit-seconds to fit int64.
 
-A ROLLING period goes on in STEPS: what counts is the step that runs and the STEPS before it, so that no span of its
-length holds more than the amount, and what was spent comes back a step late.
+A rolling budget counts the current step and the previous `ROLLING_STEPS`. This covers every window
+of the budget's length, at the cost of refunding spending one step late.
 """
 
 from __future__ import annotations
@@ -25,10 +26,14 @@ _NUMBER_MAX: Final = (1 << 63) - 1
 
 @dataclass(slots=True)
 class Account:
-    """One budget of one node. spent: unit-ms in this period or step, until as_of_ms; rate: canonical units since then.
+    """Spending against one budget of one quota.
 
-    ends_ms: of the period or step. reached: the highest threshold that was told. past: what the steps before spent,
-    oldest first.
+    Attributes:
+        ends_ms: End of the current period or rolling step.
+        spent: Unit-ms spent in this period or step, up to `as_of_ms`.
+        rate: Canonical units in use since `as_of_ms`.
+        reached: Highest threshold already reported, in thousandths.
+        past_steps: Spending in previous rolling steps, oldest first.
     """
 
     budget: Budget
@@ -42,24 +47,24 @@ class Account:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing counts and nothing is used: then periods pass without a word."""
+        """Whether there is no spending or usage. Idle accounts emit no renewal events."""
         return not (self.spent or self.rate or self.reached or any(self.past))
 
     @property
     def cuts(self) -> bool:
-        """Whether all of it is gone, and was told to be, and nobody may go on."""
+        """Whether exhaustion has been reported and active allocations must be preempted."""
         return self.reached == ALL and self.budget.at_zero == PREEMPT
 
     def spent_at(self, at_ms: int) -> int:
-        """What counts at a moment between as_of_ms and the end of the period."""
+        """Return the unit-ms spent by a time between `as_of_ms` and the end of the period."""
         return sum(self.past) + self.spent + self.rate * (at_ms - self.as_of_ms)
 
     def left_at(self, at_ms: int) -> int:
-        """What may still be spent; below 0 where what runs went on."""
+        """Return the balance in unit-ms, which is negative if overspent."""
         return self.budget.total - self.spent_at(at_ms)
 
     def use(self, rate: int, now_ms: int) -> None:
-        """From now on so much is used."""
+        """Accrue spending up to `now_ms`, then switch to the new rate."""
         if self.ends_ms <= now_ms:
             assert self.idle, "a period ends before anything else happens"
             self.ends_ms = end_after(self.budget.period, self.budget.length_ms, now_ms)
@@ -67,17 +72,17 @@ class Account:
         self.as_of_ms, self.rate = now_ms, rate
 
     def _needs(self, thousandths: int) -> int:
-        """Unit-ms that reach a threshold."""
+        """Convert a threshold to unit-ms, rounding up."""
         return -(-self.budget.total * thousandths // ALL)
 
     def threshold_at(self, at_ms: int) -> int:
-        """The highest threshold that is reached by then, and not told; 0: none."""
+        """Return the highest unreported threshold reached by `at_ms`, or 0."""
         ahead = (each for each in (*self.budget.warnings, ALL) if each > self.reached)
         spent = self.spent_at(at_ms)
         return max((each for each in ahead if self._needs(each) <= spent), default=0)
 
     def due_ms(self) -> int:
-        """When there is something to tell: the next threshold, or the end of the period; 0: nothing, as things are."""
+        """Return the time of the next threshold or period end, or 0 if idle."""
         if self.idle:
             return 0
         ahead = [each for each in (*self.budget.warnings, ALL) if each > self.reached]
@@ -90,7 +95,7 @@ class Account:
         return self.ends_ms
 
     def zero_ms(self, now_ms: int) -> int:
-        """When nothing will be left if use stays as it is, within this period; 0: not in it."""
+        """Project when the budget runs out at the current rate; 0 if not in this period."""
         left = self.left_at(now_ms)
         if left <= 0:
             return now_ms
@@ -98,7 +103,7 @@ class Account:
         return at_ms if at_ms < self.ends_ms or self.budget.period == ROLLING else 0
 
     def renew(self, now_ms: int) -> int:
-        """Close every period that is over by now. Answers what was spent in the first, in unit-ms."""
+        """Close all elapsed periods and return the unit-ms spent in the first."""
         period, length_ms = self.budget.period, self.budget.length_ms
         closed = self.spent + self.rate * (self.ends_ms - self.as_of_ms)
         while self.ends_ms <= now_ms:
@@ -106,7 +111,7 @@ class Account:
             self.spent, self.as_of_ms = 0, self.ends_ms
             if period == ROLLING:
                 self.past = (*self.past, spent)[-STEPS:]
-                # Of a long time in which nothing changed, only the last steps count.
+                # After a long gap, skip the steps that fall outside the window.
                 passed = (now_ms - self.ends_ms) // step_ms(length_ms) - STEPS - 1
                 self.ends_ms += max(0, passed) * step_ms(length_ms)
                 self.as_of_ms = self.ends_ms
@@ -118,15 +123,14 @@ class Account:
 
 
 class Budgets:
-    """Accounts by row of the quota tree, in the order of the node's budgets; and when there is something to tell."""
+    """Accounts by quota row, in declaration order, with timers for their events."""
 
     __slots__ = ("by_row", "deadlines", "to_look")
 
     def __init__(self) -> None:
-        """Start without budgets."""
         self.by_row: dict[int, list[Account]] = {}
         self.deadlines = Deadlines(lambda _, row: self._due_ms(row))
-        # Rows below which somebody may be to end, or to be spared; derived.
+        # Derived: quota rows whose budget preemptions need to be re-evaluated.
         self.to_look: dict[int, None] = {}
 
     def _due_ms(self, row: int | str) -> int:
@@ -134,22 +138,21 @@ class Budgets:
         return min((at_ms for at_ms in (one.due_ms() for one in accounts) if at_ms), default=0)
 
     def _watch(self, row: int) -> None:
-        """What is due of a row may have changed."""
         self.deadlines.push(self._due_ms(row), 0, row)
 
     def cuts(self, row: int) -> list[int]:
-        """Columns that nobody may go on to use at and below a row."""
+        """Return the kind columns whose exhausted budgets require preemption in a subtree."""
         accounts = self.by_row.get(row, ())
         return [one.column for one in accounts if one.cuts]
 
     def look_again(self) -> None:
-        """Somebody who was to end is not to any more: a budget may have a word in that."""
+        """Flag exhausted budgets for re-evaluation, since they may apply to a spared victim."""
         self.to_look.update((row, None) for row in self.by_row if self.cuts(row))
 
     def rule(
         self, row: int, budgets: Sequence[Budget], column: Callable[[str], int], now_ms: int
     ) -> None:
-        """The budgets of a row from here on. What is spent of one that stays, by kind and period, stays spent."""
+        """Replace a quota's budgets. Spending carries over if kind and period are unchanged."""
         before = {account.budget.key: account for account in self.by_row.pop(row, ())}
         for budget in budgets:
             ends_ms = end_after(budget.period, budget.length_ms, now_ms)
@@ -162,7 +165,7 @@ class Budgets:
         self.to_look[row] = None
 
     def use(self, row: int, used: Callable[[int, int], int], now_ms: int) -> None:
-        """So much is used at and below a row from now on. used: by row and column."""
+        """Set a quota's spending rates from `used(row, column)`."""
         accounts = self.by_row.get(row)
         if accounts is None:
             return
@@ -174,11 +177,10 @@ class Budgets:
         self._watch(row)
 
     def find(self, row: int, key: tuple[str, int, int]) -> Account:
-        """The account of one budget of a row."""
+        """Return the account with the given `Budget.key`."""
         return next(account for account in self.by_row[row] if account.budget.key == key)
 
     def told(self, row: int, event: BudgetReached | BudgetRenewed, now_ms: int) -> None:
-        """Carry out what was told of a budget."""
         account = self.find(row, (event.kind, event.period, event.length_ms))
         if isinstance(event, BudgetReached):
             account.reached = event.thousandths
@@ -188,13 +190,13 @@ class Budgets:
         self.to_look[row] = None
 
     def due(self, row: int, name: str, now_ms: int) -> Iterator[BudgetReached | BudgetRenewed]:
-        """What there is to tell of a row by now: of each budget one thing, the end of its period first."""
+        """Yield at most one due event per budget. Renewals take precedence over thresholds."""
         for account in tuple(self.by_row[row]):
             if not 0 < account.due_ms() <= now_ms:
                 continue
             budget = account.budget
             if account.ends_ms <= now_ms:
-                after = replace(account)  # a copy: only `evolve` writes
+                after = replace(account)  # Use a copy: only `evolve` may change the state.
                 spent = parted(after.renew(now_ms))
                 yield BudgetRenewed(name, *budget.key, *spent, after.ends_ms)
             else:
@@ -204,11 +206,11 @@ class Budgets:
                 )
 
     def parts(self) -> list[list[object]]:
-        """What cannot be derived, for a snapshot. What may not fit 64 bits stands there as text."""
+        """Serialize the accounts. Values that may exceed 64 bits become strings."""
         return [[row, [_packed(one) for one in self.by_row[row]]] for row in sorted(self.by_row)]
 
     def restore(self, row: int, accounts: Sequence[Sequence[object]]) -> None:
-        """The inverse, once the rules of the row stand. Raises ValueError."""
+        """Load a quota's accounts after `set_budgets`. Raise `ValueError` if malformed."""
         for account, (*numbers, past) in zip(self.by_row[row], accounts, strict=True):
             assert isinstance(past, list), "steps are a list"
             whole = [int(str(number)) for number in numbers]
@@ -224,6 +226,6 @@ def _packed(one: Account) -> list[object]:
 
 
 def parted(unit_ms: int) -> tuple[int, int]:
-    """(unit-seconds, the rest in unit-ms), as records have it."""
+    """Split unit-ms into (unit-seconds capped at int64, remaining unit-ms)."""
     whole, rest = divmod(unit_ms, SECOND_MS)
     return min(whole, _NUMBER_MAX), rest

@@ -1,12 +1,12 @@
-"""Budgets that agents hand on: a DELEGATION is a part of a quota's budget, spent by whoever presents its token.
+"""Budget delegations: portions of a quota's budget that a token's bearer can spend.
 
-A token is a secret; the state knows only its digest. Nothing is measured: what an allocation may use until its end is
-taken off at its grant (so it needs a duration), and what it does not use comes back when it ends. So a delegation can
-not be overspent, whoever leads and however late an end is noticed. A delegation may be handed on in parts, which are
-taken off it in the same way. When it is over, what is left goes back to where it came from: at once, and of what still
-runs under it when that ends.
+The token is secret; the state stores only its digest. An allocation prepays for its full duration,
+which it must therefore declare, and is refunded if it ends early. A delegation thus cannot be
+overspent, even across leader changes or late timers. Child delegations are prepaid in the same way.
+When a delegation ends, its balance returns to its source immediately, and refunds follow as its
+allocations end.
 
-Amounts in records are unit-seconds, kept ones unit-ms (`budgets`).
+Events use unit-seconds; balances here use unit-ms.
 """
 
 from __future__ import annotations
@@ -25,9 +25,14 @@ EXPIRED: Final = "EXPIRED"
 
 @dataclass(slots=True)
 class Delegation:
-    """left: unit-ms that may still be taken, by kind. closed: it is over, and something runs under it still.
+    """The balance of one delegation.
 
-    Derived from what runs under it: `rate`, canonical units by kind; `ends`, the sum of amount x end; `holders`.
+    Attributes:
+        remaining: Uncommitted unit-ms, by kind.
+        closed: The delegation has ended but still has allocations or children.
+        rate: Canonical units in use, by kind. Derived.
+        weighted_ends: Sum of amount * end time over its allocations, by kind. Derived.
+        allocation_count: Number of active allocations. Derived.
     """
 
     made: BudgetDelegated
@@ -38,36 +43,38 @@ class Delegation:
     holders: int = 0
 
     def unspent(self, kind: str, now_ms: int) -> int:
-        """What is left, and what is taken off for times to come. In unit-ms."""
+        """Return the balance plus prepaid future usage, in unit-ms."""
         ahead = self.ends.get(kind, 0) - self.rate.get(kind, 0) * now_ms
         return self.left.get(kind, 0) + max(0, ahead)
 
 
 class Delegations:
-    """All there are, by id and by the digest of their token; and their ids by the quota whose budget they are of."""
+    """Delegations indexed by ID, token digest and source quota."""
 
     __slots__ = ("by_id", "by_quota", "by_token")
 
     def __init__(self) -> None:
-        """Start without any."""
         self.by_id: dict[int, Delegation] = {}
         self.by_quota: dict[str, dict[int, None]] = {}
         self.by_token: dict[str, Delegation] = {}
 
     def add(self, event: BudgetDelegated) -> Delegation:
-        """A new one, with nothing taken off."""
+        """Create a delegation with its full balance."""
         one = Delegation(event, {kind: amount * SECOND_MS for kind, amount in event.amounts})
         self.by_id[event.delegation_id] = self.by_token[event.digest] = one
         self.by_quota.setdefault(event.quota, {})[event.delegation_id] = None
         return one
 
     def open(self, token: str) -> Delegation | None:
-        """The one of a token, if it is not over."""
+        """Return the delegation for a token digest, or None if unknown or closed."""
         found = self.by_token.get(token)
         return None if found is None or found.closed else found
 
     def give_back(self, delegation_id: int, amounts: Mapping[str, int]) -> None:
-        """To a delegation; of one that is over to the one above. What nobody above is left for is the quota's again."""
+        """Add signed amounts to a delegation, or to its nearest open ancestor if it is closed.
+
+        With no open ancestor, the amounts implicitly return to the quota.
+        """
         one = self.by_id.get(delegation_id)
         while one is not None and one.closed:
             one = self.by_id.get(one.made.parent)
@@ -76,15 +83,15 @@ class Delegations:
             one.left[kind] += amount
 
     def below(self, delegation_id: int) -> list[int]:
-        """Those that are not over and were made of it, and itself, the latest first: so each before what it is of."""
+        """Return the IDs of the open delegations in a subtree, children before parents."""
         found = {delegation_id: None}
-        for ident, one in self.by_id.items():  # ids rise, and a part is made after the whole
+        for ident, one in self.by_id.items():  # Ascending IDs: parents come first.
             if one.made.parent in found:
                 found[ident] = None
         return [ident for ident in reversed(found) if not self.by_id[ident].closed]
 
     def forget_idle(self, delegation_id: int) -> None:
-        """Drop what is over, once nothing runs under it or under a part of it."""
+        """Remove a delegation and its ancestors while they are closed, unused and childless."""
         one = self.by_id.get(delegation_id)
         while one is not None and one.closed and not one.holders:
             if any(other.made.parent == one.made.delegation_id for other in self.by_id.values()):
@@ -97,7 +104,7 @@ class Delegations:
             one = self.by_id.get(one.made.parent)
 
     def parts(self) -> list[list[object]]:
-        """What cannot be derived, beside the events, for a snapshot. What may not fit 64 bits is text."""
+        """Serialize balances and closed flags. Balances may exceed 64 bits, so use strings."""
         return [
             [[[kind, str(left)] for kind, left in one.left.items()], one.closed]
             for one in self.by_id.values()
@@ -106,14 +113,14 @@ class Delegations:
     def restore(
         self, events: Sequence[BudgetDelegated], parts: Sequence[Sequence[list[list[str]]]]
     ) -> None:
-        """The inverse."""
+        """Load delegations from their creation events and the output of `to_snapshot`."""
         for event, (left, closed) in zip(events, parts, strict=True):
             one = self.add(event)
             one.left = {kind: int(amount) for kind, amount in left}
             one.closed = bool(closed)
 
     def set_aside(self, below: Mapping[str, None], kind: str, now_ms: int) -> Iterator[int]:
-        """What of a kind is handed on and not spent, of the budgets of these quotas. In unit-ms."""
+        """Yield the unspent unit-ms of each delegation from the given quotas."""
         for one in self.by_id.values():
             if one.made.quota in below:
                 yield one.unspent(kind, now_ms)

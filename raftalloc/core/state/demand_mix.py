@@ -1,7 +1,7 @@
-"""What is typically asked for: the demands that most live allocations have, as of an epoch.
+"""The most common demands among active allocations.
 
-fgd and least_waste ask it what a leftover is still good for. It is part of the state and changes by an event, so that
-decisions between two epochs agree, on every replica and after a restore.
+The `fgd` and `least_waste` policies use this mix to estimate whether leftover capacity is usable.
+It changes only through `WorkloadSet`, so decisions agree across replicas and after a restore.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from raftalloc.core.model.events import WorkloadSet
 from raftalloc.core.model.placement_spec import Typical
 
 SHAPES_MAX = 32
-"""Typical demands that are kept: on published GPU traces more do not place better."""
+"""Number of demands kept. More do not improve placement on published GPU traces."""
 
 
 @dataclass(slots=True)
 class Workload:
-    """The latest WorkloadSet, and how often there was one: `epoch` tells caches apart and is not part of the bytes."""
+    """The latest `WorkloadSet`. `epoch` is a derived counter for cache invalidation."""
 
     live: int = 0
     shapes: tuple[Typical, ...] = ()
@@ -25,10 +25,9 @@ class Workload:
     epoch: int = field(default=0, compare=False)
 
     def set(self, event: WorkloadSet) -> None:
-        """A new epoch."""
         self.live, self.shapes, self.declared = event.live, event.shapes, event.declared
         self.epoch += 1
 
     def is_stale(self, live: int) -> bool:
-        """Whether the live allocations have become more or fewer by an eighth since it was counted."""
+        """Return whether the allocation count has drifted by over an eighth since sampling."""
         return not self.declared and abs(live - self.live) * 8 > self.live

@@ -1,15 +1,12 @@
-"""Nodes and providers: the rows of the matrix, their states, devices and attributes.
+"""Nodes and providers, with their states, GPUs and attributes.
 
-A row is a node (it serves kinds of node scope, all of one request from one node) or a provider (cluster-wide, it serves
-its kinds to any request). `serial` numbers rows by first registration and never changes: ties between equally good rows
-end there (design 9.9), whichever row number a node happened to get.
+Each is a row of the capacity matrix. A single node supplies all of an allocation's node-scoped
+kinds; providers supply their kinds cluster-wide. Rows are reused, so placement breaks ties by
+`serial`, the permanent order of first registration.
 
-DEVICES are the GPUs of a node: 1000 units each, (rows, devices) arrays; a device that is not there has nothing free.
-
-Masks over rows that many requests share (constraints, device models) are cached and mended row by row; they are derived
-and not part of the state's bytes.
-
-Where allocations stand, in words. The same places come again and again, so each is put into words once.
+GPUs are tracked in (rows, devices) arrays, with 1000 units per device and none for an absent one.
+Row masks that many requests share (constraints, GPU models) are derived caches, updated one row at
+a time.
 """
 
 from __future__ import annotations
@@ -36,14 +33,13 @@ from raftalloc.core.state.node_load import Measures
 Mask = NDArray[np.bool_]
 _DEVICES_MIN = 8
 _MASKS_MAX = 512
-"""Cached masks of each sort; when they are full all are dropped."""
+"""Size at which each mask cache is cleared."""
 
 
 class Fleet:
-    """Rows by id, and the matrix they are rows of. Row lists are indexed by row; a free row has id ''."""
+    """All nodes and providers. Lists are indexed by row; an unused row has an empty ID."""
 
     def __init__(self) -> None:
-        """Start without a row."""
         self.matrix = Matrix()
         self.ranking = Ranking()
         self.measures = Measures()
@@ -78,28 +74,28 @@ class Fleet:
         self._taint_counts: dict[tuple[bool, tuple[Toleration, ...]], Column] = {}
         self._domains: dict[str, Column] = {}
 
-    # -- reading -------------------------------------------------------------------------------------------------------
+    # Queries.
 
     def row(self, node_id: str) -> int:
-        """The row of a node or provider, or -1."""
+        """Return the row of a node or provider, or -1."""
         return self._rows.get(node_id, -1)
 
     def ids_of(self, rows: list[int]) -> Sequence[str]:
-        """The inverse, of many: -1 has the empty one."""
+        """Return the ID of each row, with an empty string for -1."""
         if -1 in rows:
             return [self.ids[row] if row >= 0 else "" for row in rows]
         return picked(self.ids, rows)
 
     def rows_in_order(self) -> list[int]:
-        """All rows in use, by registration."""
+        """Return the occupied rows in registration order."""
         return sorted(self._rows.values(), key=self.serials.__getitem__)
 
     def providers(self) -> Sequence[int]:
-        """Provider rows by registration."""
+        """Return the provider rows in registration order."""
         return self._providers
 
     def constraint_mask(self, constraints: tuple[Constraint, ...]) -> Mask:
-        """(rows,): which nodes' attributes satisfy all constraints."""
+        """Return a (rows,) mask of the nodes that satisfy all constraints."""
         mask = self._constraint_masks.get(constraints)
         if mask is None:
             if len(self._constraint_masks) >= _MASKS_MAX:
@@ -111,7 +107,7 @@ class Fleet:
         return mask
 
     def model_mask(self, models: tuple[str, ...]) -> Mask:
-        """(rows, devices): which devices are there and of one of the models (of any, where none is named)."""
+        """Return a (rows, devices) mask of the GPUs of these models, or of any if empty."""
         mask = self._model_masks.get(models)
         if mask is None:
             if len(self._model_masks) >= _MASKS_MAX:
@@ -125,7 +121,7 @@ class Fleet:
     def standing_mask(
         self, constraints: tuple[Constraint, ...], tolerations: tuple[Toleration, ...]
     ) -> Mask:
-        """(rows,): nodes that are ready, satisfy the constraints and have no taints but these. Not to be written to."""
+        """Return a read-only (rows,) mask of ready, matching nodes with no untolerated taint."""
         mask = self._standing_masks.get((constraints, tolerations))
         if mask is None:
             if len(self._standing_masks) >= _MASKS_MAX:
@@ -138,11 +134,11 @@ class Fleet:
         return mask
 
     def is_tainted(self, *, soft: bool = False) -> bool:
-        """Whether any node has taints, or soft taints."""
+        """Return whether any node has a hard taint or, with `soft`, a soft one."""
         return bool(self._tainted[soft])
 
     def taints_minded(self, tolerations: tuple[Toleration, ...], *, soft: bool = False) -> Column:
-        """(rows,): how many of each node's taints, or soft taints, these do not tolerate."""
+        """Count each node's untolerated hard or soft taints. The result has shape (rows,)."""
         counts = self._taint_counts.get((soft, tolerations))
         if counts is None:
             if len(self._taint_counts) >= _MASKS_MAX:
@@ -156,9 +152,9 @@ class Fleet:
         return counts
 
     def domains(self, key: str) -> Column:
-        """(rows,): the number of the domain that each node is in by this attribute; -1: it has none.
+        """Return a (rows,) array of topology domain numbers, with -1 if `key` is missing.
 
-        The empty key: each row is its own. Numbers mean nothing but equality.
+        With an empty key, each node is its own domain. Compare the numbers only for equality.
         """
         domains = self._domains.get(key)
         if domains is None:
@@ -174,14 +170,12 @@ class Fleet:
         return domains
 
     def attributes(self, row: int) -> dict[str, str]:
-        """The attributes of a row."""
         return self._attributes[row]
 
-    # -- writing: only `evolve` calls these
-    # ------------------------------------------------------------------------------
+    # Mutations, called only by `evolve` and snapshot restore.
 
     def register(self, event: NodeRegistered, capacity: dict[int, int], kinds: int) -> int:
-        """Add a row or bring it up to date. `capacity` is by column."""
+        """Add or update a node or provider and return its row. `capacity` is keyed by column."""
         row = self.row(event.node_id)
         if row < 0:
             row = self._take_row(event)
@@ -199,7 +193,7 @@ class Fleet:
         return row
 
     def set_state(self, row: int, state: int, deadline_ms: int) -> None:
-        """Ready, cordoned, draining or lost."""
+        """Set a row's state and drain deadline, cancelling any drain retry."""
         self.states[row] = state
         self.deadlines_ms[row] = deadline_ms
         self.drains.pop(row, None)
@@ -208,12 +202,12 @@ class Fleet:
         self.version += 1
 
     def remove(self, row: int) -> None:
-        """Forget a row that nothing is on."""
+        """Remove a node or provider that has no allocations."""
         assert not self.allocations[row], "a row in use was removed"
         event = self.registered[row]
         assert event is not None, "a free row was removed"
         del self._rows[self.ids[row]]
-        self.places.clear()  # its row will be another's
+        self.places.clear()  # The row will be reused with another ID.
         if event.provider:
             self._providers.remove(row)
             self.provider_count -= 1
@@ -232,7 +226,7 @@ class Fleet:
         self.free_rows.append(row)
 
     def change_device(self, row: int, device: int, *, used: int = 0, held: int = 0) -> None:
-        """Add to what is used and held of one device."""
+        """Add signed deltas to a GPU's used and held units."""
         self.device_used[row, device] += used
         self.device_held[row, device] += held
         assert self.device_used[row, device] >= 0, "more of a device was given back than was used"
@@ -247,7 +241,10 @@ class Fleet:
         serials: list[int],
         capacity: Column,
     ) -> None:
-        """Take over the rows of a snapshot (None: a free row), with their capacity: (rows, kinds); use is not set."""
+        """Load rows from a snapshot. The caller restores usage.
+
+        `registered` has None for unused rows. `capacity` has shape (rows, kinds).
+        """
         rows, (_, kinds) = len(registered), capacity.shape
         assert rows == len(states) == len(deadlines_ms) == len(serials), "as many of each"
         self.registered, self.states = list(registered), states
@@ -273,11 +270,8 @@ class Fleet:
             self._note_taints(row)
 
     def make_devices_room(self, devices: int) -> None:
-        """Columns for so many devices, however many nodes have."""
+        """Widen the GPU arrays to at least `devices` columns."""
         self._make_room(len(self.ids), 0, devices)
-
-    # -- inside
-    # ----------------------------------------------------------------------------------------------------------
 
     def _event(self, row: int) -> NodeRegistered:
         event = self.registered[row]
@@ -329,7 +323,7 @@ class Fleet:
         self._domains.clear()
 
     def _count_capacity(self, row: int, sign: int) -> None:
-        """Keep `totals`: the capacity of each kind over all rows, whatever their state; Python ints."""
+        """Add or subtract a row's capacity in `totals`, which counts rows in every state."""
         for kind, amount in enumerate(self.matrix.capacity[row].tolist()):
             if amount:
                 self.totals[kind] += sign * amount
@@ -368,7 +362,7 @@ class Fleet:
 
 
 def tolerates(tolerations: Sequence[Toleration], taint: tuple[str, str]) -> bool:
-    """Whether one of them is of the taint's key, or of any, and of its value, or of any."""
+    """Return whether any toleration matches the taint's key and value."""
     key, value = taint
     return any(
         each.key in ("", key) and (not each.values or value in each.values) for each in tolerations
@@ -376,13 +370,13 @@ def tolerates(tolerations: Sequence[Toleration], taint: tuple[str, str]) -> bool
 
 
 COLUMNS: Final = ("node", "kind_count", "devices", "device_amount")
-"""Of the table of leases: what says where an allocation stands, with its suppliers."""
+"""Allocation table columns that, with the suppliers, identify a location."""
 PLACES_MAX: Final = 1 << 14
-"""So many are kept: some MB."""
+"""Limits the location cache to a few MB."""
 
 
 class Place(NamedTuple):
-    """suppliers: node or provider of each kind, in their order."""
+    """An allocation's node, GPUs and supplier IDs (in the order of its demand)."""
 
     node_id: str
     suppliers: tuple[str, ...]
@@ -391,12 +385,15 @@ class Place(NamedTuple):
 
 
 class Places(dict[bytes, Place]):
-    """By the numbers of COLUMNS and then the suppliers, as int64. Derived; to look one up again runs no Python."""
+    """Decoded locations, keyed by `LOCATION_COLUMNS` and supplier rows packed as int64.
+
+    Many allocations share a location, and a cache hit runs no Python code. Clear the cache when a
+    fleet row changes its ID.
+    """
 
     __slots__ = ("_ids_of",)
 
     def __init__(self, ids_of: Callable[[list[int]], Sequence[str]]) -> None:
-        """`ids_of` rows of the fleet; clear this where a row gets another."""
         self._ids_of = ids_of
 
     def __missing__(self, key: bytes) -> Place:

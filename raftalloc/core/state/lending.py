@@ -1,23 +1,27 @@
-"""Who may use whose idle quota: nominal, borrowed and lent, over a tree of nodes (Kueue: `resource_node.go`, KEP-79).
+"""Hierarchical borrowing and lending of quota (after Kueue's KEP-79 and `resource_node.go`).
 
-Per node and kind: NOMINAL, its own quota; BORROWING LIMIT, how far it may go beyond its own (unset: as far as others
-let it); LENDING LIMIT, how much of its own others may use (unset: all). With `load` for what counts at a node:
+Per kind, a quota node may set a nominal quota, a borrowing limit (maximum usage above its quota)
+and a lending limit (maximum quota that others may use). Unset limits are unbounded. For a node n
+with children c:
 
-    quota(n)     = nominal(n) + sum over children c of quota(c) - private(c)
-    private(n)   = max(0, quota(n) - lending limit(n)) where that is set, else 0
-    load(n)      = charged at n itself + sum over children c of max(0, load(c) - private(c))
-    available(n) = max(0, private(n) - load(n))
-                   + min(available(parent), quota(n) - private(n) - max(0, load(n) - private(n)) + borrowing limit(n))
-    available(root) = quota(root) - load(root); without bound for a kind that root has no nominal of
+    quota(n)        = nominal(n) + sum(quota(c) - private(c))
+    private(n)      = max(0, quota(n) - lending_limit(n))
+    shared_load(n)  = max(0, load(n) - private(n))
+    load(n)         = charged directly to n + sum(shared_load(c))
+    available(n)    = max(0, private(n) - load(n))
+                      + min(available(parent),
+                            quota(n) - private(n) - shared_load(n) + borrowing_limit(n))
+    available(root) = quota(root) - load(root), or unbounded if root has no nominal quota
 
-A node without a nominal has no quota of its own and lives on its parent's: that is how what is unset is inherited. So a
-kind of which nothing is set anywhere is bounded by nothing, and a nominal of root, even 0, closes the tree.
+A node without a nominal quota borrows everything from its parent. A kind that no node configures is
+unbounded; any nominal quota on the root, even 0, bounds the whole tree.
 
-The law (KEP-79): with T(n) = quota left, idle children's counted as far as they lend, T(n) >= -borrowing limit(n) for
-every node, root's being 0. A charge within `available` never breaks it.
+Invariant (KEP-79): let T(n) be a node's unused quota, counting children's up to their lending
+limits. Then T(n) >= -borrowing_limit(n), where the root's limit is 0. Any charge within `available`
+preserves this.
 
-Arrays are (rows, kinds) int64. `quota`, `private` and `load` are kept up along one chain by each change: O(depth).
-They are kept only while some node has a rule (`active`); until then a charge costs nothing here.
+Arrays are (rows, kinds) int64. Each change updates one chain (a node and its ancestors, leaf first)
+in O(depth). They are maintained only while some node has lending settings.
 """
 
 from __future__ import annotations
@@ -34,9 +38,9 @@ if TYPE_CHECKING:
     Rows = NDArray[np.int64]
 
 NO_LIMIT = 1 << 60
-"""Above any limit, and not below any use (quantities.FLEET_AMOUNT_MAX)."""
+"""Greater than any limit, and at least any usage (`FLEET_AMOUNT_MAX`)."""
 UNSET = -1
-"""Of a nominal: none of its own."""
+"""Marks a missing nominal quota."""
 
 _FILLS = (
     ("nominal", UNSET),
@@ -50,19 +54,19 @@ _FILLS = (
 
 @dataclass(frozen=True, slots=True)
 class Headroom:
-    """What a node may still take of a kind, and the node whose rule says so (-1: none does)."""
+    """An available amount, and the quota row that bounds it (-1 if unbounded)."""
 
     amount: int
     row: int
 
 
 def passed_on(load: int, change: int, private: int) -> int:
-    """What of a change of a node's load its parent sees: the part that is not private."""
+    """Return the part of a load change that exceeds private quota and reaches the parent."""
     return max(0, load + change - private) - max(0, load - private)
 
 
 class Lending:
-    """The rules of every node, and what follows from them and from what is charged."""
+    """Lending settings for each quota, and the derived `quota`, `private` and `load` arrays."""
 
     __slots__ = (
         "borrowing",
@@ -83,8 +87,7 @@ class Lending:
     load: Rows
 
     def __init__(self, rows: int, kinds: int) -> None:
-        """Start without any rule."""
-        self.open_root = False  # whether root's own rule is not enforced
+        self.open_root = False  # A soft root's nominal quota is not enforced.
         self.ruled: dict[int, None] = {}
         for name, fill in _FILLS:
             setattr(self, name, np.full((rows, kinds), fill, np.int64))
@@ -99,25 +102,26 @@ class Lending:
 
     @property
     def active(self) -> bool:
-        """Whether any node has a rule."""
+        """Whether any quota has lending settings."""
         return bool(self.ruled)
 
-    # -- reading -------------------------------------------------------------------------------------------------------
+    # Queries.
 
     def available(
         self, chain: list[int], kind: int, booked: Callable[[int], int] | None = None
     ) -> Headroom:
-        """What the first node of a chain (leaf first, root last) may still take of a kind. O(depth).
+        """Return the headroom of `chain[0]` for a kind, in O(depth).
 
-        booked: what is besides spoken for at and below a row; it is not counted against private quota.
+        `booked(row)` is an additional commitment in a subtree. It is not counted against private
+        quota.
         """
         return self._walk(chain, kind, lambda row: int(self.load[row, kind]), booked)
 
     def bounds(
         self, chain: list[int], kind: int, booked: Callable[[int], int] | None = None
     ) -> Iterator[Headroom]:
-        """What each rule on a chain would alone let the first node take, leaf up; the least of them is available."""
-        spare = 0  # private quota below, which no rule further up is asked for
+        """Yield the headroom under each bound separately, leaf first. `available` is the least."""
+        spare = 0  # Unused private quota, which the ancestors' bounds do not restrict.
         for row in chain[:-1]:
             private, load = int(self.private[row, kind]), int(self.load[row, kind])
             spare += max(0, private - load)
@@ -131,7 +135,7 @@ class Lending:
             yield Headroom(root.amount + spare, root.row)
 
     def potential(self, chain: list[int], kind: int) -> Headroom:
-        """The same if nothing at all were charged."""
+        """Return the headroom if the whole tree were idle."""
         return self._walk(chain, kind, lambda _: 0, None)
 
     def available_with(
@@ -141,7 +145,7 @@ class Lending:
         load_of: Callable[[int], int],
         booked: Callable[[int], int] | None = None,
     ) -> Headroom:
-        """The same if the load of each row were another."""
+        """Return the headroom under the hypothetical loads `get_load(row)`."""
         return self._walk(chain, kind, load_of, booked)
 
     def _walk(
@@ -178,19 +182,19 @@ class Lending:
         return Headroom(free - (booked(root) if booked else 0), root)
 
     def borrowed(self, row: int, kind: int) -> int:
-        """What a node has beyond its own quota."""
+        """Return a node's usage above its own quota."""
         return max(0, int(self.load[row, kind] - self.quota[row, kind]))
 
     def lent(self, chain: list[int], kind: int) -> int:
-        """What of a node's own idle quota it could not have now, because others use it."""
+        """Return the idle quota of `chain[0]` that is unavailable because others borrow it."""
         row = chain[0]
         idle = int(self.quota[row, kind] - self.load[row, kind])
         return max(0, idle - max(0, self.available(chain, kind).amount)) if idle > 0 else 0
 
-    # -- writing -------------------------------------------------------------------------------------------------------
+    # Mutations.
 
     def charge(self, chain: Iterable[int], kind: int, amount: int) -> None:
-        """More (or less) is charged at the first node of a chain: only what is not private passes on to the next."""
+        """Add a signed charge to `chain[0]` and propagate the non-private part upward."""
         for row in chain:
             load, private = int(self.load[row, kind]), int(self.private[row, kind])
             self.load[row, kind] = load + amount
@@ -205,7 +209,7 @@ class Lending:
         borrowing: Mapping[int, int],
         lending: Mapping[int, int],
     ) -> None:
-        """Replace the rules of the first node of a chain; a kind that is not named is unset."""
+        """Replace the settings of `chain[0]`. Omitted kinds become unset."""
         row = chain[0]
         quota, passed = self._offer(row)
         own = np.maximum(self.nominal[row], 0)
@@ -223,24 +227,23 @@ class Lending:
         self._pass_on(chain[1:], now_quota - quota, now_passed - passed)
 
     def hang(self, row: int, chain: list[int], sign: int) -> None:
-        """Count a node, with all that is below it, at a chain of ancestors (+1), or no more (-1)."""
+        """Add a subtree's contribution to a chain of ancestors (+1), or remove it (-1)."""
         quota, passed = self._offer(row)
         self._pass_on(chain, sign * quota, sign * passed)
 
     def forget(self, row: int) -> None:
-        """A row is free again."""
         for name, fill in _FILLS:
             getattr(self, name)[row] = fill
 
     def note(self, row: int, *, has_rules: bool) -> None:
-        """Whether a node has rules."""
+        """Record whether a quota has lending settings."""
         if has_rules:
             self.ruled[row] = None
         else:
             self.ruled.pop(row, None)
 
     def _offer(self, row: int) -> tuple[Rows, Rows]:
-        """What a node adds to its parent's quota, and to its parent's load: (kinds,) each."""
+        """Return the (quota, load) that a node adds to its parent, each of shape (kinds,)."""
         passed: Rows = np.maximum(0, self.load[row] - self.private[row])
         return self.quota[row] - self.private[row], passed
 

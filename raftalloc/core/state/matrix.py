@@ -1,13 +1,12 @@
-"""Rows x kinds, int64: what each node and provider has, what of it is used, held and free.
+"""The capacity matrix: one row per node or provider and one column per resource kind.
 
-Shapes: `capacity`, `used`, `held`, `free` are (rows, kinds), column-major, since a decision reads whole columns
-of the few kinds it asks for. free = capacity - used - held, kept up to date, and negative where capacity was
-lowered under use. `score` is (rows,): the sum over kinds of weight x free, by which best_fit ranks (design
-9.18).
+`capacity`, `used`, `held` (by open reservations) and `free` are (rows, kinds) int64 arrays. They
+are column-major because placement scans a few whole columns. Each O(1) charge maintains `free =
+capacity - used - held`, which is negative if capacity was lowered below usage.
 
-Cost of one charge: O(1), about 1 us. Sums over a whole fleet are Python ints: int64 does not
-hold them. What is free counts as nothing in a score where it is negative: after capacity was lowered it can be as far
-below zero as the fleet is small, and weight x free would not fit.
+`score`, of shape (rows,), is the weighted sum of free capacity by which `best_fit` ranks nodes.
+Negative free capacity counts as zero: it is not bounded by the fleet's size, so its product with a
+weight could overflow. Fleet-wide sums use Python ints to avoid overflow.
 """
 
 from __future__ import annotations
@@ -20,28 +19,26 @@ from numpy.typing import NDArray
 Column = NDArray[np.int64]
 
 WEIGHT_UNIT = 1 << 48
-"""Weight of a kind = WEIGHT_UNIT // the fleet's capacity of it.
-
-A whole fleet then scores 2^48 a kind, and 64 kinds of it stay under 2^55.
+"""A kind's weight is `WEIGHT_UNIT // fleet capacity`. The whole fleet then scores 2^48 per kind,
+and under 2^55 for 64 kinds.
 """
 _ROWS_MIN = 64
 _KINDS_MIN = 16
 
 
 class Matrix:
-    """The arrays. Rows are given out by the fleet; columns by the kinds."""
+    """Capacity and usage arrays. `Fleet` assigns the rows and `Kinds` the columns."""
 
     __slots__ = ("capacity", "changed", "changes", "free", "held", "score", "used", "weights")
 
     def __init__(self) -> None:
-        """Start with no capacity anywhere."""
         self.capacity = _zeros(_ROWS_MIN, _KINDS_MIN)
         self.used = _zeros(_ROWS_MIN, _KINDS_MIN)
         self.held = _zeros(_ROWS_MIN, _KINDS_MIN)
         self.free = _zeros(_ROWS_MIN, _KINDS_MIN)
         self.score = np.zeros(_ROWS_MIN, np.int64)
         self.weights = np.zeros(_KINDS_MIN, np.int64)
-        # When each row last changed, counted in changes: for what is derived row by row. Not part of the state.
+        # Derived: the `version` at which each row last changed, for incremental cache updates.
         self.changed = np.zeros(_ROWS_MIN, np.int64)
         self.changes = 0
 
@@ -71,10 +68,9 @@ class Matrix:
         self._settle_row(row)
 
     def change(self, row: int, kind: int, *, used: int = 0, held: int = 0) -> None:
-        """Add to what is used and held of one kind on one row; free and score follow at once.
+        """Add signed deltas to one cell's used and held amounts, updating `free` and `score`.
 
-        Every grant comes through here: one number at a time, in Python ints, is a third of what numpy takes for the
-        same over a row.
+        This is a hot path. Scalar Python arithmetic is faster here than NumPy row operations.
         """
         now_used, now_held = self.used.item(row, kind) + used, self.held.item(row, kind) + held
         assert now_used >= 0, "more was given back than was used"
@@ -87,14 +83,14 @@ class Matrix:
         self._count_change(row)
 
     def set_weights(self, weights: Mapping[int, int]) -> None:
-        """A new epoch: every score is computed again."""
+        """Replace the weights and recompute every score."""
         self.weights[:] = 0
         for kind, weight in weights.items():
             self.weights[kind] = weight
         self.score = scores_of(self.free, self.weights)
 
     def settle_all(self) -> None:
-        """Compute `free` and `score` from the rest, after a restore."""
+        """Recompute `free` and `score` after a restore."""
         self.free = np.asfortranarray(self.capacity - self.used - self.held)
         self.score = scores_of(self.free, self.weights)
 
@@ -109,13 +105,13 @@ class Matrix:
 
 
 def score_of(free: Column, weights: Column) -> Column:
-    """(..., kinds) free, (kinds,) weights -> (...): sum over kinds of weight x free, of what is free at all."""
+    """Sum the non-negative free capacity by weight: (..., kinds), (kinds,) -> (...)."""
     score: Column = (np.maximum(free, 0) * weights).sum(axis=-1)
     return score
 
 
 def scores_of(free: Column, weights: Column) -> Column:
-    """The same of many rows, (rows, kinds) -> (rows,): column by column, as they lie, and only those that weigh."""
+    """Score a column-major (rows, kinds) array, skipping columns with zero weight."""
     scores = np.zeros(len(free), np.int64)
     for kind in weights.nonzero()[0].tolist():
         scores += np.maximum(free[:, kind], 0) * weights[kind]
@@ -123,7 +119,7 @@ def scores_of(free: Column, weights: Column) -> Column:
 
 
 def exact_sum(amounts: Column) -> int:
-    """The sum of amounts that are not negative, exact where int64 would overflow: summed in two halves."""
+    """Sum non-negative amounts, adding high and low bits separately to avoid overflow."""
     low = (1 << 25) - 1
     return (int((amounts >> 25).sum()) << 25) + int((amounts & low).sum())
 

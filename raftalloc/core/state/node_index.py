@@ -1,20 +1,15 @@
-"""Nodes in the order in which best_fit would take them, in leaves with what is most free in each: for long runs.
+"""An index of nodes in `best_fit` order, for placing large batches on the fast path.
 
-A decision takes the node that its demand would take next (`tried`). Where that is not known it looks for the first that
-fits, and only into leaves in which every kind that is asked for may be free, and where the same demand has not looked
-in vain. Nodes that changed move to their places before the next decision, each once; a leaf that is full is split, as
-in a B-tree of two levels (Bayer and McCreight, 1972). The next run goes on with them (`Ranking`): to sort a hundred
-thousand nodes takes longer than to place a thousand requests.
+`NodeTree` is a two-level B-tree (Bayer and McCreight, 1972) keyed by (score, serial). Each leaf has
+an upper bound on its nodes' free capacity, so a search skips leaves that cannot fit the demand or
+have already failed to. Changed nodes are repositioned once, before the next search. `NodeIndex`
+keeps the tree between batches, because sorting a large fleet costs more than placing a batch.
 
-Written, as the kernel is, in the part of Python that numba compiles.
+`DemandCache` avoids most searches: agents repeat their demands, and `best_fit` picks the same node
+until it is full. For each of the first few distinct demands, it stores the best node or a key at
+which to resume searching. All later demands share the last entry, which is reset on each use.
 
-The node that each demand would take next, kept up while nodes change: most decisions only look it up.
-
-Agents ask for the same again and again, and with best_fit the node that was taken last is taken next, as long as it has
-room. So the first few demands that come are remembered, each with its best node, or with a place in the order of nodes
-before which none has room. The last place is for all that come later: they begin anew each time.
-
-Written, as the kernel is, in the part of Python that numba compiles.
+The functions that the kernel calls must compile with Numba.
 """
 
 from __future__ import annotations
@@ -28,29 +23,39 @@ from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
 from raftalloc.core.state.matrix import Matrix
 
 LEAF: Final = 32
-"""Nodes in a leaf at most, where they are few; it is filled to three quarters."""
+"""Smallest leaf capacity, in nodes. Leaves start three-quarters full."""
 LEAVES: Final = 1024
-"""Where there are more, the leaves are greater: a decision looks at all leaves, and moves nodes in one."""
+"""Leaf capacity doubles until this many leaves can hold the fleet. This balances scanning all
+leaves against shifting nodes within one.
+"""
 _KINDS_KEPT: Final = 16
-"""Each costs a little whenever a node changes."""
+"""Limit on kinds carried over from earlier batches. Each adds to the cost of a node update."""
 _ANEW: Final = 4
-"""Where one of so many nodes has changed they are sorted anew."""
+"""Rebuild the tree if more than one in this many nodes has changed."""
 
 
 _NONE: Final = np.zeros(0, np.int64)
 
 
 class Ranked(NamedTuple):
-    """The leaves, (leaves,) or (leaves, ...) each; none where a run is too short for them.
+    """The B-tree's arrays. Shapes are (leaves,) unless given.
 
-    order[:in_use[0]]: those in use, from the first to the last. scores, serials: no node of it stands before that, and
-    none of an earlier leaf behind; of the first leaf they mean nothing.
-    rows[leaf, :sizes[leaf]]: by (score, serial). keys: (leaves, places), their scores.
-    most: (leaves, kinds), no node of it has more free of each of `kinds`; is_loose: perhaps none has as much.
-    barren: a bit for each demand of `tried` for which none has room.
-    had: (rows, kinds), what each had free when it was put there. leaf_of: (rows,), -1: in none.
-    slots: by kind, its place in `kinds`, or -1. stale[:waiting[0]]: rows that have changed, and wait for `put_right`;
-    is_stale: (rows,). spread, spread_keys: room for `spread_anew`.
+    Attributes:
+        order: Leaf numbers in key order. The first `leaf_count[0]` are valid.
+        rows: (leaves, capacity) fleet rows in key order. The first `sizes[leaf]` are valid.
+        keys: (leaves, capacity) scores of `rows`.
+        scores: With `serials`, the key that separates a leaf from earlier leaves. Unused for the
+            first leaf.
+        max_free: (leaves, kinds) upper bound on any node's free capacity.
+        is_loose: Whether `max_free` may be an overestimate.
+        no_fit_bits: One bit per cached demand that fits no node in the leaf.
+        node_free: (rows, kinds) free capacity when each node was last positioned.
+        leaf_by_row: (rows,) leaf of each node, or -1.
+        kinds: The indexed matrix columns.
+        slots: Position in `kinds` of each matrix column, or -1.
+        stale: (rows,) nodes awaiting `reindex_stale`. The first `stale_count[0]` are valid.
+        is_stale: (rows,) membership flags for `stale`.
+        scratch_rows: With `scratch_keys`, a buffer for splitting and rebalancing.
     """
 
     order: Column
@@ -78,7 +83,7 @@ class Ranked(NamedTuple):
 def ranked(
     rows: Column, score: Column, serial: Column, parts_kinds: Column, free: Column
 ) -> Ranked:
-    """These rows of the fleet, for requests whose parts are of these kinds. The kernel fills the leaves."""
+    """Allocate a tree for the given fleet rows and kind columns. The kernel fills the leaves."""
     slots = np.full(free.shape[1], -1)
     slots[parts_kinds] = 0
     kinds = np.flatnonzero(slots == 0)
@@ -87,7 +92,7 @@ def ranked(
     size = LEAF
     while size * LEAVES < len(rows):
         size *= 2
-    leaves = 2 * -(-len(rows) // filling(size))  # half of them for those that are split off
+    leaves = 2 * -(-len(rows) // filling(size))  # Half are spares for splits.
     sizes, scores, serials, is_loose, barren = np.zeros((5, leaves), np.int64)
     return Ranked(
         order=np.zeros(leaves, np.int64),
@@ -114,31 +119,28 @@ def ranked(
 
 
 def filling(size: int) -> int:
-    """So many nodes has a leaf of this size at first."""
+    """Return the initial number of nodes in a leaf of this capacity."""
     return size * 3 // 4
 
 
-"""For a run that is too short for leaves."""
-
-
 class Ranking:
-    """The nodes of a fleet as `Ranked`, from one run to the next. Derived: nothing follows from whether it is kept."""
+    """A `NodeTree` cached between batches. Discarding it never changes a decision."""
 
     __slots__ = ("_changes", "_leaves", "_score", "_standing", "unranked")
 
     def __init__(self) -> None:
-        """Nothing yet."""
         self._leaves: Ranked | None = None
         self._standing: Any = None
         self._score: Any = None
         self._changes = 0
         self.unranked = 0
-        """Requests that have looked at all nodes since these were last in order."""
+        """Number of requests placed by a full scan since the last rebuild."""
 
     def resume(self, standing: Any, matrix: Matrix, parts_kinds: Column) -> Ranked | None:
-        """Those of the last run, in which what has changed since is stale; None where they have to be sorted anew.
+        """Return the cached tree with changed nodes marked stale, or None if it needs a rebuild.
 
-        standing: the mask of those that may be taken, another array where others may.
+        The `eligible` node mask is compared by identity, so it must be a new array whenever
+        eligibility changes.
         """
         kept = self._leaves
         if kept is None or standing is not self._standing or matrix.score is not self._score:
@@ -150,12 +152,12 @@ class Ranking:
             if len(stale) * _ANEW > len(kept.spread):
                 return None
             kept.stale[: len(stale)], kept.waiting[0], kept.is_stale[stale] = stale, len(stale), 1
-        if kept.tried.known.item(0) == len(kept.tried.sizes):  # room for the demands of this run
+        if kept.tried.known.item(0) == len(kept.tried.sizes):  # Evict a full demand cache.
             kept.tried.known[:] = kept.tried.homes[:] = kept.barren[:] = 0
         return kept
 
     def sort(self, standing: Any, serial: Column, matrix: Matrix, parts_kinds: Column) -> Ranked:
-        """Begin anew, with the kinds of earlier runs too while they are few. O(nodes log nodes)."""
+        """Build a new tree in O(n log n), keeping previously indexed kinds if there are few."""
         if self._leaves is not None:
             kinds = np.union1d(self._leaves.kinds, parts_kinds)
             parts_kinds = kinds if len(kinds) <= _KINDS_KEPT else parts_kinds
@@ -166,18 +168,18 @@ class Ranking:
         return self._leaves
 
     def end(self, matrix: Matrix) -> None:
-        """The run is over, and all that it changed is in its place."""
+        """Record that the tree reflects every change made by the finished batch."""
         self._changes = matrix.changes
 
 
 def first_fit(begins: int, ends: int, asked: Any, supply: Any, leaves: Ranked) -> int:
-    """The first node in order that has room for all parts that need one, or -1."""
+    """Return the first node in key order that fits request parts [start, end), or -1."""
     tried = leaves.tried
     demand = demand_of(begins, ends, asked, supply.on_node, leaves.slots, tried)
     if tried.best[demand] >= 0:
         return int(tried.best[demand])
     least = tried.next_scores[demand]
-    # The last place of `tried` is another demand each time: nothing is remembered of it.
+    # The last cache entry is shared between demands, so it has no bit.
     bit = 1 << demand if demand < len(tried.sizes) - 1 else 0
     for at in range(leaf_at(least, tried.next_serials[demand], leaves), leaves.in_use[0]):
         leaf = leaves.order[at]
@@ -198,7 +200,7 @@ def first_fit(begins: int, ends: int, asked: Any, supply: Any, leaves: Ranked) -
 
 
 def measure(leaf: int, leaves: Ranked) -> None:
-    """Find out what is most free in a leaf. Not each time that a node leaves it: only where that has misled."""
+    """Recompute a leaf's `max_free`. Removals defer this until a loose bound wastes a scan."""
     for slot in range(len(leaves.kinds)):
         most = -1
         for place in range(leaves.sizes[leaf]):
@@ -208,7 +210,7 @@ def measure(leaf: int, leaves: Ranked) -> None:
 
 
 def changed(row: int, leaves: Ranked) -> None:
-    """What a node has free, and with it its score, is something else now."""
+    """Queue a node for repositioning after its free capacity changed."""
     if len(leaves.sizes) > 0 and not leaves.is_stale[row]:
         leaves.is_stale[row] = 1
         leaves.stale[leaves.waiting[0]] = row
@@ -216,7 +218,7 @@ def changed(row: int, leaves: Ranked) -> None:
 
 
 def put_right(score: Column, serial: Column, free: Column, leaves: Ranked) -> None:
-    """Give all that have changed their new places."""
+    """Reposition all stale nodes."""
     for at in range(leaves.waiting[0]):
         row = leaves.stale[at]
         leaves.is_stale[row] = 0
@@ -226,7 +228,7 @@ def put_right(score: Column, serial: Column, free: Column, leaves: Ranked) -> No
 
 
 def move(row: int, score: int, serial: Column, free: Column, leaves: Ranked) -> None:
-    """A node to where it belongs."""
+    """Move a node to the position for its new score, splitting the leaf if it fills."""
     take_out(row, leaves.leaf_of[row], leaves)
     at = leaf_at(score, serial[row], leaves)
     leaf = leaves.order[at]
@@ -240,12 +242,12 @@ def move(row: int, score: int, serial: Column, free: Column, leaves: Ranked) -> 
         return
     if leaves.in_use[0] < len(leaves.order):
         split(at, serial, leaves)
-    else:  # by now many are empty, or nearly
+    else:  # No spare leaves remain, so many leaves must be sparse.
         spread_anew(serial, leaves)
 
 
 def take_out(row: int, leaf: int, leaves: Ranked) -> None:
-    """From its leaf, which keeps its order."""
+    """Remove a node from a leaf, preserving the order."""
     place = 0
     while leaves.rows[leaf, place] != row:
         place += 1
@@ -257,7 +259,7 @@ def take_out(row: int, leaf: int, leaves: Ranked) -> None:
 
 
 def leaf_at(score: int, serial: int, leaves: Ranked) -> int:
-    """The place in `order` of the last leaf that begins before this, or of the first."""
+    """Return the position in `order` of the leaf whose range contains (score, serial)."""
     low, high = 0, leaves.in_use[0] - 1
     while low < high:
         middle = (low + high + 1) // 2
@@ -272,7 +274,7 @@ def leaf_at(score: int, serial: int, leaves: Ranked) -> int:
 
 
 def put_in(row: int, score: int, leaf: int, serial: Column, leaves: Ranked) -> None:
-    """Into a leaf, which keeps its order."""
+    """Insert a node into a leaf, preserving the order."""
     place = leaves.sizes[leaf]
     while place > 0:
         other = leaves.keys[leaf, place - 1]
@@ -287,7 +289,7 @@ def put_in(row: int, score: int, leaf: int, serial: Column, leaves: Ranked) -> N
 
 
 def split(at: int, serial: Column, leaves: Ranked) -> None:
-    """The second half of the full leaf at this place of `order` becomes a new one."""
+    """Move the upper half of the full leaf `order[index]` to a new leaf."""
     full, new, half = leaves.order[at], leaves.in_use[0], leaves.rows.shape[1] // 2
     for later in range(new, at + 1, -1):
         leaves.order[later] = leaves.order[later - 1]
@@ -301,7 +303,7 @@ def split(at: int, serial: Column, leaves: Ranked) -> None:
 
 
 def spread_anew(serial: Column, leaves: Ranked) -> None:
-    """All nodes, in their order, so many in each leaf. Where none is in use yet they stand in `spread` already."""
+    """Redistribute the nodes evenly. A new tree's nodes are already in `scratch_rows`."""
     count, filled = 0, filling(leaves.rows.shape[1])
     for at in range(leaves.in_use[0]):
         leaf = leaves.order[at]
@@ -316,7 +318,7 @@ def spread_anew(serial: Column, leaves: Ranked) -> None:
 
 
 def fill(leaf: int, first: int, count: int, serial: Column, leaves: Ranked) -> None:
-    """A leaf with so many nodes of `spread`, one at least."""
+    """Fill a leaf with `count` (at least one) nodes from `scratch_rows`."""
     for place in range(count):
         row = leaves.spread[first + place]
         leaves.rows[leaf, place], leaves.keys[leaf, place] = row, leaves.spread_keys[first + place]
@@ -329,22 +331,28 @@ def fill(leaf: int, first: int, count: int, serial: Column, leaves: Ranked) -> N
 COMPILED: Final = (
     filling, first_fit, measure, changed, put_right, move, take_out, leaf_at, put_in, split, spread_anew, fill,
 )  # fmt: skip
-"""What the kernel is made of, of this module."""
+"""Functions compiled into the fast-path kernel."""
 
 
 _DEMANDS: Final = 32
-"""Each costs a little whenever a node changes."""
+"""Demand cache size. Each entry adds to the cost of a node update."""
 _HOMES: Final = 64
 _UNKNOWN: Final = -1
 _LEAST: Final = -(1 << 63)
 
 
 class Tried(NamedTuple):
-    """known: (1,), so many demands are there. homes: by a number that follows from a demand, 1 + its place, or 0.
+    """The best node for recent demands. Shapes are (demands,) unless given.
 
-    (demands, ...) each: sizes: how many kinds it asks nodes for; slots, amounts: which. best: the first node in order
-    that has room, or _UNKNOWN; scores, serials: where it stands. No other node has room that stands before next_scores,
-    next_serials.
+    Attributes:
+        entry_count: (1,) number of entries in use.
+        buckets: Linear-probing hash table of entry number + 1; 0 is empty.
+        sizes: Number of node-scoped parts.
+        slots: (demands, parts) positions in `NodeTree.kinds`.
+        amounts: (demands, parts) requested amounts.
+        best: First node in key order that fits, or `_UNKNOWN`.
+        scores: With `serials`, the key of `best`.
+        next_scores: With `next_serials`, a key below which no node but `best` fits.
     """
 
     known: Column
@@ -360,7 +368,6 @@ class Tried(NamedTuple):
 
 
 def nothing_tried() -> Tried:
-    """Before the first run."""
     sizes, *stands = np.zeros((6, _DEMANDS), np.int64)
     slots, amounts = np.zeros((2, _DEMANDS, KINDS_PER_REQUEST_MAX), np.int64)
     known, homes = np.zeros(1, np.int64), np.zeros(_HOMES, np.int64)
@@ -368,7 +375,7 @@ def nothing_tried() -> Tried:
 
 
 def demand_of(begins: int, ends: int, asked: Any, on_node: Any, slots: Column, tried: Tried) -> int:
-    """The place of what a request asks of a node, which may be new. slots: by kind, its place in `Ranked.had`."""
+    """Find or create the cache entry for parts [start, end). `slots` is `NodeTree.slots`."""
     mix = 0
     for p in range(begins, ends):
         mix = (mix * 31 + asked.kinds[p] + asked.amounts[p]) & 0xFFFF_FFFF
@@ -395,7 +402,7 @@ def demand_of(begins: int, ends: int, asked: Any, on_node: Any, slots: Column, t
 def is_same(
     begins: int, ends: int, asked: Any, on_node: Any, slots: Column, demand: int, tried: Tried
 ) -> bool:
-    """Whether this is just what it asks nodes for."""
+    """Return whether a request's node-scoped parts equal a cached demand."""
     size = 0
     for p in range(begins, ends):
         kind = asked.kinds[p]
@@ -409,7 +416,7 @@ def is_same(
 
 
 def has_room(row: int, free: Column, demand: int, tried: Tried) -> bool:
-    """Whether so much is free. free: by slots."""
+    """Return whether a cached demand fits `free[row]`, which is indexed by slot."""
     for part in range(tried.sizes[demand]):
         if free[row, tried.slots[demand, part]] < tried.amounts[demand, part]:
             return False
@@ -417,9 +424,9 @@ def has_room(row: int, free: Column, demand: int, tried: Tried) -> bool:
 
 
 def came(row: int, score: int, serial: int, free: Column, barren: int, tried: Tried) -> int:
-    """A node stands somewhere else, or has something else free.
+    """Update the cached demands after a node's key or free capacity changed.
 
-    barren: a bit for each demand that had no room in the leaf that it came to. Answers those that still have none.
+    Return the destination leaf's `no_fit_bits`, cleared for the demands that fit this node.
     """
     for demand in range(tried.known[0]):
         if tried.best[demand] == row:
@@ -443,7 +450,7 @@ def came(row: int, score: int, serial: int, free: Column, barren: int, tried: Tr
 
 
 def take_next(row: int, score: int, serial: int, demand: int, tried: Tried) -> None:
-    """This node is the first that has room."""
+    """Record a node as the best fit for a cached demand."""
     tried.best[demand], tried.scores[demand], tried.serials[demand] = row, score, serial
 
 

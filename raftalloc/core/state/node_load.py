@@ -1,9 +1,9 @@
-"""What nodes measure of their own use: records, and what the fleet keeps of them.
+"""Measured load reported by nodes.
 
-A node reports for each kind that it can tell what share of its capacity is in use, in thousandths, whoever uses it. It
-changes no capacity and admits nobody: policies that even the load out (`spread`, `worst_fit`) count what a node was
-busy with BEYOND what was granted there as if it were taken. So the load of a node is the greater of what was granted
-and what was measured, plus what was granted since. It counts until `until_ms`; then it is as if nothing had been said.
+A report gives each kind's utilization in thousandths, including usage outside any allocation. It
+never affects capacity or admission. Load-balancing policies (`spread`, `worst_fit`) treat the
+excess over allocated amounts as used, so a node's load is max(allocated, measured) at report time
+plus later grants. A report expires at `until_ms`.
 """
 
 from __future__ import annotations
@@ -19,37 +19,36 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 FULL: Final = 1000
-"""All of a kind is in use."""
+"""100% utilization, in thousandths."""
 
 
 class Measures:
-    """By row the report that counts.
-
-    Derived from them: `beyond`, (rows, kinds) int64, as wide as the matrix was; `columns`, in which it is not all 0.
-    """
+    """The current report of each fleet row, and a derived (rows, kinds) array of excess load."""
 
     __slots__ = ("_beyond", "_rows_of", "by_row")
 
     def __init__(self) -> None:
-        """Nobody has reported."""
         self.by_row: dict[int, NodeMeasured] = {}
         self._beyond: Column = np.zeros((0, 0), np.int64)
         self._rows_of: dict[int, int] = {}
 
     @property
     def columns(self) -> list[int]:
-        """Kinds of which some node is busy with more than what was granted."""
+        """The kind columns in which some node has excess load."""
         return list(self._rows_of)
 
     def until_ms(self, row: int) -> int:
-        """When what a row reported ceases to count; 0: it has not."""
+        """Return the expiry time of a row's report, or 0 if it has none."""
         event = self.by_row.get(row)
         return event.until_ms if event else 0
 
     def keep(
         self, row: int, event: NodeMeasured, beyond: Mapping[int, int], shape: tuple[int, int]
     ) -> None:
-        """The latest report of a row. beyond: by column, each above 0; shape: of the matrix."""
+        """Replace a row's report.
+
+        `excess` has positive amounts by column. `shape` is the shape of the capacity matrix.
+        """
         self.forget(row)
         self.by_row[row] = event
         self._fit(shape)
@@ -58,7 +57,6 @@ class Measures:
             self._rows_of[column] = self._rows_of.get(column, 0) + 1
 
     def forget(self, row: int) -> None:
-        """Nothing counts of a row any more."""
         if self.by_row.pop(row, None) is None:
             return
         for column in np.flatnonzero(self._beyond[row]).tolist():
@@ -68,7 +66,7 @@ class Measures:
                 del self._rows_of[column]
 
     def beyond(self, shape: tuple[int, int]) -> Column:
-        """What each row is busy with beyond what was granted. shape: of the matrix. Not to be written to."""
+        """Return the excess load, sized to the capacity matrix. Callers must not modify it."""
         self._fit(shape)
         return self._beyond
 

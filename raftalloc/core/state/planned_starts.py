@@ -1,11 +1,8 @@
-"""Starts that are promised to waiting requests: which rows, from when, for how long.
+"""Planned starts: the scheduler's backfill reservations for pending requests.
 
-A promise is like a booked window, but made by the scheduler for one request that waits: nothing that stands behind the
-holder in the queue may start where it would still be in the way at `start_ms` (backfill). A HELD promise is a
-preemptor's claim on what its victims give back: nobody at all may take that, not even for a short time.
-
-`unchecked` names promises whose rows have changed since they were last looked at, `version` tells any two sets of
-promises apart, `held` names those that are; all are derived.
+A request later in the queue may use the planned capacity only if it ends by `start_ms`. A held
+plan, or claim, belongs to a preemptor: no other request may use the capacity that its victims free,
+even briefly.
 """
 
 from __future__ import annotations
@@ -18,34 +15,33 @@ from raftalloc.core.model.events import Promised
 from raftalloc.core.state.fleet import Mask
 
 PROMISES_MAX = 256
-"""Held and not held; what would be one too many is not made."""
+"""Maximum planned starts, including claims. No more are made at this limit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """One promise, and what it takes: row id -> kind -> amount, row id -> device number -> units."""
+    """A plan with its totals: `amounts[supplier ID][kind]` and `devices[node ID][device]`."""
 
     made: Promised
     takes: dict[str, dict[str, int]]
     devices: dict[str, dict[int, int]]
 
     def is_active(self, at_ms: int) -> bool:
-        """Whether it takes its rows at a moment."""
+        """Return whether the planned run covers `at_ms`."""
         return self.made.start_ms <= at_ms and not 0 < self.made.end_ms <= at_ms
 
 
 class Keeping(Protocol):
-    """Promises that a decision must keep; asked for the rows that it looks at, which are few."""
+    """The planned starts that a placement must respect, looked up lazily per supplier."""
 
     def on(self, node_id: str, /) -> Sequence[Promise]:
-        """Those that take something of a row."""
+        """Return the plans that use a node or provider."""
 
 
 class NothingPromised:
-    """Nothing is to be kept."""
+    """An empty `ProtectedStarts`."""
 
     def on(self, _node_id: str, /) -> Sequence[Promise]:
-        """None, on any row."""
         return ()
 
 
@@ -53,20 +49,25 @@ NOTHING_PROMISED = NothingPromised()
 
 
 class Promises:
-    """Promises by request, in the order in which they were made. As what a decision must keep: all of them."""
+    """All planned starts by request ID, in creation order. Implements `ProtectedStarts`.
+
+    Attributes:
+        unchecked: Requests whose suppliers changed since their plan was validated. Derived.
+        held: Requests whose plan is a claim. Derived.
+        version: Incremented on every change. Derived.
+    """
 
     def __init__(self) -> None:
-        """Start with none."""
         self.by_id: dict[int, Promise] = {}
         self.unchecked: dict[int, None] = {}
         self.held: dict[int, None] = {}
         self.version = 0
         self.standing: tuple[list[int], Mask, Mask] | None = None
-        """Of `onlookers`: rows that are spoken for, a mask of nodes, and that mask without them."""
+        """For `fastpath.queue_guard`: (planned rows, node mask, that mask without those rows)."""
         self._on_row: dict[str, dict[int, None]] = {}
 
     def make(self, made: Promised) -> None:
-        """Promise; what was promised to the same request before is gone."""
+        """Add a plan, replacing the request's previous one."""
         self.drop(made.request_id)
         promise = promise_of(made)
         self.by_id[made.request_id] = promise
@@ -76,7 +77,7 @@ class Promises:
             self._on_row.setdefault(node_id, {})[made.request_id] = None
 
     def drop(self, request_id: int) -> Promise | None:
-        """Promise nothing any more."""
+        """Remove and return a request's plan, if any."""
         promise = self.by_id.pop(request_id, None)
         self.version += 1
         self.unchecked.pop(request_id, None)
@@ -89,25 +90,26 @@ class Promises:
         return promise
 
     def on(self, node_id: str) -> Sequence[Promise]:
-        """Those that take something of a row."""
+        """Return the plans that use a node or provider."""
         return [self.by_id[ident] for ident in self._on_row.get(node_id, ())]
 
     def touch(self, node_id: str, until_ms: int = 0) -> None:
-        """A row has changed: what is promised there must be looked at again.
+        """Flag the plans on a changed supplier for revalidation.
 
-        until_ms: what has changed will be as it was again by then (0: never), and is no matter to what starts later.
+        If the change lasts only until `until_ms`, skip plans that start then or later. Zero means
+        permanent.
         """
         for ident in self._on_row.get(node_id, ()):
             if not until_ms or self.by_id[ident].made.start_ms < until_ms:
                 self.unchecked[ident] = None
 
     def touch_all(self) -> None:
-        """Everything may have changed."""
+        """Flag every plan for revalidation."""
         self.unchecked.update(dict.fromkeys(self.by_id))
 
 
 def promise_of(made: Promised) -> Promise:
-    """What a promise takes, summed up over its members."""
+    """Total a plan's resources by supplier and device, over all members."""
     takes: dict[str, dict[str, int]] = {}
     devices: dict[str, dict[int, int]] = {}
     kinds, shares = len(made.demand), len(made.devices) // max(1, made.members)

@@ -1,4 +1,4 @@
-"""Requests that wait, how the queue is served, and which of them are first in their lines. `ordering` ranks them."""
+"""Pending requests and the scheduler settings. `scheduler.ordering` ranks the requests."""
 
 from __future__ import annotations
 
@@ -25,21 +25,23 @@ from raftalloc.core.model.quantities import Vector
 from raftalloc.core.state.queue_buckets import Lines
 
 WAITING_MAX = 1 << 20
-"""Requests that may wait at once."""
 NeedsOf = Callable[[Vector], tuple[dict[int, int], dict[int, int]]]
-"""What a demand asks of a node and of providers, by column."""
+"""Splits a demand into (node, provider) amounts by kind column."""
 BY_TREE: Final = (FAIR_TREE, PRIORITY_WITH_FAIR_TREE)
-"""Orders in which the shares of `fair_tree` count."""
+"""Queue orders that use Fair Tree shares."""
 OVERDUE = CRITICAL + 1
-"""The class of what has waited so long that only arrival counts."""
+"""The highest priority class, reached by ageing and served in arrival order."""
 
 
 @dataclass(slots=True)
 class Waiting:
-    """A request of which `started` members run and the rest wait.
+    """A queued request, of which `started` members have been granted.
 
-    queued_ms: since when. level: classes it has aged. seek_ms: when it looks for victims next, if it may.
-    look_ms: from when on a start is looked for again that could be promised to it. slot: of its line, and derived.
+    Attributes:
+        level: Priority classes gained by ageing.
+        next_search_ms: Time of the next victim search, if it may preempt.
+        next_plan_ms: Earliest time of the next attempt to plan a start.
+        slot: Slot of its queue bucket. Derived.
     """
 
     queued: Queued
@@ -53,20 +55,17 @@ class Waiting:
 
     @property
     def left(self) -> int:
-        """Members that wait."""
+        """The number of members still pending."""
         return self.queued.count - self.started
 
 
 class Queue:
-    """Waiting requests by id, and the lines they stand in. was_set: whether anyone has chosen the settings."""
+    """Pending requests by ID and by bucket. `configured` is true once settings have been set."""
 
     def __init__(self) -> None:
-        """Start with none."""
         self.requests: dict[int, Waiting] = {}
         self.lines = Lines()
-        self.version = (
-            0  # rises with whatever may change the order but shares and settings; derived
-        )
+        self.version = 0
         self.settings = QueueSet()
         self.was_set = False
         self._by_type: dict[str, OrderedDict[int, int]] | None = None
@@ -74,7 +73,10 @@ class Queue:
     def add(
         self, waiting: Waiting, node_needs: dict[int, int], provider_needs: dict[int, int]
     ) -> bool:
-        """Let a request wait, at the end of its line; the needs are by column. Answers whether it is first there."""
+        """Append a request to its bucket and return whether it is the head.
+
+        The needs are amounts by kind column.
+        """
         queued = waiting.queued
         assert queued.request_id not in self.requests, "a request waits once"
         self.requests[queued.request_id] = waiting
@@ -89,7 +91,7 @@ class Queue:
         return True
 
     def remove(self, request_id: int) -> int:
-        """It waits no more. Answers who is the first of its line now, if that is another; else 0."""
+        """Remove a request. Return its bucket's new head if the head changed, otherwise 0."""
         queued = self.requests[request_id].queued
         was_first = self.is_first(queued)
         del self.requests[request_id]
@@ -105,7 +107,7 @@ class Queue:
         return line.first
 
     def age(self, request_id: int, level: int) -> None:
-        """It has waited long."""
+        """Set the number of priority classes that a request has gained."""
         waiting = self.requests[request_id]
         waiting.level = level
         self.version += 1
@@ -113,7 +115,7 @@ class Queue:
             self.lines.level[waiting.slot] = level
 
     def stand_anew(self, needs_of: NeedsOf, kinds: int, *, apart: bool) -> None:
-        """Put all that wait into new lines, each agent in its own or not (`lines.shape_of`). O(waiting)."""
+        """Regroup all requests in O(pending), optionally into separate buckets per agent."""
         waiting, self.requests = list(self.requests.values()), {}
         self._by_type = None
         self.lines = Lines()
@@ -123,7 +125,10 @@ class Queue:
             self.add(one, *needs_of(one.queued.demand))
 
     def by_type(self) -> Mapping[str, OrderedDict[int, int]]:
-        """Since when requests wait, by agent type and id, first come first. Kept up from when it is first asked for."""
+        """Return enqueue times by agent type and request ID, in arrival order.
+
+        The index is built on first use and maintained from then on.
+        """
         if self._by_type is None:
             self._by_type = {}
             for waiting in self.requests.values():
@@ -135,31 +140,30 @@ class Queue:
         of_type = self._by_type.setdefault(waiting.queued.agent_type, OrderedDict())
         of_type[waiting.queued.request_id] = waiting.queued_ms
 
-    # -- class and age (see `ordering`) ------------------------------------------------
+    # Priority classes and ageing; see `scheduler.ordering`.
 
     def by_share(self) -> bool:
-        """Whether shares count in the order."""
+        """Return whether the queue order depends on fair shares."""
         return self.settings.order not in (FIFO, PRIORITY)
 
     def by_tree(self) -> bool:
-        """Whether it is the shares of `fair_tree` that count."""
         return self.settings.order in BY_TREE
 
     def base_class(self, priority: int) -> int:
-        """The class of a request that has just come; under fifo there is but one."""
+        """Return a request's priority class before ageing. FIFO has a single class."""
         if self.settings.order == FIFO:
             return OVERDUE
         return CRITICAL if self.settings.order in (FAIR_SHARE, FAIR_TREE) else priority
 
     def ages_ms(self, waiting: Waiting) -> int:
-        """When a waiting request next rises by a class; 0: never."""
+        """Return when a request next gains a priority class, or 0 if never."""
         level, ageing_ms = waiting.level, self.settings.ageing_ms
         if not ageing_ms or self.base_class(waiting.queued.priority) + level >= OVERDUE:
             return 0
         return waiting.queued_ms + ageing_ms * (level + 1)
 
     def level_at(self, waiting: Waiting, now_ms: int) -> int:
-        """How many classes it has risen, or would have as the first of its line, by a time."""
+        """Return the classes that a request has earned by `now_ms`, even if not yet applied."""
         most = OVERDUE - self.base_class(waiting.queued.priority)
         if not self.settings.ageing_ms:
             return waiting.level
@@ -167,17 +171,17 @@ class Queue:
         return max(waiting.level, min(risen, most))
 
     def seeks_ms(self, waiting: Waiting) -> int:
-        """When a waiting request next looks for victims, as the first of its line; 0: never."""
+        """Return when a bucket's head next searches for victims, or 0 if it cannot preempt."""
         may = self.settings.preemption == LOWER_PRIORITY and waiting.queued.priority > LOW
         may = may or self.settings.reclaim != NO_RECLAIM
         return waiting.seek_ms if may else 0
 
     def depth(self) -> int:
-        """Lines ahead that backfill protects."""
+        """Return the number of leading buckets that backfill protects."""
         if self.settings.backfill == GREEDY:
             return 0
         return 1 if self.settings.backfill == EASY else self.settings.depth
 
     def is_first(self, queued: Queued) -> bool:
-        """Whether a waiting request is the first of its line."""
+        """Return whether a pending request is first in its bucket."""
         return self.lines.at(self.requests[queued.request_id].slot).first == queued.request_id

@@ -1,15 +1,14 @@
-"""Waiting requests by shape, and the quick question which of them a change could help.
+"""Equivalence classes of pending requests (after Borg, EuroSys 2015, section 3.4).
 
-Requests of one SHAPE (same demand, constraints, quota, priority ...) fit or do not fit together, so they stand
-in one LINE and only the first of each line is ever tried (equivalence classes, after Borg, EuroSys'15, section
-3.4).
+Requests with the same demand, constraints, quota, priority and so on either all fit or all do not.
+They share a FIFO bucket, and the scheduler tries only its head.
 
-A line remembers what its first was last blocked by: ROOM, or a QUOTA and which. It is tried again only when that could
-have changed: more room on a row that could hold it, or under the quota that refused it. A line of which nothing
-is known (new, or after a restore) is tried once. What each line needs lies in arrays, (lines, kinds), so that a
-row that was given back is compared with all lines in one numpy pass: about 50 us for 5,000 lines.
+A bucket records whether capacity or a particular quota last blocked it. It is retried only when a
+suitable node or provider, or that quota, frees resources. New and restored buckets are tried once.
+Demands are stored in (slots, kinds) arrays, so one NumPy pass compares a freed node with every
+bucket.
 
-All of this is derived from the waiting requests and is not part of the state's bytes.
+All of this is derived from the pending requests.
 """
 
 from __future__ import annotations
@@ -39,10 +38,11 @@ _LAST = np.iinfo(np.int64).max
 
 
 def shape_of(queued: Queued, *, apart: bool = False) -> Shape:
-    """What decides whether a request fits, but for how long it runs: only windows booked ahead take notice of that.
+    """Return the fields that determine whether a request fits, except for its duration.
 
-    With windows ahead the first of a line may be blocked and a shorter one behind it not; `turns` looks for it.
-    apart: each agent stands in lines of its own, since quotas limit agents.
+    Duration matters only against future commitments, in which case `scheduler.admission` looks for
+    a shorter request behind a blocked head. `per_agent` separates agents, as per-agent quota limits
+    require.
     """
     return (
         queued.priority,
@@ -60,7 +60,7 @@ def shape_of(queued: Queued, *, apart: bool = False) -> Shape:
 
 @dataclass(slots=True)
 class Line:
-    """The waiting requests of one shape, first come first."""
+    """Equivalent pending requests, in arrival order."""
 
     shape: Shape
     slot: int
@@ -68,15 +68,14 @@ class Line:
 
     @property
     def first(self) -> int:
-        """The request that is next in this line."""
+        """The ID of the oldest request."""
         return next(iter(self.requests))
 
 
 class Lines:
-    """Lines by shape. Arrays are indexed by slot; an EMPTY slot is used again. apart: see `shape_of`."""
+    """Buckets by key. Arrays are indexed by slot, and `EMPTY` slots are reused."""
 
     def __init__(self) -> None:
-        """Start with none."""
         self.apart = False
         self.by_shape: dict[Shape, Line] = {}
         self.followers = 0
@@ -84,18 +83,18 @@ class Lines:
         self.comers_again = 0
         self.status = np.zeros(_SLOTS_MIN, np.int64)
         self.quota_row = np.zeros(_SLOTS_MIN, np.int64)
-        # What `ordering` ranks lines by: who is first, its priority, the classes that it has aged, its agent type.
+        # Sort keys for `scheduler.ordering`: the head's ID, priority, ageing level and agent type.
         self.turn = np.full(_SLOTS_MIN, _LAST, np.int64)
         self.priority = np.zeros(_SLOTS_MIN, np.int64)
         self.level = np.zeros(_SLOTS_MIN, np.int64)
         self.agent_type = np.zeros(_SLOTS_MIN, np.int64)
-        # The kind that its demand is above all one of, by the fleet as of a version; -1: not looked up yet.
+        # Dominant kind of each demand as of fleet version `dominant_version`; -1 if not computed.
         self.dominant = np.full(_SLOTS_MIN, -1, np.int64)
         self.dominant_version = -1
         self._types = Names()
         self._node_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
         self._provider_needs = _zeros(_SLOTS_MIN, _KINDS_MIN)
-        # The kinds that any line has ever asked for: only their columns are compared.
+        # Kinds that any bucket has ever requested. Only these columns are compared.
         self._node_kinds: dict[int, None] = {}
         self._provider_kinds: dict[int, None] = {}
         self._slots: list[Line | None] = [None] * _SLOTS_MIN
@@ -104,7 +103,7 @@ class Lines:
     def add(
         self, queued: Queued, node_needs: dict[int, int], provider_needs: dict[int, int]
     ) -> Line:
-        """Put a request at the end of its line; the needs are by column."""
+        """Append a request to its bucket. The needs are amounts by kind column."""
         shape = shape_of(queued, apart=self.apart)
         line = self.by_shape.get(shape)
         if line is None:
@@ -125,7 +124,7 @@ class Lines:
         return line
 
     def remove(self, queued: Queued) -> Line | None:
-        """Take a request out of its line; None where nobody is left in it."""
+        """Remove a request and return its bucket, or None if the bucket is now empty."""
         line = self.of(queued)
         del line.requests[queued.request_id]
         self.followers -= queued.terms.follows_others
@@ -137,66 +136,67 @@ class Lines:
         return None
 
     def of(self, queued: Queued) -> Line:
-        """The line that a waiting request stands in."""
+        """Return the bucket of a pending request."""
         return self.by_shape[shape_of(queued, apart=self.apart)]
 
     def like(self, queued: Queued) -> Line | None:
-        """The line that a request would stand in, where there is one."""
+        """Return the bucket that a request would join, if it exists."""
         return self.by_shape.get(shape_of(queued, apart=self.apart))
 
     def agent_types(self) -> int:
-        """How many agent types wait."""
-        # But for the empty text, which is always there. Nobody waits at most grants: those need not count.
+        """Count the agent types that have pending requests."""
+        # Exclude the pool's permanent empty string. Skip the scan if the queue is empty, as it
+        # usually is.
         return self._types.count() - 1 if self.by_shape else 0
 
     def type_of(self, number: int) -> str:
-        """The agent type that `agent_type` has this number for."""
+        """Decode a value from the `agent_type` array."""
         return self._types.text(number)
 
     def at(self, slot: int) -> Line:
-        """The line of a slot in use."""
+        """Return the bucket in an occupied slot."""
         line = self._slots[slot]
         assert line is not None, "an empty slot was asked for its line"
         return line
 
     def block(self, slot: int, status: int, quota_row: int) -> None:
-        """Remember what the first of a line was blocked by."""
+        """Record the reason a bucket's head is blocked."""
         self.status[slot], self.quota_row[slot] = status, quota_row
 
     def forget(self, queued: Queued) -> None:
-        """Nothing is known any more of what blocks the line of this request."""
+        """Reset a request's bucket to `UNKNOWN` so that it is retried."""
         self.block(self.of(queued).slot, UNKNOWN, -1)
 
     def set_turn(self, slot: int, request_id: int) -> None:
-        """Let a line stand in the queue where this request of it does, until its first is put there again."""
+        """Rank a bucket by the given request until its head is restored as the candidate."""
         self.turn[slot] = request_id
         self.moves += 1
 
-    # -- questions, (slots,) each ------------------------------------------------------
+    # Queries. Masks have shape (slots,).
 
     def all_slots(self) -> Slots:
-        """Slots in use."""
+        """Select the occupied slots."""
         slots: Slots = self.status != EMPTY
         return slots
 
     def unknown(self) -> Slots:
-        """Lines of which nothing is known."""
+        """Select the buckets with no recorded blocker."""
         slots: Slots = self.status == UNKNOWN
         return slots
 
     def helped_by_node(self, free: Column) -> Slots:
-        """Lines that were short of room and whose node part fits (kinds,) of room."""
+        """Select the capacity-blocked buckets whose node demand fits `free`, of shape (kinds,)."""
         return self.fitting(free, self.status == ROOM)
 
     def fitting(self, free: Column, slots: Slots) -> Slots:
-        """Of these lines, which are written to, those whose node part fits (kinds,) of room."""
+        """Narrow `slots` in place to the buckets whose node demand fits `free`."""
         for kind in self._node_kinds:
-            # Where capacity was lowered under use, free is below 0: no hindrance to who asks nothing of this kind.
+            # Negative free capacity must not block buckets that do not request this kind.
             slots &= self._node_needs[:, kind] <= max(0, int(free[kind]))
         return slots
 
     def helped_by_provider(self, capacity: Column) -> Slots:
-        """Lines that were short of room and ask for something that a provider row offers."""
+        """Select the capacity-blocked buckets that request a kind this provider offers."""
         asks: Slots = np.zeros(len(self.status), np.bool_)
         for kind in self._provider_kinds:
             if capacity[kind]:
@@ -205,7 +205,7 @@ class Lines:
         return asks
 
     def helped_by_quotas(self, rows: Iterable[int]) -> Slots:
-        """Lines that one of these quotas refused."""
+        """Select the buckets blocked by any of these quotas."""
         refused: Slots = np.zeros(len(self.status), np.bool_)
         for row in rows:
             refused |= self.quota_row == row
@@ -213,16 +213,14 @@ class Lines:
         return refused
 
     def short_of_room(self) -> tuple[Column, Column]:
-        """(kinds,), (lines, kinds): what lines that were short of room ask of a node, by the kinds that any asks."""
+        """Return kind columns and the (buckets, kinds) node demands blocked by capacity."""
         kinds = np.array(list(self._node_kinds), np.int64)
         needs = self._node_needs[np.ix_(np.flatnonzero(self.status == ROOM), kinds)]
         return kinds, np.ascontiguousarray(needs[needs.any(axis=1)])
 
     def oldest_of(self, slots: Slots) -> int:
-        """Of these slots, which must be some, the one whose turn is that of the oldest request."""
+        """Return the slot with the oldest candidate. The mask must select at least one."""
         return int(np.where(slots, self.turn, _LAST).argmin())
-
-    # -- inside ------------------------------------------------------------------------
 
     def _open(self, shape: Shape) -> Line:
         if not self._free:
@@ -247,7 +245,7 @@ class Lines:
         self._free.append(slot)
 
     def make_room(self, kinds: int) -> None:
-        """Columns for so many kinds."""
+        """Widen the demand arrays to at least `kinds` columns."""
         self._resize(len(self.status), kinds)
 
     def _grow(self) -> None:

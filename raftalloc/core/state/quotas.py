@@ -1,17 +1,16 @@
-"""The quota tree: limits on what an agent type, and every group above it, may hold at once.
+"""The quota tree: limits on the concurrent usage of agent types and groups of them.
 
-A quota node has a name, a parent, a weight (of its share: `fairness`), a limit per kind (absent: none) and what is
-used and held below it. A request
-is charged at the node called by its agent type and at every ancestor in one step; it fits if it fits at each of
-them. `root` is the whole fleet; `default` is the parent of agent types that nobody set a quota for (implicit
-nodes). Depth is bounded only by QUOTA_DEPTH_MAX; the code does not care.
+Each quota has a name, a parent, a fair-share weight and optional limits per kind. A request is
+charged to the quota named after its agent type and to every ancestor, and must fit all of them.
+`root` covers the whole fleet. Unconfigured agent types get implicit quotas under `default`. Depth
+is limited only by `QUOTA_DEPTH_MAX`.
 
-Arrays are (rows, kinds) int64; NO_LIMIT stands where nothing is set. Usage may stand above a limit that was lowered
-under it: then nothing more fits there until it has fallen.
+Arrays are (rows, kinds) int64, with `NO_LIMIT` for unset limits. Lowering a limit can leave usage
+above it, which blocks new grants until usage falls.
 
-Beyond limits a node may have an ALLOWANCE (`allowance`): own quota that is lent and borrowed (`lending`), limits per
-agent (`holders`), numbers of allocations, soft enforcement. Trees without allowances pay nothing for them. A VERSION is
-the index at which a node was last changed, 0 for a node that was set before there were versions, or by a request.
+An optional `QuotaSpec` adds borrowing (`lending`), per-agent limits (`agent_usage`), allocation
+count limits and soft enforcement, at no cost to trees without one. A quota's version is the log
+index of its last change, or 0 if it is implicit or unversioned.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ ROOT = "root"
 DEFAULT = "default"
 QUOTA_DEPTH_MAX = 32
 QUOTAS_MAX = 1 << 16
-"""Quota nodes, implicit ones included: bounds what unknown agent types can cost."""
+"""Maximum quotas. Includes implicit ones, to bound the cost of unknown agent types."""
 Kept = TypeVar("Kept")
 _ROWS_MIN = 16
 _KINDS_MIN = 16
@@ -50,18 +49,16 @@ __all__ = [
 
 
 class Quotas:
-    """Quota nodes by name. Lists are indexed by row; a free row has name ''."""
+    """The quota tree. Lists are indexed by row; an unused row has an empty name."""
 
     def __init__(self) -> None:
-        """Start with root (row 0) and default (row 1)."""
+        """Create `root` (row 0) and `default` (row 1)."""
         self.names: list[str] = []
         self.parents = array("q")
         self.implicit: list[bool] = []
         self.allocations = array("q")
         self.children: list[int] = []
-        self.below: dict[
-            int, dict[int, None]
-        ] = {}  # rows by their parent's, only of those that have any
+        self.below: dict[int, dict[int, None]] = {}
         self.weights: list[int] = []
         self.free_rows: list[int] = []
         self.limit = np.full((_ROWS_MIN, _KINDS_MIN), NO_LIMIT, np.int64)
@@ -78,7 +75,7 @@ class Quotas:
         self.bursts: dict[int, QuotaBurst] = {}
         self.bursting: dict[int, None] = {}
         self.adjustments = Adjustments()
-        # Whether rules have changed since it was last looked who holds more than they allow; derived.
+        # Derived: whether settings have changed since the last check for exceeded quotas.
         self.unchecked = False
         self.version = 0
         self._rows: dict[str, int] = {}
@@ -87,50 +84,50 @@ class Quotas:
         self.add(ROOT, -1, implicit=False)
         self.add(DEFAULT, 0, implicit=False)
 
-    # -- reading -------------------------------------------------------------------------------------------------------
+    # Queries.
 
     def row(self, name: str) -> int:
-        """The row of a quota node, or -1."""
+        """Return a quota's row, or -1."""
         return self._rows.get(name, -1)
 
     def charged_row(self, agent_type: str) -> int:
-        """Where a request of this type is checked: its own node, or `default` where it has none yet."""
+        """Return the row of an agent type's quota, falling back to `default`."""
         return self._rows.get(agent_type, self._rows[DEFAULT])
 
     def chain(self, row: int) -> Iterator[int]:
-        """The row and its ancestors, up to root."""
+        """Yield a row and its ancestors, ending with the root."""
         while row >= 0:
             yield row
             row = self.parents[row]
 
     def is_below(self, row: int, above: int) -> bool:
-        """Whether `row` is `above` or stands under it."""
+        """Return whether `row` is `ancestor` or one of its descendants."""
         return above in self.chain(row)
 
     def refuses_unknown(self) -> bool:
-        """Whether agent types that nobody set a quota for are refused."""
+        """Return whether agent types without a configured quota are rejected."""
         return self.allowances.get(self._rows[DEFAULT], NO_ALLOWANCE).refuse_unknown
 
     def free(self, row: int, kind: int) -> int:
-        """Limit - used - held of one node; a huge number where there is no limit."""
+        """Return limit - used - held, which is very large if there is no limit."""
         return self.limit.item(row, kind) - self.taken(row, kind)
 
     def limits_of(self, row: int) -> dict[int, int]:
-        """The limits that are set, by column."""
+        """Return the limits in effect by column, omitting unlimited kinds."""
         limited = np.flatnonzero(self.limit[row] != NO_LIMIT)
         return {kind: int(self.limit[row, kind]) for kind in limited.tolist()}
 
     def as_set(self, row: int) -> AsSet:
-        """Limits and weight as somebody set them, whatever adjusts them now."""
+        """Return a quota's limits and weight before adjustments."""
         found = self.adjustments.as_set.get(row)
         return found or AsSet(self.limits_of(row), self.weights[row])
 
     def taken(self, row: int, kind: int) -> int:
-        """Used and held of one node."""
+        """Return used + held for one quota and kind."""
         return self.used.item(row, kind) + self.held.item(row, kind)
 
     def all_taken(self) -> dict[int, dict[int, int]]:
-        """What is used and held, by row and kind, without zeros."""
+        """Return the nonzero values of used + held, by row and kind."""
         found: dict[int, dict[int, int]] = {}
         taken = self.used + self.held
         for row, kind in np.argwhere(taken).tolist():
@@ -138,7 +135,7 @@ class Quotas:
         return found
 
     def resets_ms(self) -> int:
-        """When past use is counted anew; 0: never, as long as nothing is used."""
+        """Return the time of the next usage history reset, or 0 if none is needed."""
         if not self.past.ends_ms:
             return 0
         top = self._rows[ROOT]
@@ -146,18 +143,17 @@ class Quotas:
         return self.past.ends_ms if is_used or any(self.past.gaps.get(top, {}).values()) else 0
 
     def rows_in_order(self) -> list[int]:
-        """Rows in use, in the order in which they were made known."""
+        """Return the occupied rows in creation order."""
         return list(self._rows.values())
 
     def count(self) -> int:
-        """Nodes, implicit ones included."""
+        """Return the number of quotas, including implicit ones."""
         return len(self._rows)
 
-    # -- writing: only `evolve` calls these
-    # ------------------------------------------------------------------------------
+    # Mutations, called only by `evolve` and snapshot restore.
 
     def add(self, name: str, parent: int, *, implicit: bool) -> int:
-        """A node without limits."""
+        """Add a quota without limits and return its row."""
         if self.free_rows:
             row = self.free_rows.pop()
         else:
@@ -176,7 +172,7 @@ class Quotas:
         return row
 
     def set(self, row: int, parent: int, limits: Mapping[int, int], *, implicit: bool) -> None:
-        """New limits and parent; what is charged below the node moves with it."""
+        """Set a quota's parent and limits. The subtree's usage moves to the new ancestors."""
         old_parent = self.parents[row]
         if parent != old_parent:
             self._charge_above(old_parent, row, -1)
@@ -192,7 +188,7 @@ class Quotas:
         self.set_limits(row, limits)
 
     def set_limits(self, row: int, limits: Mapping[int, int]) -> None:
-        """Replace the limits; a kind that is not named is not limited."""
+        """Replace a quota's limits. Omitted kinds are unlimited."""
         self.limit[row] = NO_LIMIT
         for kind, amount in limits.items():
             self.limit[row, kind] = amount
@@ -200,7 +196,7 @@ class Quotas:
     def allow(
         self, row: int, allowance: Allowance, columns_of: Callable[[Vector], dict[int, int]]
     ) -> None:
-        """Replace what a node allows beyond its limits. columns_of: amounts by column for amounts by kind."""
+        """Replace a quota's spec. `to_columns` converts a vector to amounts by column."""
         if allowance == self.allowances.get(row, NO_ALLOWANCE):
             return
         self.allowances[row] = allowance
@@ -215,7 +211,7 @@ class Quotas:
         ruled = bool(allowance.nominal or allowance.borrowing or allowance.lending)
         if ruled or row in self.lending.ruled:
             if not self.lending.active:
-                self.lending.load[:] = self.used + self.held  # nothing is private without a rule
+                self.lending.load[:] = self.used + self.held  # No quota is private yet.
             self.lend(
                 row, columns_of(allowance.nominal), columns_of(allowance.borrowing), columns_of
             )
@@ -229,7 +225,7 @@ class Quotas:
         borrowing: Mapping[int, int],
         columns_of: Callable[[Vector], dict[int, int]],
     ) -> None:
-        """Let a node have so much of its own, and go so far beyond it; what it lends is as its allowance says."""
+        """Set the effective nominal quota and borrowing limit, with the spec's lending limit."""
         allowance = self.allowances.get(row, NO_ALLOWANCE)
         self.lending.rule(
             list(self.chain(row)),
@@ -239,24 +235,24 @@ class Quotas:
         )
 
     def change_version(self, row: int, version: int) -> None:
-        """A node was changed at an index; row -1: it is gone; version 0: before there were versions."""
+        """Record a change's version (0 if unversioned). Pass row -1 for a deletion."""
         self.version = max(self.version, version)
         if row >= 0:
             _keep(self.versions, row, version, kept=version > 0)
 
     def overrun(self, row: int, deadline_ms: int) -> None:
-        """It holds more than its rules allow, and from a time on some of that is ended; 0: it does not."""
+        """Set the time when a quota's excess usage is preempted, or clear it with 0."""
         _keep(self.overruns, row, deadline_ms, kept=deadline_ms > 0)
 
     def deadline_ms(self, name: str, *, burst: bool) -> int:
-        """When the burst of a node ends, or is whole again, or the grace of who holds too much; 0: there is none."""
+        """Return the overrun deadline or, with `burst`, the burst's end or recharge; 0 if none."""
         row = self.row(name)
         if not burst:
             return self.overruns.get(row, 0)
         return self.bursts[row].until_ms or self.bursts[row].full_ms if row in self.bursts else 0
 
     def remove(self, row: int) -> None:
-        """Forget a node that nothing is charged to and nothing stands under."""
+        """Remove a quota that has no allocations or children."""
         assert not self.allocations[row], "a quota in use was removed"
         assert not self.children[row], "a quota with children was removed"
         self.allow(row, NO_ALLOWANCE, lambda _: {})
@@ -272,7 +268,7 @@ class Quotas:
         self.free_rows.append(row)
 
     def change(self, row: int, kind: int, *, used: int = 0, held: int = 0) -> None:
-        """Charge a node and all its ancestors with one kind."""
+        """Add signed deltas to the used and held amounts of a quota and its ancestors."""
         places = self._places.get((row, kind))
         if places is None:
             width = self.used.shape[1]
@@ -290,16 +286,16 @@ class Quotas:
             self.renew_past()
 
     def renew_past(self) -> None:
-        """After a charge: let weights begin anew where they have grown long."""
+        """Rescale the usage history if its weights have grown too large. Call after a charge."""
         if self.past.is_old():
             self.remember(self.past.half_life_ms, self.past.reset)
 
     def remember(self, half_life_ms: int, reset: int) -> None:
-        """What is used counts by this half-life or reset from now on; see `past`."""
+        """Track historical usage with this half-life or reset period; see `usage_history`."""
         self.past.begin(half_life_ms, reset, self.all_taken(), self.parents)
 
     def count_allocation(self, row: int, by: int) -> None:
-        """One allocation more or less, here and above."""
+        """Add `delta` to the allocation count of a quota and its ancestors."""
         for above in self.chain(row):
             self.allocations[above] += by
 
@@ -329,7 +325,7 @@ class Quotas:
         free_rows: list[int],
         weights: list[int],
     ) -> None:
-        """Take the shape of the tree from a snapshot; limits and use are set by the caller."""
+        """Load the tree structure from a snapshot. The caller restores limits and usage."""
         count = len(names)
         self.names, self.parents, self.implicit = list(names), array("q", parents), list(implicit)
         self.allocations, self.children = array("q", bytes(8 * count)), [0] * count
@@ -342,7 +338,7 @@ class Quotas:
         self.make_room(count, self.limit.shape[1])
 
     def _look_at_cells(self) -> None:
-        """`used` and `held` cell by cell: to change a few of them so takes half as long as by row and column."""
+        """Create flat memoryviews of `used` and `held`, which are faster for scalar updates."""
         self._used_cells = self.used.reshape(-1).data
         self._held_cells = self.held.reshape(-1).data
         self._places.clear()
@@ -372,7 +368,6 @@ def _add(cells: memoryview, places: list[int], amount: int) -> None:
 
 
 def _keep(table: dict[int, Kept], row: int, value: Kept, *, kept: bool) -> None:
-    """Keep a value for a row, or nothing."""
     if kept:
         table[row] = value
     else:

@@ -1,9 +1,9 @@
-"""Booked windows: capacity that is promised for a time to come, and held while the window is open.
+"""Reservations: capacity guaranteed for a time window.
 
-A reservation is bound to its rows and devices when it is made. Until its window opens it holds nothing, but no
-grant may run into the window with what was promised (`placement` asks `bookings`). When the window opens the
-whole demand is HELD: it is not free, and allocations that name the reservation draw from it. At the end
-everything drawn ends and the rest is let go.
+A reservation is bound to suppliers and GPUs when it is created. While upcoming it holds nothing,
+but placement rejects grants that would still need that capacity when the window opens. Once open,
+its whole demand is held and only allocations that name the reservation can use it. When the window
+closes, those allocations end and the remainder is freed.
 """
 
 from __future__ import annotations
@@ -15,14 +15,18 @@ from raftalloc.core.model.events import CORDONED, READY, ReservationMade, Reserv
 from raftalloc.core.model.quantities import GPU, Vector
 
 RESERVATIONS_MAX = 4096
-"""Booked and open at once: bounds what a decision may have to look at."""
+"""Maximum upcoming and open reservations, which bounds the work per decision."""
 SERVING = (READY, CORDONED)
-"""States of a row in which windows open on it and are drawn from: a cordon lets stand what was promised before it."""
+"""Node states in which reservations can open and be used. A cordon honours existing reservations."""
 
 
 @dataclass(slots=True)
 class Reservation:
-    """One window. `remaining` is by kind, in the order of the demand; `devices` device number -> units not drawn."""
+    """An upcoming or open reservation.
+
+    Once open, `remaining` has its unallocated units by kind (in demand order) and `devices` has
+    them by GPU number.
+    """
 
     made: ReservationMade
     index: int
@@ -31,11 +35,11 @@ class Reservation:
     devices: dict[int, int]
 
     def overlaps(self, from_ms: int, to_ms: int) -> bool:
-        """Whether any moment of [from_ms, to_ms) lies in the window; to_ms 0: for ever."""
+        """Return whether the window overlaps [from_ms, to_ms). A `to_ms` of 0 is unbounded."""
         return self.made.end_ms > from_ms and (not to_ms or self.made.start_ms < to_ms)
 
     def supplier(self, kind: str) -> str:
-        """The row that gives a kind."""
+        """Return the ID of the node or provider that supplies a kind."""
         for (name, _), supplier in zip(self.made.demand, self.made.suppliers, strict=True):
             if name == kind:
                 return supplier
@@ -43,23 +47,22 @@ class Reservation:
 
 
 class Reservations:
-    """Booked and open windows by id."""
+    """Upcoming and open reservations by ID."""
 
     def __init__(self) -> None:
-        """Start with none."""
         self.by_id: dict[int, Reservation] = {}
         self._booked_on: dict[str, dict[int, None]] = {}
         self._booked_count = 0
 
     def add(self, made: ReservationMade, index: int) -> Reservation:
-        """Book a window."""
+        """Add an upcoming reservation."""
         reservation = Reservation(made, index, open=False, remaining={}, devices={})
         self.by_id[made.reservation_id] = reservation
         self._book(reservation)
         return reservation
 
     def move(self, event: ReservationMoved) -> None:
-        """Bind a booked window to other rows."""
+        """Bind an upcoming reservation to other suppliers."""
         reservation = self.by_id[event.reservation_id]
         assert not reservation.open, "only a booked window moves"
         self._unbook(reservation)
@@ -72,7 +75,7 @@ class Reservations:
         self._book(reservation)
 
     def open(self, reservation_id: int) -> Reservation:
-        """The window begins: all of it remains to be drawn."""
+        """Open a reservation, making its whole demand available."""
         reservation = self.by_id[reservation_id]
         self._unbook(reservation)
         reservation.open = True
@@ -81,32 +84,30 @@ class Reservations:
         return reservation
 
     def remove(self, reservation_id: int) -> None:
-        """Forget it."""
         reservation = self.by_id.pop(reservation_id)
         if not reservation.open:
             self._unbook(reservation)
 
     def any_booked(self) -> bool:
-        """Whether any window is still ahead."""
         return self._booked_count > 0
 
     def booked_rows(self) -> Iterable[str]:
-        """Ids of the rows that have windows ahead."""
+        """Return the IDs of the suppliers that have upcoming reservations."""
         return self._booked_on
 
     def booked_on(self, node_id: str) -> list[Reservation]:
-        """Windows ahead on one row, by start."""
+        """Return a supplier's upcoming reservations, sorted by start time."""
         if node_id not in self._booked_on:
             return []
         found = [self.by_id[ident] for ident in self._booked_on[node_id]]
         return sorted(found, key=_by_start)
 
     def booked(self) -> list[Reservation]:
-        """All windows ahead, by start."""
+        """Return all upcoming reservations, sorted by start time."""
         return sorted((r for r in self.by_id.values() if not r.open), key=_by_start)
 
     def on(self, node_id: str) -> list[Reservation]:
-        """Booked and open windows on one row, by id."""
+        """Return a supplier's upcoming and open reservations, sorted by ID."""
         return [
             self.by_id[ident]
             for ident in sorted(self.by_id)
@@ -128,7 +129,7 @@ class Reservations:
 
 
 def amount_on(reservation: Reservation, node_id: str) -> Vector:
-    """What a window takes from one row, by kind."""
+    """Return the amounts reserved on one supplier."""
     made = reservation.made
     return tuple(
         pair
@@ -138,7 +139,7 @@ def amount_on(reservation: Reservation, node_id: str) -> Vector:
 
 
 def takes_devices(reservation: Reservation, node_id: str) -> dict[int, int]:
-    """Device number -> units that a window takes from one row."""
+    """Return the units reserved on one node, by GPU number."""
     made = reservation.made
     if made.node_id != node_id or all(kind != GPU for kind, _ in made.demand):
         return {}

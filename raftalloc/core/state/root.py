@@ -1,15 +1,17 @@
-"""The sum of the parts: everything a replica knows, at one index of the log. No rules live here.
+"""The complete replicated state at one log index. This module contains no decision logic.
 
-Invariants that `invariants.check` proves of every state:
-1. For every row and kind: used = sum over live allocations, held = sum over open reservations of what is not drawn.
-2. The same for every device, and for every quota node over what is charged at and below it.
-3. free = capacity - used - held; score = sum of weight x free, where free is above 0.
-4. Ids and tokens only rise; every id below `next_id` that is not in a table has ended.
-5. A request waits in exactly one line, and none whose line is not blocked fits (after `settle`).
+Invariants (see `core.invariants`):
 
-`evolve` is the only writer. `freed`, `asks`, `profiles`, `possible`, `fragments`, `labelled`, `shares`, `hopeless`,
-`covered`, `weighed_version` and the deadlines are derived: they are not part of the state's bytes, and a state read
-back from bytes decides the same without them.
+1. For each fleet row and kind, `used` is the sum over active allocations, and `held` is the
+   unallocated remainder of open reservations.
+2. The same holds for each GPU, and for each quota over its subtree.
+3. `free = capacity - used - held`, and `score` is the weighted sum of positive free capacity.
+4. IDs and fencing tokens only increase. An ID below `next_id` that is in no table has ended.
+5. Each pending request is in exactly one bucket. After `settle`, no unblocked request fits.
+
+Stored fields change only through events. The caches, `freed`, `label_index`, `shares`,
+`unplannable`, `weights_fleet_version` and `deadlines` are derived: snapshots omit them, and a
+restored state makes the same decisions.
 """
 
 from __future__ import annotations
@@ -37,17 +39,16 @@ from raftalloc.core.state.shares import Shares
 from raftalloc.core.state.strings import Names
 
 GENESIS_RULES = 1
-"""The rules of an empty group, for ever: its log does not say otherwise."""
+"""The rules version of an empty log. It is not recorded in the log, so it must never change."""
 RULES_VERSION = 1
-"""The newest rules that this build knows. A state that asks for newer ones is not for this build."""
+"""The newest rules version that this build supports."""
 CACHE_MAX = 4096
 
 
 class NewerRules(Exception):
-    """From here on the log is decided by rules that this build does not know: it must go no further."""
+    """The log requires an unsupported rules version, so the replica must stop."""
 
     def __init__(self, version: int) -> None:
-        """Name the version that the log asks for."""
         super().__init__(
             f"the group decides by rules {version} from here on, and this build knows {RULES_VERSION}"
         )
@@ -55,9 +56,13 @@ class NewerRules(Exception):
 
 @dataclass(slots=True)
 class Freed:
-    """What has got more room since waiting requests were last looked at. everything: look at all of them.
+    """Changes since the last admission pass that may unblock pending requests.
 
-    granted: something started, and what waits goes by where others live.
+    Attributes:
+        everything: Retry all requests.
+        rows: Fleet rows that gained free capacity.
+        quotas: Quota rows that gained headroom.
+        granted: An allocation started while requests with spread or affinity rules were pending.
     """
 
     everything: bool = True
@@ -66,21 +71,19 @@ class Freed:
     granted: bool = False
 
     def any(self) -> bool:
-        """Whether there is a reason to look."""
+        """Return whether an admission pass is needed."""
         return self.everything or self.granted or bool(self.rows) or bool(self.quotas)
 
     def clear(self) -> None:
-        """They have been looked at."""
         self.everything = self.granted = False
         self.rows.clear()
         self.quotas.clear()
 
 
 class State:
-    """One replica's state. Make the first with `State()`; read others with `codec.decode_state`."""
+    """One replica's state. `codec.snapshot_reader` restores one from a snapshot."""
 
     def __init__(self) -> None:
-        """The state before the first entry: no nodes, no limits, time 0."""
         self.index = 0
         self.now_ms = 0
         self.rules_version = GENESIS_RULES
@@ -113,34 +116,34 @@ class State:
 
     @classmethod
     def genesis(cls) -> State:
-        """The state before the first entry."""
+        """Return the state before the first entry: no nodes, no limits and time 0."""
         return cls()
 
     def needs_of(self, demand: Vector) -> tuple[dict[int, int], dict[int, int]]:
-        """What a demand asks of a node and of providers, by column."""
+        """Split a demand into (node, provider) amounts by kind column."""
         node = tuple(pair for pair in demand if scope_of(pair[0]) == NODE)
         provider = tuple(pair for pair in demand if scope_of(pair[0]) != NODE)
         return self.kinds.columns(node), self.kinds.columns(provider)
 
     @property
     def tell_runs_apart(self) -> bool:
-        """Whether a quota may refuse a longer run and allow a shorter one."""
+        """Whether budgets or delegations exist, which makes quota checks depend on duration."""
         return bool(self.budgets.by_row or self.delegations.by_id)
 
     def live_count(self) -> int:
-        """Live allocations."""
+        """Return the number of active allocations."""
         return self.leases.table.count()
 
     def waiting_count(self) -> int:
-        """Requests of which at least one member waits."""
+        """Return the number of requests with at least one pending member."""
         return len(self.queue.requests)
 
     def node_count(self) -> int:
-        """Nodes, without providers."""
+        """Return the number of nodes, excluding providers."""
         return self.fleet.node_count
 
     def deadline_of(self, sort: int, subject: int | str) -> int:
-        """When this subject is due now; 0: not at all."""
+        """Return a timer's current deadline, or 0 if it no longer applies."""
         if sort in (deadlines.OVERRUN, deadlines.BURST):
             return self.quotas.deadline_ms(str(subject), burst=sort == deadlines.BURST)
         if sort == deadlines.ADJUSTMENT:
@@ -182,25 +185,25 @@ class State:
         )
 
     def watch_first(self, request_id: int) -> None:
-        """A request has come to the front of its line, or stands there and its time to age or to seek has changed."""
+        """Schedule ageing and victim search for a new or changed bucket head."""
         for sort in (deadlines.AGE, deadlines.SEEK):
             self.deadlines.push(self._waiting_deadline(sort, request_id), sort, request_id)
 
     def forget_profile(self, row: int) -> None:
-        """A row has changed: what was known of its times to come, and whether promises on it can be kept.
+        """Drop a row's cached capacity forecast and flag its planned starts for revalidation.
 
-        Where an allocation starts or ends on it, `profiles.charged` knows better.
+        Grants and releases use the incremental update in `placement.timeline` instead.
         """
         self.profiles.pop(row, None)
         self.promises.touch(self.fleet.ids[row])
 
     def forget_profiles(self) -> None:
-        """All rows may have changed."""
+        """Apply `invalidate_timeline` to every row."""
         self.profiles.clear()
         self.promises.touch_all()
 
     def free_promise(self, request_id: int) -> None:
-        """Its rows have more room for those behind it."""
+        """Mark a plan's resources as freed, so that the requests it blocked are retried."""
         promise = self.promises.by_id.get(request_id)
         for node_id in promise.takes if promise else ():
             row = self.fleet.row(node_id)
@@ -212,7 +215,7 @@ class State:
             self.freed.quotas.update(dict.fromkeys(chain))
 
     def rebuild_deadlines(self) -> None:
-        """Fill the heap from the tables, after a restore."""
+        """Rebuild the timers from the tables after a restore."""
         push = self.deadlines.push
         self.deadlines.clear()
         self.leases.due.note_all(self.leases.live_rows())

@@ -1,13 +1,13 @@
-"""Idempotency: the outcome of every attempt that named itself, kept for its retries (design 9.17).
+"""Stored command outcomes, which make retries idempotent.
 
-Two ways to name an attempt:
-- (session, sequence): sessions are opened by a command, so an unknown session is an expired one and never a new one. Of
-  each session the latest WINDOW sequences are kept, in whichever order they come; an older one is KEY_EXPIRED.
-- a free-form key, hashed by the shell to 16 bytes. When its outcome goes, a tombstone stays behind for TOMBSTONE_MS.
+A command identifies itself in one of two ways:
 
-Either way the answer to an attempt whose outcome is no longer kept is KEY_EXPIRED, never a second grant.
+- (session, sequence). Sessions are opened explicitly, so an unknown session has expired. Each keeps
+  the outcomes of its highest `SEQUENCE_WINDOW` sequence numbers, whatever their arrival order.
+- An idempotency key, which the server hashes to 16 bytes. An expired key leaves a tombstone for
+  `TOMBSTONE_MS`.
 
-Outcomes of one session's attempts by their sequence, in order of arrival: one by one, or runs of them as columns.
+In both cases, a retry whose outcome has expired gets `KEY_EXPIRED` rather than a second grant.
 """
 
 from __future__ import annotations
@@ -24,12 +24,15 @@ from raftalloc.core.model.events import Answered
 
 Mask = NDArray[np.bool_]
 Kept = tuple[Answered, int]
-"""An outcome, and the log index at which it was given."""
+"""An outcome and its log index."""
 
 
 @dataclass(slots=True)
 class Run:
-    """Granted or done, all at one index: (attempts,) each. sequence rises. gone: so many of the first are forgotten."""
+    """Successful outcomes from one log entry, as (attempts,) columns sorted by sequence.
+
+    The first `evicted` outcomes have expired.
+    """
 
     session: int
     index: int
@@ -42,7 +45,7 @@ class Run:
     gone: int = 0
 
     def at(self, place: int) -> Kept:
-        """One of them."""
+        """Build the outcome at a position."""
         answered = Answered(
             self.session,
             self.sequence.item(place),
@@ -56,21 +59,21 @@ class Run:
         return answered, self.index
 
     def values(self, first: int) -> list[Any]:
-        """The fields of `Answered` up to the last that is not at its default, of those from `first` on."""
+        """Return the `Answered` columns from position `first`, omitting the rejection fields."""
         attempts = len(self.sequence) - first
         columns = (self.sequence, self.digest, self.status, self.subject, self.count, self.token)
         sequence, *rest = (column[first:] for column in columns)
         return [[self.session] * attempts, sequence, [""] * attempts, *rest]
 
     def find(self, sequence: int) -> int:
-        """Its place, or -1."""
+        """Return the position of a sequence number, or -1."""
         if not self.sequence[self.gone] <= sequence <= self.sequence[-1]:
             return -1
         place = int(np.searchsorted(self.sequence, sequence))
         return place if self.sequence[place] == sequence and place >= self.gone else -1
 
     def among(self, sequences: Column) -> Mask:
-        """(sequences,): which of them are here."""
+        """Return a mask of the sequence numbers that are in this batch."""
         kept = self.sequence[self.gone :]
         if sequences.max() < kept[0] or sequences.min() > kept[-1]:
             return np.zeros(len(sequences), np.bool_)
@@ -80,21 +83,20 @@ class Run:
 
 
 class Attempts:
-    """What is remembered."""
+    """One session's outcomes in arrival order, stored singly or in columnar batches."""
 
     __slots__ = ("_count", "_order", "_runs", "_single", "latest")
 
     def __init__(self) -> None:
-        """Nothing yet."""
         self._single: dict[int, Kept] = {}
         self._order: deque[int | Run] = deque()
         self._runs: deque[Run] = deque()
         self._count = 0
         self.latest = 0
-        """The highest sequence that ever came."""
+        """The highest sequence number seen."""
 
     def get(self, sequence: int) -> Kept | None:
-        """The outcome of an attempt, or None."""
+        """Return the stored outcome for a sequence number, or None."""
         if sequence > self.latest:
             return None
         found = self._single.get(sequence)
@@ -106,7 +108,7 @@ class Attempts:
         return found
 
     def knows(self, sequences: Column) -> Mask:
-        """(sequences,), at least one: of which an outcome is kept."""
+        """Return a mask of the `sequences` (not empty) that have a stored outcome."""
         found = np.zeros(len(sequences), np.bool_)
         if self._single:
             found = np.fromiter(map(self._single.__contains__, sequences.tolist()), np.bool_)
@@ -115,21 +117,20 @@ class Attempts:
         return found
 
     def add(self, sequence: int, kept: Kept) -> None:
-        """The latest."""
         self._single[sequence] = kept
         self._order.append(sequence)
         self._count += 1
         self.latest = max(self.latest, sequence)
 
     def add_run(self, run: Run) -> None:
-        """The latest, as they lie."""
+        """Append a batch without copying it."""
         self._order.append(run)
         self._runs.append(run)
         self._count += len(run.sequence)
         self.latest = max(self.latest, int(run.sequence[-1]))
 
     def forget(self, floor: int) -> None:
-        """Let go of the oldest, up to the first whose sequence is above `floor`."""
+        """Evict outcomes in arrival order, stopping at the first sequence above `floor`."""
         while self._order:
             first = self._order[0]
             if isinstance(first, Run):
@@ -152,9 +153,9 @@ class Attempts:
         return self._count
 
     def parts(self) -> list[list[Kept] | tuple[Run, int]]:
-        """All of them, in order of arrival: what came one by one, and runs with the place of the first that is kept.
+        """Return lists of single outcomes and (batch, first position) pairs, in arrival order.
 
-        What comes and goes after this call does not show.
+        Later additions and evictions do not affect the result.
         """
         found: list[list[Kept] | tuple[Run, int]] = []
         for each in self._order:
@@ -168,20 +169,22 @@ class Attempts:
 
 
 WINDOW = 4096
-"""Sequences of a session, up to the highest, that are remembered; some older ones may be, as they lie."""
+"""Sequence numbers retained per session. Older ones may linger if they arrived out of order."""
 KEEP_MS = 600_000
-"""How long an idle session, and the outcome of a free-form key, is kept, in log time."""
+"""Retention of idle sessions and of keyed outcomes, on the cluster clock."""
 TOMBSTONE_MS = 86_400_000
 GAP_MS_MIN = 1_000
-"""A shorter time without a leader is not given back to sessions and keys: it is nothing beside KEEP_MS."""
+"""Shorter leader outages are negligible against `RETENTION_MS` and do not extend it."""
 SESSIONS_MAX = 16_384
 KEYS_MAX = 262_144
-"""Free-form keys, tombstones included. When they are used up new ones are refused: forgetting one could grant twice."""
+"""Maximum keys, including tombstones. New keys are then rejected, because evicting one could cause
+a double grant.
+"""
 
 
 @dataclass(slots=True)
 class Session:
-    """floor: sequences up to it are expired. outcomes: in order of arrival."""
+    """A client session. Sequence numbers up to `floor` have expired."""
 
     session: int
     principal: str
@@ -191,20 +194,18 @@ class Session:
 
 
 class Sessions:
-    """Sessions by id and keys by hash, each in order of last use. Outcomes are kept as (Answered, log index)."""
+    """Sessions by ID and idempotency keys by hash, each ordered by last use."""
 
     def __init__(self) -> None:
-        """Start with none."""
         self.sessions: OrderedDict[int, Session] = OrderedDict()
         self.keys: OrderedDict[str, tuple[Answered, int, int]] = OrderedDict()
         self.tombstones: OrderedDict[str, int] = OrderedDict()
 
     def open(self, session: int, principal: str, now_ms: int) -> None:
-        """A new session."""
         self.sessions[session] = Session(session, principal, now_ms)
 
     def record(self, answered: Answered, index: int, now_ms: int) -> None:
-        """Keep an outcome for its retries."""
+        """Store an outcome for retries."""
         if answered.key:
             self.keys[answered.key] = (answered, index, now_ms)
         session = self.sessions.get(answered.session)
@@ -214,7 +215,7 @@ class Sessions:
         self._used(session, now_ms)
 
     def record_run(self, run: Run, now_ms: int) -> None:
-        """Keep the outcomes of many attempts of one session, as if they came one by one."""
+        """Store a batch of one session's outcomes, with the same effect as `record` on each."""
         session = self.sessions[run.session]
         session.outcomes.add_run(run)
         self._used(session, now_ms)
@@ -222,12 +223,13 @@ class Sessions:
     def _used(self, session: Session, now_ms: int) -> None:
         session.used_ms = now_ms
         self.sessions.move_to_end(session.session)
-        # By sequence, however late they come: one that is under way must not be pushed out by those behind it.
+        # Evict by sequence number, not arrival count, so that other commands cannot push out one
+        # that is still in flight within the window.
         session.floor = max(session.floor, session.outcomes.latest - WINDOW)
         session.outcomes.forget(session.floor)
 
     def expire(self, before_ms: int) -> None:
-        """Forget sessions idle since before_ms, and outcomes of keys as old, which leave a tombstone."""
+        """Drop sessions and keys last used before `before_ms`. Keys leave tombstones."""
         while self.sessions:
             ident, session = next(iter(self.sessions.items()))
             if session.used_ms >= before_ms:
@@ -246,7 +248,7 @@ class Sessions:
             del self.tombstones[key]
 
     def give_back(self, gap_ms: int, now_ms: int) -> None:
-        """Nobody could use a session, or repeat an attempt, for so long: it does not count. O(sessions + keys)."""
+        """Extend retention by an outage in which clients could not retry. O(sessions + keys)."""
         for session in self.sessions.values():
             session.used_ms = min(session.used_ms + gap_ms, now_ms)
         for key, (answered, index, at_ms) in self.keys.items():
@@ -255,9 +257,10 @@ class Sessions:
             self.tombstones[key] = min(at_ms + gap_ms, now_ms)
 
     def oldest_ms(self) -> int:
-        """When the session or key that expires first was last used; 0: there is none.
+        """Return the oldest last-use time of any session or key, or 0 if there are none.
 
-        A tombstone counts as used TOMBSTONE_MS later than its key was, so that it is forgotten so much later.
+        A tombstone counts as used `TOMBSTONE_MS` after its key, which delays its expiry by that
+        much.
         """
         times = []
         if self.sessions:
@@ -269,5 +272,5 @@ class Sessions:
         return min(times, default=0)
 
     def keys_count(self) -> int:
-        """Free-form keys, tombstones included."""
+        """Return the number of idempotency keys, including tombstones."""
         return len(self.keys) + len(self.tombstones)

@@ -1,8 +1,8 @@
-"""Shares as exact fractions, and what is known of them until something that they depend on changes.
+"""Fair shares as exact fractions, and a cache of computed shares.
 
-A share is (numerator, denominator) in Python integers and compared by cross-multiplication: a fleet's total times a
-fleet's total does not fit int64. LEVELS are the shares on the way from the child of root down to an agent type, and are
-compared from the top; where one way is shorter, nothing stands against what is left of the other.
+Shares are compared by cross-multiplication in Python ints, since the product of two fleet totals
+overflows int64. A share path lists the shares from a child of the root down to an agent type. Paths
+compare lexicographically, with the shorter one padded with zeros.
 """
 
 from __future__ import annotations
@@ -15,20 +15,22 @@ from typing import Any
 from raftalloc.core.model.quantities import Vector
 
 Share = tuple[int, int]
-"""A fraction that is not negative; over 0 it is above all others: what a weight of 0 makes of any use."""
+"""A non-negative (numerator, denominator). Usage under a weight of 0 has denominator 0 and compares
+as infinite.
+"""
 Levels = tuple[Share, ...]
-"""From the top of the tree down; never empty."""
+"""Shares from the top of the tree down. Never empty."""
 BEYOND_ALL = (1 << 63) - 1
 NOTHING: Share = (0, 1)
 
 
 def is_less(one: Share, other: Share) -> bool:
-    """Whether one share is below another, exactly."""
+    """Return whether `a < b`, exactly."""
     return one[0] * other[1] < other[0] * one[1]
 
 
 def compare(one: Levels, other: Levels) -> int:
-    """Below 0 where the first stands before the second, 0 where neither does."""
+    """Return -1, 0 or 1 as path `a` sorts before, with or after path `b`."""
     for mine, theirs in zip_longest(one, other, fillvalue=NOTHING):
         left, right = mine[0] * theirs[1], theirs[0] * mine[1]
         if left != right:
@@ -37,7 +39,7 @@ def compare(one: Levels, other: Levels) -> int:
 
 
 def greatest(shares: Iterable[Share]) -> Share:
-    """The greatest of some, NOTHING of none."""
+    """Return the largest share, or `ZERO_SHARE` if there are none."""
     found = NOTHING
     for share in shares:
         if is_less(found, share):
@@ -46,7 +48,7 @@ def greatest(shares: Iterable[Share]) -> Share:
 
 
 def millionths(share: Share) -> int:
-    """A share for people: in millionths of the fleet, rounded down; BEYOND_ALL at most, as of a weight of 0."""
+    """Convert a share to millionths for display, rounded down and capped at int64."""
     if not share[1]:
         return BEYOND_ALL
     return min(share[0] * 1_000_000 // share[1], BEYOND_ALL)
@@ -54,12 +56,18 @@ def millionths(share: Share) -> int:
 
 @dataclass(slots=True)
 class Shares:
-    """What has been computed: derived from the state, and never written down.
+    """Derived results of `core.fairshare`, keyed by quota row unless stated otherwise.
 
-    own: by row. groups: by row, what `rescaling` made of the members of a node. levels: by the row below root, then
-    by (row, kind). dominant: the kind of which a demand is the greatest part of the fleet. Of `fair_tree`, by row:
-    past, what was used there (by ~row: at the row itself); weights of its members; groups_below, those with members;
-    groups_at, these by their level, until the next grant. groups_depth: how deep groups go; -1: not looked up.
+    Attributes:
+        by_row: Each quota's share.
+        groups: Rescaled usage of a quota's children, for hierarchical DRF.
+        paths: Share paths, by top-level row and then by (row, kind).
+        dominant: Dominant kind, by demand.
+        historical: Fair Tree usage of a subtree. The key `~row` holds the quota's direct usage.
+        weights: Fair Tree weight total of a quota's children.
+        child_groups: Children that have children of their own.
+        groups_by_level: The same groups by level, valid until usage changes.
+        groups_depth: Maximum nesting of groups, or -1 if not computed.
     """
 
     own: dict[int, Share] = field(default_factory=dict)
@@ -73,7 +81,7 @@ class Shares:
     groups_depth: int = -1
 
     def clear(self) -> None:
-        """Weights, the tree, or the fleet have changed."""
+        """Drop everything after a change to the weights, the tree or the fleet."""
         self.own.clear()
         self.groups.clear()
         self.levels.clear()
@@ -85,7 +93,7 @@ class Shares:
         self.groups_depth = -1
 
     def forget(self, chain: Sequence[int]) -> None:
-        """What the first of a chain holds has changed, and with it what all the others do."""
+        """Drop the entries for a quota and its ancestors after its usage changed."""
         self.groups_at.clear()
         for row in chain:
             self.own.pop(row, None)

@@ -1,9 +1,9 @@
-"""Interned strings with reference counts: the tables hold int64 numbers, this holds the texts.
+"""Reference-counted string interning, which lets tables store strings as integers.
 
-Number 0 is the empty text and is never given back. A text that nobody refers to any more keeps its number for a while,
-since agents come again: once there are many, and some thousands of references were given back, `sweep` looks at twice
-as many numbers, the next ones each time, and frees those without any. A freed number is used again, the latest freed
-first. All of it is part of the state, so every replica gives the same text the same number.
+ID 0 is permanently the empty string. Unreferenced strings are collected lazily because agents tend
+to return. Once the pool is large, `sweep` advances a cursor over two IDs per released reference and
+frees the unreferenced ones. Freed IDs are reused in LIFO order. All of this is replicated state, so
+every replica assigns the same IDs.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.fields import picked
 
 PATIENCE = 4_096
-"""So many references are given back before some numbers are looked at."""
+"""Minimum number of released references between sweeps."""
 KEPT = 65_536
-"""So many texts are kept, whether anybody refers to them or not: a few MB."""
+"""Pools up to this size (a few MB) are never swept."""
 _FREE = -1
-"""In place of the references of a number that is free."""
+"""Reference count that marks a free ID."""
 
 
 class _Numbers(dict[str, int]):
-    """-1 for a text that has no number: a look-up of one that has runs no Python."""
+    """A dict that returns -1 for unknown strings. A hit runs no Python code."""
 
     __slots__ = ()
 
@@ -35,7 +35,7 @@ class _Numbers(dict[str, int]):
 
 
 class Names:
-    """Text <-> number."""
+    """A two-way mapping between strings and integer IDs."""
 
     __slots__ = ("_free", "_hand", "_numbers", "_references", "_released", "_texts")
 
@@ -46,7 +46,7 @@ class Names:
         free: Sequence[int] = (),
         sweep: Sequence[int] = (0, 0),
     ) -> None:
-        """Start with the empty text alone, or with what `parts` gave."""
+        """Create an empty pool, or restore one from the output of `to_snapshot`."""
         self._texts = list(texts)
         self._references = array("q", references)
         self._free = list(free)
@@ -54,16 +54,16 @@ class Names:
         for number in free:
             self._references[number] = _FREE
         self._numbers = _Numbers(zip(self._texts, range(len(self._texts)), strict=True))
-        self._numbers[""] = 0  # which free numbers have as well
+        self._numbers[""] = 0  # Free IDs also hold the empty string.
 
     def acquire(self, text: str) -> int:
-        """The number of a text, with one more reference."""
+        """Add a reference to a string and return its ID."""
         number = self._number(text)
         self._references[number] += 1
         return number
 
     def _number(self, text: str) -> int:
-        """The number of a text, which may be new."""
+        """Return a string's ID, assigning one if needed."""
         number = self._numbers[text]
         if number >= 0:
             return number
@@ -79,13 +79,13 @@ class Names:
         return number
 
     def release(self, number: int) -> None:
-        """One reference less."""
+        """Drop one reference."""
         assert self._references[number] > 0, "a name was released more often than acquired"
         self._references[number] -= 1
         self._released += 1
 
     def acquire_all(self, texts: Sequence[str], places: Column) -> Column:
-        """(places,): as `acquire` of the text at each, in order; but each is looked up once."""
+        """Acquire `texts[i]` for each of `indices` in order, looking up each string once."""
         used, which = distinct(places)
         words = picked(texts, used)
         known = list(map(self._numbers.__getitem__, words))
@@ -96,16 +96,17 @@ class Names:
         return numbers
 
     def release_all(self, numbers: Column) -> None:
-        """As `release` of each."""
+        """Drop one reference per element."""
         references = np.frombuffer(self._references, np.int64)
         np.add.at(references, numbers, -1)
         assert are_within(references[numbers], 0), "a name was released too often"
         self._released += len(numbers)
 
     def sweep(self) -> None:
-        """Between entries: free what nobody refers to of the next numbers, if enough was given back since last time.
+        """Free the unreferenced IDs in the next range, if enough references were released.
 
-        Within an entry no number is freed, so that many changes can be made at once, whatever their order.
+        Call only between log entries. No ID is freed within an entry, so batched reference updates
+        can be applied in any order.
         """
         if self._released < PATIENCE:
             return
@@ -115,8 +116,8 @@ class Names:
         end = min(self._hand + 2 * self._released, len(self._texts))
         references = np.frombuffer(self._references, np.int64)[self._hand : end]
         idle = (np.flatnonzero(references == 0) + self._hand).tolist()
-        del references  # or the array could not grow
-        for number in idle[idle[:1] == [0] :]:  # all but the empty text
+        del references  # An exported buffer would prevent the array from growing.
+        for number in idle[idle[:1] == [0] :]:  # Never free the empty string.
             del self._numbers[self._texts[number]]
             self._texts[number], self._references[number] = "", _FREE
             self._free.append(number)
@@ -124,26 +125,26 @@ class Names:
         self._released = 0
 
     def find(self, text: str) -> int:
-        """The number of a text, or -1 where it has none: then nobody refers to it."""
+        """Return a string's ID, or -1 if it is not interned."""
         return self._numbers[text]
 
     @property
     def finding(self) -> Callable[[str], int]:
-        """`find`, for who asks for thousands."""
+        """An equivalent of `find` without Python call overhead, for bulk lookups."""
         return self._numbers.__getitem__
 
     def text(self, number: int) -> str:
-        """The text of a number."""
+        """Return the string with this ID."""
         return self._texts[number]
 
     def texts(self, numbers: Sequence[int]) -> Sequence[str]:
-        """Those of many."""
+        """Return the string for each ID."""
         return picked(self._texts, numbers)
 
     def count(self) -> int:
-        """Texts that somebody refers to, and the empty one."""
+        """Count the referenced strings, including the empty string."""
         return int((np.frombuffer(self._references, np.int64) > 0).sum())
 
     def parts(self) -> tuple[Sequence[str], Sequence[int], Sequence[int], Sequence[int]]:
-        """Texts, references and free numbers, and how far `sweep` is: all there is to write down."""
+        """Return the strings, reference counts, free IDs and sweep progress."""
         return self._texts, self._references, self._free, (self._hand, self._released)

@@ -1,7 +1,7 @@
-"""The latest allocations, requests and reservations that ended: a late renewal is told why, not only that, it is late.
+"""Tombstones of recently ended allocations, requests and reservations.
 
-A ring of columns. Nothing leads to an id: thousands come with each batch, few are ever asked for, and to look through
-all of them takes some microseconds. No id ends twice.
+They let a late renewal report why its allocation ended. There is no index by ID: each batch can add
+thousands, lookups are rare, and a vectorized scan takes microseconds. Each ID appears at most once.
 """
 
 from __future__ import annotations
@@ -17,34 +17,31 @@ from raftalloc.core.encoding.layout import Layout
 from raftalloc.core.model.records import EndedRecord
 
 ENDED_MAX: Final = 16_384
-"""So many are remembered."""
 _LAYOUT: Final = Layout(EndedRecord)
 
 
 class Endings:
-    """The oldest goes when the ring is full."""
+    """A columnar ring buffer of `EndedRecord` values that overwrites the oldest when full."""
 
     __slots__ = ("_count", "_reasons", "_ring", "reason")
 
     def __init__(self) -> None:
-        """Nothing has ended."""
         self._ring = np.empty((len(_LAYOUT.fields), ENDED_MAX), np.int64)
         self._count = 0
         self._reasons = Strings()
         self.reason = self._reasons.number
-        """The number of a reason, for `add_run`."""
+        """Converts an end reason to the ID that `add_batch` takes."""
 
     def __len__(self) -> int:
         return min(self._count, ENDED_MAX)
 
     def add(self, record: EndedRecord) -> None:
-        """The latest."""
         ident, reason, at_ms, replacement = _LAYOUT.row(record)
         self._ring[:, self._count % ENDED_MAX] = ident, self.reason(reason), at_ms, replacement
         self._count += 1
 
     def add_run(self, ids: Column, reasons: Column, at_ms: int) -> None:
-        """Many that ended at once, and that nothing replaces; (ids,) each."""
+        """Add IDs that ended at the same time without replacements, with one reason ID each."""
         while len(ids):
             first = self._count % ENDED_MAX
             room = self._ring[:, first : first + len(ids)]
@@ -54,7 +51,7 @@ class Endings:
             self._count += count
 
     def get(self, ident: int) -> EndedRecord | None:
-        """Why an id ended, if it is remembered."""
+        """Return an ID's tombstone, or None if it has none."""
         (places,) = (self._ring[0, : self._count] == ident).nonzero()
         if not len(places):
             return None
@@ -62,7 +59,7 @@ class Endings:
         return EndedRecord(ident, self._reasons.texts[reason], at_ms, replacement)
 
     def columns(self) -> Columns:
-        """A copy of all, as `EndedRecord`s, the oldest first."""
+        """Return a copy of all tombstones as `EndedRecord` columns, oldest first."""
         oldest = self._count % ENDED_MAX
         found = np.concatenate([self._ring[:, oldest : len(self)], self._ring[:, :oldest]], axis=1)
         streams = {field.name: (each,) for field, each in zip(_LAYOUT.fields, found, strict=True)}

@@ -1,18 +1,22 @@
-"""What quota nodes have used: the past, which fades by a half-life or begins anew with each day, week or month.
+"""Historical usage of quotas, with exponential decay or a daily, weekly or monthly reset.
 
-PAST USE of a node is the average of what was charged at and below it, each moment weighted by how long ago it is. With
-a half-life it solves  use' = ln 2 / half-life x (charged - use): sampled every s ms that is Kueue's
-use <- (1 - A) x use + A x charged, A = 1 - 2^(-s / half-life) (KEP-4136), and but for a factor that all nodes share it
-is Slurm's and KAI's decayed usage. With a reset it is the plain average since the period began.
+Historical usage is a time-weighted average of the charges in a quota's subtree. With a reset it is
+the plain average since the period began. With a half-life it solves
 
-Nothing is ever decayed. Let w(t) be the weight of a moment, 2^(t / half-life) or t itself. Then
+    usage' = ln(2) / half_life * (charged - usage)
 
-    use(t) = (charged(t) x w(t) - GAP) / w(t),    GAP = sum over changes of what was charged x w(when)
+Sampled every s ms, this is Kueue's `usage = (1 - A) * usage + A * charged` with `A = 1 - 2^(-s /
+half_life)` (KEP-4136). Up to a common factor, it is also the decayed usage of Slurm and KAI.
 
-so a change costs one addition at each node above it, whatever time has passed, and nodes add up exactly. (Forward
-decay: Cormode et al., ICDE'09.) Weights are parts of 2^-64, rounded down: one millisecond of a week's half-life is but
-five parts of 2^-32. They never fall as time goes on, so no use is below 0. Once they have doubled 256 times they begin
-anew.
+The implementation uses forward decay (Cormode et al., ICDE 2009), so stored values need no periodic
+update. With w(t) = 2^(t / half_life), or w(t) = t under a reset:
+
+    usage(t) = (charged(t) * w(t) - offset) / w(t)
+    offset   = sum over changes of delta * w(time of change)
+
+A change costs one addition per ancestor, and subtrees sum exactly. Weights have 64 fractional bits,
+rounded down; with 32 bits, one millisecond of a one-week half-life would be only five units.
+Weights never decrease, so usage is never negative. They are rescaled after 256 doublings.
 """
 
 from __future__ import annotations
@@ -24,28 +28,31 @@ from typing import Final
 from raftalloc.core.model.calendars import next_start
 
 ONE: Final = 1 << 64
-"""The weight of the moment since which is counted."""
+"""1.0 in fixed point: the decay weight at `since_ms`."""
 HALF_LIFE_MS: Final = 604_800_000
-"""Seven days, as with Slurm, where an order wants one and nobody said which."""
+"""Seven days, as in Slurm. Used if the queue order needs a half-life and none is set."""
 HALF_LIFE_MS_MIN: Final = 600_000
 PAST_WEIGHT_MAX: Final = 100_000
-"""Past use then counts a hundred times what is held now."""
+"""In thousandths: historical usage counts at most 100 times as much as current usage."""
 LOOK_MS: Final = 300_000
-"""The order of the queue sees past use as it will be when the next whole five minutes are over, if nothing changes: so
-it stands meanwhile but for grants, and what has just been granted counts at once (Slurm's PriorityCalcPeriod, Kueue's
-usageSamplingInterval and entry penalty)."""
+"""Queue ordering projects usage to the next multiple of this interval. The order is then stable
+between grants, and a new grant counts immediately. Compare Slurm's PriorityCalcPeriod, and
+Kueue's usageSamplingInterval and entry penalty.
+"""
 _DOUBLINGS_MAX: Final = 256
 _KEPT: Final = 4
-"""Weights: of now, and of what the order sees."""
+"""Enough for the weights of the current time and the next sample time."""
 _BITS: Final = 56
-"""Of the part of a half-life that has passed: so few that what is rounded off a weight never hides the last of them."""
+"""Fractional bits of the exponent. Few enough that rounding never hides the lowest bit, which keeps
+weights monotonic.
+"""
 
 Amounts = dict[int, int]
-"""By kind."""
+"""Amounts by kind column."""
 
 
 def _roots() -> tuple[int, ...]:
-    """2^(1/2), 2^(1/4), 2^(1/8) ... in parts of 2^-64, rounded down."""
+    """Return 2^(1/2), 2^(1/4), 2^(1/8), ... in fixed point, rounded down."""
     found = [2 * ONE]
     for _ in range(_BITS):
         found.append(isqrt(found[-1] * ONE))
@@ -56,7 +63,7 @@ _ROOTS: Final = _roots()
 
 
 def power_of_two(part: int, whole: int) -> int:
-    """2^(part / whole) in parts of 2^-64, rounded down; never less for a greater part."""
+    """Return 2^(numerator / denominator) in fixed point, rounded down and monotonic."""
     doublings, rest = divmod(part, whole)
     bits, found = (rest << _BITS) // whole, ONE
     for place, root in enumerate(_ROOTS, 1):
@@ -66,22 +73,22 @@ def power_of_two(part: int, whole: int) -> int:
 
 
 class Past:
-    """The gaps of quota rows, and since when they are counted.
+    """Forward-decay offsets by quota row, relative to the landmark time `since_ms`.
 
-    on: whether they are at all. ends_ms: when it begins anew; 0: never. Derived: that, `on` and the weights.
+    `ends_ms` is the next reset, or 0 if none. It is derived, as are `enabled` and the cached
+    weights.
     """
 
     __slots__ = ("_weights", "ends_ms", "gaps", "half_life_ms", "now_ms", "on", "reset", "since_ms")
 
     def __init__(self) -> None:
-        """Nothing is remembered."""
         self.on = False
         self.half_life_ms = self.reset = self.since_ms = self.now_ms = self.ends_ms = 0
         self.gaps: dict[int, Amounts] = {}
         self._weights: dict[int, int] = {}
 
     def weight(self, at_ms: int) -> int:
-        """Of a moment that is not before `since_ms`."""
+        """Return w(at_ms). The time must not precede `since_ms`."""
         known = self._weights.get(at_ms)
         if known is None:
             passed = at_ms - self.since_ms
@@ -92,21 +99,21 @@ class Past:
         return known
 
     def looks_ms(self) -> int:
-        """As of when the order of the queue sees it."""
+        """Return the time at which queue ordering evaluates usage."""
         return (self.now_ms // LOOK_MS + 1) * LOOK_MS
 
     def all_used(self, row: int, charged: Amounts, at_ms: int) -> Amounts:
-        """The use of a row that is charged with so much, in parts of which `weight` make one canonical unit."""
+        """Return a quota's historical usage times `weight(at_ms)`, given its current charges."""
         weight, gaps = self.weight(at_ms), self.gaps.get(row, {})
         found = {kind: amount * weight for kind, amount in charged.items()}
         for kind, gap in gaps.items():
             found[kind] = found.get(kind, 0) - gap
         return found
 
-    # -- writing: only `evolve` calls these ----------------------------------------------------------------------------
+    # Mutations, called only by `evolve` and snapshot restore.
 
     def charge(self, rows: Iterable[int], kind: int, amount: int) -> None:
-        """So much more (or less) is charged at these rows from now on."""
+        """Record a signed change in the amount charged to each of `rows`."""
         gap = amount * self.weight(self.now_ms)
         for row in rows:
             gaps = self.gaps.get(row)
@@ -115,7 +122,7 @@ class Past:
             gaps[kind] = gaps.get(kind, 0) + gap
 
     def hang(self, row: int, rows: Iterable[int], sign: int) -> None:
-        """All that a row has used comes to these above it, or goes with it."""
+        """Add a subtree's history to the ancestors in `rows` (+1), or remove it (-1)."""
         own = self.gaps.get(row, {})
         for above in rows:
             gaps = self.gaps.setdefault(above, {})
@@ -123,7 +130,7 @@ class Past:
                 gaps[kind] = gaps.get(kind, 0) + sign * gap
 
     def forget(self, row: int) -> None:
-        """A row is no node any more; what it used stays with those above it."""
+        """Drop a deleted quota's history. Its ancestors keep its contribution."""
         self.gaps.pop(row, None)
 
     def begin(
@@ -133,9 +140,11 @@ class Past:
         charged: Mapping[int, Amounts],
         parents: Sequence[int],
     ) -> None:
-        """Count by this half-life or reset from now on, beginning with the averages as they are.
+        """Move the landmark to now and apply a half-life or reset period.
 
-        charged: by row, all of it. What each row itself has used is rounded down, so that nodes go on to add up.
+        With a half-life, the current averages carry over. Each quota's direct usage is rounded down
+        separately so that subtrees still sum exactly. `charged` must hold all current charges by
+        row.
         """
         before = self.weight(self.now_ms) if self.on else 0
         used = self._used_by_row(charged) if before else {}
@@ -144,7 +153,7 @@ class Past:
         self.gaps = {}
         weight = self.weight(self.now_ms) if self.on else 0
         if not weight:
-            return  # of a period that begins nothing has been used
+            return  # A new period starts with no usage.
         for row, amounts in charged.items():
             self.gaps[row] = {kind: amount * weight for kind, amount in amounts.items()}
         for row, parts in _apart(used, parents).items():
@@ -155,12 +164,12 @@ class Past:
                     above = parents[above]
 
     def is_old(self) -> bool:
-        """Whether weights have grown so long that it is to begin anew."""
+        """Return whether the weights have doubled `_DOUBLINGS_MAX` times."""
         passed = self.now_ms - self.since_ms
         return self.half_life_ms > 0 and passed >= _DOUBLINGS_MAX * self.half_life_ms
 
     def count_from(self, since_ms: int) -> None:
-        """The moment whose weight is one."""
+        """Set the time from which weights are measured."""
         self.since_ms = since_ms
         self.ends_ms = next_start(self.reset, since_ms) if self.reset else 0
         self._weights.clear()
@@ -176,7 +185,7 @@ def _add(table: dict[int, Amounts], row: int, kind: int, amount: int) -> None:
 
 
 def _apart(table: Mapping[int, Amounts], parents: Sequence[int]) -> dict[int, Amounts]:
-    """Of sums over all that is at and below each row, what is of the row itself."""
+    """Convert subtree totals to the amounts charged directly to each quota."""
     found = {row: dict(amounts) for row, amounts in table.items()}
     for row, amounts in table.items():
         for kind, amount in amounts.items() if parents[row] >= 0 else ():
