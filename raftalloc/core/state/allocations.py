@@ -201,7 +201,7 @@ class Leases:
 
     def add(self, allocation_id: int) -> int:
         """Add a row. The caller must fill its columns and then call `link`."""
-        assert self.row(allocation_id) < 0, "an allocation id was given twice"
+        assert self.row(allocation_id) < 0, "duplicate allocation ID"
         row = self.table.add()
         self._look_at_columns()
         self.table.columns["id"][row] = allocation_id

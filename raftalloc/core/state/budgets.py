@@ -66,7 +66,7 @@ class Account:
     def use(self, rate: int, now_ms: int) -> None:
         """Accrue spending up to `now_ms`, then switch to the new rate."""
         if self.ends_ms <= now_ms:
-            assert self.idle, "a period ends before anything else happens"
+            assert self.idle, "an expired period must be renewed before its rate changes"
             self.ends_ms = end_after(self.budget.period, self.budget.length_ms, now_ms)
         self.spent += self.rate * (now_ms - self.as_of_ms)
         self.as_of_ms, self.rate = now_ms, rate
@@ -212,7 +212,7 @@ class Budgets:
     def restore(self, row: int, accounts: Sequence[Sequence[object]]) -> None:
         """Load a quota's accounts after `set_budgets`. Raise `ValueError` if malformed."""
         for account, (*numbers, past) in zip(self.by_row[row], accounts, strict=True):
-            assert isinstance(past, list), "steps are a list"
+            assert isinstance(past, list), "rolling steps must be a list"
             whole = [int(str(number)) for number in numbers]
             account.spent, account.as_of_ms, account.rate, account.ends_ms, account.reached = whole
             account.past = tuple(int(str(each)) for each in past)

@@ -86,7 +86,7 @@ class Deadlines:
 
     def allocations_due(self, now_ms: int) -> Column:
         """Return a batch of due allocation rows that precede all other timers, in firing order."""
-        assert self._due is not None, "there are allocations"
+        assert self._due is not None, "this heap has no allocation deadline index"
         other = self._first_of_heap()
         return self._due.rows_due(min(now_ms, other[0]) if other else now_ms)
 

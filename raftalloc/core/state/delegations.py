@@ -79,7 +79,7 @@ class Delegations:
         while one is not None and one.closed:
             one = self.by_id.get(one.made.parent)
         for kind, amount in amounts.items() if one is not None else ():
-            assert one is not None, "it has just been looked at"
+            assert one is not None, "the loop runs only if a delegation was found"
             one.left[kind] += amount
 
     def below(self, delegation_id: int) -> list[int]:

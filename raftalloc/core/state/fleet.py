@@ -203,9 +203,9 @@ class Fleet:
 
     def remove(self, row: int) -> None:
         """Remove a node or provider that has no allocations."""
-        assert not self.allocations[row], "a row in use was removed"
+        assert not self.allocations[row], "cannot remove a node that has allocations"
         event = self.registered[row]
-        assert event is not None, "a free row was removed"
+        assert event is not None, "cannot remove an unused row"
         del self._rows[self.ids[row]]
         self.places.clear()  # The row will be reused with another ID.
         if event.provider:
@@ -229,8 +229,8 @@ class Fleet:
         """Add signed deltas to a GPU's used and held units."""
         self.device_used[row, device] += used
         self.device_held[row, device] += held
-        assert self.device_used[row, device] >= 0, "more of a device was given back than was used"
-        assert self.device_held[row, device] >= 0, "more of a device was drawn than was held"
+        assert self.device_used[row, device] >= 0, "negative device usage"
+        assert self.device_held[row, device] >= 0, "negative held device capacity"
         self._settle_devices(row)
 
     def restore(
@@ -246,7 +246,7 @@ class Fleet:
         `registered` has None for unused rows. `capacity` has shape (rows, kinds).
         """
         rows, (_, kinds) = len(registered), capacity.shape
-        assert rows == len(states) == len(deadlines_ms) == len(serials), "as many of each"
+        assert rows == len(states) == len(deadlines_ms) == len(serials), "column lengths differ"
         self.registered, self.states = list(registered), states
         self.deadlines_ms, self.serials = deadlines_ms, serials
         self.allocations = array("q", bytes(8 * rows))
@@ -275,7 +275,7 @@ class Fleet:
 
     def _event(self, row: int) -> NodeRegistered:
         event = self.registered[row]
-        assert event is not None, "a row in use is registered"
+        assert event is not None, "row is not registered"
         return event
 
     def _take_row(self, event: NodeRegistered) -> int:

@@ -22,7 +22,7 @@ class Kinds:
 
     def define(self, kind: str) -> int:
         """Assign the next column to a new kind and return it."""
-        assert kind not in self._columns, "a kind is defined once"
+        assert kind not in self._columns, "kind is already defined"
         self._columns[kind] = len(self.names)
         self.names.append(kind)
         return len(self.names) - 1

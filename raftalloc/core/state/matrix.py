@@ -73,8 +73,8 @@ class Matrix:
         This is a hot path. Scalar Python arithmetic is faster here than NumPy row operations.
         """
         now_used, now_held = self.used.item(row, kind) + used, self.held.item(row, kind) + held
-        assert now_used >= 0, "more was given back than was used"
-        assert now_held >= 0, "more was drawn than was held"
+        assert now_used >= 0, "negative usage"
+        assert now_held >= 0, "negative held capacity"
         before = self.free.item(row, kind)
         after = before - used - held
         gained = (max(after, 0) - max(before, 0)) * self.weights.item(kind)

@@ -78,7 +78,7 @@ class Queue:
         The needs are amounts by kind column.
         """
         queued = waiting.queued
-        assert queued.request_id not in self.requests, "a request waits once"
+        assert queued.request_id not in self.requests, "request is already queued"
         self.requests[queued.request_id] = waiting
         line = self.lines.add(queued, node_needs, provider_needs)
         waiting.slot = line.slot
@@ -136,7 +136,7 @@ class Queue:
         return self._by_type
 
     def _note_type(self, waiting: Waiting) -> None:
-        assert self._by_type is not None, "nobody has asked"
+        assert self._by_type is not None, "the agent type index has not been built"
         of_type = self._by_type.setdefault(waiting.queued.agent_type, OrderedDict())
         of_type[waiting.queued.request_id] = waiting.queued_ms
 

@@ -156,7 +156,7 @@ class Lines:
     def at(self, slot: int) -> Line:
         """Return the bucket in an occupied slot."""
         line = self._slots[slot]
-        assert line is not None, "an empty slot was asked for its line"
+        assert line is not None, "bucket slot is empty"
         return line
 
     def block(self, slot: int, status: int, quota_row: int) -> None:

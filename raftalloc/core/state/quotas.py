@@ -253,8 +253,8 @@ class Quotas:
 
     def remove(self, row: int) -> None:
         """Remove a quota that has no allocations or children."""
-        assert not self.allocations[row], "a quota in use was removed"
-        assert not self.children[row], "a quota with children was removed"
+        assert not self.allocations[row], "cannot remove a quota that has allocations"
+        assert not self.children[row], "cannot remove a quota that has children"
         self.allow(row, NO_ALLOWANCE, lambda _: {})
         self.lending.forget(row)
         self.past.forget(row)
@@ -275,10 +275,10 @@ class Quotas:
             places = self._places[row, kind] = [above * width + kind for above in self.chain(row)]
         if used:
             _add(self._used_cells, places, used)
-            assert self._used_cells[places[0]] >= 0, "a quota was given back more than was charged"
+            assert self._used_cells[places[0]] >= 0, "negative quota usage"
         if held:
             _add(self._held_cells, places, held)
-            assert self._held_cells[places[0]] >= 0, "a quota was drawn more than was held"
+            assert self._held_cells[places[0]] >= 0, "negative held quota"
         if self.lending.ruled and used + held:
             self.lending.charge(self.chain(row), kind, used + held)
         if self.past.on and used + held:

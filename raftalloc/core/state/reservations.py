@@ -64,7 +64,7 @@ class Reservations:
     def move(self, event: ReservationMoved) -> None:
         """Bind an upcoming reservation to other suppliers."""
         reservation = self.by_id[event.reservation_id]
-        assert not reservation.open, "only a booked window moves"
+        assert not reservation.open, "cannot move an open reservation"
         self._unbook(reservation)
         reservation.made = replace(
             reservation.made,

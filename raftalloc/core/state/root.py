@@ -50,7 +50,8 @@ class NewerRules(Exception):
 
     def __init__(self, version: int) -> None:
         super().__init__(
-            f"the group decides by rules {version} from here on, and this build knows {RULES_VERSION}"
+            f"the cluster uses rules version {version}, but this build supports only up to "
+            f"{RULES_VERSION}; upgrade raftalloc"
         )
 
 

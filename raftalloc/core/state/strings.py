@@ -80,7 +80,7 @@ class Names:
 
     def release(self, number: int) -> None:
         """Drop one reference."""
-        assert self._references[number] > 0, "a name was released more often than acquired"
+        assert self._references[number] > 0, "string reference count underflow"
         self._references[number] -= 1
         self._released += 1
 
@@ -99,7 +99,7 @@ class Names:
         """Drop one reference per element."""
         references = np.frombuffer(self._references, np.int64)
         np.add.at(references, numbers, -1)
-        assert are_within(references[numbers], 0), "a name was released too often"
+        assert are_within(references[numbers], 0), "string reference count underflow"
         self._released += len(numbers)
 
     def sweep(self) -> None:
