@@ -1,28 +1,32 @@
-"""The allocator: a pure function from a log of entries to a state, events and answers.
+"""The allocator: a deterministic state machine from log entries to events and outcomes.
 
-THEORY OF OPERATION
+Every replica passes the same entries (timestamped batches of commands) to `machine.apply` in log
+order. Each command is decided by a generator that reads the state and yields events. `evolve`
+applies each event before the generator resumes. Around every command, `settle` fires timers and
+admits pending requests. Rejections are return values and are also recorded as events. As a result,
 
-An ENTRY is a block of COMMANDS that the leader stamped with a time (`commands`). Every replica gives the same
-entries, in the order of their index, to `machine.apply`. What a command does is decided by generators that read
-the STATE and yield EVENTS (`requests`, `operations`, `booking`); each event is carried out by `evolve`, the
-only writer, before the generator goes on. Around every command `settle` fires what the state itself calls for:
-leases run out, windows open and close, waiting requests start. A refusal is a value (`rejections`) and an
-event. So
+    state == fold(events)
 
-    state == fold(events)      to the last byte, on every replica, in every process, for ever
+holds byte for byte on every replica, and queries can run against any retained log index.
 
-and everything that users ask (`views`, `explain`) is a question to a state that can be had again for any index kept.
+Start with `machine`. The subpackages, highest layer first:
 
-WHERE THINGS LIE
+    query       read-only views and explanations
+    codec       serialization of entries, events and snapshots
+    fastpath    batched equivalents of the most common commands
+    evolve      event handlers
+    decide      command handlers
+    preemption  victim selection and quota reclaim
+    scheduler   admission, queue order and backfill
+    placement   node filtering and scoring
+    fairshare   dominant resource fairness and Fair Tree
+    quota       quota checks, bursts, adjustments and delegation
+    state       tables and indexes
+    encoding    columnar layout of records
+    model       commands, events and other value types
+    columnar    generic array-based data structures
 
-    quantities kinds           units, bounds; kind <-> column
-    commands events records rejections    what may be asked, happened, is answered, is refused: plain records
-    table names matrix fleet quotas leases queues reservations sessions deadlines    the parts of the state, one
-    concept each state                      their sum placement profiles admission    filter, rank, choose; what
-    will be free; quota and queue requests booking operations settle dedupe    the decisions evolve machine
-    what events change; the order of things layout codec snapshot      records as columns; entries, events and
-    the state as bytes views explain invariants   reading, explaining, proving
-
-LAWS: no clock, randomness, thread, socket, file, environment or logging; no set, hash() or float; int64 and
-Python ints. Ties end at registration order. A test reads this source and says so.
+To stay deterministic, the core uses no clock, randomness, threads, sockets, files, environment,
+logging, sets, `hash()` or floats. Ties are broken by registration order. A test scans the source to
+enforce these restrictions.
 """

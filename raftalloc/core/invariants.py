@@ -1,7 +1,8 @@
-"""The conservation laws, checked from scratch: `check(state)` answers what does not hold.
+"""Consistency checks for the state.
 
-Independent of how the state is kept: everything is summed up again from the live allocations and open windows, in plain
-Python integers. O(state); tests run it after every step, a replica on request.
+Totals are recomputed from active allocations and open reservations in Python ints, independently of
+the incremental bookkeeping. This scans the whole state: tests run it after every step, and replicas
+only on request.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ Sums = dict[tuple[int, int], int]
 
 
 def check(state: State) -> list[str]:
-    """One sentence for each law that is broken; empty where all hold."""
+    """Return one message per violated invariant, or an empty list."""
     return [
         *_rows(state),
         *_devices(state),
@@ -70,7 +71,7 @@ def _held_by_row(state: State) -> Sums:
 
 
 def _rows(state: State) -> Iterator[str]:
-    """Laws 1 and 3: used and held are what is live and open; free and score follow."""
+    """Check the capacity matrix against active allocations and open reservations."""
     matrix, used, held = state.fleet.matrix, _used_by_row(state), _held_by_row(state)
     for row, node_id in enumerate(state.fleet.ids):
         score = 0
@@ -99,7 +100,7 @@ def _rows(state: State) -> Iterator[str]:
 
 
 def _devices(state: State) -> Iterator[str]:
-    """Law 2 for devices; a grant never takes a device above its 1000 units."""
+    """Check per-GPU accounting, and that no GPU is overcommitted."""
     used: Sums = {}
     held: Sums = {}
     for row in state.leases.rows.values():
@@ -136,7 +137,7 @@ def _devices(state: State) -> Iterator[str]:
 
 
 def _quotas(state: State) -> Iterator[str]:
-    """Law 2 for quotas: a node is charged with all that is charged at and below it."""
+    """Check that each quota's usage equals the total over its subtree."""
     quotas = state.quotas
     used: Sums = {}
     counts: dict[int, int] = {}
@@ -163,7 +164,7 @@ def _quotas(state: State) -> Iterator[str]:
 
 
 def _lending(state: State) -> Iterator[str]:
-    """What is own, private and passed on follows from the rules and from what is charged: summed up from the leaves."""
+    """Recompute the lending arrays from the leaves up and compare them."""
     quotas, lending = state.quotas, state.quotas.lending
     if not lending.active:
         return
@@ -186,7 +187,7 @@ def _lending(state: State) -> Iterator[str]:
 
 
 def _holders(state: State) -> Iterator[str]:
-    """What agents hold is what is live, and what remains of open windows."""
+    """Check per-agent usage against active allocations and open reservations."""
     if not state.quotas.holders.active:
         return
     sums: dict[tuple[str, int, int], int] = {}
@@ -214,7 +215,7 @@ def _holders(state: State) -> Iterator[str]:
 
 
 def _budgets(state: State) -> Iterator[str]:
-    """Every budget has its account, at the rate of what is live; who is to end for one uses what is spent."""
+    """Check budget accounts, and that each budget victim uses an exhausted kind."""
     quotas, budgets = state.quotas, state.budgets
     ruled = {row: rules.budgets for row, rules in quotas.allowances.items() if rules.budgets}
     if {row: tuple(one.budget for one in ones) for row, ones in budgets.by_row.items()} != ruled:
@@ -236,7 +237,7 @@ def _budgets(state: State) -> Iterator[str]:
 
 
 def _delegations(state: State) -> Iterator[str]:
-    """Nobody can spend more than was handed on: what is left, taken and handed on again is no more than that."""
+    """Check that balance, prepayments and child delegations fit the delegated amount."""
     table, now_ms = state.delegations, state.now_ms
     taken: dict[tuple[str, str], int] = {}
     for row in state.leases.rows.values():
@@ -256,7 +257,7 @@ def _delegations(state: State) -> Iterator[str]:
 
 
 def _leases(state: State) -> Iterator[str]:
-    """Ids, tokens and names refer to what is there."""
+    """Check each allocation's ID, fencing token, lease and references."""
     tokens: dict[int, int] = {}
     for allocation_id, row in state.leases.rows.items():
         get = state.leases.get
@@ -286,7 +287,7 @@ def _leases(state: State) -> Iterator[str]:
 
 
 def _queue(state: State) -> Iterator[str]:
-    """Law 5: a request waits in exactly one line, once."""
+    """Check that each pending request is in exactly one bucket, with correct sort keys."""
     in_lines: dict[int, int] = {}
     for shape, line in state.queue.lines.by_shape.items():
         if not line.requests:
@@ -316,7 +317,7 @@ def _queue(state: State) -> Iterator[str]:
 
 
 def _reservations(state: State) -> Iterator[str]:
-    """An open window: what remains and what is drawn make up what was booked."""
+    """Check that remaining + allocated = reserved for each open reservation."""
     for ident, reservation in state.reservations.by_id.items():
         if not reservation.open:
             continue
@@ -333,7 +334,7 @@ def _reservations(state: State) -> Iterator[str]:
 
 
 def _promises(state: State) -> Iterator[str]:
-    """A promise is to one that waits; a victim is one of a claim; each stands once under its preemptor."""
+    """Check that plans belong to pending requests, and that victims match claims."""
     for ident, promise in state.promises.by_id.items():
         if ident not in state.queue.requests:
             yield f"a start is promised to {ident}, which does not wait"
@@ -347,7 +348,7 @@ def _promises(state: State) -> Iterator[str]:
         if preemptor:
             victims[preemptor] = victims.get(preemptor, 0) + 1
             if preemptor < 0:
-                continue  # see `_budgets`
+                continue  # `_check_budgets` covers budget victims.
             claim = state.promises.by_id.get(preemptor)
             if claim is None or not claim.made.held:
                 yield f"allocation {state.leases.get(row, 'id')} is victim of {preemptor}, which has no claim"
@@ -356,7 +357,7 @@ def _promises(state: State) -> Iterator[str]:
 
 
 def _migrations(state: State) -> Iterator[str]:
-    """What migrates and what replaces it name each other, are of one holder, and have tokens in their order."""
+    """Check that migration pairs link to each other, share an agent and have rising tokens."""
     get = state.leases.get
     for ident, row in state.leases.rows.items():
         other = state.leases.row(get(row, "replacement") or get(row, "replaces"))
@@ -371,7 +372,7 @@ def _migrations(state: State) -> Iterator[str]:
 
 
 def _measures(state: State) -> Iterator[str]:
-    """What counts of a node's own use is of a node that is there; what follows from the reports is what they say."""
+    """Check drain retries, load reports and the derived excess load."""
     fleet, told = state.fleet, Counter[tuple[int, int]]()
     for row, tried in fleet.drains.items():
         if fleet.ids[row] != tried.node_id or fleet.states[row] != DRAINING or not tried.retry_ms:
@@ -392,7 +393,7 @@ def _measures(state: State) -> Iterator[str]:
 
 
 def _numbers(state: State) -> Iterator[str]:
-    """What is due first is known as the first."""
+    """Check that the first timer is the earliest deadline in the state."""
     times = [state.leases.deadline_ms(row) for row in state.leases.rows.values()]
     times += [one.queued.deadline_ms for one in state.queue.requests.values()]
     firsts = [line.first for line in state.queue.lines.by_shape.values()]
@@ -417,7 +418,7 @@ def _numbers(state: State) -> Iterator[str]:
 
 
 def _derived(state: State) -> Iterator[str]:
-    """What is kept so that it need not be computed is what would be computed."""
+    """Check caches and counters against freshly computed values."""
     for row, known in state.profiles.items():
         for (at_ms, victims), kept in known.items():
             fresh = row_at(state, row, at_ms, victims=victims)

@@ -1,16 +1,18 @@
-"""The machine: one entry in, events and outcomes out. The dispatch and the order of things, nothing else.
+"""Entry point of the state machine: apply a log entry and return its events and outcomes.
 
-    apply(entry):  begin      index and time; time never goes back
-                   per command:
-                     settle   what is due by now fires before anyone asks
-                     dedupe   an attempt that was answered is answered again
-                     decide   a generator of events (requests, operations, booking); each is evolved as it comes
-                     refuse   a Rejection is an event too
-                     answer   the outcome is kept for retries
-                   settle     expire, open, admit, until nothing fires
+`apply` advances the index and clock, then for each command:
 
-`apply` never raises for what was asked: every "no" is an outcome. What it raises is a bug, and stops the replica.
-Replicas give the same bytes for the same entries: nothing here reads a clock, a random number or an unordered set.
+1. Runs `settle`, so that due timers fire first.
+2. Returns the stored outcome if the command is a retry.
+3. Runs `decide`, applying each event as it is yielded.
+4. Records a rejection, if any, as an event.
+5. Stores the outcome for future retries.
+
+A final `settle` ends the entry. Eligible consecutive commands take the batched fast path instead,
+with identical results.
+
+A rejection is an outcome, never an exception. An exception indicates a bug and stops the replica.
+The same entries produce the same bytes on every replica.
 """
 
 from __future__ import annotations
@@ -78,19 +80,19 @@ Answer = TypeVar("Answer")
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """What one entry did: its events in order, and an outcome for each command."""
+    """An entry's events in order, and one outcome per command."""
 
     happened: Sequence[Happened]
     outcomes: Sequence[Outcome]
 
 
 def apply(state: State, entry: Entry, index: int) -> Applied:
-    """Decide and carry out one entry. The only way in which a replica's state goes forward."""
+    """Decide and apply one log entry, updating `state` in place."""
     begin(state, index, entry.at_ms)
     log, batch, row = Log(), runner.batch_of(entry.asked), 0
     expire = partial(expiry.carry_out, state, log)
     while row < len(entry.asked):
-        # TakeLead moves deadlines that are due only because nobody led.
+        # `TakeLead` must extend leases before `settle` can expire them because of the outage.
         if not _takes_lead(entry.asked, row):
             _run(state, settle(state, expire), SETTLED, log)
         together = runner.carry_out(state, batch, row, log) if batch is not None else 0
@@ -102,25 +104,28 @@ def apply(state: State, entry: Entry, index: int) -> Applied:
 
 
 def _takes_lead(asked: Sequence[Asked], row: int) -> bool:
-    if isinstance(asked, Asks):  # of which no object should be made for this
+    if isinstance(asked, Asks):  # Avoid decoding the command into an object.
         return asked.commands.numbers[row] == COMMANDS.numbers[TakeLead]
     return isinstance(asked[row].command, TakeLead)
 
 
 def fold(state: State, happened: Sequence[Happened], *, index: int, at_ms: int) -> None:
-    """Carry out events that were decided before: a state is the fold of its events, to the last byte."""
+    """Replay one entry's recorded events, reproducing exactly the state that `apply` left."""
     begin(state, index, at_ms)
     for item in happened:
         evolve(state, item.event)
 
 
 def next_due_ms(state: State) -> int:
-    """The earliest time at which a Tick would do something; 0: never."""
+    """Return the earliest time at which a `Tick` would have an effect, or 0 if never."""
     return due_ms(state)
 
 
 def minds_time(state: State) -> bool:
-    """Whether anything runs out that is to be given back the time without a leader: leases, durations, sessions."""
+    """Return whether leases, durations or sessions need the cluster clock kept current.
+
+    A new leader uses the last logged time to measure the outage that it compensates for.
+    """
     runs_out = state.deadlines.any_impatient or state.sessions.oldest_ms() > 0
     return runs_out and state.live_count() > 0
 
@@ -148,9 +153,11 @@ def _carry_out(state: State, asked: Asked, row: int, log: Log, batch: Batch | No
 
 
 def _go_on(state: State, asked: Asked, row: int, log: Log, started: int) -> Outcome | Rejection:
-    """Of an array some members may go together: `started` have done so, or those behind a few that go by themselves.
+    """Allocate a job array or gang, using the fast path where possible.
 
-    Of a gang all do, or all take the general path.
+    `started` members have already been granted. An array alternates between the slow and fast
+    paths, doubling the slow chunk when the fast path makes little progress. A gang takes one path
+    as a whole.
     """
     command, origin = asked.command, asked.origin
     assert isinstance(command, Allocate), "nothing else has members"
@@ -162,7 +169,7 @@ def _go_on(state: State, asked: Asked, row: int, log: Log, started: int) -> Outc
         by_themselves = allocations.allocate(state, command, origin, started, few)
         result = _run(state, by_themselves, row, log)
         if isinstance(result, Rejection) or result.count != started + few:
-            return result  # all have started, or no more will
+            return result  # All members have started, or no more can.
         started += few
         others = runner.start_others(state, asked, row, started, log)
         started += others
@@ -171,7 +178,7 @@ def _go_on(state: State, asked: Asked, row: int, log: Log, started: int) -> Outc
 
 
 def _run(state: State, decision: Generator[Event, None, Answer], cause: int, log: Log) -> Answer:
-    """Evolve each event as the decision gives it, and hand on what it answers."""
+    """Apply each event that a decision yields, then return the decision's result."""
     while True:
         try:
             event = next(decision)
@@ -198,7 +205,7 @@ def _refused(command: Command, rejection: Rejection) -> Refused:
 
 
 def decide(state: State, command: Command, origin: Origin) -> Decision:
-    """The events that a command causes, and its outcome. Reads the state and never writes it."""
+    """Return a generator of a command's events and outcome. It only reads the state."""
     match command:
         case Allocate():
             return allocations.allocate(state, command, origin)

@@ -1,8 +1,8 @@
-"""What the state itself calls for now: expire, open and close windows, drain, age, admit, forget.
+"""State-triggered transitions: expiry, reservation windows, drains, ageing and admission.
 
-Event-triggered rules are in `requests` and `operations`; the rules here are state-triggered (the split is
-h11's): they fire when the state is such, whoever brought it there, until nothing more fires. Bounded: what does
-not fit into one settle goes on at the next entry, since what is due stays due.
+`decide` handles transitions triggered by commands. The ones here fire whenever their condition
+holds, until a fixed point is reached (the same split as in h11). Work per call is bounded; anything
+left over stays due for the next call.
 """
 
 from __future__ import annotations
@@ -49,21 +49,23 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import KEEP_MS
 
 FIRED_MAX = 1_000
-"""Deadlines that fire in one settle: a tenth of a second at most, less than an election waits."""
+"""Maximum timers per `settle`, which keeps it well below the election timeout."""
 ROUNDS_MAX = 4
-"""How often one settle goes round: what starts may take what was promised to those behind it."""
+"""Maximum passes per `settle`. A grant can invalidate later requests' planned starts, which needs
+another pass.
+"""
 SESSIONS_EVERY_MS = 30_000
-"""Sessions and keys may outlive KEEP_MS by so much: one event forgets many."""
+"""Extra retention for sessions and keys, so that one event expires many of them."""
 
 
 Expire = Callable[[int], int]
-"""Ends up to so many allocations that are due first, all at once, and tells of them itself; answers how many."""
+"""Ends up to N of the earliest due allocations in a batch, logs their events and returns the count."""
 
 
 def settle(state: State, expire: Expire, *, last: bool = False) -> Generator[Event, None, None]:
-    """Fire until nothing is due and nothing that waits could start. last: of this entry."""
+    """Fire due timers and admit pending requests. `last` marks the entry's final call."""
     if state.fleet.version != state.weighed_version:
-        # First: windows that open look for room by the score, and old weights do not fit a new fleet.
+        # Update the weights first: opening a reservation may rank nodes by score.
         weights = stale_weights(state)
         if weights is not None:
             yield WeightsSet(weights)
@@ -97,16 +99,17 @@ def settle(state: State, expire: Expire, *, last: bool = False) -> Generator[Eve
         yield from over_quota.check(state)
     if state.leases.victims:
         yield from _spare(state)
-    if state.budgets.to_look:  # who is spared may have to end for a budget, and at once
+    if state.budgets.to_look:  # A spared victim may need immediate preemption for a budget.
         yield from over_budget.cut(state)
         if state.deadlines.due(state.now_ms) and fired < FIRED_MAX:
             yield from settle(state, expire)
-    for allocation_id in sorted(state.leases.bereft):  # which is derived, and so is its order
+    # Sort, because the order of a derived index can differ between replicas.
+    for allocation_id in sorted(state.leases.bereft):
         yield stayed(state, allocation_id)
 
 
 def _fire_due(state: State, expire: Expire, fired: int) -> Generator[Event, None, int]:
-    """Fire what is due, FIRED_MAX at most in one settle; answers how many have fired so far."""
+    """Fire due timers up to `FIRED_MAX`, and return the updated `fired` count."""
     alone_until, pause = 0, 1
     while fired < FIRED_MAX:
         item = state.deadlines.due(state.now_ms)
@@ -117,18 +120,20 @@ def _fire_due(state: State, expire: Expire, fired: int) -> Generator[Event, None
             if together:
                 fired, pause = fired + together, 1
                 continue
-            alone_until, pause = fired + pause, 2 * pause  # so it is rarely asked in vain
+            # Back off exponentially while batch expiry makes no progress.
+            alone_until, pause = fired + pause, 2 * pause
         yield from _fire(state, item)
         fired += 1
     return fired
 
 
 def _spare(state: State) -> Generator[Event, None, None]:
-    """Victims whose preemptor holds no claim any more: it went away, has started, or cannot be given the place.
+    """Spare victims whose preemptor was withdrawn, has started or otherwise lost its claim.
 
-    Those of a budget are looked at where it changes (`budgeting`).
+    `preemption.over_budget` handles budget victims.
     """
-    for preemptor in sorted(state.leases.victims):  # which is derived, and so is its order
+    # Sort, because the order of a derived index can differ between replicas.
+    for preemptor in sorted(state.leases.victims):
         promise = state.promises.by_id.get(preemptor)
         if preemptor > 0 and (promise is None or not promise.made.held):
             for allocation_id in state.leases.victims_of(preemptor):
@@ -136,7 +141,7 @@ def _spare(state: State) -> Generator[Event, None, None]:
 
 
 def due_ms(state: State) -> int:
-    """When `settle` will next have something to do by itself; 0: never."""
+    """Return the next time that `settle` has work without a new command, or 0 if never."""
     firsts = state.deadlines.first(), state.budgets.deadlines.first()
     times = [item[0] for item in firsts if item]
     if state.budgets.to_look:
@@ -206,7 +211,7 @@ def _fire(state: State, item: Item) -> Generator[Event, None, None]:
 
 
 def _why_over(state: State, row: int) -> str:
-    """What ends an allocation whose deadline has come."""
+    """Return the end reason for an allocation whose deadline has passed."""
     if 0 < state.leases.get(row, "preempt_ms") <= state.now_ms:
         return PREEMPTED
     ends_ms, expires_ms = state.leases.get(row, "ends_ms"), state.leases.get(row, "expires_ms")
@@ -218,18 +223,18 @@ def _why_over(state: State, row: int) -> str:
 
 
 def _is_excused(state: State, row: int) -> bool:
-    """Whether a victim of a quota that held too much may stay, since enough has gone."""
+    """Return whether an over-quota victim can be spared because usage has fallen enough."""
     return not state.leases.get(row, "preemptor") and over_quota.is_excused(state, row)
 
 
 def _is_lost(state: State, row: int) -> bool:
-    """Whether what an allocation stands on is not heard of."""
+    """Return whether any of an allocation's suppliers is lost."""
     suppliers = state.leases.parts(row) if row >= 0 else []
     return any(state.fleet.states[supplier] == LOST for _, _, supplier in suppliers)
 
 
 def _drain(state: State, node_id: str) -> Generator[Event, None, None]:
-    """The deadline of a drain: what is left ends, open windows with it, and the node stays cordoned."""
+    """End a node's allocations and open reservations, and leave it cordoned."""
     for allocation_id in state.leases.on(state.fleet.row(node_id)):
         yield ended(state, state.leases.row(allocation_id), DRAINED)
     for reservation in state.reservations.on(node_id):
@@ -239,9 +244,9 @@ def _drain(state: State, node_id: str) -> Generator[Event, None, None]:
 
 
 def _admit(state: State) -> Generator[Event, None, None]:
-    """Try what waits, and remember what blocked it.
+    """Run an admission pass and record each bucket's blocker.
 
-    Only derived fields are written here: none of them is in the bytes.
+    Writing outside `evolve` is safe here because these fields are derived.
     """
     if not state.queue.requests:
         state.freed.clear()
@@ -250,7 +255,7 @@ def _admit(state: State) -> Generator[Event, None, None]:
     in_use = state.queue.lines.all_slots()
     for slot, stop in blocked.items():
         if not in_use[slot]:
-            continue  # the line was blocked, and then its last request was withdrawn
+            continue  # The bucket's last request was withdrawn after it was blocked.
         line = queue_buckets.UNKNOWN if stop.by_others else stop.line
         state.queue.lines.block(slot, line, stop.quota_row)
     if finished:
@@ -258,7 +263,7 @@ def _admit(state: State) -> Generator[Event, None, None]:
 
 
 def stale_weights(state: State) -> tuple[tuple[str, int], ...] | None:
-    """New weights for best_fit where the fleet has changed by more than an eighth since the last; None: not yet."""
+    """Return new `best_fit` weights if any has drifted by over an eighth, otherwise None."""
     fleet, stale = state.fleet, False
     weights: dict[int, int] = {}
     for column, kind in enumerate(state.kinds.names):

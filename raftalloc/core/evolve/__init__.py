@@ -1,1 +1,1 @@
-"""The evolve package."""
+"""Event handlers that change the state. Start with `dispatch.evolve`."""

@@ -1,4 +1,4 @@
-"""What a grant, an end, a resize, a renewal and a new leader change: allocations, and what they are charged to."""
+"""Apply allocation lifecycle events, and charge allocations to suppliers and quotas."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftalloc.core.state.strings import Names
 
 
 def granted(state: State, event: Granted) -> None:
-    """A new allocation is charged, and its request waits for one member less."""
+    """Add and charge an allocation, and advance its request if it was pending."""
     assert event.token == state.token + 1, "fencing tokens rise by one"
     state.token = event.token
     state.next_id = max(state.next_id, event.allocation_id + 1)
@@ -43,13 +43,13 @@ def granted(state: State, event: Granted) -> None:
         if not waiting.left:
             leave_queue(state, event.request_id)
         elif claimed:
-            # Victims made room for this member: the next may look for its own at once.
+            # This member used the claim, so the next may search for victims immediately.
             waiting.seek_ms = state.now_ms
             state.watch_first(event.request_id)
 
 
 def _parts_of(state: State, event: Granted | Resized) -> list[Part]:
-    """What the event gives, by columns and rows."""
+    """Convert an event's resources to (kind column, amount, supplier row) parts."""
     return [
         (state.kinds.column(kind), amount, state.fleet.row(supplier))
         for (kind, amount), supplier in zip(event.demand, event.suppliers, strict=True)
@@ -57,7 +57,7 @@ def _parts_of(state: State, event: Granted | Resized) -> list[Part]:
 
 
 def _fill(state: State, event: Granted, parts: Sequence[Part]) -> int:
-    """Write a new allocation down. Answers its row."""
+    """Insert an allocation into the table and return its row."""
     leases, names, fleet = state.leases, state.names, state.fleet
     row = leases.add(event.allocation_id)
     _fill_parts(state, row, parts, event)
@@ -84,20 +84,20 @@ def _fill(state: State, event: Granted, parts: Sequence[Part]) -> int:
         ("wish", _wish_number(names, event.wish)),
         ("replaces", event.replaces),
     ):
-        if value:  # a new row is all zero
+        if value:  # New rows are zeroed.
             columns[column][row] = value
     return row
 
 
 def _wish_number(names: Names, wish: Wish) -> int:
-    """Most have none, and most of those are the very one."""
+    """Return the string ID, or 0 for the default. The identity test is the common case."""
     if wish is NO_WISH or wish == NO_WISH:
         return 0
     return names.acquire(text_of_nested(wish))
 
 
 def _fill_parts(state: State, row: int, parts: Sequence[Part], event: Granted | Resized) -> None:
-    """What it holds, and from whom, where nothing was written yet."""
+    """Write an allocation's resources into zeroed columns."""
     columns = state.leases.table.columns
     for place, (kind, amount, supplier) in enumerate(parts):
         columns["kinds"][row, place] = kind
@@ -110,14 +110,17 @@ def _fill_parts(state: State, row: int, parts: Sequence[Part], event: Granted | 
 
 
 def _quota_row(state: State, agent_type: str, reservation_id: int) -> int:
-    """What is drawn from a reservation is charged where the reservation was."""
+    """Return the quota to charge: the reservation's if there is one, else the agent type's."""
     if reservation_id:
         agent_type = state.reservations.by_id[reservation_id].made.agent_type
     return state.quotas.row(agent_type)
 
 
 def _charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
-    """Put an allocation on its rows, devices and quotas, or take it off. A draw moves between held and used."""
+    """Charge (+1) or refund (-1) an allocation on its suppliers, GPUs and quotas.
+
+    An allocation from a reservation moves capacity between held and used.
+    """
     leases = state.leases
     reservation = state.reservations.by_id.get(leases.get(row, "reservation_id"))
     from_held = -sign if reservation is not None else 0
@@ -149,7 +152,7 @@ def _charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
 
 
 def forget_shares(state: State, quota: int) -> None:
-    """The shares of a quota and of all above it are to be computed anew."""
+    """Drop the cached shares of a quota and its ancestors."""
     state.shares.forget(list(state.quotas.chain(quota)))
 
 
@@ -164,7 +167,7 @@ def _charge_devices(state: State, row: int, sign: int, reservation: Reservation 
 
 
 def ended(state: State, event: Ended) -> None:
-    """It is charged no more, and is remembered by why it ended."""
+    """Free an allocation's resources and leave a tombstone."""
     row = state.leases.row(event.allocation_id)
     assert row >= 0, f"allocation {event.allocation_id} ended twice"
     if not state.leases.known_end_ms(row):
@@ -188,7 +191,7 @@ def ended(state: State, event: Ended) -> None:
 
 
 def resized(state: State, event: Resized) -> None:
-    """It holds something else from now on."""
+    """Refund an allocation's old resources and charge the new ones."""
     leases = state.leases
     row = leases.row(event.allocation_id)
     if not leases.get(row, "ends_ms"):
@@ -204,7 +207,7 @@ def resized(state: State, event: Resized) -> None:
 
 
 def renewed(state: State, event: Renewed) -> None:
-    """It ends later."""
+    """Update the lease and end time, charging any extension to the allocation's delegation."""
     row = state.leases.row(event.allocation_id)
     if state.leases.get(row, "ends_ms") != event.ends_ms:
         for _, _, supplier in state.leases.parts(row):
@@ -220,7 +223,7 @@ def renewed(state: State, event: Renewed) -> None:
 
 
 def leader_took(state: State, event: LeaderTook) -> None:
-    """Every lease gets the gap back, but none past its end; so do sessions and keys, where it matters."""
+    """Extend leases, sessions and keys by the outage. No lease outlasts its allocation."""
     if event.gap_ms >= GAP_MS_MIN:
         state.sessions.give_back(event.gap_ms, state.now_ms)
     if not event.gap_ms:

@@ -1,8 +1,8 @@
-"""The only writer of the state: what each event changes.
+"""Route each event to the handler that applies it.
 
-`evolve` never decides: whatever it needs to know is in the event. It asserts what the event promises, because
-an event that does not fit the state is a bug or a damaged log, and either must stop the replica rather than
-spread.
+Handlers make no decisions: the event carries everything they need. They assert that it is
+consistent with the state, because a mismatch means a bug or a corrupt log and must stop the
+replica.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ from raftalloc.core.state.root import RULES_VERSION, NewerRules, State
 
 
 def begin(state: State, index: int, at_ms: int) -> None:
-    """An entry begins: its index, and its time, which never goes back."""
+    """Advance the log index and the cluster clock. The clock never moves backward."""
     assert index > state.index, f"index {index} after {state.index}"
     state.index = index
     state.now_ms = max(state.now_ms, at_ms)
@@ -100,7 +100,7 @@ def begin(state: State, index: int, at_ms: int) -> None:
 
 
 def evolve(state: State, event: Event) -> None:
-    """Change the state by one event."""
+    """Apply one event to the state."""
     match event:
         case Granted():
             granted(state, event)
@@ -122,7 +122,7 @@ def evolve(state: State, event: Event) -> None:
         case SessionsExpired():
             state.sessions.expire(event.before_ms)
         case Refused() | EntrySkipped() | QuotaPassed():
-            """It happened, and changed nothing."""
+            """These events are recorded but do not change the state."""
         case ReservationMade() | ReservationMoved() | ReservationOpened() | ReservationEnded():
             _reservation(state, event)
         case LeaderTook():
@@ -175,13 +175,13 @@ def _fleet_or_quota(
             state.fleet.matrix.make_room(0, len(state.kinds))
             state.quotas.make_room(0, len(state.kinds))
             state.queue.lines.make_room(len(state.kinds))
-            state.forget_profiles()  # they are as wide as the matrix was
+            state.forget_profiles()  # Cached arrays have the old matrix width.
         case WeightsSet():
             state.fleet.matrix.set_weights(state.kinds.columns(event.weights))
         case NodeRegistered():
             capacity = state.kinds.columns(event.capacity)
             row = state.fleet.register(event, capacity, len(state.kinds))
-            state.forget_profiles()  # it may have more devices than any node before
+            state.forget_profiles()  # The GPU arrays may have been widened.
             _forget_fleet(state, row)
         case NodeStateChanged():
             row = state.fleet.row(event.node_id)
@@ -218,7 +218,7 @@ def _drain_tried(state: State, event: DrainTried) -> None:
 
 
 def _forget_fleet(state: State, row: int) -> None:
-    """What was derived from the fleet as it was; and a row that is ready may have more room than before."""
+    """Drop the caches that depend on the fleet, and mark the row as freed if it is ready."""
     state.forget_profile(row)
     state.possible.clear()
     state.shares.clear()
@@ -228,7 +228,7 @@ def _forget_fleet(state: State, row: int) -> None:
         state.freed.rows[row] = None
 
 
-# -- waiting ---------------------------------------------------------------------------------------
+# Queue events.
 
 
 def _queued(state: State, event: Queued) -> None:
@@ -238,7 +238,7 @@ def _queued(state: State, event: Queued) -> None:
     if state.queue.add(waiting, node_needs, provider_needs):
         state.watch_first(event.request_id)
     if state.reservations.any_booked() or state.promises.by_id or state.tell_runs_apart:
-        # It may run shorter than the others of its line, and be blocked by something else (`turns`).
+        # Retry the bucket: this request may be shorter than the others and so avoid their blocker.
         state.queue.lines.forget(event)
     state.deadlines.push(event.deadline_ms, deadlines.WAIT, event.request_id)
 
@@ -246,9 +246,7 @@ def _queued(state: State, event: Queued) -> None:
 def _withdrawn(state: State, event: Withdrawn) -> None:
     started = state.queue.requests[event.request_id].started
     leave_queue(state, event.request_id)
-    if (
-        not started
-    ):  # else the id is that of its first member, which ends or ended for a reason of its own
+    if not started:
         state.leases.ended.add(EndedRecord(event.request_id, event.reason, state.now_ms))
 
 
@@ -266,7 +264,7 @@ def _queue_set(state: State, event: QueueSet) -> None:
     remember(state, event)
 
 
-# -- reservations ----------------------------------------------------------------------------------
+# Reservation events.
 
 
 def _reservation(
@@ -303,7 +301,7 @@ def _reservation(
 
 
 def _hold(state: State, reservation: Reservation, sign: int) -> None:
-    """Hold what remains of an open window, or let it go."""
+    """Hold (+1) or release (-1) an open reservation's unallocated capacity."""
     made = reservation.made
     quota = state.quotas.row(made.agent_type)
     for (kind, _), supplier in zip(made.demand, made.suppliers, strict=True):
@@ -320,7 +318,7 @@ def _hold(state: State, reservation: Reservation, sign: int) -> None:
 
 
 def _free_window(state: State, reservation: Reservation) -> None:
-    """Its rows and quotas have more room, now or in the time that was booked."""
+    """Mark a reservation's suppliers and quotas as freed, to retry the requests it blocked."""
     made = reservation.made
     for supplier in made.suppliers:
         state.freed.rows[state.fleet.row(supplier)] = None

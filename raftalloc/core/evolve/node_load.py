@@ -8,7 +8,7 @@ from raftalloc.core.state.root import State
 
 
 def node_measured(state: State, event: NodeMeasured) -> None:
-    """Evolve: the report counts, or none does."""
+    """Record a load report and schedule its expiry. An empty report clears the current one."""
     row, measures = state.fleet.row(event.node_id), state.fleet.measures
     assert row >= 0, "only nodes that are there are measured"
     if not event.shares:

@@ -1,7 +1,4 @@
-"""What events change about promises, victims and migrations: the part of `evolve` about who makes way for whom.
-
-What time and settings change about past use, and with it about the order of the queue: a part of `evolve`.
-"""
+"""Apply events for planned starts, preemption, migration and historical usage."""
 
 from __future__ import annotations
 
@@ -27,12 +24,12 @@ from raftalloc.core.state.usage_history import LOOK_MS
 
 
 def order_changed(state: State, only: str = "") -> None:
-    """Who was behind a promise may now stand before its holder.
+    """Retry requests blocked by planned starts, since they may now rank ahead of the owners.
 
-    only: just behind holders whose shares rise with that of this agent type.
+    With `agent_type`, consider only plans whose owner's share rises with that type's share.
     """
     if only and state.queue.lines.agent_types() == 1 and is_flat(state):
-        return  # all that wait fall back together
+        return  # All pending requests share one type, so their order is unchanged.
     for ident in state.promises.by_id:
         holder = state.queue.requests[ident].queued.agent_type
         if not only or stand_together(state, holder, only):
@@ -42,7 +39,7 @@ def order_changed(state: State, only: str = "") -> None:
 def ahead(
     state: State, event: Promised | PromiseDropped | Unpromised | Sought | Preempting | Spared
 ) -> None:
-    """Change the state by one event of these."""
+    """Apply a backfill or preemption event."""
     match event:
         case Promised():
             state.promises.make(event)
@@ -66,7 +63,7 @@ def ahead(
 
 
 def moving(state: State, event: Migrating | Stayed) -> None:
-    """An allocation is to end for its replacement, or stays after all."""
+    """Start or cancel a migration."""
     row = state.leases.row(event.allocation_id)
     if isinstance(event, Migrating):
         state.leases.set_migration(row, event.replacement, event.deadline_ms)
@@ -76,7 +73,7 @@ def moving(state: State, event: Migrating | Stayed) -> None:
 
 
 def promise_dropped(state: State, request_id: int) -> None:
-    """Nothing is promised to a request any more, if anything was."""
+    """Remove a request's planned start, if any, and mark its resources as freed."""
     state.free_promise(request_id)
     dropped = state.promises.drop(request_id)
     for node_id in dropped.takes if dropped else ():
@@ -93,7 +90,7 @@ def _victim(state: State, row: int, preemptor: int, deadline_ms: int) -> None:
 
 
 def _count_preemption(state: State, row: int) -> None:
-    """Of each agent type, how many became victims in this hour of the group's clock."""
+    """Count a victim against its agent type for the current hour, dropping earlier hours."""
     agent_type = state.names.text(state.leases.get(row, "agent_type"))
     hour = state.now_ms // HOUR_MS
     before = {name: pair for name, pair in state.preemptions.items() if pair[0] == hour}
@@ -102,7 +99,7 @@ def _count_preemption(state: State, row: int) -> None:
 
 
 def leave_queue(state: State, request_id: int) -> None:
-    """It waits no more, and the next of its line stands at the front."""
+    """Remove a pending request and schedule the timers of its bucket's new head."""
     promise_dropped(state, request_id)
     state.hopeless.pop(request_id, None)
     now_first = state.queue.remove(request_id)
@@ -111,7 +108,7 @@ def leave_queue(state: State, request_id: int) -> None:
 
 
 def time_passed(state: State) -> None:
-    """The state's time is another; where past use is seen anew, so is who stands before whom."""
+    """Advance the usage history, invalidating shares when a new sample interval starts."""
     past = state.quotas.past
     before, past.now_ms = past.now_ms, state.now_ms
     if before // LOOK_MS != state.now_ms // LOOK_MS:
@@ -119,7 +116,7 @@ def time_passed(state: State) -> None:
 
 
 def remember(state: State, event: QueueSet) -> None:
-    """Past use fades as these settings say."""
+    """Apply the half-life or reset period for historical usage."""
     past = state.quotas.past
     if (event.half_life_ms, event.reset) != (past.half_life_ms, past.reset):
         past.now_ms = state.now_ms
@@ -128,7 +125,7 @@ def remember(state: State, event: QueueSet) -> None:
 
 
 def past_reset(state: State, event: PastReset) -> None:
-    """Past use is counted anew."""
+    """Start a new period of historical usage."""
     state.quotas.remember(0, event.reset)
     _seen_anew(state)
 

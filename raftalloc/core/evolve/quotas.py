@@ -1,7 +1,4 @@
-"""What events change about quotas: the part of `evolve` that speaks of the tree and of what agents hold under it.
-
-What events change about budgets: the part of `evolve` that keeps accounts of what is spent.
-"""
+"""Apply quota, budget and delegation events, and maintain per-agent usage."""
 
 from __future__ import annotations
 
@@ -34,14 +31,14 @@ from raftalloc.core.state.root import State
 
 
 def quota_set(state: State, event: QuotaSet) -> None:
-    """A node is as the event has it from here on; what is charged to it moves with it."""
+    """Create or update a quota. If its parent changes, its usage moves with it."""
     quotas = state.quotas
     parent = quotas.row(event.parent) if event.name != ROOT else -1
     row = quotas.row(event.name)
     if row < 0:
         row = quotas.add(event.name, parent, implicit=event.implicit)
     elif parent != quotas.parents[row]:
-        # Other ancestors may refuse, and allow, what the old ones did.
+        # Different ancestors impose different limits, so recorded blockers are stale.
         state.freed.everything = True
     quotas.adjustments.as_set.pop(row, None)
     if parent >= 0:
@@ -51,7 +48,7 @@ def quota_set(state: State, event: QuotaSet) -> None:
     quotas.weights[row] = event.weight
     quotas.change_version(row, event.version)
     before = quotas.holders.active
-    # What one node lends or borrows is what others may have.
+    # One quota's lending or borrowing settings affect the headroom of the others.
     had_specs = bool(quotas.allowances)
     quotas.allow(row, event.allowance, state.kinds.columns)
     if row in quotas.adjustments.forces:
@@ -65,7 +62,7 @@ def quota_set(state: State, event: QuotaSet) -> None:
 
 
 def _amounts_changed(state: State, row: int) -> None:
-    """Who has more than it may, who comes next, and whose turn it is, may be another."""
+    """Invalidate shares, queue order and overrun checks after a quota's settings change."""
     state.shares.clear()
     order_changed(state)
     state.freed.quotas[row] = None
@@ -74,7 +71,7 @@ def _amounts_changed(state: State, row: int) -> None:
 
 
 def quota_adjusted(state: State, event: QuotaAdjusted | AdjustmentEnded) -> None:
-    """A rule has changed what holds at a node, or takes it back."""
+    """Activate or revert an automatic adjustment."""
     adjustments, row = state.quotas.adjustments, state.quotas.row(event.quota)
     if isinstance(event, QuotaAdjusted):
         force = Force(event.steps, event.until_ms, state.now_ms)
@@ -90,7 +87,7 @@ def quota_adjusted(state: State, event: QuotaAdjusted | AdjustmentEnded) -> None
 
 
 def hold_adjusted(state: State, row: int) -> None:
-    """Let hold what was set of a node with what is in force laid over it."""
+    """Recompute a quota's effective values from its configuration and active adjustments."""
     quotas, columns = state.quotas, state.kinds.columns
     as_set = quotas.as_set(row)
     limits, nominal, borrowing = (
@@ -106,7 +103,7 @@ def hold_adjusted(state: State, row: int) -> None:
 
 
 def quota_timed(state: State, event: QuotaOverrun | QuotaBurst) -> None:
-    """A node is beyond its rules, or its limits, until a time; or no longer."""
+    """Update a quota's overrun or burst status and schedule its timer."""
     quotas = state.quotas
     row = quotas.row(event.quota)
     if isinstance(event, QuotaOverrun):
@@ -124,7 +121,7 @@ def quota_timed(state: State, event: QuotaOverrun | QuotaBurst) -> None:
 
 
 def quota_deleted(state: State, event: QuotaDeleted) -> None:
-    """A node is forgotten; what waits under its name is charged to `default` from now on."""
+    """Remove a quota. Its pending requests fall back to `default`."""
     quotas = state.quotas
     before = quotas.holders.active
     row = quotas.row(event.name)
@@ -140,7 +137,7 @@ def quota_deleted(state: State, event: QuotaDeleted) -> None:
 
 
 def agents_changed(state: State) -> None:
-    """Agents are limited from here on, or no longer: count up what they hold, and let equal requests stand apart."""
+    """Rebuild usage and queue buckets when per-agent limits become active or inactive."""
     holders = state.quotas.holders
     if holders.active:
         count_up(state)
@@ -153,7 +150,7 @@ def agents_changed(state: State) -> None:
 
 
 def count_up(state: State) -> None:
-    """What agents hold, from what is live and open. O(live allocations)."""
+    """Sum per-agent usage over all allocations and open reservations. O(allocations)."""
     for row in state.leases.rows.values():
         _hold_more(state, row, +1)
     for reservation in state.reservations.by_id.values():
@@ -162,7 +159,10 @@ def count_up(state: State) -> None:
 
 
 def charge_holder(state: State, row: int, sign: int) -> None:
-    """An allocation comes to what its agent holds, or goes; what is drawn from a window was held by the window."""
+    """Charge (+1) or refund (-1) an allocation to its agent.
+
+    For an allocation from a reservation, the charge is transferred from the reservation's agent.
+    """
     amounts = _hold_more(state, row, sign)
     reservation = state.reservations.by_id.get(state.leases.get(row, "reservation_id"))
     if reservation is not None:
@@ -180,7 +180,7 @@ def _hold_more(state: State, row: int, sign: int) -> dict[int, int]:
 
 
 def charge_window(state: State, reservation: Reservation, sign: int) -> None:
-    """What remains of an open window comes to what its agent holds, or goes."""
+    """Charge (+1) or refund (-1) an open reservation's unallocated capacity to its agent."""
     made, column = reservation.made, state.kinds.column
     amounts = {column(kind): sign * reservation.remaining[kind] for kind, _ in made.demand}
     quota = state.quotas.row(made.agent_type)
@@ -188,14 +188,14 @@ def charge_window(state: State, reservation: Reservation, sign: int) -> None:
 
 
 def told(state: State, event: BudgetReached | BudgetRenewed) -> None:
-    """A threshold is told, or a period is over and there is something to spend again."""
+    """Record a threshold or renewal. A renewal may unblock any pending request."""
     state.budgets.told(state.quotas.row(event.quota), event, state.now_ms)
     if isinstance(event, BudgetRenewed):
         state.freed.everything = True
 
 
 def ruled(state: State, row: int) -> None:
-    """A node's rules, or what stands below it, have changed."""
+    """Update accounts and spending rates after a quota is changed, moved or deleted."""
     budgets, allowance = state.budgets, state.quotas.allowances.get(row)
     wanted = allowance.budgets if allowance else ()
     if wanted or row in budgets.by_row:
@@ -205,13 +205,13 @@ def ruled(state: State, row: int) -> None:
 
 
 def used(state: State, row: int) -> None:
-    """What is charged to a node has changed."""
+    """Update the spending rates of a quota and its ancestors after its usage changes."""
     for above in state.quotas.chain(row):
         state.budgets.use(above, state.quotas.used.item, state.now_ms)
 
 
 def delegation_changed(state: State, event: BudgetDelegated | DelegationEnded) -> None:
-    """A delegation begins, and is taken off the one above; or it is over, and what is left goes back."""
+    """Create a delegation and debit its parent, or close one and refund its balance."""
     table, ident = state.delegations, event.delegation_id
     if isinstance(event, BudgetDelegated):
         one = table.add(event)
@@ -227,7 +227,7 @@ def delegation_changed(state: State, event: BudgetDelegated | DelegationEnded) -
 
 
 def charge_delegation(state: State, row: int, sign: int) -> None:
-    """An allocation takes off what it may use until its end, or gives back what of that is still to come."""
+    """Prepay (+1) or refund (-1) an allocation's remaining duration on its delegation."""
     one = state.delegations.by_token.get(token_of(state, row))
     ends_ms = state.leases.get(row, "ends_ms")
     if one is None or not ends_ms:
@@ -242,14 +242,14 @@ def charge_delegation(state: State, row: int, sign: int) -> None:
 
 
 def prune_delegation(state: State, row: int) -> None:
-    """An allocation is gone: what it ran under may be over, with nothing under it any more."""
+    """Remove an ending allocation's delegation if it is closed and now unused."""
     one = state.delegations.by_token.get(token_of(state, row))
     if one is not None:
         state.delegations.forget_idle(one.made.delegation_id)
 
 
 def link_delegation(state: State, row: int, sign: int) -> None:
-    """Count an allocation among what runs under its delegation, or no longer."""
+    """Add (+1) or remove (-1) an allocation in its delegation's derived totals."""
     one = state.delegations.by_token.get(token_of(state, row))
     ends_ms = state.leases.get(row, "ends_ms")
     if one is None or not ends_ms:
