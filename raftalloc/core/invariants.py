@@ -79,20 +79,20 @@ def _rows(state: State) -> Iterator[str]:
             capacity = int(matrix.capacity[row, kind])
             where = f"{node_id or row} {name}"
             if int(matrix.used[row, kind]) != used.get((row, kind), 0):
-                yield f"{where}: used {matrix.used[row, kind]}, live {used.get((row, kind), 0)}"
+                yield f"{where}: used {matrix.used[row, kind]}, should be {used.get((row, kind), 0)}"
             if int(matrix.held[row, kind]) != held.get((row, kind), 0):
-                yield f"{where}: held {matrix.held[row, kind]}, open {held.get((row, kind), 0)}"
+                yield f"{where}: held {matrix.held[row, kind]}, should be {held.get((row, kind), 0)}"
             free = capacity - used.get((row, kind), 0) - held.get((row, kind), 0)
             if int(matrix.free[row, kind]) != free:
                 yield f"{where}: free {matrix.free[row, kind]}, should be {free}"
             score += max(0, free) * int(matrix.weights[kind])
             if capacity and (scope_of(name) == NODE) != bool(state.fleet.is_node[row]):
-                yield f"{where}: capacity on the wrong sort of row"
+                yield f"{where}: capacity does not match the kind's node or provider scope"
         if int(matrix.score[row]) != score:
             yield f"{node_id or row}: score {matrix.score[row]}, should be {score}"
         supplied = len(state.leases.served.rows(row))
         if state.fleet.allocations[row] != supplied:
-            yield f"{node_id or row}: counts {state.fleet.allocations[row]} of {supplied} allocations"
+            yield f"{node_id or row}: allocation count {state.fleet.allocations[row]}, should be {supplied}"
     for kind, name in enumerate(state.kinds.names):
         total = sum(matrix.capacity[:, kind].tolist())
         if total != state.fleet.totals[kind]:
@@ -133,7 +133,7 @@ def _devices(state: State) -> Iterator[str]:
             if int(fleet.device_free[place]) != free:
                 yield f"device {device} of {fleet.ids[row]}: free {fleet.device_free[place]}"
             if device < count and free < 0:
-                yield f"device {device} of {fleet.ids[row]} is given out beyond its {there} units"
+                yield f"device {device} of {fleet.ids[row]} is allocated beyond its {there} units"
 
 
 def _quotas(state: State) -> Iterator[str]:
@@ -155,7 +155,7 @@ def _quotas(state: State) -> Iterator[str]:
     for row in quotas.rows_in_order():
         name = quotas.names[row]
         if quotas.allocations[row] != counts.get(row, 0):
-            yield f"quota {name}: counts {quotas.allocations[row]} of {counts.get(row, 0)}"
+            yield f"quota {name}: allocation count {quotas.allocations[row]}, should be {counts.get(row, 0)}"
         for kind, kind_name in enumerate(state.kinds.names):
             if int(quotas.used[row, kind]) != used.get((row, kind), 0):
                 yield f"quota {name} {kind_name}: used {quotas.used[row, kind]}"
@@ -183,7 +183,10 @@ def _lending(state: State) -> Iterator[str]:
             load[parent] = load.get(parent, 0) + max(0, charged - private)
             kept = lending.quota[row, kind], lending.private[row, kind], lending.load[row, kind]
             if tuple(map(int, kept)) != (mine, private, charged):
-                yield f"quota {quotas.names[row]} {name}: has {kept}, not {(mine, private, charged)}"
+                yield (
+                    f"quota {quotas.names[row]} {name}: (quota, private, load) is {kept}, "
+                    f"should be {(mine, private, charged)}"
+                )
 
 
 def _holders(state: State) -> Iterator[str]:
@@ -211,7 +214,7 @@ def _holders(state: State) -> Iterator[str]:
         for kind, amount in ((-1, holding.allocations), *holding.amounts.items())
     }
     if {k: v for k, v in kept.items() if v} != {k: v for k, v in sums.items() if v}:
-        yield "what agents hold is not what is live and open"
+        yield "per-agent usage does not match the allocations and open reservations"
 
 
 def _budgets(state: State) -> Iterator[str]:
@@ -219,21 +222,21 @@ def _budgets(state: State) -> Iterator[str]:
     quotas, budgets = state.quotas, state.budgets
     ruled = {row: rules.budgets for row, rules in quotas.allowances.items() if rules.budgets}
     if {row: tuple(one.budget for one in ones) for row, ones in budgets.by_row.items()} != ruled:
-        yield "the accounts are not those of the budgets that are set"
+        yield "budget accounts do not match the configured budgets"
     for row, accounts in budgets.by_row.items():
         for one in accounts:
             name, now_ms = f"budget {one.budget.key} of {quotas.names[row]}", state.now_ms
             if one.rate != quotas.used.item(row, one.column):
-                yield f"{name}: counts {one.rate}, used {quotas.used[row, one.column]}"
+                yield f"{name}: rate {one.rate}, should be {quotas.used[row, one.column]}"
             if one.spent_at(now_ms) < 0 or (one.ends_ms <= now_ms and not one.idle):
-                yield f"{name}: its period is over, and nobody said so"
+                yield f"{name}: spending is negative or the period ended without a renewal"
             if one.threshold_at(now_ms) and not one.idle:
-                yield f"{name}: {one.threshold_at(now_ms)} thousandths are spent, and nobody said so"
+                yield f"{name}: threshold {one.threshold_at(now_ms)}/1000 was reached but not reported"
     for row in state.leases.rows.values():
         ident, preemptor = state.leases.get(row, "id"), state.leases.get(row, "preemptor")
         spent = budgets.cuts(-1 - preemptor) if preemptor < 0 else []
         if preemptor < 0 and not any(kind in spent for kind, _, _ in state.leases.parts(row)):
-            yield f"allocation {ident} is to end for a budget that has something left"
+            yield f"allocation {ident} is being preempted for a budget that is not exhausted"
 
 
 def _delegations(state: State) -> Iterator[str]:
@@ -250,10 +253,13 @@ def _delegations(state: State) -> Iterator[str]:
             below = [other for other in table.by_id.values() if other.made.parent == ident]
             parts = sum(other.unspent(kind, now_ms) for other in below)
             if one.left[kind] < 0 or one.unspent(kind, now_ms) + parts > amount * 1000:
-                yield f"delegation {ident} has {one.left[kind]} left of {amount} {kind}, {parts} in parts"
+                yield (
+                    f"delegation {ident}: invalid {kind} balance: {one.left[kind]} unit-ms left "
+                    f"and {parts} in children, of {amount} unit-seconds"
+                )
             ahead = one.ends.get(kind, 0) - one.rate.get(kind, 0) * now_ms
             if ahead != taken.get((one.made.digest, kind), 0):
-                yield f"delegation {ident}: {ahead} of {kind} is taken for times to come"
+                yield f"delegation {ident}: prepaid {kind} ({ahead}) does not match its allocations"
 
 
 def _leases(state: State) -> Iterator[str]:
@@ -262,28 +268,28 @@ def _leases(state: State) -> Iterator[str]:
     for allocation_id, row in state.leases.rows.items():
         get = state.leases.get
         if state.leases.row(allocation_id) != row:
-            yield f"allocation {allocation_id}: its row says so, and the id does not lead there"
+            yield f"allocation {allocation_id}: the ID index does not point to its row"
         token = get(row, "token")
         if token in tokens or not 0 < token <= state.token:
-            yield f"allocation {allocation_id}: token {token} is not its own"
+            yield f"allocation {allocation_id}: token {token} is duplicated or out of range"
         tokens[token] = allocation_id
         if not 0 < allocation_id < state.next_id:
             yield f"allocation {allocation_id}: not below the next id {state.next_id}"
         expires, ends = get(row, "expires_ms"), get(row, "ends_ms")
         if expires and ends and expires > ends:
-            yield f"allocation {allocation_id}: its lease outlives its end"
+            yield f"allocation {allocation_id}: lease expires after the end time"
         quota = get(row, "quota")
         reservation = state.reservations.by_id.get(get(row, "reservation_id"))
         if get(row, "reservation_id") and reservation is None:
-            yield f"allocation {allocation_id}: its reservation is gone"
+            yield f"allocation {allocation_id}: its reservation does not exist"
         agent_type = state.names.text(get(row, "agent_type"))
         if reservation is None and state.quotas.names[quota] != agent_type:
             yield f"allocation {allocation_id}: charged to {state.quotas.names[quota]}"
         for _, amount, supplier in state.leases.parts(row):
             if amount <= 0 or not state.fleet.ids[supplier]:
-                yield f"allocation {allocation_id}: {amount} from row {supplier}"
+                yield f"allocation {allocation_id}: invalid part ({amount} from row {supplier})"
     if state.leases.lookup.count != state.leases.table.count():
-        yield "the table of allocations has rows that no id leads to"
+        yield "the allocation table and its ID index differ in size"
 
 
 def _queue(state: State) -> Iterator[str]:
@@ -291,19 +297,19 @@ def _queue(state: State) -> Iterator[str]:
     in_lines: dict[int, int] = {}
     for shape, line in state.queue.lines.by_shape.items():
         if not line.requests:
-            yield "a line without requests was kept"
+            yield "an empty queue bucket was not removed"
         for request_id in line.requests:
             in_lines[request_id] = in_lines.get(request_id, 0) + 1
             waiting = state.queue.requests.get(request_id)
             if waiting is None or shape_of(waiting.queued, apart=state.queue.lines.apart) != shape:
-                yield f"request {request_id} stands in another shape's line"
+                yield f"request {request_id} is in the wrong bucket"
     for request_id, waiting in state.queue.requests.items():
         if in_lines.get(request_id) != 1:
-            yield f"request {request_id} stands in {in_lines.get(request_id, 0)} lines"
+            yield f"request {request_id} is in {in_lines.get(request_id, 0)} buckets"
         if not 0 <= waiting.started < waiting.queued.count:
             yield f"request {request_id}: {waiting.started} of {waiting.queued.count} started"
         if waiting.queued.gang and waiting.started:
-            yield f"gang {request_id} started in part"
+            yield f"gang {request_id} is partially started"
     for line in state.queue.lines.by_shape.values():
         first, slot = state.queue.requests.get(next(iter(line.requests), 0)), line.slot
         if first is None:
@@ -311,9 +317,9 @@ def _queue(state: State) -> Iterator[str]:
         table = state.queue.lines
         standing = (table.turn[slot], table.priority[slot], table.level[slot])
         if tuple(map(int, standing)) != (line.first, first.queued.priority, first.level):
-            yield f"the line of {line.first} stands in the order as {standing}"
+            yield f"the bucket of request {line.first} has stale sort keys {standing}"
         if table.type_of(int(table.agent_type[slot])) != first.queued.agent_type:
-            yield f"the line of {line.first} stands for another agent type"
+            yield f"the bucket of request {line.first} has the wrong agent type"
 
 
 def _reservations(state: State) -> Iterator[str]:
@@ -330,30 +336,30 @@ def _reservations(state: State) -> Iterator[str]:
             if reservation.remaining[kind] + drawn.get(kind, 0) != amount:
                 yield f"reservation {ident}: {kind} does not add up to {amount}"
             if reservation.remaining[kind] < 0:
-                yield f"reservation {ident}: more {kind} was drawn than booked"
+                yield f"reservation {ident}: more {kind} is allocated than reserved"
 
 
 def _promises(state: State) -> Iterator[str]:
     """Check that plans belong to pending requests, and that victims match claims."""
     for ident, promise in state.promises.by_id.items():
         if ident not in state.queue.requests:
-            yield f"a start is promised to {ident}, which does not wait"
+            yield f"request {ident} has a planned start but is not pending"
         if promise.made.request_id != ident:
-            yield f"the promise to {ident} is to {promise.made.request_id}"
+            yield f"the planned start of request {ident} names request {promise.made.request_id}"
     victims: dict[int, int] = {}
     for row in state.leases.rows.values():
         preemptor = state.leases.get(row, "preemptor")
         if preemptor and not state.leases.get(row, "preempt_ms"):
-            yield f"allocation {state.leases.get(row, 'id')} is half a victim"
+            yield f"allocation {state.leases.get(row, 'id')} has a preemptor but no deadline"
         if preemptor:
             victims[preemptor] = victims.get(preemptor, 0) + 1
             if preemptor < 0:
                 continue  # `_check_budgets` covers budget victims.
             claim = state.promises.by_id.get(preemptor)
             if claim is None or not claim.made.held:
-                yield f"allocation {state.leases.get(row, 'id')} is victim of {preemptor}, which has no claim"
+                yield f"allocation {state.leases.get(row, 'id')}: preemptor {preemptor} has no claim"
     if {ident: len(rows) for ident, rows in state.leases.victims.items()} != victims:
-        yield "the victims of a preemptor are not those that say so"
+        yield "the victim index does not match the allocation table"
 
 
 def _migrations(state: State) -> Iterator[str]:
@@ -362,13 +368,13 @@ def _migrations(state: State) -> Iterator[str]:
     for ident, row in state.leases.rows.items():
         other = state.leases.row(get(row, "replacement") or get(row, "replaces"))
         if get(row, "replaces") and (other < 0 or get(other, "replacement") != ident):
-            yield f"allocation {ident} replaces {get(row, 'replaces')}, which does not say so"
+            yield f"allocation {ident} replaces {get(row, 'replaces')}, which does not link back"
         if not get(row, "replacement"):
             continue
         if other < 0 or get(other, "replaces") != ident:
-            yield f"allocation {ident} migrates to {get(row, 'replacement')}, which does not say so"
+            yield f"allocation {ident} migrates to {get(row, 'replacement')}, which does not link back"
         elif get(other, "token") <= get(row, "token") or get(other, "agent") != get(row, "agent"):
-            yield f"allocation {ident} migrates to {get(row, 'replacement')}, which is not its successor"
+            yield f"allocation {ident}: replacement {get(row, 'replacement')} has the wrong agent or token"
 
 
 def _measures(state: State) -> Iterator[str]:
@@ -376,12 +382,12 @@ def _measures(state: State) -> Iterator[str]:
     fleet, told = state.fleet, Counter[tuple[int, int]]()
     for row, tried in fleet.drains.items():
         if fleet.ids[row] != tried.node_id or fleet.states[row] != DRAINING or not tried.retry_ms:
-            yield f"{tried.node_id} is to be drained again, and is not draining"
+            yield f"{tried.node_id} has a drain retry but is not draining"
     for row, event in fleet.measures.by_row.items():
         if fleet.ids[row] != event.node_id or not fleet.is_node[row] or not event.until_ms:
-            yield f"{event.node_id} is measured, and is no node"
+            yield f"{event.node_id} has a load report but is not a node, or the report has no expiry"
         if not all(0 <= share <= FULL for _, share in event.shares):
-            yield f"{event.node_id} uses more than all: {event.shares}"
+            yield f"{event.node_id} reports utilization out of range: {event.shares}"
         for kind, amount in event.beyond:
             told[row, state.kinds.column(kind)] = amount
     beyond = fleet.measures.beyond(fleet.matrix.free.shape)
@@ -389,7 +395,7 @@ def _measures(state: State) -> Iterator[str]:
     if kept != dict(told) or sorted(fleet.measures.columns) != sorted(
         dict.fromkeys(kind for _, kind in told)
     ):
-        yield f"what nodes are busy with beyond what was granted is {kept}, not {dict(told)}"
+        yield f"excess load is {kept}, should be {dict(told)}"
 
 
 def _numbers(state: State) -> Iterator[str]:
@@ -423,13 +429,13 @@ def _derived(state: State) -> Iterator[str]:
         for (at_ms, victims), kept in known.items():
             fresh = row_at(state, row, at_ms, victims=victims)
             if any((one != other).any() for one, other in zip(kept, fresh, strict=True)):
-                yield f"row {row}: what will be free at {at_ms} has changed, and what is known has not"
+                yield f"row {row}: cached free capacity at {at_ms} is stale"
     for ident, waiting in state.queue.requests.items():
         if ident not in state.queue.lines.at(waiting.slot).requests:
-            yield f"request {ident} does not stand in the line of its slot"
+            yield f"request {ident} is not in the bucket at its slot"
     ending = sum(state.leases.get(row, "ends_ms") > 0 for row in state.leases.rows.values())
     if state.leases.ending != ending:
-        yield f"{state.leases.ending} allocations end by themselves, should be {ending}"
+        yield f"timed allocation count {state.leases.ending}, should be {ending}"
     again = sum(one.queued.behind > 0 for one in state.queue.requests.values())
     if state.queue.lines.comers_again != again:
-        yield f"{state.queue.lines.comers_again} that come again, should be {again}"
+        yield f"requeued request count {state.queue.lines.comers_again}, should be {again}"

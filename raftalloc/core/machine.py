@@ -160,7 +160,7 @@ def _go_on(state: State, asked: Asked, row: int, log: Log, started: int) -> Outc
     as a whole.
     """
     command, origin = asked.command, asked.origin
-    assert isinstance(command, Allocate), "nothing else has members"
+    assert isinstance(command, Allocate), "only Allocate has members"
     if command.gang:
         started = command.count if runner.start_gang(state, asked, row, log) else 0
         return _run(state, allocations.allocate(state, command, origin, started), row, log)

@@ -23,7 +23,7 @@ from raftalloc.core.state.strings import Names
 
 def granted(state: State, event: Granted) -> None:
     """Add and charge an allocation, and advance its request if it was pending."""
-    assert event.token == state.token + 1, "fencing tokens rise by one"
+    assert event.token == state.token + 1, "fencing tokens must be consecutive"
     state.token = event.token
     state.next_id = max(state.next_id, event.allocation_id + 1)
     parts = _parts_of(state, event)

@@ -91,7 +91,7 @@ from raftalloc.core.state.root import RULES_VERSION, NewerRules, State
 
 def begin(state: State, index: int, at_ms: int) -> None:
     """Advance the log index and the cluster clock. The clock never moves backward."""
-    assert index > state.index, f"index {index} after {state.index}"
+    assert index > state.index, f"entry index {index} must be greater than {state.index}"
     state.index = index
     state.now_ms = max(state.now_ms, at_ms)
     state.names.sweep()

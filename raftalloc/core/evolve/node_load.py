@@ -10,7 +10,7 @@ from raftalloc.core.state.root import State
 def node_measured(state: State, event: NodeMeasured) -> None:
     """Record a load report and schedule its expiry. An empty report clears the current one."""
     row, measures = state.fleet.row(event.node_id), state.fleet.measures
-    assert row >= 0, "only nodes that are there are measured"
+    assert row >= 0, "load report for an unknown node"
     if not event.shares:
         measures.forget(row)
         return

@@ -77,7 +77,7 @@ def quota_adjusted(state: State, event: QuotaAdjusted | AdjustmentEnded) -> None
         force = Force(event.steps, event.until_ms, state.now_ms)
     else:
         before = adjustments.force(row, event.rule)
-        assert before is not None, "what ends was in force"
+        assert before is not None, "cannot end an adjustment that never fired"
         force = Force(0, 0, before.fired_ms)
     adjustments.note(row, event.rule, force)
     hold_adjusted(state, row)
