@@ -246,6 +246,7 @@ def _queued(state: State, event: Queued) -> None:
 def _withdrawn(state: State, event: Withdrawn) -> None:
     started = state.queue.requests[event.request_id].started
     leave_queue(state, event.request_id)
+    # A request shares its ID with its first member, which gets its own tombstone if it started.
     if not started:
         state.leases.ended.add(EndedRecord(event.request_id, event.reason, state.now_ms))
 

@@ -35,6 +35,11 @@ _DEVICES_MIN = 8
 _MASKS_MAX = 512
 """Size at which each mask cache is cleared."""
 
+COLUMNS: Final = ("node", "kind_count", "devices", "device_amount")
+"""Allocation table columns that, with the suppliers, identify a location."""
+PLACES_MAX: Final = 1 << 14
+"""Limits the location cache to a few MB."""
+
 
 class Fleet:
     """All nodes and providers. Lists are indexed by row; an unused row has an empty ID."""
@@ -367,12 +372,6 @@ def tolerates(tolerations: Sequence[Toleration], taint: tuple[str, str]) -> bool
     return any(
         each.key in ("", key) and (not each.values or value in each.values) for each in tolerations
     )
-
-
-COLUMNS: Final = ("node", "kind_count", "devices", "device_amount")
-"""Allocation table columns that, with the suppliers, identify a location."""
-PLACES_MAX: Final = 1 << 14
-"""Limits the location cache to a few MB."""
 
 
 class Place(NamedTuple):

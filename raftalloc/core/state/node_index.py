@@ -36,6 +36,12 @@ _ANEW: Final = 4
 
 _NONE: Final = np.zeros(0, np.int64)
 
+_DEMANDS: Final = 32
+"""Demand cache size. Each entry adds to the cost of a node update."""
+_HOMES: Final = 64
+_UNKNOWN: Final = -1
+_LEAST: Final = -(1 << 63)
+
 
 class Ranked(NamedTuple):
     """The B-tree's arrays. Shapes are (leaves,) unless given.
@@ -334,13 +340,6 @@ COMPILED: Final = (
 """Functions compiled into the fast-path kernel."""
 
 
-_DEMANDS: Final = 32
-"""Demand cache size. Each entry adds to the cost of a node update."""
-_HOMES: Final = 64
-_UNKNOWN: Final = -1
-_LEAST: Final = -(1 << 63)
-
-
 class Tried(NamedTuple):
     """The best node for recent demands. Shapes are (demands,) unless given.
 
@@ -455,3 +454,4 @@ def take_next(row: int, score: int, serial: int, demand: int, tried: Tried) -> N
 
 
 NOT_RANKED: Final = ranked(_NONE, _NONE, _NONE, _NONE, np.zeros((2, 2), np.int64, order="F"))
+"""Placeholder for batches too small to benefit from the index."""

@@ -65,6 +65,7 @@ class Queue:
     def __init__(self) -> None:
         self.requests: dict[int, Waiting] = {}
         self.lines = Lines()
+        # Derived: incremented by every change to the order, except for shares and settings.
         self.version = 0
         self.settings = QueueSet()
         self.was_set = False

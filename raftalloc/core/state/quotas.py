@@ -58,6 +58,7 @@ class Quotas:
         self.implicit: list[bool] = []
         self.allocations = array("q")
         self.children: list[int] = []
+        # Child rows by parent row. Leaves have no entry.
         self.below: dict[int, dict[int, None]] = {}
         self.weights: list[int] = []
         self.free_rows: list[int] = []

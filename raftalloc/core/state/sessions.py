@@ -26,6 +26,19 @@ Mask = NDArray[np.bool_]
 Kept = tuple[Answered, int]
 """An outcome and its log index."""
 
+WINDOW = 4096
+"""Sequence numbers retained per session. Older ones may linger if they arrived out of order."""
+KEEP_MS = 600_000
+"""Retention of idle sessions and of keyed outcomes, on the cluster clock."""
+TOMBSTONE_MS = 86_400_000
+GAP_MS_MIN = 1_000
+"""Shorter leader outages are negligible against `RETENTION_MS` and do not extend it."""
+SESSIONS_MAX = 16_384
+KEYS_MAX = 262_144
+"""Maximum keys, including tombstones. New keys are then rejected, because evicting one could cause
+a double grant.
+"""
+
 
 @dataclass(slots=True)
 class Run:
@@ -166,20 +179,6 @@ class Attempts:
             else:
                 found.append([self._single[each]])
         return found
-
-
-WINDOW = 4096
-"""Sequence numbers retained per session. Older ones may linger if they arrived out of order."""
-KEEP_MS = 600_000
-"""Retention of idle sessions and of keyed outcomes, on the cluster clock."""
-TOMBSTONE_MS = 86_400_000
-GAP_MS_MIN = 1_000
-"""Shorter leader outages are negligible against `RETENTION_MS` and do not extend it."""
-SESSIONS_MAX = 16_384
-KEYS_MAX = 262_144
-"""Maximum keys, including tombstones. New keys are then rejected, because evicting one could cause
-a double grant.
-"""
 
 
 @dataclass(slots=True)
