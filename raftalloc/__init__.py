@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 
-_HOMES = {
+_EXPORT_MODULES = {
     "Affinity": "raftalloc.client.model.placement",
     "Allocation": "raftalloc.client.handles.allocation",
     "Alternative": "raftalloc.client.model.placement",
@@ -146,11 +146,11 @@ __all__ = [
 
 def __getattr__(name: str) -> object:
     """Import a public name on first access."""
-    if name not in _HOMES:
+    if name not in _EXPORT_MODULES:
         raise AttributeError(f"module 'raftalloc' has no attribute {name!r}")
-    found: object = getattr(import_module(_HOMES[name]), name)
-    globals()[name] = found
-    return found
+    value: object = getattr(import_module(_EXPORT_MODULES[name]), name)
+    globals()[name] = value
+    return value
 
 
 def __dir__() -> list[str]:

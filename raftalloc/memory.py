@@ -11,8 +11,8 @@ from typing import Final
 
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
-_KEPT_BYTES: Final = 64 << 20
-_MAPPED_BYTES: Final = 32 << 20
+_TRIM_THRESHOLD_BYTES: Final = 64 << 20
+_MMAP_THRESHOLD_BYTES: Final = 32 << 20
 _MADV_DONTNEED: Final = 4
 
 
@@ -27,12 +27,12 @@ def keep_freed_memory() -> bool:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:
         return False
-    kept = mallopt(_M_TRIM_THRESHOLD, _KEPT_BYTES)
-    return bool(kept and mallopt(_M_MMAP_THRESHOLD, _MAPPED_BYTES))
+    trim_set = mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD_BYTES)
+    return bool(trim_set and mallopt(_M_MMAP_THRESHOLD, _MMAP_THRESHOLD_BYTES))
 
 
 @contextmanager
-def uncollected() -> Iterator[None]:
+def gc_paused() -> Iterator[None]:
     """Pause garbage collection while creating many long-lived objects, as in a restore."""
     was_enabled = gc.isenabled()
     gc.disable()
@@ -43,7 +43,7 @@ def uncollected() -> Iterator[None]:
             gc.enable()
 
 
-def freeze_anew() -> None:
+def refreeze_gc() -> None:
     """Collect all garbage, including frozen objects, then freeze the survivors.
 
     This pauses the process for about 100 ms.
@@ -53,7 +53,7 @@ def freeze_anew() -> None:
     gc.freeze()
 
 
-def let_go(library: str) -> int:
+def evict_library_pages(library: str) -> int:
     """Drop the resident pages of a large, rarely used shared library.
 
     The kernel reloads them from the file on demand. Only unmodified mappings are dropped, because
@@ -61,21 +61,21 @@ def let_go(library: str) -> int:
 
     Returns the size of those mappings in bytes, or 0 if the library is not loaded.
     """
-    madvise, gone = ctypes.CDLL(None).madvise, 0
-    for start, end in _unwritten(library):
+    madvise, evicted_bytes = ctypes.CDLL(None).madvise, 0
+    for start, end in _clean_mappings(library):
         if not madvise(ctypes.c_void_p(start), ctypes.c_size_t(end - start), _MADV_DONTNEED):
-            gone += end - start
-    return gone
+            evicted_bytes += end - start
+    return evicted_bytes
 
 
-def _unwritten(library: str) -> Iterator[tuple[int, int]]:
+def _clean_mappings(library: str) -> Iterator[tuple[int, int]]:
     """Yield the library's read-only ranges that have no anonymous pages (proc_pid_smaps(5))."""
     addresses = ""
     for line in Path("/proc/self/smaps").read_text(encoding="utf-8", errors="replace").splitlines():
         first, *rest = line.split()
         if not first.endswith(":"):
-            is_its = len(rest) > 4 and library in rest[4].rpartition("/")[2] and "w" not in rest[0]
-            addresses = first if is_its else ""
+            matches = len(rest) > 4 and library in rest[4].rpartition("/")[2] and "w" not in rest[0]
+            addresses = first if matches else ""
         elif addresses and line.split()[:2] == ["Anonymous:", "0"]:
             start, end = addresses.split("-")
             yield int(start, 16), int(end, 16)

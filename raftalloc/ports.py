@@ -69,7 +69,7 @@ class Disk(Protocol):
     def make_directory(self, path: str) -> None:
         """Create a directory and its parents."""
 
-    def has_room(self, path: str, size: int) -> bool:
+    def has_free_space(self, path: str, size: int) -> bool:
         """Check that `size` bytes fit in an existing directory, leaving no files behind."""
 
     def remove_tree(self, path: str) -> None:
@@ -153,7 +153,7 @@ class Stream(Protocol):
         """Whether the send buffer is full. If so, stop writing until `on_drain` is called."""
 
     @property
-    def is_to_itself(self) -> bool:
+    def is_self_connected(self) -> bool:
         """Whether the socket connected to itself, as TCP can when dialling an unused port."""
 
     def write(self, data: bytes) -> None:
@@ -163,19 +163,19 @@ class Stream(Protocol):
         """Close immediately, discarding buffered data. The handler receives `on_close`."""
 
 
-class StreamOwner(Protocol):
+class StreamHandler(Protocol):
     """Receiver of stream events, called sequentially on the event loop."""
 
-    def opened(self, stream: Stream) -> None:
+    def on_open(self, stream: Stream) -> None:
         """Handle an established connection."""
 
-    def received(self, data: memoryview) -> None:
+    def on_data(self, data: memoryview) -> None:
         """Handle incoming bytes. The view is valid only during this call."""
 
-    def drained(self) -> None:
+    def on_drain(self) -> None:
         """Resume writing after the send buffer has drained."""
 
-    def closed(self, problem: str) -> None:
+    def on_close(self, problem: str) -> None:
         """Handle a closed connection or a failed connection attempt. Called once."""
 
 
@@ -186,8 +186,8 @@ class Net(Protocol):
         self,
         host: str,
         port: int,
-        admit: Callable[[str], StreamOwner | None],
-        failed: Callable[[OSError], None],
+        admit: Callable[[str], StreamHandler | None],
+        on_error: Callable[[OSError], None],
     ) -> Callable[[], None]:
         """Accept connections and return a function that stops listening.
 
@@ -201,14 +201,14 @@ class Net(Protocol):
             OSError: The address cannot be bound.
         """
 
-    def connect(self, host: str, port: int, owner: StreamOwner) -> Callable[[], None]:
+    def connect(self, host: str, port: int, handler: StreamHandler) -> Callable[[], None]:
         """Start connecting and return a function that cancels the pending attempt."""
 
     def can_bind(self, host: str, port: int) -> bool:
         """Return whether the address is free."""
 
 
-class Child(Protocol):
+class ChildProcess(Protocol):
     """A child process that exchanges frames with its parent over pipes."""
 
     async def send(self, frame: bytes) -> None:
@@ -228,15 +228,15 @@ class Child(Protocol):
         """The process id."""
 
 
-class Spawn(Protocol):
+class Spawner(Protocol):
     """Starts child processes as fresh interpreters, never as forked copies."""
 
-    async def child(self, module: str, arguments: Sequence[str]) -> Child:
+    async def start_child(self, module: str, arguments: Sequence[str]) -> ChildProcess:
         """Run `python -m module arguments...`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Image:
+class RaftSnapshot:
     """A snapshot as transferred between replicas.
 
     The service leaves `term` and `members` empty for Raft to fill in.
@@ -256,10 +256,10 @@ class Image:
     state: bytes
 
 
-class Machine(Protocol):
+class SnapshotMachine(Protocol):
     """The state machine's snapshot and recovery operations. Raft takes `apply` separately."""
 
-    def installed(self) -> Image | None:
+    def installed_snapshot(self) -> RaftSnapshot | None:
         """Return the recovered snapshot, without its state, if another replica sent it."""
 
     def begin(self, first_index: int) -> int:
@@ -268,24 +268,24 @@ class Machine(Protocol):
         Called once, before any entry is applied.
         """
 
-    async def image(self, at_least: int) -> Image | None:
+    async def latest_snapshot(self, min_index: int) -> RaftSnapshot | None:
         """Return the newest durable snapshot, or None if the state is behind `min_index`."""
 
-    def vouches(self, index: int) -> bool:
+    def can_send_snapshot(self, index: int) -> bool:
         """Return whether the snapshot at `index` is verified for sending. Polled until true."""
 
-    async def keep(self, image: Image) -> None:
+    async def persist_snapshot(self, snapshot: RaftSnapshot) -> None:
         """Make a received snapshot durable. No entries are applied in the meantime.
 
         Raises `DataDirectoryError` on failure.
         """
 
-    def adopt(self, image: Image) -> None:
+    def restore_snapshot(self, snapshot: RaftSnapshot) -> None:
         """Replace the state with the snapshot last passed to `persist_snapshot`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Seat:
+class RaftMember:
     """A replica's record in the cluster configuration.
 
     Attributes:
@@ -323,13 +323,13 @@ class Consensus(Protocol):
     async def stop(self) -> None:
         """Disconnect and stop applying entries."""
 
-    def transfer(self, to_replica_id: str) -> Awaitable[str]:
+    def transfer_leadership(self, to_replica_id: str) -> Awaitable[str]:
         """Transfer leadership and return the new leader's id."""
 
     def compact(self, index: int) -> None:
         """Allow compaction up to `index`, which must be applied and in a durable snapshot."""
 
-    async def add_member(self, seat: Seat) -> int:
+    async def add_member(self, member: RaftMember) -> int:
         """Add a learner, to be promoted once it catches up.
 
         Returns the log index of the change, or raises `Rejected`.
@@ -345,18 +345,18 @@ class Consensus(Protocol):
         """
 
     @property
-    def members(self) -> tuple[Seat, ...]:
+    def members(self) -> tuple[RaftMember, ...]:
         """The latest configuration, committed or not, sorted by replica id."""
 
     @property
-    def decided_members(self) -> tuple[Seat, ...]:
+    def committed_members(self) -> tuple[RaftMember, ...]:
         """The latest committed configuration."""
 
     def progress(self) -> dict[str, tuple[int, float]]:
         """Return (match index, seconds since last response) for each peer. Leader only."""
 
     @property
-    def has_seat(self) -> bool:
+    def is_member(self) -> bool:
         """Whether this replica is a voter or a learner. False after its disk was wiped."""
 
     @property
@@ -364,7 +364,7 @@ class Consensus(Protocol):
         """Whether this replica has been removed from the cluster."""
 
     @property
-    def strangers(self) -> frozenset[str]:
+    def mismatched_members(self) -> frozenset[str]:
         """Ids of the members that respond with the wrong incarnation. Leader only."""
 
     @property
@@ -396,14 +396,14 @@ class Peers(Protocol):
     """Service-level messaging between members, carried by the Raft transport."""
 
     @property
-    def others(self) -> tuple[str, ...]:
+    def peer_ids(self) -> tuple[str, ...]:
         """Replica ids of the other members, sorted."""
 
     @property
     def leader_id(self) -> str:
         """The leader's replica id, or empty if unknown."""
 
-    def tell(self, replica_id: str, message: dict[str, Any]) -> bool:
+    def send_message(self, replica_id: str, message: dict[str, Any]) -> bool:
         """Send a best-effort message without blocking. Return False if it was dropped."""
 
     def on_message(self, kind: str, callback: Callable[[str, dict[str, Any]], None]) -> None:

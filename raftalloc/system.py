@@ -23,21 +23,21 @@ from raftalloc.ports import UNSYNCED_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftalloc.ports import StreamOwner
+    from raftalloc.ports import StreamHandler
 
 READ_BUFFER_BYTES: Final = 256 << 10
 WRITE_BUFFER_BYTES: Final = 256 << 10
 """Per-connection high-water mark. Above it, the caller must queue further writes."""
-UNACKNOWLEDGED_MILLISECONDS: Final = 10_000
+TCP_USER_TIMEOUT_MS: Final = 10_000
 LISTEN_BACKLOG: Final = 512
-ACCEPTS_A_TURN: Final = 32
-DESCRIPTOR_TRIES: Final = 1_000
-_DESCRIPTOR_PAUSE_SECONDS: Final = 0.01
+ACCEPT_BATCH_MAX: Final = 32
+OPEN_RETRIES: Final = 1_000
+_OPEN_RETRY_SECONDS: Final = 0.01
 ACCEPT_PAUSE_SECONDS: Final = 0.2
-_LINGER_NOT: Final = struct.pack("ii", 1, 0)
+_LINGER_RESET: Final = struct.pack("ii", 1, 0)
 FRAME_BYTES_MAX: Final = (1 << 32) - 1
 CHILD_STOP_SECONDS: Final = 30.0
-_FRAME_HEAD: Final = struct.Struct(">I")
+_FRAME_HEADER: Final = struct.Struct(">I")
 _PIPE_BUFFER_BYTES: Final = 1 << 20
 _PACKAGE_ROOT: Final = str(Path(__file__).resolve().parent.parent)
 
@@ -67,13 +67,13 @@ class SystemRng:
     """Random numbers from `os.urandom`."""
 
     def __init__(self) -> None:
-        self._drawn: list[int] = []
+        self._prefetched: list[int] = []
 
     def random(self) -> float:
         """Return a float in [0, 1). Values are prefetched: a leader needs one per message."""
-        if not self._drawn:
-            self._drawn = list(struct.unpack("256Q", os.urandom(2048)))
-        return (self._drawn.pop() >> 11) / (1 << 53)
+        if not self._prefetched:
+            self._prefetched = list(struct.unpack("256Q", os.urandom(2048)))
+        return (self._prefetched.pop() >> 11) / (1 << 53)
 
     def token(self, bytes_count: int) -> bytes:
         """Return cryptographically secure random bytes."""
@@ -92,15 +92,15 @@ class SystemDisk:
 
     def write(self, path: str, content: bytes) -> None:
         """Replace a file atomically, syncing both the file and its directory."""
-        beside = Path(path + ".tmp")
-        with beside.open("wb") as file:
+        temp_path = Path(path + ".tmp")
+        with temp_path.open("wb") as file:
             for start in range(0, len(content), UNSYNCED_BYTES_MAX):
                 if start:
                     os.fdatasync(file.fileno())
                 file.write(memoryview(content)[start : start + UNSYNCED_BYTES_MAX])
                 file.flush()
             os.fsync(file.fileno())
-        beside.replace(path)
+        temp_path.replace(path)
         sync_directory(str(Path(path).parent))
 
     def list(self, path: str) -> list[str]:
@@ -114,7 +114,7 @@ class SystemDisk:
         """Create a directory and any missing parents."""
         Path(path).mkdir(parents=True, exist_ok=True)
 
-    def has_room(self, path: str, size: int) -> bool:
+    def has_free_space(self, path: str, size: int) -> bool:
         """Check for `size` free bytes by allocating them temporarily.
 
         Reported free space does not account for disk quotas and reserved blocks.
@@ -160,24 +160,24 @@ class SystemDisk:
         return lambda: os.close(descriptor)
 
 
-def open_patiently(path: str, flags: int, mode: int = 0) -> int:
+def open_with_retry(path: str, flags: int, mode: int = 0) -> int:
     """Call `os.open`, blocking for up to ten seconds if file descriptors are exhausted.
 
     Use this for essential files, so that a burst of connections is not treated as a disk failure.
     """
-    for _ in range(DESCRIPTOR_TRIES):
+    for _ in range(OPEN_RETRIES):
         try:
             return os.open(path, flags | os.O_CLOEXEC, mode)
         except OSError as error:
             if error.errno not in (errno.EMFILE, errno.ENFILE):
                 raise
-        time.sleep(_DESCRIPTOR_PAUSE_SECONDS)
+        time.sleep(_OPEN_RETRY_SECONDS)
     return os.open(path, flags | os.O_CLOEXEC, mode)
 
 
 def sync_directory(path: str) -> None:
     """Make file creations, renames and deletions in a directory durable."""
-    descriptor = open_patiently(path, os.O_RDONLY | os.O_DIRECTORY)
+    descriptor = open_with_retry(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
     finally:
@@ -187,17 +187,17 @@ def sync_directory(path: str) -> None:
 class SystemStream(asyncio.BufferedProtocol):
     """A `ports.Stream` backed by an asyncio TCP transport."""
 
-    def __init__(self, owner: StreamOwner, buffer: memoryview) -> None:
+    def __init__(self, owner: StreamHandler, buffer: memoryview) -> None:
         self._owner = owner
         self._buffer = buffer
         self._transport: asyncio.Transport | None = None
         self.is_full = False
 
     @property
-    def is_to_itself(self) -> bool:
+    def is_self_connected(self) -> bool:
         assert self._transport is not None
-        name = self._transport.get_extra_info
-        return bool(name("sockname") == name("peername"))
+        get_info = self._transport.get_extra_info
+        return bool(get_info("sockname") == get_info("peername"))
 
     def write(self, data: bytes) -> None:
         assert self._transport is not None
@@ -216,27 +216,25 @@ class SystemStream(asyncio.BufferedProtocol):
         transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         connection = transport.get_extra_info("socket")
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.setsockopt(
-            socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MILLISECONDS
-        )
-        self._owner.opened(self)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
+        self._owner.on_open(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - asyncio's signature
         """Return the shared read buffer. Receivers must consume its data synchronously."""
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._owner.received(self._buffer[:nbytes])
+        self._owner.on_data(self._buffer[:nbytes])
 
     def pause_writing(self) -> None:
         self.is_full = True
 
     def resume_writing(self) -> None:
         self.is_full = False
-        self._owner.drained()
+        self._owner.on_drain()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._owner.closed("closed by peer" if exc is None else str(exc))
+        self._owner.on_close("closed by peer" if exc is None else str(exc))
 
 
 class SystemNet:
@@ -244,35 +242,37 @@ class SystemNet:
 
     def __init__(self) -> None:
         self._buffer = memoryview(bytearray(READ_BUFFER_BYTES))
-        self._dialling: set[asyncio.Task[None]] = set()
+        self._connect_tasks: set[asyncio.Task[None]] = set()
 
     def listen(
         self,
         host: str,
         port: int,
-        admit: Callable[[str], StreamOwner | None],
-        failed: Callable[[OSError], None],
+        admit: Callable[[str], StreamHandler | None],
+        on_error: Callable[[OSError], None],
     ) -> Callable[[], None]:
-        return _Listener(host, port, admit, failed, self._buffer).close
+        return _Listener(host, port, admit, on_error, self._buffer).close
 
-    def connect(self, host: str, port: int, owner: StreamOwner) -> Callable[[], None]:
+    def connect(self, host: str, port: int, handler: StreamHandler) -> Callable[[], None]:
         ipaddress.ip_address(host)  # Reject hostnames, which asyncio would resolve.
         loop = asyncio.get_running_loop()
 
         async def dial() -> None:
             try:
-                await loop.create_connection(lambda: SystemStream(owner, self._buffer), host, port)
+                await loop.create_connection(
+                    lambda: SystemStream(handler, self._buffer), host, port
+                )
             except OSError as error:
-                owner.closed(str(error))
+                handler.on_close(str(error))
 
         task = loop.create_task(dial())
-        self._dialling.add(task)
-        task.add_done_callback(self._dialling.discard)
+        self._connect_tasks.add(task)
+        task.add_done_callback(self._connect_tasks.discard)
 
-        def give_up() -> None:
+        def cancel() -> None:
             task.cancel()
 
-        return give_up
+        return cancel
 
     def can_bind(self, host: str, port: int) -> bool:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -295,15 +295,15 @@ class _Listener:
         self,
         host: str,
         port: int,
-        admit: Callable[[str], StreamOwner | None],
-        failed: Callable[[OSError], None],
+        admit: Callable[[str], StreamHandler | None],
+        on_error: Callable[[OSError], None],
         buffer: memoryview,
     ) -> None:
         """Bind and start accepting. Raises `OSError` if the address is unavailable."""
-        self._admit, self._failed, self._buffer = admit, failed, buffer
+        self._admit, self._on_error, self._buffer = admit, on_error, buffer
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[object]] = set()
-        self._pause: asyncio.TimerHandle | None = None
+        self._resume_timer: asyncio.TimerHandle | None = None
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._socket = socket.socket(family, socket.SOCK_STREAM)
         try:
@@ -314,25 +314,25 @@ class _Listener:
         except OSError:
             self._socket.close()
             raise
-        self._go_on()
+        self._start_accepting()
 
     def close(self) -> None:
         """Stop listening, leaving established connections open. Idempotent."""
-        if self._pause is not None:
-            self._pause.cancel()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         if self._socket.fileno() >= 0:
             self._loop.remove_reader(self._socket)
             self._socket.close()
         for task in self._tasks:
             task.cancel()
 
-    def _go_on(self) -> None:
-        self._pause = None
-        self._loop.add_reader(self._socket, self._take)
+    def _start_accepting(self) -> None:
+        self._resume_timer = None
+        self._loop.add_reader(self._socket, self._accept_batch)
 
-    def _take(self) -> None:
+    def _accept_batch(self) -> None:
         """Accept a bounded number of connections, to avoid starving the event loop."""
-        for _ in range(ACCEPTS_A_TURN):
+        for _ in range(ACCEPT_BATCH_MAX):
             try:
                 connection, address = self._socket.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -341,35 +341,37 @@ class _Listener:
                 # Probably out of descriptors. The socket stays readable, so back off to avoid a
                 # busy loop.
                 self._loop.remove_reader(self._socket)
-                self._pause = self._loop.call_later(ACCEPT_PAUSE_SECONDS, self._go_on)
-                self._failed(error)
+                self._resume_timer = self._loop.call_later(
+                    ACCEPT_PAUSE_SECONDS, self._start_accepting
+                )
+                self._on_error(error)
                 return
             owner = self._admit(str(address[0]))
             if owner is None:
                 # Close with a reset, so that the kernel keeps no TIME_WAIT state.
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_NOT)
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
                 connection.close()
             else:
                 self._serve(connection, owner)
 
-    def _serve(self, connection: socket.socket, owner: StreamOwner) -> None:
-        async def take_over() -> None:
+    def _serve(self, connection: socket.socket, owner: StreamHandler) -> None:
+        async def attach() -> None:
             connection.setblocking(False)
             await self._loop.connect_accepted_socket(
                 lambda: SystemStream(owner, self._buffer), connection
             )
 
-        def taken_over(task: asyncio.Task[object]) -> None:
+        def on_attached(task: asyncio.Task[object]) -> None:
             self._tasks.discard(task)
             if task.cancelled():
                 connection.close()
             elif error := task.exception():
                 connection.close()
-                owner.closed(str(error))
+                owner.on_close(str(error))
 
-        task: asyncio.Task[object] = self._loop.create_task(take_over())
+        task: asyncio.Task[object] = self._loop.create_task(attach())
         self._tasks.add(task)
-        task.add_done_callback(taken_over)
+        task.add_done_callback(on_attached)
 
 
 class SystemChild:
@@ -386,7 +388,7 @@ class SystemChild:
         """Send a frame, waiting while the pipe is full. Raises `EOFError` if the child exited."""
         assert len(frame) <= FRAME_BYTES_MAX
         try:
-            self._input.write(_FRAME_HEAD.pack(len(frame)) + frame)
+            self._input.write(_FRAME_HEADER.pack(len(frame)) + frame)
             await self._input.drain()
         except (BrokenPipeError, ConnectionResetError) as error:
             raise EOFError(f"process {self.pid} exited") from error
@@ -394,8 +396,8 @@ class SystemChild:
     async def receive(self) -> bytes:
         """Return the next frame. Raises `EOFError` if the child exited."""
         try:
-            head = await self._output.readexactly(_FRAME_HEAD.size)
-            return await self._output.readexactly(_FRAME_HEAD.unpack(head)[0])
+            header = await self._output.readexactly(_FRAME_HEADER.size)
+            return await self._output.readexactly(_FRAME_HEADER.unpack(header)[0])
         except asyncio.IncompleteReadError as error:
             raise EOFError(f"process {self.pid} exited") from error
 
@@ -425,7 +427,7 @@ class SystemChild:
 class SystemSpawn:
     """Process launcher that starts fresh interpreters instead of forking this one."""
 
-    async def child(self, module: str, arguments: Sequence[str]) -> SystemChild:
+    async def start_child(self, module: str, arguments: Sequence[str]) -> SystemChild:
         """Run `python -m module` with this package first on its path and stderr inherited."""
         process = await asyncio.create_subprocess_exec(
             sys.executable,
@@ -438,11 +440,11 @@ class SystemSpawn:
             limit=_PIPE_BUFFER_BYTES,
         )
         assert process.stdin is not None
-        _widen(process.stdin.get_extra_info("pipe"))
+        _enlarge_pipe(process.stdin.get_extra_info("pipe"))
         return SystemChild(process)
 
 
-def _widen(pipe: IO[bytes]) -> None:
+def _enlarge_pipe(pipe: IO[bytes]) -> None:
     """Enlarge the pipe buffer if possible, so that large frames need fewer system calls."""
     if hasattr(fcntl, "F_SETPIPE_SZ"):
         with contextlib.suppress(OSError):
@@ -451,15 +453,15 @@ def _widen(pipe: IO[bytes]) -> None:
 
 def read_frame(descriptor: int) -> bytes | None:
     """Block for the next frame from the parent's `SystemChild`, or return None at EOF."""
-    head = _read_exactly(descriptor, _FRAME_HEAD.size)
-    if head is None:
+    header = _read_exactly(descriptor, _FRAME_HEADER.size)
+    if header is None:
         return None
-    return _read_exactly(descriptor, _FRAME_HEAD.unpack(head)[0])
+    return _read_exactly(descriptor, _FRAME_HEADER.unpack(header)[0])
 
 
 def write_frame(descriptor: int, frame: bytes) -> None:
     """Write a frame to a pipe, blocking until it is complete."""
-    rest = memoryview(_FRAME_HEAD.pack(len(frame)) + frame)
+    rest = memoryview(_FRAME_HEADER.pack(len(frame)) + frame)
     while rest:
         rest = rest[os.write(descriptor, rest) :]
 

@@ -18,7 +18,7 @@ from raftalloc.core.model.records import KindUse
 from raftalloc.raft import membership
 from raftalloc.server import status
 from raftalloc.server.rpc import SERVICES
-from raftalloc.telemetry.metrics import Metrics, Sample
+from raftalloc.telemetry.metrics import GaugeSample, Metrics
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -216,7 +216,7 @@ def errors_page() -> Iterator[str]:
         ("Code", "gRPC status", "Meaning"),
         (
             (f"`{code}`", grpc_code.name, MEMBERSHIP_MEANINGS[code])
-            for code, grpc_code in status.OF_REJECTION.items()
+            for code, grpc_code in status.STATUS_BY_REJECTION.items()
             if code not in specs
         ),
     )
@@ -227,7 +227,7 @@ def errors_page() -> Iterator[str]:
         if issubclass(cls, errors.RaftallocError):
             codes = (
                 code.name
-                for base, code in status.OF_ERROR
+                for base, code in status.STATUS_BY_ERROR
                 if base is not Exception and issubclass(cls, base)
             )
             grpc_status = "By code" if cls is errors.Rejected else next(codes, "")
@@ -241,10 +241,10 @@ def errors_page() -> Iterator[str]:
 
 def metrics_page() -> Iterator[str]:
     """Yield the metric reference from a registry with placeholder values."""
-    zeros: list[Any] = [0] * len(fields(Sample))
-    sample = replace(Sample(*zeros), nodes=(("", 0),), kinds=(KindUse("", 0, 0, 0, 0),))
+    zeros: list[Any] = [0] * len(fields(GaugeSample))
+    sample = replace(GaugeSample(*zeros), nodes=(("", 0),), kinds=(KindUse("", 0, 0, 0, 0),))
     metrics = Metrics(replica_id="", cluster_id="", version="")
-    metrics.observe(lambda: sample)
+    metrics.register_gauges(lambda: sample)
     rows = []
     # prometheus_client has no public way to read the labels of a metric without samples.
     for collector in metrics._registry._collector_to_names:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftalloc.config import Address, embedded_config, load_config, tls_of_client, variable_of
+from raftalloc.config import Address, embedded_config, env_var_name, find_client_tls, load_config
 from raftalloc.config.options import SECTIONS
 from raftalloc.errors import ConfigError
 from raftalloc.security.files import TlsFiles
@@ -249,7 +249,7 @@ def test_an_unknown_replica_is_named_with_those_there_are(tmp_path: Path):
 
 
 def test_a_variable_is_called_after_section_and_option():
-    assert variable_of("limits", "message_bytes") == "RAFTALLOC_LIMITS_MESSAGE_BYTES"
+    assert env_var_name("limits", "message_bytes") == "RAFTALLOC_LIMITS_MESSAGE_BYTES"
 
 
 def test_with_tls_replicas_may_be_anywhere_and_http_where_it_is_allowed(tmp_path: Path):
@@ -280,21 +280,23 @@ def test_a_client_finds_certificates_in_the_environment_or_in_the_local_group(
 ):
     monkeypatch.chdir(tmp_path)
     here = ["127.0.0.1:1001"]
-    assert tls_of_client(here, {}) is None
-    assert tls_of_client(here, {"RAFTALLOC_TLS_DIRECTORY": "d"}) == TlsFiles.of_client("d")
+    assert find_client_tls(here, {}) is None
+    assert find_client_tls(here, {"RAFTALLOC_TLS_DIRECTORY": "d"}) == TlsFiles.of_client("d")
     single = {"RAFTALLOC_TLS_CA": "a", "RAFTALLOC_TLS_CERTIFICATE": "b", "RAFTALLOC_TLS_KEY": "c"}
-    assert tls_of_client(here, single) == TlsFiles("a", "b", "c")
+    assert find_client_tls(here, single) == TlsFiles("a", "b", "c")
     with pytest.raises(ConfigError, match="RAFTALLOC_TLS_CERTIFICATE: is missing"):
-        tls_of_client(here, {"RAFTALLOC_TLS_CA": "a"})
+        find_client_tls(here, {"RAFTALLOC_TLS_CA": "a"})
     with pytest.raises(ConfigError, match="set RAFTALLOC_TLS_DIRECTORY"):
-        tls_of_client(here, {"RAFTALLOC_TLS_MODE": "mutual"})
+        find_client_tls(here, {"RAFTALLOC_TLS_MODE": "mutual"})
     (tmp_path / "local").mkdir()
     (tmp_path / "local" / "group.toml").write_text(ONE)
     record = {"config": str(tmp_path / "local" / "group.toml"), "replicas": {}}
     (tmp_path / "local" / "run.json").write_text(json.dumps(record))
-    assert tls_of_client(here, {}) == TlsFiles.of_client(tmp_path / "local" / "certs")
-    assert tls_of_client(["localhost:1001"], {}) == TlsFiles.of_client(tmp_path / "local" / "certs")
-    assert tls_of_client(["127.0.0.1:9"], {}) is None
-    assert tls_of_client(here, {"RAFTALLOC_TLS_MODE": "off"}) is None
+    assert find_client_tls(here, {}) == TlsFiles.of_client(tmp_path / "local" / "certs")
+    assert find_client_tls(["localhost:1001"], {}) == TlsFiles.of_client(
+        tmp_path / "local" / "certs"
+    )
+    assert find_client_tls(["127.0.0.1:9"], {}) is None
+    assert find_client_tls(here, {"RAFTALLOC_TLS_MODE": "off"}) is None
     (tmp_path / "local" / "run.json").write_text("half")
-    assert tls_of_client(here, {}) is None
+    assert find_client_tls(here, {}) is None

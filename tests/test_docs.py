@@ -76,7 +76,7 @@ def test_every_command_has_help(commands):
 
 def test_every_resource_kind_is_listed_with_its_unit_and_scale():
     for kind in quantities.BASE_KINDS:
-        row = f"| `{kind}` | {quantities.unit_of(kind)} | {quantities.scale_of(kind)} |"
+        row = f"| `{kind}` | {quantities.display_unit(kind)} | {quantities.unit_scale(kind)} |"
         assert row in read(DOCS / "api.md")
 
 

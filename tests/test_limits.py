@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.client.client import Client
-from raftalloc.client.stubs.quotas import set_rules
+from raftalloc.client.stubs.quotas import update_quota
 from raftalloc.config import load_config
-from raftalloc.core.model.quota_spec import Allowance
+from raftalloc.core.model.quota_spec import QuotaSpec
 from raftalloc.core.query import views
 from raftalloc.errors import ConfigError
 from raftalloc.raft.transport.memory import LocalNetwork
@@ -73,13 +73,13 @@ def test_every_section_is_a_node(tmp_path: Path):
     root, default, team, auditor = command.nodes
     per_agent = (("cpu", 4000), ("memory", 1536))
     assert (root.name, root.parent, root.limits) == ("root", "", (("cpu", 100_000),))
-    assert root.allowance == Allowance(agent_limits=per_agent, agent_allocations_max=3)
-    assert (default.name, default.allowance) == ("default", Allowance(refuse_unknown=True))
+    assert root.allowance == QuotaSpec(agent_limits=per_agent, agent_allocations_max=3)
+    assert (default.name, default.allowance) == ("default", QuotaSpec(refuse_unknown=True))
     assert (team.name, team.parent, team.weight) == ("compliance", "root", 2000)
     own = (("api_quota.openai", 1_000_000), ("cpu", 8000))
-    assert team.allowance == Allowance(nominal=own, allocations_max=50)
+    assert team.allowance == QuotaSpec(nominal=own, allocations_max=50)
     assert (auditor.parent, auditor.limits) == ("compliance", (("cpu", 6000), ("disk.nvme", 2048)))
-    assert auditor.allowance == Allowance(lending=(("cpu", 1000),), soft=True)
+    assert auditor.allowance == QuotaSpec(lending=(("cpu", 1000),), soft=True)
 
 
 def test_without_such_sections_nothing_is_asked_for(tmp_path: Path):
@@ -159,10 +159,10 @@ def test_a_new_group_starts_with_them_and_keeps_its_own_after_that(tmp_path: Pat
             on_fatal=lambda error: None,
         )
         try:
-            await running.led()
-            async with Client(transport=LocalTransport(running.backend)) as client:
+            await running.wait_until_leader()
+            async with Client(transport=LocalTransport(running.dispatcher)) as client:
                 if change:
-                    await set_rules(client.quotas, "auditor", {"limits": {"cpu": 5}})
+                    await update_quota(client.quotas, "auditor", {"limits": {"cpu": 5}})
                 known = await client.quotas.list_quotas()
                 limits = {quota.agent_type: list(quota.kinds) for quota in known.quotas}
                 return {name: kinds[0].limit for name, kinds in limits.items() if kinds}

@@ -9,7 +9,7 @@ import weakref
 from contextlib import suppress
 
 from raftalloc.core.state.root import State
-from raftalloc.memory import freeze_anew, keep_freed_memory, let_go, uncollected
+from raftalloc.memory import evict_library_pages, gc_paused, keep_freed_memory, refreeze_gc
 from tests.bench.machine import resident_mb
 
 PROGRAM = """
@@ -39,12 +39,12 @@ def test_a_library_that_was_used_once_leaves_memory_and_works_on():
 
 
 def test_what_is_not_loaded_has_no_pages():
-    assert let_go("no such library") == 0
+    assert evict_library_pages("no such library") == 0
     assert resident_mb(2**22 + 1) == 0.0, "no such process"
 
 
 def test_the_collector_rests_and_goes_on_also_after_an_error():
-    with suppress(ValueError), uncollected():
+    with suppress(ValueError), gc_paused():
         assert not gc.isenabled()
         raise ValueError("damaged")
     assert gc.isenabled()
@@ -58,7 +58,7 @@ def test_a_state_that_was_put_aside_goes_when_it_is_replaced():
         del state
         gc.collect()
         assert fleet() is not None
-        freeze_anew()
+        refreeze_gc()
         assert fleet() is None
     finally:
         gc.unfreeze()

@@ -56,7 +56,7 @@ def test_directories_are_made_listed_and_removed_whether_they_are_there_or_not(t
 
 
 def test_whether_there_is_room_is_seen_without_leaving_anything(tmp_path: Path):
-    assert DISK.has_room(str(tmp_path), 1 << 20)
+    assert DISK.has_free_space(str(tmp_path), 1 << 20)
     assert os.listdir(tmp_path) == []
 
 
@@ -102,16 +102,16 @@ class Owner:
         self.problems: list[str] = []
         self.drains = 0
 
-    def opened(self, stream: Stream) -> None:
+    def on_open(self, stream: Stream) -> None:
         self.stream = stream
 
-    def received(self, data: memoryview) -> None:
+    def on_data(self, data: memoryview) -> None:
         self.heard += bytes(data)
 
-    def drained(self) -> None:
+    def on_drain(self) -> None:
         self.drains += 1
 
-    def closed(self, problem: str) -> None:
+    def on_close(self, problem: str) -> None:
         self.problems.append(problem)
 
 
@@ -133,7 +133,7 @@ def test_streams_carry_bytes_both_ways_and_say_when_they_are_full(
         await until(lambda: here.stream and there.stream)
         assert here.stream is not None
         assert there.stream is not None
-        assert not here.stream.is_to_itself
+        assert not here.stream.is_self_connected
         there.stream.write(b"welcome")
         await until(lambda: here.heard == b"welcome")
         here.stream.write(b"x" * (16 << 20))
@@ -208,7 +208,7 @@ async def _send_much(child: SystemChild) -> None:
 
 def test_a_child_speaks_in_frames_and_ends_with_its_input(tmp_path: Path, run: Run):
     async def story() -> None:
-        child = await SystemSpawn().child("raftalloc.storage.process", [str(tmp_path)])
+        child = await SystemSpawn().start_child("raftalloc.storage.process", [str(tmp_path)])
         assert await child.receive()
         assert child.pid != os.getpid()
         await child.stop()

@@ -18,10 +18,10 @@ from google.protobuf.json_format import MessageToDict
 
 from raftalloc.agent.machine import discover
 from raftalloc.agent.node import NodeAgent
-from raftalloc.agent.use import Meter
+from raftalloc.agent.use import UtilizationMeter
 from raftalloc.client.client import Client
-from raftalloc.client.model.quantities import units_of
-from raftalloc.config import load_config, tls_of_client
+from raftalloc.client.model.quantities import parse_amount
+from raftalloc.config import find_client_tls, load_config
 from raftalloc.errors import InvalidRequest, RaftallocError
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ _log = logging.getLogger("raftalloc.agent")
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the agent and return the exit code."""
-    options = _parser().parse_args(arguments)
+    options = _build_parser().parse_args(arguments)
     logging.basicConfig(
         level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
     )
@@ -47,15 +47,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m raftalloc.agent",
         description="Register this machine as a node and send heartbeats.",
     )
-    where = parser.add_mutually_exclusive_group(required=True)
-    where.add_argument("--endpoints", help="comma-separated replica addresses (host:port)")
-    where.add_argument("--config", help="cluster.toml file to read replica addresses from")
-    where.add_argument(
+    target = parser.add_mutually_exclusive_group(required=True)
+    target.add_argument("--endpoints", help="comma-separated replica addresses (host:port)")
+    target.add_argument("--config", help="cluster.toml file to read replica addresses from")
+    target.add_argument(
         "--show", action="store_true", help="print the node registration as JSON and exit"
     )
     parser.add_argument("--node-id", default="", help="node ID (default: the hostname)")
@@ -79,55 +79,57 @@ def _parser() -> argparse.ArgumentParser:
 async def _run(options: argparse.Namespace) -> None:
     """Register the node and send heartbeats until a signal arrives."""
     if options.show:
-        agent = _agent(Client(["127.0.0.1:1"]), options)
-        found = agent.request_of(discover(disk_path=options.disk_path))
-        shown = MessageToDict(found, preserving_proto_field_name=True)
-        sys.stdout.write(json.dumps(shown, indent=2, sort_keys=True) + "\n")
+        agent = _build_agent(Client(["127.0.0.1:1"]), options)
+        request = agent.build_registration(discover(disk_path=options.disk_path))
+        document = MessageToDict(request, preserving_proto_field_name=True)
+        sys.stdout.write(json.dumps(document, indent=2, sort_keys=True) + "\n")
         return
-    async with _client(options) as client:
-        agent = _agent(client, options)
+    async with _build_client(options) as client:
+        agent = _build_agent(client, options)
         stopped = asyncio.Event()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+        for signum in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(signum, stopped.set)
         await agent.start()
-        ends = [asyncio.create_task(agent.wait()), asyncio.create_task(stopped.wait())]
-        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        tasks = [asyncio.create_task(agent.wait()), asyncio.create_task(stopped.wait())]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         await agent.stop()
-        ends[1].cancel()
-        await ends[0]  # Propagate the agent's error, if any.
+        tasks[1].cancel()
+        await tasks[0]  # Propagate the agent's error, if any.
 
 
-def _client(options: argparse.Namespace) -> Client:
+def _build_client(options: argparse.Namespace) -> Client:
     if options.endpoints:
         endpoints = options.endpoints.split(",")
-        return Client(endpoints, tls=tls_of_client(endpoints))
+        return Client(endpoints, tls=find_client_tls(endpoints))
     config = load_config(options.config)
     return Client(config.endpoints(), tls=config.tls_files("client"))
 
 
-def _agent(client: Client, options: argparse.Namespace) -> NodeAgent:
+def _build_agent(client: Client, options: argparse.Namespace) -> NodeAgent:
     capacity = {
-        kind: units_of(kind, amount, field=f"--capacity {kind}", zero=True)
-        for kind, amount in _pairs(options.capacity, "--capacity")
+        kind: parse_amount(kind, amount, field=f"--capacity {kind}", allow_zero=True)
+        for kind, amount in _parse_pairs(options.capacity, "--capacity")
     }
     return NodeAgent(
         client,
         node_id=options.node_id,
-        attributes=dict(_pairs(options.attribute, "--attribute")),
+        attributes=dict(_parse_pairs(options.attribute, "--attribute")),
         capacity=capacity,
-        find=partial(discover, disk_path=options.disk_path),
-        look=None if options.no_measure else Meter(disk_path=options.disk_path).look,
+        discover_machine=partial(discover, disk_path=options.disk_path),
+        sample_utilization=None
+        if options.no_measure
+        else UtilizationMeter(disk_path=options.disk_path).sample,
     )
 
 
-def _pairs(texts: Sequence[str], name: str) -> list[tuple[str, str]]:
+def _parse_pairs(arguments: Sequence[str], flag: str) -> list[tuple[str, str]]:
     """Split `KEY=VALUE` arguments. `flag` names the option in errors."""
     pairs = []
-    for text in texts:
+    for text in arguments:
         key, equals, value = text.partition("=")
         if not (key and equals):
             raise InvalidRequest(
-                name, f"{text[:60]!r} is not a key=value pair", f"use {name} key=value"
+                flag, f"{text[:60]!r} is not a key=value pair", f"use {flag} key=value"
             )
         pairs.append((key, value))
     return pairs

@@ -18,22 +18,22 @@ UNLIMITED_V1: Final = 1 << 60
 """Threshold for unlimited memory, which cgroup v1 reports as a very large number."""
 
 
-def cpu_milli(root: Path) -> int | None:
+def cpu_limit_millicores(root: Path) -> int | None:
     """Return the CPU limit in millicores, rounded down, or None if unlimited."""
-    least = min(_cpu_limits(root), default=None)
-    return least[0] if least else None
+    tightest = min(_cpu_limits(root), default=None)
+    return tightest[0] if tightest else None
 
 
-def memory_bytes(root: Path) -> int | None:
+def memory_limit_bytes(root: Path) -> int | None:
     """Return the memory limit in bytes, or None if unlimited."""
-    least = min(_memory_limits(root), default=None)
-    return least[0] if least else None
+    tightest = min(_memory_limits(root), default=None)
+    return tightest[0] if tightest else None
 
 
 def cpu_used_us(root: Path) -> int | None:
     """Return the CPU time used by the limiting cgroup, or None if unlimited or unreported."""
     for _, directory in sorted(_cpu_limits(root))[:1]:
-        usage = _values(directory / "cpu.stat").get("usage_usec")
+        usage = _read_stats(directory / "cpu.stat").get("usage_usec")
         nanoseconds = read_text(directory / "cpuacct.usage").strip()  # v1, co-mounted with `cpu`
         if usage is not None:
             return usage
@@ -51,40 +51,42 @@ def memory_used_bytes(root: Path) -> int | None:
             read_text(directory / name) for name in ("memory.current", "memory.usage_in_bytes")
         ]
         used = [int(text) for text in map(str.strip, texts) if text.isdigit()]
-        kept = _values(directory / "memory.stat")
-        files = kept.get("total_inactive_file", kept.get("inactive_file", 0))
-        return max(0, used[0] - files) if used else None
+        stats = _read_stats(directory / "memory.stat")
+        reclaimable = stats.get("total_inactive_file", stats.get("inactive_file", 0))
+        return max(0, used[0] - reclaimable) if used else None
     return None
 
 
 def _cpu_limits(root: Path) -> Iterator[tuple[int, Path]]:
     """Yield (millicores, cgroup directory) for each applicable limit."""
-    for directory in _directories(root, ""):
-        words = read_text(directory / "cpu.max").split()
-        if len(words) == 2 and words[0].isdigit() and words[1].isdigit():
-            share = _share(int(words[0]), int(words[1]))
-            if share > 0:
-                yield share, directory
-    for directory in _directories(root, "cpu"):
+    for directory in _cgroup_directories(root, ""):
+        fields = read_text(directory / "cpu.max").split()
+        if len(fields) == 2 and fields[0].isdigit() and fields[1].isdigit():
+            millicores = _quota_to_millicores(int(fields[0]), int(fields[1]))
+            if millicores > 0:
+                yield millicores, directory
+    for directory in _cgroup_directories(root, "cpu"):
         quota = read_text(directory / "cpu.cfs_quota_us").strip()
         period = read_text(directory / "cpu.cfs_period_us").strip()
         if quota.isdigit() and period.isdigit():  # -1 means unlimited.
-            share = _share(int(quota), int(period))
-            if share > 0:
-                yield share, directory
+            millicores = _quota_to_millicores(int(quota), int(period))
+            if millicores > 0:
+                yield millicores, directory
 
 
 def _memory_limits(root: Path) -> Iterator[tuple[int, Path]]:
     """Yield (bytes, cgroup directory) for each applicable limit."""
-    found = [(each, "memory.max") for each in _directories(root, "")]
-    found += [(each, "memory.limit_in_bytes") for each in _directories(root, "memory")]
-    for directory, name in found:
+    limit_files = [(cgroup, "memory.max") for cgroup in _cgroup_directories(root, "")]
+    limit_files += [
+        (cgroup, "memory.limit_in_bytes") for cgroup in _cgroup_directories(root, "memory")
+    ]
+    for directory, name in limit_files:
         text = read_text(directory / name).strip()
         if text.isdigit() and 0 < int(text) < UNLIMITED_V1:
             yield int(text), directory
 
 
-def _values(path: Path) -> dict[str, int]:
+def _read_stats(path: Path) -> dict[str, int]:
     """Parse a file of `name value` lines."""
     pairs = (line.split() for line in read_text(path).splitlines())
     return {pair[0]: int(pair[1]) for pair in pairs if len(pair) == 2 and pair[1].isdigit()}
@@ -98,11 +100,11 @@ def read_text(path: Path) -> str:
         return ""
 
 
-def _share(quota: int, period: int) -> int:
+def _quota_to_millicores(quota: int, period: int) -> int:
     return quota * 1000 // period if period else 0
 
 
-def _directories(root: Path, controller: str) -> Iterator[Path]:
+def _cgroup_directories(root: Path, controller: str) -> Iterator[Path]:
     """Yield the process's cgroup directory and its ancestors, which may not exist.
 
     An empty `controller` selects cgroup v2.

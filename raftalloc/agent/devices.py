@@ -10,7 +10,7 @@ from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, NAME_BYTES_MAX
 if TYPE_CHECKING:
     from pathlib import Path
 
-GPUS: Final = "proc/driver/nvidia/gpus"
+GPU_DIRECTORY: Final = "proc/driver/nvidia/gpus"
 UNKNOWN_MODEL: Final = "nvidia"
 
 
@@ -20,13 +20,13 @@ def gpu_models(root: Path) -> tuple[str, ...]:
     The result is empty if the driver is not loaded.
     """
     try:
-        addresses = sorted(path for path in (root / GPUS).iterdir() if path.is_dir())
+        addresses = sorted(path for path in (root / GPU_DIRECTORY).iterdir() if path.is_dir())
     except OSError:
         return ()
-    return tuple(_model(address) for address in addresses[:DEVICES_PER_NODE_MAX])
+    return tuple(_read_model(address) for address in addresses[:DEVICES_PER_NODE_MAX])
 
 
-def _model(address: Path) -> str:
+def _read_model(address: Path) -> str:
     """Read the `Model:` line of a GPU's information file."""
     for line in read_text(address / "information").splitlines():
         key, _, value = line.partition(":")

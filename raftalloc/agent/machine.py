@@ -52,8 +52,8 @@ def discover(*, root: Path = ROOT, disk_path: str = "/") -> Machine:
 
     Blocks while reading a few dozen small files.
     """
-    found = {
-        "cpu": cpu_milli(root),
+    capacity = {
+        "cpu": cpu_millicores(root),
         "memory": memory_mib(root),
         "disk": disk_mib(disk_path),
         "network": network_mbps(root) * 1000,
@@ -67,65 +67,65 @@ def discover(*, root: Path = ROOT, disk_path: str = "/") -> Machine:
     }
     return Machine(
         name=system.nodename[:NAME_BYTES_MAX] or "localhost",
-        capacity={kind: min(units, AMOUNT_MAX) for kind, units in found.items() if units > 0},
+        capacity={kind: min(units, AMOUNT_MAX) for kind, units in capacity.items() if units > 0},
         devices=gpu_models(root),
         attributes={key: value[:NAME_BYTES_MAX] for key, value in attributes.items() if value},
     )
 
 
-def cpu_milli(root: Path = ROOT) -> int:
-    own = len(os.sched_getaffinity(0)) * 1000
-    limit = cgroups.cpu_milli(root)
-    return own if limit is None else min(own, limit)
+def cpu_millicores(root: Path = ROOT) -> int:
+    available = len(os.sched_getaffinity(0)) * 1000
+    limit = cgroups.cpu_limit_millicores(root)
+    return available if limit is None else min(available, limit)
 
 
 def memory_mib(root: Path = ROOT) -> int:
     """Return the memory capacity, or 0 if /proc/meminfo does not report it."""
     size = 0
     for line in read_text(root / "proc/meminfo").splitlines():
-        words = line.split()
-        if words[:1] == ["MemTotal:"] and len(words) >= 2 and words[1].isdigit():
-            size = int(words[1]) * 1024
-    limit = cgroups.memory_bytes(root)
+        fields = line.split()
+        if fields[:1] == ["MemTotal:"] and len(fields) >= 2 and fields[1].isdigit():
+            size = int(fields[1]) * 1024
+    limit = cgroups.memory_limit_bytes(root)
     return (size if limit is None else min(size, limit)) // MIB
 
 
 def disk_mib(path: str) -> int:
     """Return the usable size of the filesystem containing `path`, or 0 on error."""
     try:
-        found = os.statvfs(path)
+        stats = os.statvfs(path)
     except OSError:
         return 0
-    for_root = found.f_bfree - found.f_bavail
-    return max(0, found.f_blocks - for_root) * found.f_frsize // MIB
+    reserved_blocks = stats.f_bfree - stats.f_bavail
+    return max(0, stats.f_blocks - reserved_blocks) * stats.f_frsize // MIB
 
 
-def disk_use_mib(path: str) -> int | None:
+def disk_used_mib(path: str) -> int | None:
     """Return the used space of the filesystem containing `path`, or None on error."""
     try:
-        found = os.statvfs(path)
+        stats = os.statvfs(path)
     except OSError:
         return None
-    return (found.f_blocks - found.f_bfree) * found.f_frsize // MIB
+    return (stats.f_blocks - stats.f_bfree) * stats.f_frsize // MIB
 
 
 def network_mbps(root: Path = ROOT) -> int:
     """Return the total link speed, or 0 if no interface reports one."""
-    return sum(map(_speed, interfaces(root)))
+    return sum(map(_link_speed_mbps, network_interfaces(root)))
 
 
-def interfaces(root: Path = ROOT) -> list[Path]:
+def network_interfaces(root: Path = ROOT) -> list[Path]:
     """Return the physical interfaces that report a speed, or else the fastest virtual one."""
     try:
-        found = sorted((root / "sys/class/net").iterdir())
+        candidates = sorted((root / "sys/class/net").iterdir())
     except OSError:
         return []
-    found = [each for each in found if _speed(each)]
-    physical = [each for each in found if (each / "device").exists()]
-    return physical or sorted(found, key=_speed)[-1:]
+    candidates = [interface for interface in candidates if _link_speed_mbps(interface)]
+    physical = [interface for interface in candidates if (interface / "device").exists()]
+    return physical or sorted(candidates, key=_link_speed_mbps)[-1:]
 
 
-def _speed(interface: Path) -> int:
+def _link_speed_mbps(interface: Path) -> int:
     """Return the link speed, or 0 if the interface is down, loopback or reports no speed."""
     state = read_text(interface / "operstate").strip()
     speed = read_text(interface / "speed").strip()

@@ -20,11 +20,11 @@ from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Una
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
-Look = Callable[[Mapping[str, int], float], Mapping[str, int]]
+UtilizationSampler = Callable[[Mapping[str, int], float], Mapping[str, int]]
 
 HEARTBEATS_PER_TIMEOUT: Final = 3
 INTERVAL_S_MIN: Final = 0.05
-DISCOVER_EVERY_S: Final = 60.0
+DISCOVERY_INTERVAL_S: Final = 60.0
 
 _log = logging.getLogger(__name__)
 
@@ -39,8 +39,8 @@ class NodeAgent:
         node_id: str = "",
         attributes: Mapping[str, str] | None = None,
         capacity: Mapping[str, int] | None = None,
-        find: Callable[[], Machine] = discover,
-        look: Look | None = None,
+        discover_machine: Callable[[], Machine] = discover,
+        sample_utilization: UtilizationSampler | None = None,
     ) -> None:
         """Configure the agent without contacting the cluster.
 
@@ -49,7 +49,7 @@ class NodeAgent:
         measurements sent with each heartbeat; None disables them.
         """
         self._client = client
-        self._given_id = check_name(node_id, field="node_id", optional=True)
+        self._configured_id = check_name(node_id, field="node_id", optional=True)
         self._attributes = {
             check_name(key, field="attributes"): check_name(
                 value, field=f"attributes.{key}", optional=True
@@ -57,16 +57,16 @@ class NodeAgent:
             for key, value in (attributes or {}).items()
         }
         self._capacity = dict(capacity or {})
-        self._find = find
-        self._look = look
-        self._registered: fleet_pb2.RegisterNodeRequest | None = None
+        self._discover_machine = discover_machine
+        self._sample_utilization = sample_utilization
+        self._registration: fleet_pb2.RegisterNodeRequest | None = None
         self._interval_s = INTERVAL_S_MIN
         self._task: asyncio.Task[None] | None = None
 
     @property
     def node_id(self) -> str:
         """The registered node ID, or an empty string before `start`."""
-        return self._registered.node_id if self._registered is not None else ""
+        return self._registration.node_id if self._registration is not None else ""
 
     async def start(self) -> None:
         """Register the node, then send heartbeats in the background.
@@ -76,7 +76,7 @@ class NodeAgent:
         if self._task is not None:
             raise InvalidRequest("NodeAgent", "is already started", "create a new NodeAgent")
         await self.register()
-        self._task = asyncio.create_task(self._run(), name=f"node-agent-{self.node_id}")
+        self._task = asyncio.create_task(self._heartbeat_loop(), name=f"node-agent-{self.node_id}")
 
     async def stop(self) -> None:
         """Stop sending heartbeats. The node stays registered."""
@@ -95,61 +95,63 @@ class NodeAgent:
 
     async def register(self) -> None:
         """Discover the machine's current capacity and register it."""
-        request = self.request_of(await asyncio.to_thread(self._find))
-        answer = await self._client.fleet.register_node(request)
-        self._registered = request
-        timeout_s = answer.heartbeat_timeout_ms / 1000
+        request = self.build_registration(await asyncio.to_thread(self._discover_machine))
+        response = await self._client.fleet.register_node(request)
+        self._registration = request
+        timeout_s = response.heartbeat_timeout_ms / 1000
         self._interval_s = max(timeout_s / HEARTBEATS_PER_TIMEOUT, INTERVAL_S_MIN)
         _log.info("registered node %s with capacity %s", request.node_id, dict(request.capacity))
 
-    def request_of(self, machine: Machine) -> fleet_pb2.RegisterNodeRequest:
+    def build_registration(self, machine: Machine) -> fleet_pb2.RegisterNodeRequest:
         """Build the registration request for `machine`, applying the configured overrides."""
         capacity = {**machine.capacity, **self._capacity}
         return fleet_pb2.RegisterNodeRequest(
-            node_id=self._given_id or machine.name,
+            node_id=self._configured_id or machine.name,
             capacity={kind: units for kind, units in capacity.items() if units > 0},
             devices=machine.devices,
             attributes={**machine.attributes, **self._attributes},
         )
 
-    async def _run(self) -> None:
+    async def _heartbeat_loop(self) -> None:
         loop = asyncio.get_running_loop()
-        look_at = loop.time() + DISCOVER_EVERY_S
-        silent = False
+        next_discovery = loop.time() + DISCOVERY_INTERVAL_S
+        in_outage = False
         while True:
             await asyncio.sleep(self._interval_s)
             try:
-                if loop.time() >= look_at:
-                    look_at = loop.time() + DISCOVER_EVERY_S
+                if loop.time() >= next_discovery:
+                    next_discovery = loop.time() + DISCOVERY_INTERVAL_S
                     await self._register_if_changed()
                 await self._heartbeat()
             except (Unavailable, OutcomeUnknown) as error:
-                if not silent:  # Log once per outage.
+                if not in_outage:  # Log once per outage.
                     _log.warning("heartbeat for node %s failed: %s", self.node_id, error)
-                silent = True
+                in_outage = True
             except RaftallocError:
                 _log.exception("the cluster rejected node %s", self.node_id)
                 raise
             else:
-                if silent:
+                if in_outage:
                     _log.info("heartbeats for node %s resumed", self.node_id)
-                silent = False
+                in_outage = False
 
     async def _heartbeat(self) -> None:
         """Send one heartbeat, and register again if the node is unknown to the cluster."""
         request = fleet_pb2.HeartbeatRequest(node_ids=[self.node_id])
-        if self._look is not None and self._registered is not None:
+        if self._sample_utilization is not None and self._registration is not None:
             now = asyncio.get_running_loop().time()
-            shares = await asyncio.to_thread(self._look, self._registered.capacity, now)
+            shares = await asyncio.to_thread(
+                self._sample_utilization, self._registration.capacity, now
+            )
             if shares:
                 request.measured.add(node_id=self.node_id, shares=shares)
-        answer = await self._client.fleet.heartbeat(request)
-        if answer.unknown_node_ids:
+        response = await self._client.fleet.heartbeat(request)
+        if response.unknown_node_ids:
             _log.warning("node %s is no longer registered; registering again", self.node_id)
             await self.register()
 
     async def _register_if_changed(self) -> None:
         """Pick up changes such as added memory or a lowered cgroup limit."""
-        request = self.request_of(await asyncio.to_thread(self._find))
-        if request != self._registered:
+        request = self.build_registration(await asyncio.to_thread(self._discover_machine))
+        if request != self._registration:
             await self.register()

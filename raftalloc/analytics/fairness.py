@@ -12,22 +12,22 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from raftalloc.analytics.changes import UsageStream
-from raftalloc.core.model.events import Happened
+from raftalloc.core.model.events import EventRecord
 from raftalloc.core.model.quantities import Vector
 
 MILLION: Final = 1_000_000
 
 
-class Shares:
+class DominantShares:
     """Integrates each agent type's resource usage over time."""
 
     def __init__(self) -> None:
         self._held: dict[str, Counter[str]] = defaultdict(Counter)
-        self._sums: dict[str, Counter[str]] = {}
+        self._integrals: dict[str, Counter[str]] = {}
         self._stream = UsageStream()
         self._at_ms = 0
 
-    def begin(self, allocation_id: int, agent_type: str, demand: Vector) -> None:
+    def seed(self, allocation_id: int, agent_type: str, demand: Vector) -> None:
         """Count an allocation that was granted before the first event."""
         self._stream.seed(allocation_id, demand, agent_type)
         self._update(agent_type, (), demand)
@@ -39,15 +39,15 @@ class Shares:
         if span_ms <= 0:
             return
         for agent_type, held in self._held.items():
-            sums = self._sums.setdefault(agent_type, Counter())
+            integrals = self._integrals.setdefault(agent_type, Counter())
             for kind, amount in held.items():
-                sums[kind] += amount * span_ms
+                integrals[kind] += amount * span_ms
 
-    def add(self, at_ms: int, happened: Sequence[Happened]) -> None:
+    def add(self, at_ms: int, records: Sequence[EventRecord]) -> None:
         """Apply the events of one log entry."""
         self.advance(at_ms)
-        for one in happened:
-            change = self._stream.apply(one.event)
+        for record in records:
+            change = self._stream.apply(record.event)
             if change is not None and change.agent_type is not None:
                 self._update(change.agent_type, change.before, change.after)
 
@@ -63,15 +63,15 @@ class Shares:
 
         `capacity_ms` maps each kind to capacity x milliseconds over the same period.
         """
-        found = {}
-        for agent_type, sums in sorted(self._sums.items()):
+        dominant = {}
+        for agent_type, integrals in sorted(self._integrals.items()):
             shares = [
                 total * MILLION // capacity_ms[kind]
-                for kind, total in sums.items()
+                for kind, total in integrals.items()
                 if capacity_ms.get(kind)
             ]
-            found[agent_type] = max(shares, default=0)
-        return found
+            dominant[agent_type] = max(shares, default=0)
+        return dominant
 
 
 def jain_ppm(shares: Sequence[int]) -> int:

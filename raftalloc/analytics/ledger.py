@@ -24,13 +24,13 @@ from typing import Final
 
 from raftalloc.analytics.changes import UsageStream
 from raftalloc.analytics.payers import Payers
-from raftalloc.analytics.rates import SUM, Part, Rates, in_micros
+from raftalloc.analytics.rates import SUM, Part, Rates, to_micros
 from raftalloc.core.model.events import (
     READY,
     Ended,
     Event,
+    EventRecord,
     Granted,
-    Happened,
     NodeRegistered,
     NodeRemoved,
     NodeStateChanged,
@@ -66,12 +66,12 @@ MIGRATION: Final = "migration"
 
 GROUPS_MAX: Final = 10_000
 OTHERS: Final = "(others)"
-CLASS: Final = "class"
+CLASS_ATTRIBUTE: Final = "class"
 """The node attribute that selects class-specific rates."""
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class LedgerLine:
     """One group's usage of one kind and node class. An empty group is unattributed."""
 
     group: str
@@ -82,7 +82,7 @@ class Line:
 
 
 @dataclass(frozen=True, slots=True)
-class Holding:
+class OpeningAllocation:
     """An allocation live at the start of the period. `parts` maps kind to (supplier, amount)."""
 
     agent_id: str
@@ -94,14 +94,14 @@ class Holding:
 
 
 @dataclass(slots=True)
-class _Row:
+class _Supplier:
     """Capacity and usage of a node or provider."""
 
     node_class: str
     capacity: Vector
     is_ready: bool = True
     used: Counter[str] = field(default_factory=Counter)
-    held: Counter[str] = field(default_factory=Counter)
+    reserved: Counter[str] = field(default_factory=Counter)
     since_ms: int = 0
 
 
@@ -119,7 +119,7 @@ class _Holder:
     cause: str
     parts: dict[str, tuple[str, int]]
     since_ms: int
-    window: int = 0
+    reservation_id: int = 0
 
 
 class Ledger:
@@ -139,79 +139,89 @@ class Ledger:
         self.now_ms = self.from_ms = from_ms
         self.capacity: Counter[str] = Counter()
         self.overdrawn: Counter[str] = Counter()
-        self._taken: Counter[tuple[str, str]] = Counter()
+        self._supplier_totals: Counter[tuple[str, str]] = Counter()
         self._lines: Counter[tuple[str, str, str, str]] = Counter()
         self._billed: Counter[tuple[str, str]] = Counter()
         self._groups: dict[str, None] = {}
-        self._rows: dict[str, _Row] = {}
+        self._suppliers: dict[str, _Supplier] = {}
         self._stream = UsageStream()
         self._holders: dict[int, _Holder] = {}
-        self._windows: dict[int, _Holder] = {}
+        self._open_reservations: dict[int, _Holder] = {}
         self._booked: dict[int, ReservationMade] = {}
 
     # Initial state
 
     def register(
-        self, row: str, capacity: Vector, node_class: str, *, is_ready: bool = True
+        self, supplier: str, capacity: Vector, node_class: str, *, is_ready: bool = True
     ) -> None:
         """Add or update a node or provider."""
-        known = self._rows.get(row)
+        known = self._suppliers.get(supplier)
         if known is None:
-            known = self._rows[row] = _Row(node_class, capacity, is_ready, since_ms=self.now_ms)
+            known = self._suppliers[supplier] = _Supplier(
+                node_class, capacity, is_ready, since_ms=self.now_ms
+            )
             return
-        self._count_row(row)
+        self._post_supplier(supplier)
         if known.node_class != node_class:
-            self._count_everything()
+            self._post_all_holders()
         known.node_class, known.capacity = node_class, capacity
 
-    def begin(self, allocation_id: int, holding: Holding) -> None:
+    def seed(self, allocation_id: int, allocation: OpeningAllocation) -> None:
         """Count an allocation that was granted before the first event."""
-        demand = tuple((kind, amount) for kind, (_, amount) in holding.parts.items())
-        self._stream.seed(allocation_id, demand, holding.agent_type)
-        self._add_holder(allocation_id, holding)
-        self._set_parts(allocation_id, dict(holding.parts))
+        demand = tuple((kind, amount) for kind, (_, amount) in allocation.parts.items())
+        self._stream.seed(allocation_id, demand, allocation.agent_type)
+        self._add_holder(allocation_id, allocation)
+        self._set_parts(allocation_id, dict(allocation.parts))
 
-    def _add_holder(self, allocation_id: int, holding: Holding | Granted) -> None:
+    def _add_holder(self, allocation_id: int, allocation: OpeningAllocation | Granted) -> None:
         """Record the payer and cause of an allocation, with no resources yet."""
-        booked = self._booked.get(holding.reservation_id)
-        cause = DRAWN if holding.reservation_id else REQUESTED
+        booked = self._booked.get(allocation.reservation_id)
+        cause = DRAWN if allocation.reservation_id else REQUESTED
         self._holders[allocation_id] = _Holder(
             USED,
-            holding.agent_id,
-            booked.agent_type if booked else holding.agent_type,
-            holding.workflow_id,
-            MIGRATION if holding.replaces else cause,
+            allocation.agent_id,
+            booked.agent_type if booked else allocation.agent_type,
+            allocation.workflow_id,
+            MIGRATION if allocation.replaces else cause,
             {},
             self.now_ms,
-            holding.reservation_id,
+            allocation.reservation_id,
         )
 
-    def book(self, made: ReservationMade) -> None:
+    def add_reservation(self, reservation: ReservationMade) -> None:
         """Record a reservation, which is not charged until it opens."""
-        self._booked[made.reservation_id] = made
+        self._booked[reservation.reservation_id] = reservation
 
-    def open(self, reservation_id: int, remaining: Mapping[str, int] | None = None) -> None:
+    def open_reservation(
+        self, reservation_id: int, remaining: Mapping[str, int] | None = None
+    ) -> None:
         """Start charging a reservation. Pass `remaining` if it is already partly drawn."""
-        made = self._booked[reservation_id]
-        demand = made.demand if remaining is None else tuple(remaining.items())
+        reservation = self._booked[reservation_id]
+        demand = reservation.demand if remaining is None else tuple(remaining.items())
         amounts = dict(demand)
         parts = {
             kind: (supplier, amounts[kind])
-            for (kind, _), supplier in zip(made.demand, made.suppliers, strict=True)
+            for (kind, _), supplier in zip(reservation.demand, reservation.suppliers, strict=True)
         }
-        self._windows[reservation_id] = _Holder(
-            RESERVED, made.agent_id, made.agent_type, made.workflow_id, RESERVED, parts, self.now_ms
+        self._open_reservations[reservation_id] = _Holder(
+            RESERVED,
+            reservation.agent_id,
+            reservation.agent_type,
+            reservation.workflow_id,
+            RESERVED,
+            parts,
+            self.now_ms,
         )
-        self._hold(parts, +1)
+        self._adjust_reserved(parts, +1)
 
     # Events
 
-    def add(self, at_ms: int, happened: Sequence[Happened]) -> None:
+    def add(self, at_ms: int, records: Sequence[EventRecord]) -> None:
         """Apply the events of one log entry."""
         self.now_ms = max(self.now_ms, at_ms)
-        for one in happened:
-            self._apply_usage(one.event)
-            self._take(one.event)
+        for record in records:
+            self._apply_usage(record.event)
+            self._apply_event(record.event)
 
     def _apply_usage(self, event: Event) -> None:
         if type(event) is Granted:
@@ -221,133 +231,139 @@ class Ledger:
         if type(event) is Ended:
             del self._holders[event.allocation_id]
 
-    def _take(self, event: Event) -> None:
+    def _apply_event(self, event: Event) -> None:
         match event:
             case NodeRegistered():
-                self.register(event.node_id, event.capacity, dict(event.attributes).get(CLASS, ""))
+                self.register(
+                    event.node_id, event.capacity, dict(event.attributes).get(CLASS_ATTRIBUTE, "")
+                )
             case NodeStateChanged():
-                self._count_row(event.node_id)
-                self._rows[event.node_id].is_ready = event.state == READY
+                self._post_supplier(event.node_id)
+                self._suppliers[event.node_id].is_ready = event.state == READY
             case NodeRemoved():
-                self._count_row(event.node_id)
-                del self._rows[event.node_id]
+                self._post_supplier(event.node_id)
+                del self._suppliers[event.node_id]
             case QuotaSet() | QuotaDeleted():
-                self._move_quota(event)
+                self._apply_quota_event(event)
             case ReservationMade() | ReservationMoved() | ReservationOpened() | ReservationEnded():
-                self._take_window(event)
+                self._apply_reservation_event(event)
             case _:
                 pass
 
-    def _take_window(
+    def _apply_reservation_event(
         self, event: ReservationMade | ReservationMoved | ReservationOpened | ReservationEnded
     ) -> None:
-        ident = event.reservation_id
+        reservation_id = event.reservation_id
         match event:
             case ReservationMade():
-                self.book(event)
+                self.add_reservation(event)
             case ReservationMoved():
-                made = self._booked[ident]
-                self._booked[ident] = replace(
-                    made, node_id=event.node_id, suppliers=event.suppliers
+                reservation = self._booked[reservation_id]
+                self._booked[reservation_id] = replace(
+                    reservation, node_id=event.node_id, suppliers=event.suppliers
                 )
             case ReservationOpened():
-                self.open(ident)
+                self.open_reservation(reservation_id)
             case ReservationEnded():
-                window = self._windows.pop(ident, None)
+                window = self._open_reservations.pop(reservation_id, None)
                 if window is not None:
-                    self._post(window)
-                    self._hold(window.parts, -1)
-                self._booked.pop(ident, None)
+                    self._post_holder(window)
+                    self._adjust_reserved(window.parts, -1)
+                self._booked.pop(reservation_id, None)
 
     def _set_parts(self, allocation_id: int, parts: dict[str, tuple[str, int]]) -> None:
         """Post an allocation's usage so far, then replace its resources."""
         holder = self._holders[allocation_id]
-        self._post(holder)
-        self._charge(holder.parts, -1)
-        self._draw(holder.window, holder.parts, -1)
+        self._post_holder(holder)
+        self._adjust_used(holder.parts, -1)
+        self._draw(holder.reservation_id, holder.parts, -1)
         holder.parts = parts
-        self._charge(holder.parts, +1)
-        self._draw(holder.window, holder.parts, +1)
+        self._adjust_used(holder.parts, +1)
+        self._draw(holder.reservation_id, holder.parts, +1)
 
-    def _move_quota(self, event: QuotaSet | QuotaDeleted) -> None:
+    def _apply_quota_event(self, event: QuotaSet | QuotaDeleted) -> None:
         """Post accrued usage to the current payers before changing the quota tree."""
         if isinstance(event, QuotaDeleted):
-            self._count_windows()
+            self._post_reservations()
             self.payers.remove(event.name)
             return
         if self.payers.parents.get(event.name, event.parent) != event.parent:
-            self._count_everything()
+            self._post_all_holders()
         elif event.name not in self.payers.parents:
-            self._count_windows()
-        self.payers.set(event.name, event.parent)
+            self._post_reservations()
+        self.payers.set_parent(event.name, event.parent)
 
     # Posting
 
-    def _charge(self, parts: Mapping[str, tuple[str, int]], sign: int) -> None:
-        for kind, (row, amount) in parts.items():
-            self._count_row(row)
-            self._rows[row].used[kind] += sign * amount
+    def _adjust_used(self, parts: Mapping[str, tuple[str, int]], sign: int) -> None:
+        for kind, (supplier, amount) in parts.items():
+            self._post_supplier(supplier)
+            self._suppliers[supplier].used[kind] += sign * amount
 
-    def _hold(self, parts: Mapping[str, tuple[str, int]], sign: int) -> None:
-        for kind, (row, amount) in parts.items():
-            self._count_row(row)
-            self._rows[row].held[kind] += sign * amount
+    def _adjust_reserved(self, parts: Mapping[str, tuple[str, int]], sign: int) -> None:
+        for kind, (supplier, amount) in parts.items():
+            self._post_supplier(supplier)
+            self._suppliers[supplier].reserved[kind] += sign * amount
 
-    def _draw(self, window: int, parts: Mapping[str, tuple[str, int]], sign: int) -> None:
+    def _draw(self, reservation_id: int, parts: Mapping[str, tuple[str, int]], sign: int) -> None:
         """Draw resources from an open reservation (`sign` +1) or return them (-1)."""
-        holder = self._windows.get(window)
+        holder = self._open_reservations.get(reservation_id)
         if holder is None:
             return
-        self._post(holder)
-        self._hold(parts, -sign)
+        self._post_holder(holder)
+        self._adjust_reserved(parts, -sign)
         for kind, (_, amount) in parts.items():
-            row, left = holder.parts[kind]
-            holder.parts[kind] = row, left - sign * amount
+            supplier, remaining = holder.parts[kind]
+            holder.parts[kind] = supplier, remaining - sign * amount
 
-    def _count_row(self, row_id: str) -> None:
+    def _post_supplier(self, supplier_id: str) -> None:
         """Post a supplier's capacity and usage since its last posting (supply side)."""
-        row = self._rows[row_id]
-        span_ms = self.now_ms - row.since_ms
-        row.since_ms = self.now_ms
+        supplier = self._suppliers[supplier_id]
+        span_ms = self.now_ms - supplier.since_ms
+        supplier.since_ms = self.now_ms
         if span_ms <= 0:
             return
-        capacity = dict(row.capacity)
-        free_account = IDLE if row.is_ready else OUT_OF_SERVICE
-        for kind in dict.fromkeys([*capacity, *row.used, *row.held]):
-            has, used, held = capacity.get(kind, 0), row.used[kind], row.held[kind]
-            self.capacity[kind] += has * span_ms
-            self._taken[USED, kind] += used * span_ms
-            self._taken[RESERVED, kind] += held * span_ms
-            free = has - used - held
+        capacity = dict(supplier.capacity)
+        free_account = IDLE if supplier.is_ready else OUT_OF_SERVICE
+        for kind in dict.fromkeys([*capacity, *supplier.used, *supplier.reserved]):
+            total, used, reserved = (
+                capacity.get(kind, 0),
+                supplier.used[kind],
+                supplier.reserved[kind],
+            )
+            self.capacity[kind] += total * span_ms
+            self._supplier_totals[USED, kind] += used * span_ms
+            self._supplier_totals[RESERVED, kind] += reserved * span_ms
+            free = total - used - reserved
             if free < 0:
                 self.overdrawn[kind] -= free * span_ms
             elif free:
-                group = {NODE: row_id, KIND: kind}.get(self.by, "")
-                self._enter(group, free_account, kind, row.node_class, free * span_ms)
+                group = {NODE: supplier_id, KIND: kind}.get(self.by, "")
+                self._add_to_line(group, free_account, kind, supplier.node_class, free * span_ms)
 
-    def _post(self, holder: _Holder) -> None:
+    def _post_holder(self, holder: _Holder) -> None:
         """Post a holder's usage since its last posting (consumption side)."""
         span_ms = self.now_ms - holder.since_ms
         holder.since_ms = self.now_ms
         if span_ms <= 0:
             return
-        for kind, (row, amount) in holder.parts.items():
-            node_class = self._rows[row].node_class
-            for group, units in self._shares(holder, kind, row, amount * span_ms):
-                self._enter(group, holder.account, kind, node_class, units)
+        for kind, (supplier, amount) in holder.parts.items():
+            node_class = self._suppliers[supplier].node_class
+            for group, units in self._split_by_group(holder, kind, supplier, amount * span_ms):
+                self._add_to_line(group, holder.account, kind, node_class, units)
         if self.rates.mode != SUM:
-            weighed = self.rates.bill(self._classed(holder)) * span_ms
-            for group, share in self._shares(holder, "", "", weighed):
-                self._billed[self._group(group), holder.account] += share
+            scaled_cost = self.rates.bill(self._billing_parts(holder)) * span_ms
+            for group, share in self._split_by_group(holder, "", "", scaled_cost):
+                self._billed[self._bounded_group(group), holder.account] += share
 
-    def _classed(self, holder: _Holder) -> list[Part]:
+    def _billing_parts(self, holder: _Holder) -> list[Part]:
         return [
-            (kind, self._rows[row].node_class, amount)
-            for kind, (row, amount) in holder.parts.items()
+            (kind, self._suppliers[supplier].node_class, amount)
+            for kind, (supplier, amount) in holder.parts.items()
         ]
 
-    def _shares(
-        self, holder: _Holder, kind: str, row: str, amount: int
+    def _split_by_group(
+        self, holder: _Holder, kind: str, supplier: str, amount: int
     ) -> Iterable[tuple[str, int]]:
         """Split an amount into (group, share) pairs that sum to it exactly."""
         match self.by:
@@ -362,43 +378,45 @@ class Ledger:
             case "workflow":
                 return ((holder.workflow_id, amount),)
             case "node":
-                return ((row, amount),)
+                return ((supplier, amount),)
             case "kind":
                 return ((kind, amount),)
             case _:
                 return ((holder.cause, amount),)
 
-    def _enter(self, group: str, account: str, kind: str, node_class: str, unit_ms: int) -> None:
-        self._lines[self._group(group), account, kind, node_class] += unit_ms
+    def _add_to_line(
+        self, group: str, account: str, kind: str, node_class: str, unit_ms: int
+    ) -> None:
+        self._lines[self._bounded_group(group), account, kind, node_class] += unit_ms
 
-    def _group(self, group: str) -> str:
+    def _bounded_group(self, group: str) -> str:
         if group not in self._groups:
             if len(self._groups) >= GROUPS_MAX:
                 return OTHERS
             self._groups[group] = None
         return group
 
-    def _count_windows(self) -> None:
-        for window in self._windows.values():
-            self._post(window)
+    def _post_reservations(self) -> None:
+        for window in self._open_reservations.values():
+            self._post_holder(window)
 
-    def _count_everything(self) -> None:
-        self._count_windows()
+    def _post_all_holders(self) -> None:
+        self._post_reservations()
         for holder in self._holders.values():
-            self._post(holder)
+            self._post_holder(holder)
 
     # Results
 
     def close(self, until_ms: int) -> None:
         """Post all usage up to `until_ms`. Later events may still be added."""
         self.now_ms = max(self.now_ms, until_ms)
-        self._count_everything()
-        for row_id in self._rows:
-            self._count_row(row_id)
+        self._post_all_holders()
+        for supplier_id in self._suppliers:
+            self._post_supplier(supplier_id)
 
-    def lines(self) -> list[Line]:
+    def lines(self) -> list[LedgerLine]:
         """Return the nonzero lines, sorted by group, account and kind."""
-        return [Line(*key, units) for key, units in sorted(self._lines.items()) if units]
+        return [LedgerLine(*key, units) for key, units in sorted(self._lines.items()) if units]
 
     def kinds(self) -> list[str]:
         """Return the resource kinds with capacity or overdrawn usage in the period."""
@@ -406,28 +424,33 @@ class Ledger:
 
     def costs(self) -> dict[tuple[str, str], int]:
         """Return the cost of each (group, account) in millionths, rounded once."""
-        weighed: Counter[tuple[str, str]] = Counter()
+        scaled_cost: Counter[tuple[str, str]] = Counter()
         for (group, account, kind, node_class), units in sorted(self._lines.items()):
             if self.rates.mode == SUM or account not in (USED, RESERVED):
-                weighed[group, account] += self.rates.weigh(kind, node_class, units)
-        weighed.update(self._billed)
-        return {key: in_micros(total) for key, total in sorted(weighed.items())}
+                scaled_cost[group, account] += self.rates.scaled_cost(kind, node_class, units)
+        scaled_cost.update(self._billed)
+        return {key: to_micros(total) for key, total in sorted(scaled_cost.items())}
 
-    def differences(self) -> dict[str, int]:
+    def discrepancies(self) -> dict[str, int]:
         """Return the difference between the two sides by kind. Any entry indicates a bug."""
-        entered: Counter[str] = Counter()
+        posted: Counter[str] = Counter()
         by_account: Counter[tuple[str, str]] = Counter()
         for (_, account, kind, _), units in self._lines.items():
-            entered[kind] += units
+            posted[kind] += units
             by_account[account, kind] += units
-        kinds = dict.fromkeys([*self.capacity, *self.overdrawn, *entered])
-        found = {kind: self.capacity[kind] + self.overdrawn[kind] - entered[kind] for kind in kinds}
-        for account, kind in self._taken:
-            found[kind] = (
-                found.get(kind, 0) or self._taken[account, kind] - by_account[account, kind]
+        kinds = dict.fromkeys([*self.capacity, *self.overdrawn, *posted])
+        imbalance = {
+            kind: self.capacity[kind] + self.overdrawn[kind] - posted[kind] for kind in kinds
+        }
+        for account, kind in self._supplier_totals:
+            imbalance[kind] = (
+                imbalance.get(kind, 0)
+                or self._supplier_totals[account, kind] - by_account[account, kind]
             )
-        return {kind: difference for kind, difference in found.items() if difference}
+        return {kind: difference for kind, difference in imbalance.items() if difference}
 
 
 def _parts(demand: Vector, suppliers: Sequence[str]) -> dict[str, tuple[str, int]]:
-    return {kind: (row, amount) for (kind, amount), row in zip(demand, suppliers, strict=True)}
+    return {
+        kind: (supplier, amount) for (kind, amount), supplier in zip(demand, suppliers, strict=True)
+    }

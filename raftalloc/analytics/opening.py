@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftalloc.analytics.ledger import CLASS, Holding, Ledger
+from raftalloc.analytics.ledger import CLASS_ATTRIBUTE, Ledger, OpeningAllocation
 from raftalloc.core.model.events import READY
 from raftalloc.core.state.root import State
 
@@ -12,34 +12,34 @@ def open_ledger(ledger: Ledger, state: State) -> None:
     fleet, quotas = state.fleet, state.quotas
     for row in quotas.rows_in_order():
         parent = quotas.parents[row]
-        ledger.payers.set(quotas.names[row], quotas.names[parent] if parent >= 0 else "")
+        ledger.payers.set_parent(quotas.names[row], quotas.names[parent] if parent >= 0 else "")
     for row in fleet.rows_in_order():
         event = fleet.registered[row]
         assert event is not None, "fleet row has no registration event"
-        node_class = dict(event.attributes).get(CLASS, "")
+        node_class = dict(event.attributes).get(CLASS_ATTRIBUTE, "")
         is_ready = fleet.states[row] == READY
         ledger.register(event.node_id, event.capacity, node_class, is_ready=is_ready)
     for reservation in state.reservations.by_id.values():
-        ledger.book(reservation.made)
-    for allocation_id, row in state.leases.rows.items():
-        ledger.begin(allocation_id, _holding(state, row))
+        ledger.add_reservation(reservation.event)
+    for allocation_id, row in state.allocations.rows.items():
+        ledger.seed(allocation_id, _read_allocation(state, row))
     # Open reservations last: `remaining` already excludes the allocations seeded above.
-    for ident, reservation in state.reservations.by_id.items():
+    for reservation_id, reservation in state.reservations.by_id.items():
         if reservation.open:
-            ledger.open(ident, reservation.remaining)
+            ledger.open_reservation(reservation_id, reservation.remaining)
 
 
-def _holding(state: State, row: int) -> Holding:
-    leases, names = state.leases, state.names
+def _read_allocation(state: State, row: int) -> OpeningAllocation:
+    allocations, names = state.allocations, state.strings
     parts = {
         state.kinds.names[kind]: (state.fleet.ids[supplier], amount)
-        for kind, amount, supplier in leases.parts(row)
+        for kind, amount, supplier in allocations.parts(row)
     }
-    return Holding(
-        names.text(leases.get(row, "agent")),
-        names.text(leases.get(row, "agent_type")),
-        names.text(leases.get(row, "workflow")),
-        leases.get(row, "reservation_id"),
-        leases.get(row, "replaces"),
+    return OpeningAllocation(
+        names.text(allocations.get(row, "agent")),
+        names.text(allocations.get(row, "agent_type")),
+        names.text(allocations.get(row, "workflow")),
+        allocations.get(row, "reservation_id"),
+        allocations.get(row, "replaces"),
         parts,
     )

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, ROOT
 
-SHARERS_MAX: Final = 1_000
+SPLIT_CHILDREN_MAX: Final = 1_000
 """Maximum children that share an unused reservation's cost. Above this, the parent pays."""
 
 
@@ -20,7 +20,7 @@ class Payers:
         self.parents: dict[str, str] = {ROOT: "", DEFAULT: ROOT}
         self._teams: dict[str, str] = {}
 
-    def set(self, name: str, parent: str) -> None:
+    def set_parent(self, name: str, parent: str) -> None:
         """Add or reparent a quota."""
         if self.parents.get(name) != parent and name != ROOT:
             self.parents[name] = parent
@@ -33,12 +33,12 @@ class Payers:
 
     def team(self, agent_type: str) -> str:
         """Return the ancestor at depth `level`, or the agent type itself if it is shallower."""
-        found = self._teams.get(agent_type)
-        if found is None:
-            path = [agent_type, *self._above(agent_type)]
-            found = path[max(0, len(path) - 1 - self.level)]
-            self._teams[agent_type] = found
-        return found
+        team = self._teams.get(agent_type)
+        if team is None:
+            path = [agent_type, *self._ancestors(agent_type)]
+            team = path[max(0, len(path) - 1 - self.level)]
+            self._teams[agent_type] = team
+        return team
 
     def split(self, name: str, amount: int) -> Iterator[tuple[str, int]]:
         """Split an amount evenly among a quota's children; the first get the remainder.
@@ -46,15 +46,15 @@ class Payers:
         As in Slurm, an unused reservation is charged to those entitled to use it. A leaf quota pays
         the whole amount.
         """
-        below = sorted(child for child, parent in self.parents.items() if parent == name)
-        if not below or len(below) > SHARERS_MAX:
+        children = sorted(child for child, parent in self.parents.items() if parent == name)
+        if not children or len(children) > SPLIT_CHILDREN_MAX:
             yield name, amount
             return
-        share, rest = divmod(amount, len(below))
-        for place, child in enumerate(below):
-            yield child, share + (place < rest)
+        share, remainder = divmod(amount, len(children))
+        for position, child in enumerate(children):
+            yield child, share + (position < remainder)
 
-    def _above(self, name: str) -> Iterator[str]:
+    def _ancestors(self, name: str) -> Iterator[str]:
         for _ in range(QUOTA_DEPTH_MAX):
             name = self.parents.get(name, DEFAULT if name != ROOT else "")
             if not name:

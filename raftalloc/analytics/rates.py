@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftalloc.core.model.quantities import GPU, PROVIDER, base_of, scale_of, scope_of
+from raftalloc.core.model.quantities import GPU, PROVIDER, base_kind, kind_scope, unit_scale
 
 SUM: Final = "sum"
 MAX: Final = "max"
@@ -26,9 +26,9 @@ MODES: Final = (SUM, MAX, MAX_GPU)
 RATE_MAX: Final = 10**12
 """One million currency units per unit-hour, which keeps report totals representable."""
 HOUR_MS: Final = 3_600_000
-_WHOLE: Final = 128_000
+_COMMON_SCALE: Final = 128_000
 """Least common multiple of the unit scales, 1000 and 1024."""
-WEIGHED_PER_MICRO: Final = _WHOLE * HOUR_MS
+SCALED_PER_MICRO: Final = _COMMON_SCALE * HOUR_MS
 """Divisor that converts scaled cost x milliseconds to millionths."""
 
 Part = tuple[str, str, int]
@@ -42,35 +42,35 @@ class Rates:
     micros: Mapping[tuple[str, str], int] = field(default_factory=dict)
     mode: str = SUM
 
-    def weigh(self, kind: str, node_class: str, amount: int) -> int:
+    def scaled_cost(self, kind: str, node_class: str, amount: int) -> int:
         """Return an amount's cost per millisecond, in millionths x `SCALED_PER_MICRO`."""
         rate = self.micros.get((kind, node_class))
         if rate is None:
             rate = self.micros.get((kind, ""), 0)
-        return amount * rate * (_WHOLE // scale_of(kind))
+        return amount * rate * (_COMMON_SCALE // unit_scale(kind))
 
     def bill(self, parts: Iterable[Part]) -> int:
         """Return an allocation's scaled cost per millisecond under the billing mode."""
-        together = dearest = 0
+        total = highest = 0
         for kind, node_class, amount in parts:
-            weight = self.weigh(kind, node_class, amount)
+            cost = self.scaled_cost(kind, node_class, amount)
             if self._is_summed(kind):
-                together += weight
+                total += cost
             else:
-                dearest = max(dearest, weight)
-        return together + dearest
+                highest = max(highest, cost)
+        return total + highest
 
     def _is_summed(self, kind: str) -> bool:
-        if self.mode == SUM or scope_of(kind) == PROVIDER:
+        if self.mode == SUM or kind_scope(kind) == PROVIDER:
             return True
-        return self.mode == MAX_GPU and base_of(kind) == GPU
+        return self.mode == MAX_GPU and base_kind(kind) == GPU
 
 
-def in_micros(weighed: int) -> int:
+def to_micros(scaled_cost: int) -> int:
     """Convert scaled cost x milliseconds to millionths, rounding half up."""
-    return (2 * weighed + WEIGHED_PER_MICRO) // (2 * WEIGHED_PER_MICRO)
+    return (2 * scaled_cost + SCALED_PER_MICRO) // (2 * SCALED_PER_MICRO)
 
 
-def in_billing_units(weighed: int) -> int:
+def to_billing_units(scaled_cost: int) -> int:
     """Convert the result of `bill` to whole billing units per hour, truncating like Slurm."""
-    return weighed // (_WHOLE * 1_000_000)
+    return scaled_cost // (_COMMON_SCALE * 1_000_000)

@@ -27,7 +27,7 @@ class Series:
         """Extend the series to `end_ms` with constant amounts. Omitted names count as 0."""
         assert end_ms >= self.end_ms
         while end_ms - self.origin_ms > self.step_ms * STEPS_MAX:
-            self._join()
+            self._downsample()
         columns = [(self._column(name), amount) for name, amount in amounts.items() if amount]
         at_ms = self.end_ms
         while at_ms < end_ms:
@@ -52,7 +52,7 @@ class Series:
             column = self._columns[name] = [0] * STEPS_MAX
         return column
 
-    def _join(self) -> None:
+    def _downsample(self) -> None:
         self.step_ms *= 2
         rest = [0] * (STEPS_MAX // 2)
         for column in self._columns.values():

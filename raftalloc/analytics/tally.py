@@ -12,12 +12,12 @@ from typing import Final
 
 from raftalloc.analytics.changes import UsageStream
 from raftalloc.analytics.usage import Usage
-from raftalloc.analytics.waits import Waits
+from raftalloc.analytics.waits import WaitHistogram
 from raftalloc.core.model.events import (
     Ended,
     Event,
+    EventRecord,
     Granted,
-    Happened,
     LeaderTook,
     NodeRegistered,
     NodeRemoved,
@@ -47,7 +47,7 @@ class Tally:
         self.rejected: Counter[str] = Counter()
         self.ended: Counter[str] = Counter()
         self.withdrawn: Counter[str] = Counter()
-        self.waits = Waits()
+        self.waits = WaitHistogram()
         self.usage = Usage()
         self._stream = UsageStream()
 
@@ -56,12 +56,12 @@ class Tally:
         """The number of preempted allocations."""
         return self.ended[PREEMPTED]
 
-    def begin(self, allocation_id: int, demand: Vector) -> None:
+    def seed(self, allocation_id: int, demand: Vector) -> None:
         """Count an allocation that was granted before the first event."""
         self._stream.seed(allocation_id, demand)
-        self.usage.take(demand)
+        self.usage.add_demand(demand)
 
-    def missing(self, allocation_ids: range) -> int:
+    def count_missing(self, allocation_ids: range) -> int:
         """Count the IDs that have ended or have no recorded grant."""
         return sum(1 for allocation_id in allocation_ids if allocation_id not in self._stream.live)
 
@@ -70,13 +70,13 @@ class Tally:
         """The number of live allocations."""
         return len(self._stream.live)
 
-    def add(self, at_ms: int, happened: Sequence[Happened], counts: Sequence[int] = ()) -> None:
+    def add(self, at_ms: int, records: Sequence[EventRecord], counts: Sequence[int] = ()) -> None:
         """Apply one log entry's events. `counts` holds members per command (default 1)."""
         self.usage.advance(at_ms)
         run: Granted | None = None
         length = 0
-        for one in happened:
-            event = one.event
+        for record in records:
+            event = record.event
             change = self._stream.apply(event)
             if type(event) is Granted:
                 if (
@@ -86,28 +86,28 @@ class Tally:
                 ):
                     length += 1
                     continue
-                self._grant(run, length)
+                self._record_grants(run, length)
                 run, length = event, 1
             elif change is not None:
-                self.usage.take(change.before, -1)
-                self.usage.take(change.after)
+                self.usage.add_demand(change.before, -1)
+                self.usage.add_demand(change.after)
                 if type(event) is Ended:
                     self.ended[event.reason] += 1
             else:
-                members = counts[one.cause] if 0 <= one.cause < len(counts) else 1
-                self._other(event, members)
-        self._grant(run, length)
-        self.usage.note_peaks()
+                members = counts[record.cause] if 0 <= record.cause < len(counts) else 1
+                self._apply_other_event(event, members)
+        self._record_grants(run, length)
+        self.usage.update_peaks()
 
-    def _grant(self, run: Granted | None, length: int) -> None:
+    def _record_grants(self, run: Granted | None, length: int) -> None:
         """Record `length` identical grants of one request."""
         if run is None:
             return
         self.placed += length
         self.waits.add(run.priority, run.waited_ms, length)
-        self.usage.take(run.demand, length)
+        self.usage.add_demand(run.demand, length)
 
-    def _other(self, event: Event, members: int) -> None:
+    def _apply_other_event(self, event: Event, members: int) -> None:
         match event:
             case Refused(code=code):
                 self.rejected[code] += members

@@ -21,9 +21,9 @@ class Usage:
     def __init__(self) -> None:
         self.used: Counter[str] = Counter()
         self.capacity: Counter[str] = Counter()
-        self.course: Series | None = None
-        self.course_capacity: Series | None = None
-        self._rows: dict[str, Vector] = {}
+        self.used_series: Series | None = None
+        self.capacity_series: Series | None = None
+        self._supplier_capacity: dict[str, Vector] = {}
         self._at_ms = 0
         self._mean_open = True
         self._used_sum: Counter[str] = Counter()
@@ -32,21 +32,21 @@ class Usage:
 
     def advance(self, at_ms: int) -> None:
         """Accumulate current usage up to `at_ms`. The first call starts the series."""
-        if self.course is None or self.course_capacity is None:
-            self.course, self.course_capacity = Series(at_ms), Series(at_ms)
+        if self.used_series is None or self.capacity_series is None:
+            self.used_series, self.capacity_series = Series(at_ms), Series(at_ms)
             self._at_ms = at_ms
         span_ms = at_ms - self._at_ms
         if span_ms <= 0:
             return
-        self.course.add(at_ms, self.used)
-        self.course_capacity.add(at_ms, self.capacity)
+        self.used_series.add(at_ms, self.used)
+        self.capacity_series.add(at_ms, self.capacity)
         if self._mean_open:
             for kind, total in self.capacity.items():
                 self._capacity_sum[kind] += total * span_ms
                 self._used_sum[kind] += self.used[kind] * span_ms
         self._at_ms = at_ms
 
-    def close_mean(self) -> None:
+    def freeze_mean(self) -> None:
         """Freeze the mean; the time series continues.
 
         If no time has elapsed, the mean is the current utilization.
@@ -56,18 +56,18 @@ class Usage:
             self._capacity_sum.update(self.capacity)
             self._used_sum.update(self.used)
 
-    def register(self, row: str, capacity: Vector) -> None:
+    def register(self, supplier_id: str, capacity: Vector) -> None:
         """Set a node's or provider's capacity. An empty vector removes it."""
-        self.capacity.subtract(dict(self._rows.get(row, ())))
+        self.capacity.subtract(dict(self._supplier_capacity.get(supplier_id, ())))
         self.capacity.update(dict(capacity))
-        self._rows[row] = capacity
+        self._supplier_capacity[supplier_id] = capacity
 
-    def take(self, demand: Vector, count: int = 1) -> None:
+    def add_demand(self, demand: Vector, count: int = 1) -> None:
         """Add `count` allocations of this demand, or remove them if `count` is negative."""
         for kind, amount in demand:
             self.used[kind] += amount * count
 
-    def note_peaks(self) -> None:
+    def update_peaks(self) -> None:
         """Update the peaks after all changes of a log entry have been applied."""
         for kind, used in self.used.items():
             capacity = self.capacity[kind]
@@ -91,11 +91,13 @@ class Usage:
         """Return the highest instantaneous utilization."""
         return _ppm(*self._peaks.get(kind, (0, 1)))
 
-    def course_ppm(self, kind: str) -> list[int]:
+    def series_ppm(self, kind: str) -> list[int]:
         """Return the mean utilization in each step of the time series."""
-        if self.course is None or self.course_capacity is None:
+        if self.used_series is None or self.capacity_series is None:
             return []
-        pairs = zip(self.course.integrals(kind), self.course_capacity.integrals(kind), strict=True)
+        pairs = zip(
+            self.used_series.integrals(kind), self.capacity_series.integrals(kind), strict=True
+        )
         return [_ppm(used, capacity) for used, capacity in pairs]
 
 

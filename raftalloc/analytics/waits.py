@@ -7,7 +7,7 @@ memory than the samples.
 from __future__ import annotations
 
 
-class Waits:
+class WaitHistogram:
     """An exact histogram of wait times for each priority."""
 
     def __init__(self) -> None:
@@ -15,8 +15,8 @@ class Waits:
 
     def add(self, priority: int, waited_ms: int, count: int = 1) -> None:
         """Record `count` grants with the same wait."""
-        lengths = self._counts.setdefault(priority, {})
-        lengths[waited_ms] = lengths.get(waited_ms, 0) + count
+        histogram = self._counts.setdefault(priority, {})
+        histogram[waited_ms] = histogram.get(waited_ms, 0) + count
 
     def priorities(self) -> list[int]:
         """Return the priorities that have grants, highest first."""
@@ -28,18 +28,18 @@ class Waits:
 
     def mean_ms(self, priority: int) -> int:
         """Return the mean wait, rounded down, or 0 if there are no grants."""
-        lengths = self._counts.get(priority, {})
-        total = sum(waited_ms * count for waited_ms, count in lengths.items())
-        return total // max(1, sum(lengths.values()))
+        histogram = self._counts.get(priority, {})
+        total = sum(waited_ms * count for waited_ms, count in histogram.items())
+        return total // max(1, sum(histogram.values()))
 
     def quantile_ms(self, priority: int, percent: int) -> int:
         """Return the nearest-rank percentile wait, or 0 if there are no grants."""
         assert 0 < percent <= 100
-        lengths = self._counts.get(priority, {})
-        rank = -(-percent * sum(lengths.values()) // 100)
+        histogram = self._counts.get(priority, {})
+        rank = -(-percent * sum(histogram.values()) // 100)
         seen = 0
-        for waited_ms in sorted(lengths):
-            seen += lengths[waited_ms]
+        for waited_ms in sorted(histogram):
+            seen += histogram[waited_ms]
             if seen >= rank:
                 return waited_ms
         return 0

@@ -22,73 +22,79 @@ if TYPE_CHECKING:
 
 _Field = descriptor_pb2.FieldDescriptorProto
 _Message = TypeVar("_Message", bound="Message")
-_SHORT_BYTES: Final = 2_048
+_SMALL_MESSAGE_BYTES: Final = 2_048
 _TAG_BYTES_MAX: Final = 5
 
 
-def first_unknown(message: Message) -> int | None:
+def first_unknown_field(message: Message) -> int | None:
     """Return the number of the first unknown top-level field, or None."""
     data = message.SerializeToString()
-    if len(data) <= _SHORT_BYTES:
+    if len(data) <= _SMALL_MESSAGE_BYTES:
         unknown = UnknownFieldSet(message)
         return unknown[0].field_number if len(unknown) else None
     # `UnknownFieldSet` creates an object per field, so millions of fields would stall the replica
     # for seconds. Strip the known fields from an unparsed copy instead; a regular copy would cost
     # as much as parsing.
-    rest = _unparsed(message.DESCRIPTOR).FromString(data)
-    for field, items in rest.ListFields():
+    remainder = _build_unparsed_type(message.DESCRIPTOR).FromString(data)
+    for field, items in remainder.ListFields():
         # Protobuf treats a map entry with extra fields as unknown and omits it from the map.
-        if field.is_repeated and len(items) > _items_in(getattr(message, field.name)):
+        if field.is_repeated and len(items) > _item_count(getattr(message, field.name)):
             return int(field.number)
-        rest.ClearField(field.name)
+        remainder.ClearField(field.name)
     tag = 0
-    for place, byte in enumerate(rest.SerializeToString()[:_TAG_BYTES_MAX]):
-        tag |= (byte & 127) << 7 * place
+    for position, byte in enumerate(remainder.SerializeToString()[:_TAG_BYTES_MAX]):
+        tag |= (byte & 127) << 7 * position
         if byte <= 127:
             return int(tag >> 3)
     return None
 
 
-def _items_in(value: object) -> int:
+def _item_count(value: object) -> int:
     return len(value) if isinstance(value, Sized) else 1
 
 
-def as_type(kind: type[_Message], message: Message) -> _Message:
+def as_type(message_type: type[_Message], message: Message) -> _Message:
     """Convert a message between its parsed and unparsed types. Raises `DecodeError`."""
-    assert kind.DESCRIPTOR.full_name == message.DESCRIPTOR.full_name, (
-        f"expected {kind}, got {type(message)}"
+    assert message_type.DESCRIPTOR.full_name == message.DESCRIPTOR.full_name, (
+        f"expected {message_type}, got {type(message)}"
     )
-    return message if isinstance(message, kind) else kind.FromString(message.SerializeToString())
+    return (
+        message
+        if isinstance(message, message_type)
+        else message_type.FromString(message.SerializeToString())
+    )
 
 
 @cache
-def _unparsed(known: Descriptor, *only: str) -> Any:
+def _build_unparsed_type(descriptor: Descriptor, *only: str) -> Any:
     """Build a same-named message type whose repeated and nested fields are `repeated bytes`.
 
     Scalar fields keep their values. A packed column becomes one item per chunk sent; an unpacked
     column becomes unknown fields. If `only` is given, all other fields are unknown too.
     """
     file = descriptor_pb2.FileDescriptorProto(
-        name=known.file.name, package=known.file.package, syntax="proto3"
+        name=descriptor.file.name, package=descriptor.file.package, syntax="proto3"
     )
-    fields = file.message_type.add(name=known.name).field
-    for each in known.fields:
-        if not only or each.name in only:
+    fields = file.message_type.add(name=descriptor.name).field
+    for original in descriptor.fields:
+        if not only or original.name in only:
             field = fields.add(
-                name=each.name, number=each.number, type=_Field.Type.ValueType(each.type)
+                name=original.name,
+                number=original.number,
+                type=_Field.Type.ValueType(original.type),
             )
-            if each.is_repeated or each.message_type is not None:
+            if original.is_repeated or original.message_type is not None:
                 field.type, field.label = _Field.TYPE_BYTES, _Field.LABEL_REPEATED
-            elif each.enum_type is not None:
+            elif original.enum_type is not None:
                 field.type = _Field.TYPE_INT32
     pool = descriptor_pool.DescriptorPool()
     pool.AddSerializedFile(file.SerializeToString())
-    return message_factory.GetMessageClass(pool.FindMessageTypeByName(known.full_name))
+    return message_factory.GetMessageClass(pool.FindMessageTypeByName(descriptor.full_name))
 
 
-ApplyRequest: Final = _unparsed(allocator_pb2.ApplyRequest.DESCRIPTOR)
-ApplyResponse: Final = _unparsed(allocator_pb2.ApplyResponse.DESCRIPTOR)
-StreamedRequest: Final = _unparsed(allocator_pb2.AllocateRequest.DESCRIPTOR, "columns")
-StreamedResponse: Final = _unparsed(allocator_pb2.AllocateResponse.DESCRIPTOR, "columns")
-BatchRequest: Final = _unparsed(allocator_pb2.AllocateBatchRequest.DESCRIPTOR)
-BatchResponse: Final = _unparsed(allocator_pb2.AllocateBatchResponse.DESCRIPTOR)
+ApplyRequest: Final = _build_unparsed_type(allocator_pb2.ApplyRequest.DESCRIPTOR)
+ApplyResponse: Final = _build_unparsed_type(allocator_pb2.ApplyResponse.DESCRIPTOR)
+StreamedRequest: Final = _build_unparsed_type(allocator_pb2.AllocateRequest.DESCRIPTOR, "columns")
+StreamedResponse: Final = _build_unparsed_type(allocator_pb2.AllocateResponse.DESCRIPTOR, "columns")
+BatchRequest: Final = _build_unparsed_type(allocator_pb2.AllocateBatchRequest.DESCRIPTOR)
+BatchResponse: Final = _build_unparsed_type(allocator_pb2.AllocateBatchResponse.DESCRIPTOR)

@@ -12,7 +12,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import types_pb2
-from raftalloc.client.model.quantities import check_kind, units_of
+from raftalloc.client.model.quantities import check_kind, parse_amount
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import InvalidRequest
 
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _MS_PER_UNIT: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-_DURATION: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
-_LENGTH: Final = re.compile(rf"(?:{_DURATION.pattern})+")
-_BACK: Final = re.compile(rf"{_LENGTH.pattern}|\d+(?:\.\d+)?")
+_DURATION_PART: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
+_FULL_DURATION: Final = re.compile(rf"(?:{_DURATION_PART.pattern})+")
+_TIME_AGO: Final = re.compile(rf"{_FULL_DURATION.pattern}|\d+(?:\.\d+)?")
 _PERCENT: Final = re.compile(r"\d{1,3}(\.\d)?")
 _CONSTRAINT: Final = re.compile(
     r"(?P<key>[^=!<>]+)(?:(?P<sign>!=|=|>|<)(?P<values>.*))?", re.DOTALL
@@ -33,9 +33,9 @@ _OPERATORS: Final = {
     ">": types_pb2.Constraint.OPERATOR_GT,
     "<": types_pb2.Constraint.OPERATOR_LT,
 }
-_WRITE_DURATION: Final = "use 250ms, 90s, 5m, 1h30m or 2d; a bare number is seconds"
-_WRITE_CONSTRAINT: Final = "use key=a,b  key!=a,b  key>3  key<3  or key (attribute exists)"
-_WRITE_RESOURCES: Final = "use kind=amount, e.g. cpu=4 memory=8 api_quota=1000"
+_DURATION_HINT: Final = "use 250ms, 90s, 5m, 1h30m or 2d; a bare number is seconds"
+_CONSTRAINT_HINT: Final = "use key=a,b  key!=a,b  key>3  key<3  or key (attribute exists)"
+_RESOURCES_HINT: Final = "use kind=amount, e.g. cpu=4 memory=8 api_quota=1000"
 
 
 class Priority(StrEnum):
@@ -69,27 +69,27 @@ class Policy(StrEnum):
         return types_pb2.Policy.Value(f"POLICY_{self.name}")
 
 
-def resources(
-    words: Sequence[str], *, field: str = "resources", zero: bool = False
+def parse_resources(
+    words: Sequence[str], *, field: str = "resources", allow_zero: bool = False
 ) -> dict[str, int]:
     """Parse `["cpu=4", "memory=1.5"]` into exact canonical units.
 
     Set `allow_zero` for limits and capacities.
     """
     if not words:
-        raise InvalidRequest(field, "no resources specified", _WRITE_RESOURCES)
-    found: dict[str, int] = {}
+        raise InvalidRequest(field, "no resources specified", _RESOURCES_HINT)
+    parsed: dict[str, int] = {}
     for word in words:
         kind, sign, text = word.partition("=")
         if not sign:
-            raise InvalidRequest(field, f"{word!r} has no amount", _WRITE_RESOURCES)
-        if check_kind(kind, field) in found:
+            raise InvalidRequest(field, f"{word!r} has no amount", _RESOURCES_HINT)
+        if check_kind(kind, field) in parsed:
             raise InvalidRequest(f"{field}.{kind}", "is specified twice", "specify each kind once")
-        found[kind] = units_of(kind, text, field=f"{field}.{kind}", zero=zero)
-    return found
+        parsed[kind] = parse_amount(kind, text, field=f"{field}.{kind}", allow_zero=allow_zero)
+    return parsed
 
 
-def thousandths(text: str, *, field: str) -> int:
+def parse_thousandths(text: str, *, field: str) -> int:
     """Parse a positive decimal, such as `2` or `0.5`, into thousandths."""
     remedy = "use a positive number with at most three decimals, such as 2 or 0.5"
     if not re.fullmatch(r"\d{1,6}(\.\d{1,3})?", text) or not Decimal(text):
@@ -97,9 +97,9 @@ def thousandths(text: str, *, field: str) -> int:
     return int(Decimal(text) * 1000)
 
 
-def percents(words: Sequence[str], *, field: str = "measure") -> dict[str, int]:
+def parse_percentages(words: Sequence[str], *, field: str = "measure") -> dict[str, int]:
     """Parse percentages into thousandths: `["cpu=62.5"]` becomes `{"cpu": 625}`."""
-    found: dict[str, int] = {}
+    parsed: dict[str, int] = {}
     for word in words:
         kind, equals, amount = word.partition("=")
         if not (equals and _PERCENT.fullmatch(amount) and Decimal(amount) <= 100):
@@ -108,60 +108,64 @@ def percents(words: Sequence[str], *, field: str = "measure") -> dict[str, int]:
                 "use kind=percent, e.g. cpu=62.5",
             )
             raise InvalidRequest(field, problem, remedy)
-        found[check_kind(kind, field=field)] = int(Decimal(amount) * 10)
-    return found
+        parsed[check_kind(kind, field=field)] = int(Decimal(amount) * 10)
+    return parsed
 
 
-def duration(text: str | None, *, field: str) -> int:
+def parse_duration(text: str | None, *, field: str) -> int:
     """Parse a duration such as `1h30m` into milliseconds. Return 0 for None."""
     if text is None:
         return 0
-    length_ms = _milliseconds(text.strip(), field)
-    if length_ms != int(length_ms):
+    duration_ms = _parse_milliseconds(text.strip(), field)
+    if duration_ms != int(duration_ms):
         raise InvalidRequest(
             field, f"{text} is finer than a millisecond", "round it to whole milliseconds"
         )
-    if length_ms > DURATION_MS_MAX:
+    if duration_ms > DURATION_MS_MAX:
         raise InvalidRequest(field, f"{text} is too long", "use at most 10 years")
-    return int(length_ms)
+    return int(duration_ms)
 
 
-def _milliseconds(text: str, field: str) -> Decimal:
+def _parse_milliseconds(text: str, field: str) -> Decimal:
     if re.fullmatch(r"\d+(?:\.\d+)?", text):
         return Decimal(text) * 1000
-    parts = _DURATION.findall(text)
+    parts = _DURATION_PART.findall(text)
     if not parts or "".join(number + unit for number, unit in parts) != text:
-        raise InvalidRequest(field, f"{text!r} is not a valid duration", _WRITE_DURATION)
+        raise InvalidRequest(field, f"{text!r} is not a valid duration", _DURATION_HINT)
     return sum((Decimal(number) * _MS_PER_UNIT[unit] for number, unit in parts), Decimal(0))
 
 
-def deadline(text: str, *, field: str, now_ms: int) -> int:
+def parse_deadline(text: str, *, field: str, now_ms: int) -> int:
     """Parse a timestamp, reading an unsigned duration such as `10m` as time from now."""
-    return moment(f"+{text}" if _LENGTH.fullmatch(text) else text, field=field, now_ms=now_ms)
+    return parse_time(
+        f"+{text}" if _FULL_DURATION.fullmatch(text) else text, field=field, now_ms=now_ms
+    )
 
 
-def past(text: str, *, field: str, now_ms: int) -> int:
+def parse_past_time(text: str, *, field: str, now_ms: int) -> int:
     """Parse a past timestamp, reading an unsigned duration such as `1h` as time ago."""
-    at_ms = moment(f"-{text}" if _BACK.fullmatch(text) else text, field=field, now_ms=now_ms)
+    at_ms = parse_time(
+        f"-{text}" if _TIME_AGO.fullmatch(text) else text, field=field, now_ms=now_ms
+    )
     if at_ms > now_ms:
         remedy = "use 1h for an hour ago, or a past timestamp such as 2026-12-01T09:00:00Z"
         raise InvalidRequest(field, f"{text} is in the future", remedy)
     return at_ms
 
 
-def is_from_now(text: str) -> bool:
+def is_relative_time(text: str) -> bool:
     """Return whether parsing the timestamp requires the current time."""
-    return text == "now" or text.startswith(("+", "-")) or _BACK.fullmatch(text) is not None
+    return text == "now" or text.startswith(("+", "-")) or _TIME_AGO.fullmatch(text) is not None
 
 
-def moment(text: str, *, field: str, now_ms: int) -> int:
+def parse_time(text: str, *, field: str, now_ms: int) -> int:
     """Parse ISO 8601, `now`, `+10m` or `-10m` into Unix milliseconds. The default zone is UTC."""
     if text == "now":
         return now_ms
     if text.startswith("+"):
-        return now_ms + duration(text[1:], field=field)
+        return now_ms + parse_duration(text[1:], field=field)
     if text.startswith("-"):
-        return max(0, now_ms - duration(text[1:], field=field))
+        return max(0, now_ms - parse_duration(text[1:], field=field))
     try:
         parsed = datetime.fromisoformat(text)
     except ValueError:
@@ -174,44 +178,44 @@ def moment(text: str, *, field: str, now_ms: int) -> int:
     return round(zoned.timestamp() * 1000)
 
 
-def constraints(words: Sequence[str]) -> list[types_pb2.Constraint]:
+def parse_constraints(words: Sequence[str]) -> list[types_pb2.Constraint]:
     """Parse node constraints such as `zone=a,b`, `zone!=c`, `generation>3` and `nvme`."""
-    return [_constraint(word, f"constraints[{row}]") for row, word in enumerate(words)]
+    return [_parse_constraint(word, f"constraints[{row}]") for row, word in enumerate(words)]
 
 
-def _constraint(word: str, field: str) -> types_pb2.Constraint:
+def _parse_constraint(word: str, field: str) -> types_pb2.Constraint:
     parts = _CONSTRAINT.fullmatch(word)
     if parts is None:
-        raise InvalidRequest(field, f"{word!r} is not a valid constraint", _WRITE_CONSTRAINT)
+        raise InvalidRequest(field, f"{word!r} is not a valid constraint", _CONSTRAINT_HINT)
     key, sign, values = parts["key"].strip(), parts["sign"], parts["values"]
     if sign is None:
         return types_pb2.Constraint(key=key, operator=types_pb2.Constraint.OPERATOR_EXISTS)
-    listed = [value.strip() for value in values.split(",")]
-    if not all(listed):
-        raise InvalidRequest(field, f"{word!r} has no value", _WRITE_CONSTRAINT)
-    if sign in "<>" and not (len(listed) == 1 and re.fullmatch(r"-?\d+", listed[0])):
-        raise InvalidRequest(field, f"{values!r} is not a single integer", _WRITE_CONSTRAINT)
-    return types_pb2.Constraint(key=key, operator=_OPERATORS[sign], values=listed)
+    operands = [value.strip() for value in values.split(",")]
+    if not all(operands):
+        raise InvalidRequest(field, f"{word!r} has no value", _CONSTRAINT_HINT)
+    if sign in "<>" and not (len(operands) == 1 and re.fullmatch(r"-?\d+", operands[0])):
+        raise InvalidRequest(field, f"{values!r} is not a single integer", _CONSTRAINT_HINT)
+    return types_pb2.Constraint(key=key, operator=_OPERATORS[sign], values=operands)
 
 
-def attributes(words: Sequence[str]) -> dict[str, str]:
+def parse_attributes(words: Sequence[str]) -> dict[str, str]:
     """Parse `["zone=a"]` into `{"zone": "a"}`."""
-    found: dict[str, str] = {}
+    parsed: dict[str, str] = {}
     for word in words:
         key, sign, value = word.partition("=")
         if not (key and sign):
             raise InvalidRequest(
                 "attributes", f"{word!r} is not a valid attribute", "use key=value"
             )
-        if key in found:
+        if key in parsed:
             raise InvalidRequest(
                 f"attributes.{key}", "is specified twice", "specify each attribute once"
             )
-        found[key] = value
-    return found
+        parsed[key] = value
+    return parsed
 
 
-def devices(words: Sequence[str]) -> list[str]:
+def parse_devices(words: Sequence[str]) -> list[str]:
     """Expand `["A100:4", "T4"]` into one model name per device."""
     models: list[str] = []
     for word in words:

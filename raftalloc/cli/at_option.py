@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftalloc.cli import arguments
-from raftalloc.cli.connection import group_now_ms
+from raftalloc.cli.connection import cluster_now_ms
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -28,24 +28,24 @@ TimeOption = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class AtOptions:
     """A point in the log, selected by index or time. Both are optional."""
 
     index: IndexOption = 0
     time: TimeOption = ""
 
     @property
-    def is_given(self) -> bool:
+    def is_set(self) -> bool:
         """Whether either option was passed."""
         return bool(self.index or self.time)
 
-    def resolved(self, connection: Connection) -> tuple[int, int]:
+    def resolve(self, connection: Connection) -> tuple[int, int]:
         """Return `(at_index, at_time_ms)`, reading the cluster clock for a relative time."""
         if self.index and self.time:
             raise InvalidRequest("time", "cannot be combined with --index", "pass only one of them")
         if not self.time:
             return self.index, 0
-        if not arguments.is_from_now(self.time):
-            return 0, arguments.moment(self.time, field="time", now_ms=0)
-        now_ms = connection.ask(group_now_ms)
-        return 0, arguments.past(self.time, field="time", now_ms=now_ms)
+        if not arguments.is_relative_time(self.time):
+            return 0, arguments.parse_time(self.time, field="time", now_ms=0)
+        now_ms = connection.call(cluster_now_ms)
+        return 0, arguments.parse_past_time(self.time, field="time", now_ms=now_ms)

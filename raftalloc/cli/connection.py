@@ -16,11 +16,16 @@ from typing import TYPE_CHECKING, Annotated, Concatenate, Final, ParamSpec, Type
 import typer
 
 from raftalloc.cli import output
-from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalGroup
-from raftalloc.cli.option_groups import as_typed, disguised, gathered, wanted_by
+from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalCluster
+from raftalloc.cli.option_groups import (
+    command_parameters,
+    group_arguments,
+    option_for_field,
+    with_flat_signature,
+)
 from raftalloc.cli.output import Exit
 from raftalloc.client.client import Client
-from raftalloc.config import tls_of_client
+from raftalloc.config import find_client_tls
 from raftalloc.errors import InvalidRequest, RaftallocError
 from raftalloc.system import SystemClock
 
@@ -30,7 +35,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
 Parameters = ParamSpec("Parameters")
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 
 DEFAULT_ENDPOINTS: Final = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")
 TIMEOUT_SECONDS: Final = 10.0
@@ -71,79 +76,83 @@ class Connection:
     timeout: float
     as_json: bool
 
-    def ask(self, question: Callable[[Client], Awaitable[Answer]]) -> Answer:
+    def call(self, operation: Callable[[Client], Awaitable[Result]]) -> Result:
         """Run `operation` with a new client, close the client and return the result."""
 
-        async def asking() -> Answer:
+        async def run() -> Result:
             async with open_client(self.endpoints, self.timeout) as client:
-                return await question(client)
+                return await operation(client)
 
-        return asyncio.run(asking())
+        return asyncio.run(run())
 
-    def show(self, message: Message, draw: Callable[[], None]) -> None:
+    def show(self, message: Message, print_text: Callable[[], None]) -> None:
         """Print `message` as JSON if --json was passed; otherwise call `print_text`."""
         if self.as_json:
-            output.show_json(output.plain(message))
+            output.show_json(output.message_to_json(message))
         else:
-            draw()
+            print_text()
 
 
 def open_client(endpoints: Sequence[str], timeout: float) -> Client:
     """Create a client, which connects on its first call."""
-    return Client(endpoints=list(endpoints), tls=tls_of_client(endpoints), timeout=timeout)
+    return Client(endpoints=list(endpoints), tls=find_client_tls(endpoints), timeout=timeout)
 
 
-async def group_now_ms(client: Client) -> int:
+async def cluster_now_ms(client: Client) -> int:
     """Return the later of the cluster clock and the local clock; an idle cluster's clock lags."""
     usage = await client.usage.utilization()
     return max(usage.at_ms, SystemClock().wall_ms())
 
 
-def known_endpoints(given: Sequence[str] | None) -> tuple[str, ...]:
+def resolve_endpoints(values: Sequence[str] | None) -> tuple[str, ...]:
     """Return the explicit endpoints, else those of the cluster in ./local, else the defaults."""
-    if given:
-        words = [word.strip() for text in given for word in text.split(",")]
+    if values:
+        words = [word.strip() for text in values for word in text.split(",")]
         return tuple(word for word in words if word)
-    group = LocalGroup.find(Path(DEFAULT_DIRECTORY))
-    return tuple(group.endpoints) if group else DEFAULT_ENDPOINTS
+    cluster = LocalCluster.find(Path(DEFAULT_DIRECTORY))
+    return tuple(cluster.endpoints) if cluster else DEFAULT_ENDPOINTS
 
 
-def connected(command: Callable[Concatenate[Connection, Parameters], None]) -> Callable[..., None]:
+def cluster_command(
+    command: Callable[Concatenate[Connection, Parameters], None],
+) -> Callable[..., None]:
     """Decorate a command whose first parameter is a `Connection`. No client is opened yet."""
-    wanted = wanted_by(command)[1:]
+    parameters = command_parameters(command)[1:]
 
     def run(
         *,
         endpoint: list[str] | None,
         timeout: float,
         as_json: bool,
-        **given: object,
+        **values: object,
     ) -> None:
-        with answering(as_json=as_json, command=run):
-            connection = Connection(known_endpoints(endpoint), timeout, as_json)
-            cast("Callable[..., None]", command)(connection, **gathered(wanted, given))
+        with exit_on_error(as_json=as_json, command=run):
+            connection = Connection(resolve_endpoints(endpoint), timeout, as_json)
+            cast("Callable[..., None]", command)(connection, **group_arguments(parameters, values))
 
     common: list[tuple[str, object, object]] = [
         ("endpoint", Endpoint, None),
         ("timeout", Timeout, TIMEOUT_SECONDS),
         ("as_json", AsJson, False),
     ]
-    return disguised(run, command, wanted, common)
+    return with_flat_signature(run, command, parameters, common)
 
 
-def guarded(command: Callable[..., None]) -> Callable[..., None]:
+def local_command(command: Callable[..., None]) -> Callable[..., None]:
     """Decorate a command that needs no connection and takes an `as_json` parameter."""
-    wanted = [parameter for parameter in wanted_by(command) if parameter.name != "as_json"]
+    parameters = [
+        parameter for parameter in command_parameters(command) if parameter.name != "as_json"
+    ]
 
-    def run(*, as_json: bool, **given: object) -> None:
-        with answering(as_json=as_json, command=run):
-            command(as_json=as_json, **gathered(wanted, given))
+    def run(*, as_json: bool, **values: object) -> None:
+        with exit_on_error(as_json=as_json, command=run):
+            command(as_json=as_json, **group_arguments(parameters, values))
 
-    return disguised(run, command, wanted, [("as_json", AsJson, False)])
+    return with_flat_signature(run, command, parameters, [("as_json", AsJson, False)])
 
 
 @contextmanager
-def answering(*, as_json: bool, command: Callable[..., None] | None = None) -> Iterator[None]:
+def exit_on_error(*, as_json: bool, command: Callable[..., None] | None = None) -> Iterator[None]:
     """Print errors raised in the block and exit with the matching code.
 
     If `command` is set, API field names are shown as its option names.
@@ -151,9 +160,9 @@ def answering(*, as_json: bool, command: Callable[..., None] | None = None) -> I
     try:
         yield
     except RaftallocError as error:
-        named = partial(as_typed, command=command) if command else str
-        output.show_error(error, as_json=as_json, named=named)
-        raise typer.Exit(int(output.exit_of(error))) from error
+        field_label = partial(option_for_field, command=command) if command else str
+        output.show_error(error, as_json=as_json, field_label=field_label)
+        raise typer.Exit(int(output.exit_code_for(error))) from error
     except OSError as error:
         if isinstance(error, BrokenPipeError):
             raise

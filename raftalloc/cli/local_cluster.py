@@ -51,13 +51,13 @@ STOP_SECONDS: Final = 10.0
 _POLL_SECONDS: Final = 0.05
 _CALL_SECONDS: Final = 2.0
 _LOG_LINES: Final = 5
-_STATUS: Final = "/raftalloc.api.v1.Admin/Status"
+_STATUS_METHOD: Final = "/raftalloc.api.v1.Admin/Status"
 
 _STARTED_FIELD: Final = 19
 """Position of `starttime` in /proc/<pid>/stat, counted after the name (field 22 in proc(5))."""
 _STATE_FIELD: Final = 0
-_GONE: Final = ("Z", "X")
-_RESET: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_DEAD_STATES: Final = ("Z", "X")
+_RESET_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 HOST: Final = "127.0.0.1"
 _PORTS: Final = range(20_000, 32_000)
@@ -72,7 +72,7 @@ class GroupError(RaftallocError):
     """A local replica could not start or exited unexpectedly."""
 
 
-class LocalGroup:
+class LocalCluster:
     """The replica processes of one configuration. Leaving `async with` stops them."""
 
     def __init__(
@@ -100,13 +100,13 @@ class LocalGroup:
         directory.mkdir(parents=True, exist_ok=True)
         path = directory / "group.toml"
         path.write_text(
-            _toml(replicas, cluster_id, any_ports=any_ports, settings=settings or {}),
+            _render_config(replicas, cluster_id, any_ports=any_ports, settings=settings or {}),
             encoding="utf-8",
         )
         return cls(directory, load_config(path))
 
     @classmethod
-    def configured(cls, directory: Path, path: Path) -> Self:
+    def from_config(cls, directory: Path, path: Path) -> Self:
         """Load a cluster from an existing configuration file."""
         return cls(directory, load_config(path))
 
@@ -176,16 +176,16 @@ class LocalGroup:
         """Return the Python module and arguments that start a replica."""
         return "raftalloc.server.start", "--config", self.config.path, "--replica", replica_id
 
-    def certify(self) -> None:
+    def ensure_certificates(self) -> None:
         """Issue missing or expiring certificates if the CA key is available."""
         if self.config.tls.mode == "off":
             return
         now_s = SystemClock().wall_ms() // 1000
         # Deferred: the cryptography library is slow to import.
-        from raftalloc.security.authority import Authority
+        from raftalloc.security.authority import CertificateAuthority
 
-        authority = Authority(self.config.tls.directory, self.config.cluster_id, now_s)
-        authority.ensure(self.config.tls_addresses())
+        authority = CertificateAuthority(self.config.tls.directory, self.config.cluster_id, now_s)
+        authority.ensure_valid(self.config.tls_addresses())
 
     def start(self, *replica_ids: str) -> list[str]:
         """Start the given replicas (default: all) unless running, and return the IDs started.
@@ -193,24 +193,24 @@ class LocalGroup:
         Raises:
             GroupError: A port is in use. No replica was started.
         """
-        wanted = [name for name in replica_ids or self.replica_ids if not self.alive(name)]
-        self._check_ports(wanted)
-        self.certify()
-        for replica_id in wanted:
+        to_start = [name for name in replica_ids or self.replica_ids if not self.alive(name)]
+        self._check_ports(to_start)
+        self.ensure_certificates()
+        for replica_id in to_start:
             module, *arguments = self.program(replica_id)
             self._processes[replica_id] = Process.spawn(module, arguments, self.log(replica_id))
-        self._write_record()
-        return wanted
+        self._write_run_file()
+        return to_start
 
-    def signal(self, replica_id: str, number: signal.Signals) -> bool:
+    def signal(self, replica_id: str, signum: signal.Signals) -> bool:
         """Signal a replica. Return False if it was not running."""
         process = self._processes.get(replica_id)
-        return process is not None and process.send(number)
+        return process is not None and process.send(signum)
 
     async def kill(self, replica_id: str) -> None:
         """Send SIGKILL and wait for the process to exit."""
         self.signal(replica_id, signal.SIGKILL)
-        await self.wait_ended(replica_id)
+        await self.wait_exited(replica_id)
 
     async def stop(self, seconds: float = STOP_SECONDS) -> list[str]:
         """Send SIGTERM to all replicas, then SIGKILL after `seconds`. Return the IDs killed."""
@@ -218,11 +218,11 @@ class LocalGroup:
         running = self.running()
         for replica_id in running:
             self.signal(replica_id, signal.SIGTERM)
-        left = await self.wait_ended(*running, seconds=seconds) if running else []
-        for replica_id in left:
+        remaining = await self.wait_exited(*running, seconds=seconds) if running else []
+        for replica_id in remaining:
             await self.kill(replica_id)
         (self.directory / "run.json").unlink(missing_ok=True)
-        return left
+        return remaining
 
     async def close(self) -> None:
         """Close the connections, leaving the replicas running."""
@@ -241,20 +241,20 @@ class LocalGroup:
     ) -> admin_pb2.StatusResponse:
         """Fetch one replica's status."""
         request = admin_pb2.StatusRequest(with_digest=with_digest)
-        answer, _ = await self.transport(replica_id).unary(
-            _STATUS, request, admin_pb2.StatusResponse, timeout=seconds
+        response, _ = await self.transport(replica_id).unary(
+            _STATUS_METHOD, request, admin_pb2.StatusResponse, timeout=seconds
         )
-        return answer
+        return response
 
     async def statuses(
         self, *, with_digest: bool = False, seconds: float = _CALL_SECONDS
     ) -> dict[str, admin_pb2.StatusResponse | RaftallocError]:
         """Query all replicas concurrently and return each status or error by replica ID."""
-        asked = (
+        calls = (
             self._try_status(name, with_digest=with_digest, seconds=seconds)
             for name in self.replica_ids
         )
-        return dict(zip(self.replica_ids, await asyncio.gather(*asked), strict=True))
+        return dict(zip(self.replica_ids, await asyncio.gather(*calls), strict=True))
 
     async def wait_leader(self, *, seconds: float = START_SECONDS, other_than: str = "") -> str:
         """Wait for a leader that a majority follows, and return its ID.
@@ -264,16 +264,16 @@ class LocalGroup:
             Unavailable: The timeout expired.
         """
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + seconds
-        while loop.time() < give_up:
-            leader = leader_of(await self.statuses())
+        deadline = loop.time() + seconds
+        while loop.time() < deadline:
+            leader = find_leader(await self.statuses())
             if leader and leader != other_than:
                 return leader
-            self._check_started()
+            self._raise_if_exited()
             await asyncio.sleep(_POLL_SECONDS)
         raise Unavailable(f"no leader after {seconds:g} s; see {self.directory / 'logs'}")
 
-    async def wait_answering(self, *replica_ids: str, seconds: float = START_SECONDS) -> None:
+    async def wait_responsive(self, *replica_ids: str, seconds: float = START_SECONDS) -> None:
         """Wait until the given replicas (default: all) respond.
 
         Raises:
@@ -282,31 +282,31 @@ class LocalGroup:
         """
         waiting = set(replica_ids or self.replica_ids)
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + seconds
+        deadline = loop.time() + seconds
         while waiting:
             statuses = await self.statuses()
             waiting -= {
                 name for name, status in statuses.items() if not isinstance(status, RaftallocError)
             }
-            self._check_started(*waiting)
-            if waiting and loop.time() > give_up:
+            self._raise_if_exited(*waiting)
+            if waiting and loop.time() > deadline:
                 raise Unavailable(
                     f"{', '.join(sorted(waiting))} did not respond within {seconds:g} s"
                 )
             if waiting:
                 await asyncio.sleep(_POLL_SECONDS)
 
-    async def wait_ended(self, *replica_ids: str, seconds: float = STOP_SECONDS) -> list[str]:
+    async def wait_exited(self, *replica_ids: str, seconds: float = STOP_SECONDS) -> list[str]:
         """Wait for the given replicas (default: all) to exit. Return those left at the timeout."""
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + seconds
-        left = [name for name in replica_ids or self.replica_ids if self.alive(name)]
-        while left and loop.time() < give_up:
+        deadline = loop.time() + seconds
+        remaining = [name for name in replica_ids or self.replica_ids if self.alive(name)]
+        while remaining and loop.time() < deadline:
             await asyncio.sleep(_POLL_SECONDS)
-            left = [name for name in left if self.alive(name)]
-        return left
+            remaining = [name for name in remaining if self.alive(name)]
+        return remaining
 
-    def last_lines(self, replica_id: str) -> str:
+    def log_tail(self, replica_id: str) -> str:
         """Return the last lines of the replica's output, for error messages."""
         try:
             lines = self.log(replica_id).read_text(encoding="utf-8", errors="replace").splitlines()
@@ -322,7 +322,7 @@ class LocalGroup:
         except RaftallocError as error:
             return error
 
-    def _check_started(self, *replica_ids: str) -> None:
+    def _raise_if_exited(self, *replica_ids: str) -> None:
         """Raise `GroupError` if a started replica has exited, other than by SIGKILL."""
         for replica_id in replica_ids or self.replica_ids:
             process = self._processes.get(replica_id)
@@ -330,20 +330,20 @@ class LocalGroup:
                 continue
             code = "" if process.exit_code is None else f" with exit code {process.exit_code}"
             raise GroupError(
-                f"replica {replica_id} exited{code}; end of {self.log(replica_id)}:\n{self.last_lines(replica_id)}"
+                f"replica {replica_id} exited{code}; end of {self.log(replica_id)}:\n{self.log_tail(replica_id)}"
             )
 
     @property
     def is_fresh(self) -> bool:
         """Whether the configuration is generated and has never run, so its ports can change."""
-        own = self.directory / "group.toml"
+        generated = self.directory / "group.toml"
         return (
-            Path(self.config.path).resolve() == own.resolve()
+            Path(self.config.path).resolve() == generated.resolve()
             and not (self.directory / "data").exists()
         )
 
     def _check_ports(self, replica_ids: Iterable[str]) -> None:
-        instead = "pick free ports with --any-ports" if self.is_fresh else "choose another port"
+        remedy = "pick free ports with --any-ports" if self.is_fresh else "choose another port"
         for replica_id in replica_ids:
             replica = self.config.replica(replica_id)
             for name, address in (
@@ -351,43 +351,43 @@ class LocalGroup:
                 ("raft", replica.raft),
                 ("http", replica.http),
             ):
-                if address is not None and not is_free(address.host, address.port):
+                if address is not None and not is_port_free(address.host, address.port):
                     raise GroupError(
                         f"{self.config.path}: {address}, the {name} address of {replica_id}, is in use;"
-                        f" stop the process using it, or {instead}"
+                        f" stop the process using it, or {remedy}"
                     )
 
-    def _write_record(self) -> None:
+    def _write_run_file(self) -> None:
         self.directory.mkdir(parents=True, exist_ok=True)
         replicas = {
             name: {"pid": p.pid, "started_ticks": p.started_ticks}
             for name, p in self._processes.items()
         }
         record = {"config": str(Path(self.config.path).resolve()), "replicas": replicas}
-        beside = self.directory / "run.json.new"
-        beside.write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
-        beside.replace(self.directory / "run.json")
+        temporary = self.directory / "run.json.new"
+        temporary.write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
+        temporary.replace(self.directory / "run.json")
 
 
-def members_of(answer: admin_pb2.StatusResponse) -> set[str]:
+def member_ids(response: admin_pb2.StatusResponse) -> set[str]:
     """Return the member IDs according to one replica."""
-    named = {each.replica_id for each in answer.replicas}
-    return named - {answer.replica_id} if answer.removed else named | {answer.replica_id}
+    ids = {each.replica_id for each in response.replicas}
+    return ids - {response.replica_id} if response.removed else ids | {response.replica_id}
 
 
-def leader_of(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) -> str:
+def find_leader(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) -> str:
     """Return the ID of a replica that claims leadership and has a majority, or an empty string."""
-    answers = [status for status in statuses.values() if not isinstance(status, RaftallocError)]
-    leaders = [status for status in answers if status.role == "leader"]
+    responses = [status for status in statuses.values() if not isinstance(status, RaftallocError)]
+    leaders = [status for status in responses if status.role == "leader"]
     for leader in leaders:
-        followers = sum(status.leader_id == leader.replica_id for status in answers)
-        members = members_of(leader) if leader.replicas else statuses
+        followers = sum(status.leader_id == leader.replica_id for status in responses)
+        members = member_ids(leader) if leader.replicas else statuses
         if followers * 2 > len(members):
             return leader.replica_id
     return ""
 
 
-def _toml(
+def _render_config(
     replicas: int,
     cluster_id: str,
     *,
@@ -438,7 +438,7 @@ class Process:
         The new session shields replicas from Ctrl-C, so the parent can stop them cleanly.
         """
         log.parent.mkdir(parents=True, exist_ok=True)
-        appending = os.O_WRONLY | os.O_CREAT | os.O_APPEND
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         start = partial(
             os.posix_spawn,
             sys.executable,
@@ -446,10 +446,10 @@ class Process:
             os.environ,
             file_actions=[
                 (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-                (os.POSIX_SPAWN_OPEN, 1, str(log), appending, 0o644),
+                (os.POSIX_SPAWN_OPEN, 1, str(log), flags, 0o644),
                 (os.POSIX_SPAWN_DUP2, 1, 2),
             ],
-            setsigdef=_RESET,
+            setsigdef=_RESET_SIGNALS,
         )
         try:
             pid = start(setsid=True)
@@ -472,12 +472,12 @@ class Process:
         self.exit_code = os.waitstatus_to_exitcode(status)
         return False
 
-    def send(self, number: signal.Signals) -> bool:
+    def send(self, signum: signal.Signals) -> bool:
         """Send a signal. Return False if the process has already exited."""
         if not self.alive():
             return False
         try:
-            os.kill(self.pid, number)
+            os.kill(self.pid, signum)
         except ProcessLookupError:
             return False
         return True
@@ -491,7 +491,7 @@ def _started_ticks(pid: int) -> int:
         return 0
     # The name is in parentheses and may itself contain spaces and parentheses.
     fields = text.rpartition(")")[2].split()
-    return 0 if fields[_STATE_FIELD] in _GONE else int(fields[_STARTED_FIELD])
+    return 0 if fields[_STATE_FIELD] in _DEAD_STATES else int(fields[_STARTED_FIELD])
 
 
 def free_ports(count: int) -> list[int]:
@@ -504,7 +504,7 @@ def free_ports(count: int) -> list[int]:
         ConfigError: Too few ports are available.
     """
     for port in list(_reserved_ports)[:-_RECENT_RESERVATIONS]:
-        if is_free(HOST, port):
+        if is_port_free(HOST, port):
             _reserved_ports.pop(port).close()
     candidates = (_PORTS[next(_port_cursor) % len(_PORTS)] for _ in _PORTS)
     ports = list(itertools.islice(filter(_reserve_port, candidates), count))
@@ -535,7 +535,7 @@ def _release_ports() -> None:
         _reserved_ports.popitem()[1].close()
 
 
-def is_free(host: str, port: int) -> bool:
+def is_port_free(host: str, port: int) -> bool:
     """Return whether a server could listen on the address."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:

@@ -7,13 +7,13 @@ from typing import Annotated
 import typer
 
 from raftalloc.cli.output import EXIT_MEANINGS
-from raftalloc.cli.registry import Commands
+from raftalloc.cli.registry import LazyCommandGroup
 
 _EXITS = "\n".join(f"{int(code):>5}  {meaning}" for code, meaning in EXIT_MEANINGS.items())
 
 app = typer.Typer(
     name="raftalloc",
-    cls=Commands,
+    cls=LazyCommandGroup,
     help="Allocate CPU, memory, GPUs and API quota to agents.",
     epilog=f"Exit codes:\n{_EXITS}\n\nEvery command accepts --json. Reference: docs/reference/cli.md.",
     no_args_is_help=True,

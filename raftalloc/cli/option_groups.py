@@ -21,32 +21,36 @@ _ARGUMENT_NAMES: Final = {"under": "QUOTA"}
 """Positional arguments whose API field has an unrelated name."""
 
 
-def wanted_by(command: Callable[..., object]) -> list[inspect.Parameter]:
+def command_parameters(command: Callable[..., object]) -> list[inspect.Parameter]:
     """Return a command's parameters with their annotations resolved."""
     hints = get_type_hints(command, include_extras=True)
     parameters = inspect.signature(command).parameters.values()
-    return [each.replace(annotation=hints.get(each.name, each.annotation)) for each in parameters]
+    return [
+        param.replace(annotation=hints.get(param.name, param.annotation)) for param in parameters
+    ]
 
 
-def gathered(wanted: Sequence[inspect.Parameter], given: Mapping[str, object]) -> dict[str, object]:
+def group_arguments(
+    declared: Sequence[inspect.Parameter], values: Mapping[str, object]
+) -> dict[str, object]:
     """Convert Typer's flat values into the command's arguments, constructing each dataclass."""
-    left = dict(given)
-    together: dict[str, object] = {}
-    for parameter in wanted:
-        record = _record_of(parameter)
-        if record is None:
-            together[parameter.name] = left.pop(parameter.name)
+    remaining = dict(values)
+    arguments: dict[str, object] = {}
+    for parameter in declared:
+        group = _group_type(parameter)
+        if group is None:
+            arguments[parameter.name] = remaining.pop(parameter.name)
         else:
-            together[parameter.name] = record(
-                **{each.name: left.pop(each.name) for each in _fields_of(record)}
+            arguments[parameter.name] = group(
+                **{param.name: remaining.pop(param.name) for param in _group_parameters(group)}
             )
-    return together
+    return arguments
 
 
-def disguised(
+def with_flat_signature(
     run: Callable[..., None],
     command: Callable[..., object],
-    wanted: Sequence[inspect.Parameter],
+    declared: Sequence[inspect.Parameter],
     options: Sequence[tuple[str, object, object]],
 ) -> Callable[..., None]:
     """Give `run` the command's name, docstring and expanded parameters.
@@ -54,9 +58,9 @@ def disguised(
     `options` lists extra parameters to append, as `(name, annotation, default)`.
     """
     parameters: list[inspect.Parameter] = []
-    for parameter in wanted:
-        record = _record_of(parameter)
-        parameters += [parameter] if record is None else _fields_of(record)
+    for parameter in declared:
+        group = _group_type(parameter)
+        parameters += [parameter] if group is None else _group_parameters(group)
     for name, annotation, default in options:
         parameters.append(inspect.Parameter(name, _KEYWORD, default=default, annotation=annotation))
     parameters = [parameter.replace(kind=_KEYWORD) for parameter in parameters]
@@ -71,7 +75,7 @@ def disguised(
     return run
 
 
-def as_typed(field: str, command: Callable[..., None]) -> str:
+def option_for_field(field: str, command: Callable[..., None]) -> str:
     """Return the command's option for an API field, or the field itself if there is none.
 
     For example, `start_ms` becomes `--start`, `constraints[0]` becomes `--constraint`, and
@@ -81,32 +85,36 @@ def as_typed(field: str, command: Callable[..., None]) -> str:
     word, _, rest = parts.partition(".")
     parameters = inspect.signature(command).parameters
     for name in (word, *(word.removesuffix(end) for end in ("_ms", "_id", "s"))):
-        option = _option_of(parameters.get(name))
+        option = _long_flag(parameters.get(name))
         if option:
             return f"{option} {rest}".rstrip()
     return _ARGUMENT_NAMES.get(field, field)
 
 
-def _option_of(parameter: inspect.Parameter | None) -> str:
+def _long_flag(parameter: inspect.Parameter | None) -> str:
     """Return a parameter's long flag, or an empty string for a positional argument."""
-    known = getattr(parameter.annotation, "__metadata__", ()) if parameter else ()
-    for option in known:
+    metadata = getattr(parameter.annotation, "__metadata__", ()) if parameter else ()
+    for option in metadata:
         if parameter and isinstance(option, OptionInfo):
             # Inside `Annotated`, Typer stores the first flag in `default`.
             flags = (option.default, *(option.param_decls or ()))
-            named = [flag for flag in map(str, flags) if flag.startswith("--")]
-            return named[0].partition("/")[0] if named else f"--{parameter.name.replace('_', '-')}"
+            long_flags = [flag for flag in map(str, flags) if flag.startswith("--")]
+            return (
+                long_flags[0].partition("/")[0]
+                if long_flags
+                else f"--{parameter.name.replace('_', '-')}"
+            )
     return ""
 
 
-def _record_of(parameter: inspect.Parameter) -> Callable[..., object] | None:
+def _group_type(parameter: inspect.Parameter) -> Callable[..., object] | None:
     """Return the parameter's type if it is a dataclass, otherwise None."""
     annotation = parameter.annotation
     return annotation if isinstance(annotation, type) and is_dataclass(annotation) else None
 
 
-def _fields_of(record: Callable[..., object]) -> list[inspect.Parameter]:
+def _group_parameters(group: Callable[..., object]) -> list[inspect.Parameter]:
     """Return a dataclass's constructor parameters with their annotations resolved."""
-    hints = get_type_hints(record, include_extras=True)
-    parameters = inspect.signature(record).parameters.values()
-    return [each.replace(annotation=hints[each.name]) for each in parameters]
+    hints = get_type_hints(group, include_extras=True)
+    parameters = inspect.signature(group).parameters.values()
+    return [param.replace(annotation=hints[param.name]) for param in parameters]

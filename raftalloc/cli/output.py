@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from raftalloc.core.model.quantities import text_of
+from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import (
     Compacted,
     ConfigError,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import FieldDescriptor
     from google.protobuf.message import Message
 
-    Plain = str | int | float | bool | None | Sequence["Plain"] | Mapping[str, "Plain"]
+    JsonValue = str | int | float | bool | None | Sequence["JsonValue"] | Mapping[str, "JsonValue"]
 
 PIPE_WIDTH: Final = 200
 """Console width for files and pipes, where Rich would otherwise wrap at 80 columns."""
@@ -48,7 +48,7 @@ class Exit(IntEnum):
     """Exit codes. These are public API and are listed in `raftalloc --help`."""
 
     OK = 0
-    NO = 1
+    FAILURE = 1
     USAGE = 2
     UNAVAILABLE = 3
     UNKNOWN = 4
@@ -60,7 +60,7 @@ class Exit(IntEnum):
 
 EXIT_MEANINGS: Final[Mapping[Exit, str]] = {
     Exit.OK: "success",
-    Exit.NO: "rejected, not found, already ended, or a check failed",
+    Exit.FAILURE: "rejected, not found, already ended, or a check failed",
     Exit.USAGE: "invalid command line, request or configuration",
     Exit.UNAVAILABLE: "cluster unavailable; nothing was changed, so it is safe to retry",
     Exit.UNKNOWN: "outcome unknown; check whether it took effect before retrying",
@@ -69,18 +69,18 @@ EXIT_MEANINGS: Final[Mapping[Exit, str]] = {
     Exit.QUEUED: "request queued but not yet granted (submit)",
     Exit.INTERRUPTED: "interrupted by Ctrl-C",
 }
-_EXIT_OF: Final[tuple[tuple[type[RaftallocError], Exit], ...]] = (
+_EXIT_CODES: Final[tuple[tuple[type[RaftallocError], Exit], ...]] = (
     (InvalidRequest, Exit.USAGE),
     (ConfigError, Exit.USAGE),
-    (Rejected, Exit.NO),
-    (Compacted, Exit.NO),
+    (Rejected, Exit.FAILURE),
+    (Compacted, Exit.FAILURE),
     (Unavailable, Exit.UNAVAILABLE),
     (OutcomeUnknown, Exit.UNKNOWN),
     (Unauthenticated, Exit.FORBIDDEN),
     (Forbidden, Exit.FORBIDDEN),
     (DataDirectoryError, Exit.LOCAL),
 )
-_REMEDY_OF: Final[tuple[tuple[type[RaftallocError], str], ...]] = (
+_DEFAULT_REMEDIES: Final[tuple[tuple[type[RaftallocError], str], ...]] = (
     (Compacted, "start from the oldest retained index"),
     (
         Unavailable,
@@ -93,26 +93,26 @@ _REMEDY_OF: Final[tuple[tuple[type[RaftallocError], str], ...]] = (
 )
 
 
-def exit_of(error: RaftallocError) -> Exit:
+def exit_code_for(error: RaftallocError) -> Exit:
     """Return the exit code for an error. Unlisted types count as local errors."""
-    return next((code for kind, code in _EXIT_OF if isinstance(error, kind)), Exit.LOCAL)
+    return next((code for kind, code in _EXIT_CODES if isinstance(error, kind)), Exit.LOCAL)
 
 
-def remedy_of(error: RaftallocError) -> str:
+def remedy_for(error: RaftallocError) -> str:
     """Return the suggested remedy for an error, or an empty string."""
     if isinstance(error, Rejected | InvalidRequest) and error.remedy:
         return error.remedy
-    return next((words for kind, words in _REMEDY_OF if isinstance(error, kind)), "")
+    return next((text for kind, text in _DEFAULT_REMEDIES if isinstance(error, kind)), "")
 
 
-def error_record(error: RaftallocError) -> dict[str, Plain]:
+def error_record(error: RaftallocError) -> dict[str, JsonValue]:
     """Convert an error to its JSON form."""
-    record: dict[str, Plain] = {
+    record: dict[str, JsonValue] = {
         "code": error.code if isinstance(error, Rejected) else type(error).__name__,
         "field": error.field if isinstance(error, Rejected | InvalidRequest) else "",
         "message": str(error.problem if isinstance(error, InvalidRequest) else error),
-        "remedy": remedy_of(error),
-        "exit_code": int(exit_of(error)),
+        "remedy": remedy_for(error),
+        "exit_code": int(exit_code_for(error)),
     }
     if isinstance(error, Rejected):
         record["numbers"] = error.numbers
@@ -131,20 +131,22 @@ def printable(text: str) -> str:
     return "".join(c if c.isprintable() or c == "\n" else "?" for c in text)
 
 
-def counted(count: int, noun: str) -> str:
+def pluralize(count: int, noun: str) -> str:
     """Format a count with its noun: `1 node`, `2 nodes`."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def say(words: str, *, note: str = "", error: bool = False) -> None:
+def print_line(text: str, *, note: str = "", error: bool = False) -> None:
     """Print a line with an optional dimmed note, escaping any Rich markup."""
-    small = f"({note})" if words and note else note
-    dimmed = f"[dim]{escape(printable(small))}[/]" if note else ""
-    line = " ".join(part for part in (escape(printable(words)), dimmed) if part)
+    note_text = f"({note})" if text and note else note
+    dimmed = f"[dim]{escape(printable(note_text))}[/]" if note else ""
+    line = " ".join(part for part in (escape(printable(text)), dimmed) if part)
     console(error=error).print(line, soft_wrap=True)
 
 
-def show_error(error: RaftallocError, *, as_json: bool, named: Callable[[str], str] = str) -> None:
+def show_error(
+    error: RaftallocError, *, as_json: bool, field_label: Callable[[str], str] = str
+) -> None:
     """Print an error with its field and remedy.
 
     `field_label` maps an API field name to its display name. JSON keeps the API name.
@@ -153,44 +155,44 @@ def show_error(error: RaftallocError, *, as_json: bool, named: Callable[[str], s
     if as_json:
         show_json({"error": record})
         return
-    lines = console(error=True)
-    field = f"{named(str(record['field']))}: " if record["field"] else ""
+    stderr = console(error=True)
+    field = f"{field_label(str(record['field']))}: " if record["field"] else ""
     message = printable(f"{field}{record['message']}")
-    lines.print(f"[bold red]error[/] {escape(message)}", soft_wrap=True)
+    stderr.print(f"[bold red]error[/] {escape(message)}", soft_wrap=True)
     if record["remedy"]:
         remedy = printable(str(record["remedy"]))
-        lines.print(f"[dim]remedy[/] {escape(remedy)}", soft_wrap=True)
+        stderr.print(f"[dim]remedy[/] {escape(remedy)}", soft_wrap=True)
 
 
-def show_json(value: Plain, *, line: bool = False) -> None:
+def show_json(value: JsonValue, *, line: bool = False) -> None:
     """Print JSON on stdout. Set `line` for single-line output in streams."""
     sys.stdout.write(json.dumps(value, indent=None if line else 2) + "\n")
     sys.stdout.flush()
 
 
-def plain(message: Message) -> dict[str, Plain]:
+def message_to_json(message: Message) -> dict[str, JsonValue]:
     """Convert a message to a JSON object that includes every field.
 
     Unlike protobuf's own JSON mapping, this keeps int64 values as numbers.
     """
     fields = cast("list[FieldDescriptor]", list(message.DESCRIPTOR.fields))
-    return {field.name: _plain_field(message, field) for field in fields}
+    return {field.name: _field_to_json(message, field) for field in fields}
 
 
-def _plain_field(message: Message, field: FieldDescriptor) -> Plain:
+def _field_to_json(message: Message, field: FieldDescriptor) -> JsonValue:
     value = getattr(message, field.name)
     if field.message_type is not None and field.message_type.GetOptions().map_entry:
         return {str(key): value[key] for key in sorted(value)}
     if field.is_repeated:
-        return [_plain_value(item, field) for item in value]
+        return [_value_to_json(item, field) for item in value]
     if field.message_type is not None and not message.HasField(field.name):
         return None
-    return _plain_value(value, field)
+    return _value_to_json(value, field)
 
 
-def _plain_value(value: Plain | Message, field: FieldDescriptor) -> Plain:
+def _value_to_json(value: JsonValue | Message, field: FieldDescriptor) -> JsonValue:
     if field.message_type is not None:
-        return plain(value)  # type: ignore[arg-type]  # Descriptors do not narrow `value`.
+        return message_to_json(value)  # type: ignore[arg-type]  # Descriptors do not narrow `value`.
     if field.enum_type is not None:
         return enum_name(field.enum_type.values_by_number[value].name)  # type: ignore[index]
     return value  # type: ignore[return-value]
@@ -204,7 +206,7 @@ def enum_name(name: str) -> str:
 
 def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
     """Build a table. A trailing `#` in a column name marks it as numeric and right-aligned."""
-    made = Table(
+    result = Table(
         title=title,
         title_justify="left",
         title_style="bold",
@@ -213,29 +215,31 @@ def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> 
         padding=(0, 2, 0, 0),
     )
     for name in columns:
-        number = name.endswith("#")
-        made.add_column(
+        is_numeric = name.endswith("#")
+        result.add_column(
             name.rstrip("#"),
-            justify="right" if number else "left",
+            justify="right" if is_numeric else "left",
             header_style="dim",
             overflow="fold",
         )
     for row in rows:
-        made.add_row(*(escape(printable(cell)) for cell in row))
-    return made
+        result.add_row(*(escape(printable(cell)) for cell in row))
+    return result
 
 
-def shares(thousandths: Mapping[str, int]) -> str:
+def format_shares(thousandths: Mapping[str, int]) -> str:
     """Format thousandths as percentages: `cpu=62.5 % memory=10 %`."""
     return " ".join(f"{kind}={share / 10:g} %" for kind, share in sorted(thousandths.items()))
 
 
-def amounts(resources: Mapping[str, int]) -> str:
+def format_amounts(resources: Mapping[str, int]) -> str:
     """Format canonical amounts in command-line syntax: `cpu=4 memory=8`."""
-    return " ".join(f"{kind}={text_of(kind, resources[kind])}" for kind in sorted(resources))
+    return " ".join(
+        f"{kind}={format_quantity(kind, resources[kind])}" for kind in sorted(resources)
+    )
 
 
-def moment(at_ms: int) -> str:
+def format_time(at_ms: int) -> str:
     """Format Unix milliseconds as a UTC timestamp, or a dash for 0."""
     if not at_ms:
         return "-"
@@ -245,19 +249,19 @@ def moment(at_ms: int) -> str:
     )
 
 
-def span(length_ms: int) -> str:
+def format_duration(duration_ms: int) -> str:
     """Format a duration in at most two units (`1h 5m`, `2.5s`, `350ms`), or a dash for 0."""
-    if not length_ms:
+    if not duration_ms:
         return "-"
-    if length_ms < 0:
-        return f"-{span(-length_ms)}"
-    if length_ms < 1000:
-        return f"{length_ms}ms"
-    if length_ms < 60_000:
-        return f"{length_ms / 1000:.1f}".removesuffix(".0") + "s"
+    if duration_ms < 0:
+        return f"-{format_duration(-duration_ms)}"
+    if duration_ms < 1000:
+        return f"{duration_ms}ms"
+    if duration_ms < 60_000:
+        return f"{duration_ms / 1000:.1f}".removesuffix(".0") + "s"
     parts = []
     for unit, size in _MS_PER_UNIT:
-        count, length_ms = divmod(length_ms, size)
+        count, duration_ms = divmod(duration_ms, size)
         if count:
             parts.append(f"{count}{unit}")
     return " ".join(parts[:2])

@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from types import FrameType
 
-_SHOW_EVERY_S: Final = 0.1
-_TELL_EVERY_S: Final = 30.0
+_REDRAW_INTERVAL_S: Final = 0.1
+_LOG_INTERVAL_S: Final = 30.0
 """Interval between progress lines without a terminal. Shorter jobs print none."""
 
 
-class Patience:
+class ProgressBar:
     """Context manager that shows progress and handles SIGINT. Use it in the main thread.
 
     The first Ctrl-C sets `stopped` and calls `on_stop`.
@@ -44,28 +44,30 @@ class Patience:
             disable=not console.is_terminal,
         )
         self._task = self._bar.add_task("", total=None, note="")
-        self._is_drawn = console.is_terminal
-        self._shown_at = 0.0 if self._is_drawn else perf_counter()
+        self._is_terminal = console.is_terminal
+        self._shown_at = 0.0 if self._is_terminal else perf_counter()
 
     def __enter__(self) -> Self:
-        self._before = signal.signal(signal.SIGINT, self._interrupt)
+        self._previous_handler = signal.signal(signal.SIGINT, self._interrupt)
         self._bar.start()
         return self
 
     def __exit__(self, *_: object) -> None:
         self._bar.stop()
-        signal.signal(signal.SIGINT, self._before)
+        signal.signal(signal.SIGINT, self._previous_handler)
 
-    def show(self, what: str, done: int, total: int, note: str = "") -> None:
+    def show(self, description: str, done: int, total: int, note: str = "") -> None:
         """Report progress. Output is rate-limited, so frequent calls are cheap."""
         now = perf_counter()
-        if now - self._shown_at < (_SHOW_EVERY_S if self._is_drawn else _TELL_EVERY_S):
+        if now - self._shown_at < (_REDRAW_INTERVAL_S if self._is_terminal else _LOG_INTERVAL_S):
             return
         self._shown_at = now
-        if not self._is_drawn:
-            output.say(f"{what}: {done} of {total}", note=note, error=True)
+        if not self._is_terminal:
+            output.print_line(f"{description}: {done} of {total}", note=note, error=True)
         else:
-            self._bar.update(self._task, description=what, completed=done, total=total, note=note)
+            self._bar.update(
+                self._task, description=description, completed=done, total=total, note=note
+            )
 
     def _interrupt(self, _number: int, _frame: FrameType | None) -> None:
         if self.stopped:

@@ -19,7 +19,7 @@ _PANEL = "Request"
 DEFAULT_AGENT = "cli"
 ON_PREEMPT_UNSPECIFIED = allocator_pb2.AllocateRequest.ON_PREEMPT_UNSPECIFIED
 
-_WRITE: Final = (
+_TERM_HINT: Final = (
     "use label:app=web  tolerate:key=a,b  spread:zone:app=web  near:rack:app=db  away:rack:app=db  "
     "else:gpu=2,cpu=4;T4|P100  scorer:fgd=2  min:3  layout:pack:zone  budget:TOKEN; "
     "spread, near and away accept the prefix soft-"
@@ -169,7 +169,7 @@ class RequestOptions:
     ] = None
 
 
-def request_of(resources: list[str], options: RequestOptions) -> allocator_pb2.AllocateRequest:
+def build_request(resources: list[str], options: RequestOptions) -> allocator_pb2.AllocateRequest:
     """Build an allocation request. Raise `InvalidRequest` if a value is invalid."""
     if options.gang and options.count == 1:
         raise InvalidRequest("gang", "requires more than one allocation", "add --count")
@@ -178,116 +178,120 @@ def request_of(resources: list[str], options: RequestOptions) -> allocator_pb2.A
         agent_type=options.agent_type,
         workflow_id=options.workflow,
         priority=options.priority.message,
-        resources=arguments.resources(resources),
+        resources=arguments.parse_resources(resources),
         gpu_models=options.gpu_model or [],
-        constraints=arguments.constraints(options.constraint or []),
+        constraints=arguments.parse_constraints(options.constraint or []),
         count=options.count,
         gang=options.gang,
-        duration_ms=arguments.duration(options.duration, field="duration"),
-        lease_ttl_ms=arguments.duration(options.lease, field="lease"),
-        wait_ms=arguments.duration(options.wait, field="wait"),
+        duration_ms=arguments.parse_duration(options.duration, field="duration"),
+        lease_ttl_ms=arguments.parse_duration(options.lease, field="lease"),
+        wait_ms=arguments.parse_duration(options.wait, field="wait"),
         policy=options.policy.message if options.policy else types_pb2.POLICY_UNSPECIFIED,
         reservation_id=options.reservation,
         non_preemptible=options.non_preemptible,
         on_preempt=options.on_preempt.message,
-        terms=terms_of(options.pool, options.term or []),
+        terms=parse_terms(options.pool, options.term or []),
     )
 
 
-def terms_of(pool: str, words: Sequence[str]) -> types_pb2.Terms | None:
+def parse_terms(pool: str, words: Sequence[str]) -> types_pb2.Terms | None:
     """Parse `--pool` and `--term` into a placement spec, or None if neither was passed."""
     if not pool and not words:
         return None
     terms = types_pb2.Terms(pool=pool)
     for row, word in enumerate(words):
-        sort, _, text = word.partition(":")
-        soft = sort.startswith("soft-")
-        add = _SORTS.get(sort.removeprefix("soft-"))
-        if add is None or not text or (soft and add not in (_spread, _near, _away)):
-            raise InvalidRequest(f"term[{row}]", f"{word!r} is not a valid term", _WRITE)
+        prefix, _, text = word.partition(":")
+        soft = prefix.startswith("soft-")
+        add = _TERM_PARSERS.get(prefix.removeprefix("soft-"))
+        if (
+            add is None
+            or not text
+            or (soft and add not in (_add_spread, _add_affinity, _add_anti_affinity))
+        ):
+            raise InvalidRequest(f"term[{row}]", f"{word!r} is not a valid term", _TERM_HINT)
         add(terms, text, f"term[{row}]", soft)
     return terms
 
 
-def _pair(text: str, field: str) -> tuple[str, str]:
+def _parse_pair(text: str, field: str) -> tuple[str, str]:
     key, sign, value = text.partition("=")
     if not (key and sign):
-        raise InvalidRequest(field, f"{text!r} is not a key=value pair", _WRITE)
+        raise InvalidRequest(field, f"{text!r} is not a key=value pair", _TERM_HINT)
     return key, value
 
 
-def _number(text: str, field: str) -> int:
+def _parse_int(text: str, field: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 10):
-        raise InvalidRequest(field, f"{text!r} is not a valid whole number", _WRITE)
+        raise InvalidRequest(field, f"{text!r} is not a valid whole number", _TERM_HINT)
     return int(text)
 
 
-def _budget(terms: types_pb2.Terms, text: str, _field: str, _soft: bool) -> None:
+def _set_budget(terms: types_pb2.Terms, text: str, _field: str, _soft: bool) -> None:
     terms.budget_token = text
 
 
-def _label(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
-    key, value = _pair(text, field)
+def _add_label(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
+    key, value = _parse_pair(text, field)
     terms.labels[key] = value
 
 
-def _tolerate(terms: types_pb2.Terms, text: str, _field: str, _soft: bool) -> None:
+def _add_toleration(terms: types_pb2.Terms, text: str, _field: str, _soft: bool) -> None:
     key, sign, values = text.partition("=")
     terms.tolerations.add(key="" if key == "*" else key, values=values.split(",") if sign else [])
 
 
-def _spread(terms: types_pb2.Terms, text: str, field: str, soft: bool) -> None:
+def _add_spread(terms: types_pb2.Terms, text: str, field: str, soft: bool) -> None:
     key, _, label = text.partition(":")
     label, _, skew = label.partition(":")
-    name, value = _pair(label, field)
-    most = _number(skew, field) if skew else 1
-    terms.spread.add(key=key, label_key=name, label_value=value, max_skew=most, soft=soft)
+    name, value = _parse_pair(label, field)
+    max_skew = _parse_int(skew, field) if skew else 1
+    terms.spread.add(key=key, label_key=name, label_value=value, max_skew=max_skew, soft=soft)
 
 
-def _near(terms: types_pb2.Terms, text: str, field: str, soft: bool) -> None:
+def _add_affinity(terms: types_pb2.Terms, text: str, field: str, soft: bool) -> None:
     key, _, label = text.partition(":")
-    name, value = _pair(label, field)
+    name, value = _parse_pair(label, field)
     terms.affinity.add(key=key, label_key=name, label_value=value, soft=soft)
 
 
-def _away(terms: types_pb2.Terms, text: str, field: str, soft: bool) -> None:
-    _near(terms, text, field, soft)
+def _add_anti_affinity(terms: types_pb2.Terms, text: str, field: str, soft: bool) -> None:
+    _add_affinity(terms, text, field, soft)
     terms.affinity[-1].anti = True
 
 
-def _else(terms: types_pb2.Terms, text: str, _field: str, _soft: bool) -> None:
+def _add_alternative(terms: types_pb2.Terms, text: str, _field: str, _soft: bool) -> None:
     amounts, _, models = text.partition(";")
-    resources = arguments.resources(amounts.split(","))
+    resources = arguments.parse_resources(amounts.split(","))
     terms.alternatives.add(resources=resources, gpu_models=models.split("|") if models else [])
 
 
-def _scorer(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
-    name, weight = _pair(text, field)
-    terms.scorers[name] = _number(weight, field)
+def _add_scorer(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
+    name, weight = _parse_pair(text, field)
+    terms.scorers[name] = _parse_int(weight, field)
 
 
-def _min(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
-    terms.gang_min = _number(text, field)
+def _set_gang_min(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
+    terms.gang_min = _parse_int(text, field)
 
 
-def _layout(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
+def _set_gang_layout(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
     layout, _, key = text.partition(":")
     name = f"GANG_LAYOUT_{layout.upper()}"
     known = [value.name for value in types_pb2.Terms.GangLayout.DESCRIPTOR.values]
     if name not in known:
-        raise InvalidRequest(field, f"{layout!r} is not a valid layout", _WRITE)
+        raise InvalidRequest(field, f"{layout!r} is not a valid layout", _TERM_HINT)
     terms.gang_layout, terms.gang_key = types_pb2.Terms.GangLayout.Value(name), key
 
 
-_SORTS: Final[dict[str, Callable[[types_pb2.Terms, str, str, bool], None]]] = {
-    "label": _label,
-    "tolerate": _tolerate,
-    "spread": _spread,
-    "near": _near,
-    "away": _away,
-    "else": _else,
-    "scorer": _scorer,
-    "min": _min,
-    "layout": _layout,
-    "budget": _budget,
+_TERM_PARSERS: Final[dict[str, Callable[[types_pb2.Terms, str, str, bool], None]]] = {
+    "label": _add_label,
+    "tolerate": _add_toleration,
+    "spread": _add_spread,
+    "near": _add_affinity,
+    "away": _add_anti_affinity,
+    "else": _add_alternative,
+    "scorer": _add_scorer,
+    "min": _set_gang_min,
+    "layout": _set_gang_layout,
+    "budget": _set_budget,
 }

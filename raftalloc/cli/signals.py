@@ -16,26 +16,26 @@ SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 @contextmanager
-def ending() -> Iterator[asyncio.Event]:
+def shutdown_event() -> Iterator[asyncio.Event]:
     """Yield an event that is set on SIGINT or SIGTERM."""
-    ended = asyncio.Event()
+    shutdown = asyncio.Event()
     loop = asyncio.get_running_loop()
-    for number in SIGNALS:
-        loop.add_signal_handler(number, ended.set)
+    for signum in SIGNALS:
+        loop.add_signal_handler(signum, shutdown.set)
     try:
-        yield ended
+        yield shutdown
     finally:
-        for number in SIGNALS:
-            loop.remove_signal_handler(number)
+        for signum in SIGNALS:
+            loop.remove_signal_handler(signum)
 
 
-async def until_ended(course: Coroutine[Any, Any, T]) -> T | None:
+async def run_until_signal(coroutine: Coroutine[Any, Any, T]) -> T | None:
     """Return the coroutine's result. On a signal, cancel it, await its cleanup and return None."""
-    with ending() as ended:
-        playing = asyncio.create_task(course)
-        stopping = asyncio.create_task(ended.wait())
-        await asyncio.wait((playing, stopping), return_when=asyncio.FIRST_COMPLETED)
-        stopping.cancel()
-        playing.cancel()
-        await asyncio.wait((playing, stopping))
-        return None if playing.cancelled() else playing.result()
+    with shutdown_event() as shutdown:
+        work = asyncio.create_task(coroutine)
+        signal_wait = asyncio.create_task(shutdown.wait())
+        await asyncio.wait((work, signal_wait), return_when=asyncio.FIRST_COMPLETED)
+        signal_wait.cancel()
+        work.cancel()
+        await asyncio.wait((work, signal_wait))
+        return None if work.cancelled() else work.result()

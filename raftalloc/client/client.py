@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.client.batching.writes import Gathering
-from raftalloc.client.rpc.liveness import Vigil
+from raftalloc.client.batching.writes import WriteBatcher
+from raftalloc.client.rpc.liveness import LivenessProbe
 from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router, check_endpoint
 from raftalloc.client.rpc.transport import GrpcTransport, Transport
@@ -97,20 +97,20 @@ class Client:
                 'for example, ["127.0.0.1:7001"]',
             )
         if transport is not None:
-            only = transport
-            router = Router(["in-process"], lambda _: only, loop_time)
+            single_transport = transport
+            router = Router(["in-process"], lambda _: single_transport, loop_time)
         else:
             addresses = [check_endpoint(endpoint) for endpoint in endpoints]
             files = TlsFiles.of_client(tls) if isinstance(tls, str) else tls
-            vigil = Vigil(lambda address: GrpcTransport(address, files), loop_time)
-            router = Router(addresses, vigil.connect, loop_time)
-            vigil.attach(router)
+            probe = LivenessProbe(lambda address: GrpcTransport(address, files), loop_time)
+            router = Router(addresses, probe.connect, loop_time)
+            probe.attach(router)
         caller = Caller(router, timeout=timeout, attempt_timeout=attempt_timeout)
         self._router = router
         self._caller = caller
-        self._gathering = Gathering(caller)
+        self._write_batcher = WriteBatcher(caller)
         # In-process calls are too cheap to benefit from batching.
-        self.allocator = AllocatorService(caller, None if transport else self._gathering)
+        self.allocator = AllocatorService(caller, None if transport else self._write_batcher)
         self.usage = UsageService(caller)
         self.reservations = ReservationsService(caller)
         self.fleet = FleetService(caller)
@@ -137,7 +137,7 @@ class Client:
 
     async def close(self) -> None:
         """Close all connections and abort calls in flight."""
-        await self._gathering.close()
+        await self._write_batcher.close()
         await self.events.close()
         await self._router.close()
 

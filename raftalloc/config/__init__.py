@@ -7,8 +7,8 @@ the variable), the key and a remedy.
 
 from __future__ import annotations
 
-from raftalloc.config.clients import tls_of_client
-from raftalloc.config.load import embedded_config, load_config, variable_of
+from raftalloc.config.clients import find_client_tls
+from raftalloc.config.load import embedded_config, env_var_name, load_config
 from raftalloc.config.options import Address, Config, Replica
 
 __all__ = [
@@ -16,7 +16,7 @@ __all__ = [
     "Config",
     "Replica",
     "embedded_config",
+    "env_var_name",
+    "find_client_tls",
     "load_config",
-    "tls_of_client",
-    "variable_of",
 ]

@@ -15,7 +15,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.config.load import load_config, variable_of
+from raftalloc.config.load import env_var_name, load_config
 from raftalloc.errors import ConfigError
 from raftalloc.security.files import TlsFiles
 
@@ -26,55 +26,55 @@ LOCAL_DIRECTORY: Final = "local"
 _FILES: Final = ("ca", "certificate", "key")
 
 
-def tls_of_client(
+def find_client_tls(
     endpoints: Collection[str], environment: Mapping[str, str] | None = None
 ) -> TlsFiles | None:
     """Return the TLS files for the cluster at `endpoints`, or None for plaintext.
 
     Raises ConfigError if the TLS environment variables are incomplete.
     """
-    given = os.environ if environment is None else environment
-    mode = given.get(variable_of("tls", "mode"), "")
+    variables = os.environ if environment is None else environment
+    mode = variables.get(env_var_name("tls", "mode"), "")
     if mode == "off":
         return None
-    directory = given.get(variable_of("tls", "directory"), "")
-    single = {name: given.get(variable_of("tls", name), "") for name in _FILES}
-    if directory or any(single.values()):
-        return _of_environment(directory, single)
-    found = _of_local_group(endpoints)
-    if found is None and mode == "mutual":
+    directory = variables.get(env_var_name("tls", "directory"), "")
+    overrides = {name: variables.get(env_var_name("tls", name), "") for name in _FILES}
+    if directory or any(overrides.values()):
+        return _from_environment(directory, overrides)
+    files = _from_local_cluster(endpoints)
+    if files is None and mode == "mutual":
         raise ConfigError(
-            f"environment: {variable_of('tls', 'mode')}: mutual TLS requires certificates; "
-            f"set {variable_of('tls', 'directory')}"
+            f"environment: {env_var_name('tls', 'mode')}: mutual TLS requires certificates; "
+            f"set {env_var_name('tls', 'directory')}"
         )
-    return found
+    return files
 
 
-def _of_environment(directory: str, single: Mapping[str, str]) -> TlsFiles:
+def _from_environment(directory: str, overrides: Mapping[str, str]) -> TlsFiles:
     base = Path(directory)
     names = {"ca": "ca.pem", "certificate": "client.pem", "key": "client-key.pem"}
     paths = {}
     for name in _FILES:
-        if not single[name] and not directory:
+        if not overrides[name] and not directory:
             raise ConfigError(
-                f"environment: {variable_of('tls', name)}: is required with the other TLS files; "
-                f"set it or {variable_of('tls', 'directory')}"
+                f"environment: {env_var_name('tls', name)}: is required with the other TLS files; "
+                f"set it or {env_var_name('tls', 'directory')}"
             )
-        path = (single[name] or names[name]).replace("{name}", "client")
+        path = (overrides[name] or names[name]).replace("{name}", "client")
         paths[name] = str(base / path)
     return TlsFiles(paths["ca"], paths["certificate"], paths["key"])
 
 
-def _of_local_group(endpoints: Collection[str]) -> TlsFiles | None:
+def _from_local_cluster(endpoints: Collection[str]) -> TlsFiles | None:
     """Return the client files of the cluster in ./local if it serves any of `endpoints`."""
     try:
         record = json.loads((Path(LOCAL_DIRECTORY) / "run.json").read_text(encoding="utf-8"))
         config = load_config(record["config"])
     except (OSError, ValueError, KeyError, TypeError, ConfigError):
         return None  # No usable local cluster.
-    asked = {
-        each.replace("localhost:", f"{host}:", 1)
-        for each in endpoints
+    addresses = {
+        endpoint.replace("localhost:", f"{host}:", 1)
+        for endpoint in endpoints
         for host in ("127.0.0.1", "[::1]")
     }
-    return config.tls_files("client") if asked & set(config.endpoints()) else None
+    return config.tls_files("client") if addresses & set(config.endpoints()) else None

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.config.options import SECTIONS, Address, Config, Replica
-from raftalloc.config.quotas import LIMITS, NESTED, limits_of
+from raftalloc.config.quotas import LIMITS, NESTED, parse_limits
 from raftalloc.config.source import Source
 
 if TYPE_CHECKING:
@@ -28,52 +28,52 @@ def load_config(path: str | Path, environment: Mapping[str, str] | None = None) 
     A relative `storage.data_dir` is resolved against the file's directory. Raises ConfigError.
     """
     source = Source.read(Path(path), os.environ if environment is None else environment)
-    source.refuse_unknown((), ("cluster", "replicas", *SECTIONS))
-    source.refuse_unknown(("cluster",), ("id",))
+    source.reject_unknown_keys((), ("cluster", "replicas", *SECTIONS))
+    source.reject_unknown_keys(("cluster",), ("id",))
     if not source.has(("cluster", "id")):
         raise source.error(
             ("cluster",), "id is required", 'add a cluster name, such as id = "agents"'
         )
     cluster_id = source.name(("cluster", "id"))
-    config = _configured(source, cluster_id, Path(path).resolve().parent)
-    return replace(config, replicas=_replicas(source, config), path=str(path))
+    config = _build_config(source, cluster_id, Path(path).resolve().parent)
+    return replace(config, replicas=_load_replicas(source, config), path=str(path))
 
 
 def embedded_config(data_dir: str | Path, environment: Mapping[str, str] | None = None) -> Config:
     """Configure an embedded replica from the defaults and environment overrides."""
     source = Source.empty(os.environ if environment is None else environment)
-    config = _configured(source, "embedded", Path.cwd())
+    config = _build_config(source, "embedded", Path.cwd())
     storage = replace(config.storage, data_dir=str(Path(data_dir).absolute()))
     return replace(config, storage=storage)
 
 
-def variable_of(section: str, key: str) -> str:
+def env_var_name(section: str, key: str) -> str:
     """Return the name of the environment variable that overrides an option."""
     return f"{ENVIRONMENT_PREFIX}{section}_{key}".upper()
 
 
-def _configured(source: Source, cluster_id: str, base: Path) -> Config:
+def _build_config(source: Source, cluster_id: str, base: Path) -> Config:
     """Load every section, validate related options together and resolve paths."""
-    _refuse_unknown_variables(source)
-    sections: dict[str, Any] = {name: _section(source, name) for name in SECTIONS}
+    _reject_unknown_variables(source)
+    sections: dict[str, Any] = {name: _load_section(source, name) for name in SECTIONS}
     config = Config(cluster_id, **sections)
     _check_timing(source, config)
     storage = replace(config.storage, data_dir=str(base / config.storage.data_dir))
     # A TLS directory from the environment is relative to the working directory, not the file.
-    at = Path.cwd() if variable_of("tls", "directory") in source.environment else base
-    tls = replace(config.tls, directory=str(at / config.tls.directory))
-    return replace(config, storage=storage, tls=tls, quotas=limits_of(source))
+    tls_base = Path.cwd() if env_var_name("tls", "directory") in source.environment else base
+    tls = replace(config.tls, directory=str(tls_base / config.tls.directory))
+    return replace(config, storage=storage, tls=tls, quotas=parse_limits(source))
 
 
-def _section(source: Source, name: str) -> object:
+def _load_section(source: Source, name: str) -> object:
     """Load one section. The environment overrides the file, which overrides the defaults."""
-    kind = SECTIONS[name]
-    options = fields(kind)
+    section_type = SECTIONS[name]
+    options = fields(section_type)
     nested = NESTED if name == LIMITS else ()
-    source.refuse_unknown((name,), (*(item.name for item in options), *nested))
+    source.reject_unknown_keys((name,), (*(item.name for item in options), *nested))
     values: dict[str, int | str] = {}
     for item in options:
-        path, variable = (name, item.name), variable_of(name, item.name)
+        path, variable = (name, item.name), env_var_name(name, item.name)
         if not source.has(path, variable):
             continue
         if item.type == "int":
@@ -82,21 +82,21 @@ def _section(source: Source, name: str) -> object:
         elif item.metadata["weighted"]:
             values[item.name] = source.weighted(path, variable, item.metadata["choices"])
         else:
-            values[item.name] = source.text(path, variable, item.metadata["choices"])
-    return kind(**values)
+            values[item.name] = source.string(path, variable, item.metadata["choices"])
+    return section_type(**values)
 
 
-def _refuse_unknown_variables(source: Source) -> None:
+def _reject_unknown_variables(source: Source) -> None:
     """Reject misspelled `RAFTALLOC_<SECTION>_*` variables. Other variables are ignored."""
     known = {
-        variable_of(section, item.name)
-        for section, kind in SECTIONS.items()
-        for item in fields(kind)
+        env_var_name(section, item.name)
+        for section, section_type in SECTIONS.items()
+        for item in fields(section_type)
     }
-    source.refuse_unknown_variables(known, tuple(variable_of(section, "") for section in SECTIONS))
+    source.reject_unknown_variables(known, tuple(env_var_name(section, "") for section in SECTIONS))
 
 
-def _replicas(source: Source, config: Config) -> tuple[Replica, ...]:
+def _load_replicas(source: Source, config: Config) -> tuple[Replica, ...]:
     """Load the replicas and check that all their addresses are distinct."""
     table = source.table(("replicas",))
     if len(table) not in REPLICA_COUNTS:
@@ -105,12 +105,12 @@ def _replicas(source: Source, config: Config) -> tuple[Replica, ...]:
             f"has {len(table)} replicas",
             "configure 1 to 7, preferably 1, 3 or 5 (an even count adds no fault tolerance)",
         )
-    taken: dict[Address, str] = {}
-    reasons = _only_loopback(config)
-    return tuple(_replica(source, replica_id, taken, reasons) for replica_id in table)
+    used_addresses: dict[Address, str] = {}
+    reasons = _loopback_reasons(config)
+    return tuple(_load_replica(source, replica_id, used_addresses, reasons) for replica_id in table)
 
 
-def _only_loopback(config: Config) -> dict[str, str]:
+def _loopback_reasons(config: Config) -> dict[str, str]:
     """Map each address key to the reason it must be loopback, or to "" if unrestricted."""
     without_tls = 'TLS is off; set [tls] mode = "mutual"' if config.tls.mode == "off" else ""
     http = 'the HTTP port has no TLS or authentication; set [http] beyond_loopback = "allow"'
@@ -118,26 +118,29 @@ def _only_loopback(config: Config) -> dict[str, str]:
     return {"grpc": without_tls, "raft": without_tls, "http": "" if allowed else http}
 
 
-def _replica(
-    source: Source, replica_id: str, taken: dict[Address, str], only_loopback: Mapping[str, str]
+def _load_replica(
+    source: Source,
+    replica_id: str,
+    used_addresses: dict[Address, str],
+    loopback_reasons: Mapping[str, str],
 ) -> Replica:
     """Load one replica and add its addresses to `used_addresses`."""
-    where = ("replicas", replica_id)
-    source.check_name(where, replica_id)
+    table_path = ("replicas", replica_id)
+    source.check_name(table_path, replica_id)
     if replica_id in ("ca", "client") or replica_id.startswith("client-"):
         problem = f"the name {replica_id} is reserved for CA and client certificates"
-        raise source.error(where, problem, 'use another name, such as "n1"')
-    source.refuse_unknown(where, _ADDRESSES)
+        raise source.error(table_path, problem, 'use another name, such as "n1"')
+    source.reject_unknown_keys(table_path, _ADDRESSES)
     addresses = []
     for key in _ADDRESSES:
-        path = (*where, key)
+        path = (*table_path, key)
         if not source.has(path):
-            raise source.error(where, f"has no {key} address", f'add {key} = "127.0.0.1:PORT"')
-        address = Address(*source.address(path, only_loopback=only_loopback[key]))
-        if address in taken:
-            problem = f"{address} is already the {taken[address]}"
+            raise source.error(table_path, f"has no {key} address", f'add {key} = "127.0.0.1:PORT"')
+        address = Address(*source.address(path, loopback_reason=loopback_reasons[key]))
+        if address in used_addresses:
+            problem = f"{address} is already the {used_addresses[address]}"
             raise source.error(path, problem, "use a different port")
-        taken[address] = f"{key} address of {replica_id}"
+        used_addresses[address] = f"{key} address of {replica_id}"
         addresses.append(address)
     return Replica(replica_id, *addresses)
 

@@ -245,18 +245,18 @@ class Config:
         """Return the TLS files for a replica id or "client", or None if TLS is off."""
         if self.tls.mode == "off":
             return None
-        place = Path(self.tls.directory)
-        named = (
-            str(place / path.replace("{name}", name))
+        directory = Path(self.tls.directory)
+        paths = (
+            str(directory / path.replace("{name}", name))
             for path in (self.tls.ca, self.tls.certificate, self.tls.key)
         )
-        return TlsFiles(*named)
+        return TlsFiles(*paths)
 
     def tls_addresses(self) -> dict[str, tuple[str, ...]]:
         """Map each replica id to the IP addresses that its certificate must cover."""
         return {
-            each.replica_id: tuple(sorted({each.grpc.host, each.raft.host}))
-            for each in self.replicas
+            replica.replica_id: tuple(sorted({replica.grpc.host, replica.raft.host}))
+            for replica in self.replicas
         }
 
     def endpoints(self) -> tuple[str, ...]:

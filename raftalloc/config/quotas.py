@@ -30,15 +30,15 @@ DEFAULT: Final = "default"
 """Repeated from `core.state.quotas` so that `config` does not import the core."""
 LIMITS: Final = "limits"
 GLOBAL: Final = "global"
-UNKNOWN: Final = "unknown_agent_types"
-FAMILIES: Final = ("teams", "projects", "agent_types")
+UNKNOWN_AGENT_TYPES: Final = "unknown_agent_types"
+QUOTA_TABLES: Final = ("teams", "projects", "agent_types")
 """Subtables of `[limits]` that contain quotas. They are equivalent and only organize the file."""
-NESTED: Final = (GLOBAL, *FAMILIES)
-_COUNTS: Final = {
+NESTED: Final = (GLOBAL, *QUOTA_TABLES)
+_COUNT_ALIASES: Final = {
     "max_allocations": "allocations_max",
     "max_concurrent_allocations": "agent_allocations_max",
 }
-_MAX: Final = "max_"
+_MAX_PREFIX: Final = "max_"
 _PER_AGENT: Final = "_per_agent"
 
 
@@ -55,7 +55,7 @@ class QuotaSection:
     rules: Mapping[str, Any]
     path: KeyPath
     source: Source
-    spelled: Mapping[str, str] = field(default_factory=dict)
+    aliases: Mapping[str, str] = field(default_factory=dict)
 
     def error(self, rule: str, problem: str, remedy: str) -> ConfigError:
         """Build an error located at `rule` (such as `limits.cpu`), or at the section if empty."""
@@ -64,34 +64,34 @@ class QuotaSection:
     def _keys(self, rule: str) -> KeyPath:
         if not rule:
             return ()
-        if rule in self.spelled:
-            return (self.spelled[rule],)
+        if rule in self.aliases:
+            return (self.aliases[rule],)
         table, _, kind = rule.partition(".")
         return (table, kind) if kind else (table,)
 
 
-def limits_of(source: Source) -> tuple[QuotaSection, ...]:
+def parse_limits(source: Source) -> tuple[QuotaSection, ...]:
     """Return the quotas under `[limits]`, root first. Raises ConfigError."""
-    found: dict[str, QuotaSection] = {}
-    everything = source.table((LIMITS,))
-    if GLOBAL in everything:
-        for section in _of_global(source):
-            found[section.name] = section
-    for family in FAMILIES:
-        if family not in everything:
+    sections: dict[str, QuotaSection] = {}
+    limits = source.table((LIMITS,))
+    if GLOBAL in limits:
+        for section in _parse_global(source):
+            sections[section.name] = section
+    for family in QUOTA_TABLES:
+        if family not in limits:
             continue
         for name in source.table((LIMITS, family)):
             path = (LIMITS, family, name)
-            if name in found:
-                where = ".".join(found[name].path)
+            if name in sections:
+                dotted_key = ".".join(sections[name].path)
                 raise source.error(
-                    path, f"is already defined in [{where}]", "define each quota once"
+                    path, f"is already defined in [{dotted_key}]", "define each quota once"
                 )
-            found[name] = _section(source, name, path, source.table(path))
-    return tuple(found.values())
+            sections[name] = _parse_section(source, name, path, source.table(path))
+    return tuple(sections.values())
 
 
-def nodes_of(source: Source) -> tuple[QuotaSection, ...]:
+def parse_quota_sections(source: Source) -> tuple[QuotaSection, ...]:
     """Return the quotas in a quota file. Raises ConfigError."""
     paths = {name: ("quotas", name) for name in source.table(("quotas",))}
     return tuple(
@@ -99,48 +99,56 @@ def nodes_of(source: Source) -> tuple[QuotaSection, ...]:
     )
 
 
-def _of_global(source: Source) -> Iterator[QuotaSection]:
+def _parse_global(source: Source) -> Iterator[QuotaSection]:
     """Split `[limits.global]` into settings for the `root` and `default` quotas."""
     path = (LIMITS, GLOBAL)
     rules = dict(source.table(path))
-    unknown = rules.pop(UNKNOWN, None)
+    unknown = rules.pop(UNKNOWN_AGENT_TYPES, None)
     if rules:
-        yield _section(source, ROOT, path, rules)
+        yield _parse_section(source, ROOT, path, rules)
     if unknown is not None:
-        refuses = source.text((*path, UNKNOWN), choices=("accept", "refuse")) == "refuse"
+        refuses = (
+            source.string((*path, UNKNOWN_AGENT_TYPES), choices=("accept", "refuse")) == "refuse"
+        )
         yield QuotaSection(
-            DEFAULT, {"refuse_unknown": refuses}, path, source, {"refuse_unknown": UNKNOWN}
+            DEFAULT,
+            {"refuse_unknown": refuses},
+            path,
+            source,
+            {"refuse_unknown": UNKNOWN_AGENT_TYPES},
         )
 
 
-def _section(source: Source, name: str, path: KeyPath, given: Mapping[str, Any]) -> QuotaSection:
+def _parse_section(
+    source: Source, name: str, path: KeyPath, values: Mapping[str, Any]
+) -> QuotaSection:
     """Parse a section, replacing aliases with quota file keys."""
     rules: dict[str, Any] = {}
-    spelled: dict[str, str] = {}
-    for key, value in given.items():
-        rule, kind = _meaning(key)
+    aliases: dict[str, str] = {}
+    for key, value in values.items():
+        rule, kind = _resolve_alias(key)
         if kind and isinstance(value, dict):
             inner = next(iter(value), "...")
             raise source.error((*path, key), "is a table", f'quote the key: "{key}.{inner}" = 4')
-        where = f"{rule}.{kind}" if kind else rule
+        dotted_key = f"{rule}.{kind}" if kind else rule
         table = rules.setdefault(rule, {}) if kind else rules
         if not isinstance(table, dict) or (kind or rule) in table:
             raise source.error(
-                (*path, key), f"sets {where} a second time", "remove one of the settings"
+                (*path, key), f"sets {dotted_key} a second time", "remove one of the settings"
             )
         table[kind or rule] = dict(value) if isinstance(value, dict) else value
         if key != rule:
-            spelled[where] = key
-    return QuotaSection(name, rules, path, source, spelled)
+            aliases[dotted_key] = key
+    return QuotaSection(name, rules, path, source, aliases)
 
 
-def _meaning(key: str) -> tuple[str, str]:
+def _resolve_alias(key: str) -> tuple[str, str]:
     """Return (rule, resource kind) for a key. The kind is empty if the key names none."""
-    if key in _COUNTS:
-        return _COUNTS[key], ""
-    if not key.startswith(_MAX):
+    if key in _COUNT_ALIASES:
+        return _COUNT_ALIASES[key], ""
+    if not key.startswith(_MAX_PREFIX):
         return key, ""
-    kind = key.removeprefix(_MAX)
+    kind = key.removeprefix(_MAX_PREFIX)
     if kind.endswith(_PER_AGENT):
         return "agent_limits", kind.removesuffix(_PER_AGENT)
     return "limits", kind

@@ -63,7 +63,9 @@ class Source:
         try:
             return cls(str(path), text, tomllib.loads(text), environment)
         except tomllib.TOMLDecodeError as error:
-            raise ConfigError(f"{_place(path, text, str(error))}; fix the TOML syntax") from error
+            raise ConfigError(
+                f"{_format_syntax_error(path, text, str(error))}; fix the TOML syntax"
+            ) from error
 
     @classmethod
     def empty(cls, environment: Mapping[str, str]) -> Source:
@@ -76,15 +78,15 @@ class Source:
 
     def table(self, path: KeyPath) -> Mapping[str, Any]:
         """Return the table at `path`, or an empty one if it is absent."""
-        found = self.values
+        current = self.values
         for depth, key in enumerate(path, 1):
-            inner = found.get(key, {})
+            inner = current.get(key, {})
             if not isinstance(inner, dict):
                 raise self.error(
                     path[:depth], "is not a table", f"write [{'.'.join(path[:depth])}]"
                 )
-            found = inner
-        return found
+            current = inner
+        return current
 
     def raw(self, path: KeyPath, variable: str) -> object:
         """Return the unvalidated value. Environment values are strings."""
@@ -99,79 +101,79 @@ class Source:
             value = int(value) if re.fullmatch(r"-?[0-9]{1,18}", value) else value
         if not isinstance(value, int) or isinstance(value, bool):
             raise self.error(
-                path, f"{_shown(value)} is not an integer", f"use {low} to {high}", variable
+                path, f"{_quote(value)} is not an integer", f"use {low} to {high}", variable
             )
         if not low <= value <= high:
             raise self.error(path, f"{value} is out of range", f"use {low} to {high}", variable)
         return value
 
-    def text(self, path: KeyPath, variable: str = "", choices: Collection[str] = ()) -> str:
+    def string(self, path: KeyPath, variable: str = "", choices: Collection[str] = ()) -> str:
         """Return a non-empty string, which must be in `choices` if any are given."""
         value = self.raw(path, variable)
         if not isinstance(value, str) or not value or "\0" in value:
             remedy = f"use one of: {', '.join(choices)}" if choices else "use a non-empty string"
-            raise self.error(path, f"{_shown(value)} is not a valid string", remedy, variable)
+            raise self.error(path, f"{_quote(value)} is not a valid string", remedy, variable)
         if choices and value not in choices:
-            problem = f"{_shown(value)} is not a valid choice"
-            raise self.error(path, problem, _suggestion(value, choices), variable)
+            problem = f"{_quote(value)} is not a valid choice"
+            raise self.error(path, problem, _suggest(value, choices), variable)
         return value
 
     def weighted(self, path: KeyPath, variable: str, choices: Collection[str]) -> str:
         """Return one of `choices`, or a weighted list such as `fgd=2,spread=1`."""
-        value = self.text(path, variable)
+        value = self.string(path, variable)
         if "=" not in value:
-            return self.text(path, variable, choices)
+            return self.string(path, variable, choices)
         parts = [part.partition("=") for part in value.split(",")]
         names = [name for name, _, _ in parts]
         for name, _, weight in parts:
             if name not in choices:
-                problem = f"{_shown(name)} is not a valid choice"
-                raise self.error(path, problem, _suggestion(name, choices), variable)
+                problem = f"{_quote(name)} is not a valid choice"
+                raise self.error(path, problem, _suggest(name, choices), variable)
             if not weight.isdecimal() or not 1 <= int(weight) <= WEIGHT_MAX:
                 problem = f"{name} needs a weight from 1 to {WEIGHT_MAX}"
                 raise self.error(path, problem, 'use the form "fgd=2,spread=1"', variable)
         if len({*names}) < len(names):
             raise self.error(
-                path, f"{_shown(value)} repeats a policy", "list each policy once", variable
+                path, f"{_quote(value)} repeats a policy", "list each policy once", variable
             )
         return value
 
     def name(self, path: KeyPath) -> str:
         """Return a validated identifier."""
-        value = self.text(path)
+        value = self.string(path)
         self.check_name(path, value)
         return value
 
     def check_name(self, path: KeyPath, value: str) -> None:
         """Check that `value` is safe to use as a directory name."""
         if not _NAME.fullmatch(value):
-            problem = f"{_shown(value)} is not a valid name"
+            problem = f"{_quote(value)} is not a valid name"
             raise self.error(
                 path,
                 problem,
                 "use up to 64 letters, digits, '-' and '_', starting with a letter or digit",
             )
 
-    def address(self, path: KeyPath, *, only_loopback: str) -> tuple[str, int]:
+    def address(self, path: KeyPath, *, loopback_reason: str) -> tuple[str, int]:
         """Return (host, port).
 
         A non-empty `loopback_reason`, formatted as "reason; remedy", requires a loopback host.
         """
-        value = self.text(path)
+        value = self.string(path)
         match = _ADDRESS.fullmatch(value)
         if match is None:
             raise self.error(
-                path, f"{_shown(value)} is not a valid address", 'use the form "127.0.0.1:PORT"'
+                path, f"{_quote(value)} is not a valid address", 'use the form "127.0.0.1:PORT"'
             )
         host, port = match["six"] or match["four"], int(match["port"])
         try:
             address = ipaddress.ip_address(host)
         except ValueError:
-            problem = f"host {_shown(host)} is not an IP address"
+            problem = f"host {_quote(host)} is not an IP address"
             raise self.error(path, problem, f'use an address such as "127.0.0.1:{port}"') from None
-        if only_loopback and not address.is_loopback:
-            why, _, remedy = only_loopback.partition("; ")
-            problem = f"{host} is not a loopback address, and {why}"
+        if loopback_reason and not address.is_loopback:
+            reason, _, remedy = loopback_reason.partition("; ")
+            problem = f"{host} is not a loopback address, and {reason}"
             raise self.error(path, problem, f'use "127.0.0.1:{port}", or {remedy}')
         if path[-1] != "http" and (address.is_unspecified or address.is_multicast):
             problem = f"{host} is a wildcard or multicast address"
@@ -180,17 +182,17 @@ class Source:
             raise self.error(path, f"port {port} is out of range", "use 1 to 65535")
         return host, port
 
-    def refuse_unknown(self, path: KeyPath, known: Collection[str]) -> None:
+    def reject_unknown_keys(self, path: KeyPath, known: Collection[str]) -> None:
         """Raise ConfigError if the table has a key that is not in `known`."""
         for key in self.table(path):
             if key not in known:
-                raise self.error((*path, key), "unknown key", _suggestion(key, known))
+                raise self.error((*path, key), "unknown key", _suggest(key, known))
 
-    def refuse_unknown_variables(self, known: Collection[str], prefixes: tuple[str, ...]) -> None:
+    def reject_unknown_variables(self, known: Collection[str], prefixes: tuple[str, ...]) -> None:
         """Raise ConfigError if a variable has one of `prefixes` but is not in `known`."""
         for variable in sorted(self.environment):
             if variable.startswith(prefixes) and variable not in known:
-                remedy = _suggestion(variable, known)
+                remedy = _suggest(variable, known)
                 raise ConfigError(f"environment: {variable}: unknown variable; {remedy}")
 
     def error(self, path: KeyPath, problem: str, remedy: str, variable: str = "") -> ConfigError:
@@ -199,10 +201,10 @@ class Source:
         if variable in self.environment or not self.file:
             return ConfigError(f"environment: {variable}: {problem}; {remedy}")
         return ConfigError(
-            f"{self.file}:{self.line_of(path)}: {'.'.join(path)}: {problem}; {remedy}"
+            f"{self.file}:{self.find_line(path)}: {'.'.join(path)}: {problem}; {remedy}"
         )
 
-    def line_of(self, path: KeyPath) -> int:
+    def find_line(self, path: KeyPath) -> int:
         """Return the line that defines `path`, or else its nearest enclosing table, or else 1.
 
         tomllib reports no positions. To avoid a second parser, bisect for the shortest prefix of
@@ -214,13 +216,13 @@ class Source:
         if not path:
             return 1
         end = bisect_left(
-            range(len(lines) + 1), True, key=lambda n: _contains(_parsed(lines, n)[1], path)
+            range(len(lines) + 1), True, key=lambda n: _contains(_parse_prefix(lines, n)[1], path)
         )
         # A multi-line value starts just after the last prefix that parses without it.
-        return _parsed(lines, end - 1)[0] + 1
+        return _parse_prefix(lines, end - 1)[0] + 1
 
 
-def _parsed(lines: list[str], count: int) -> tuple[int, Mapping[str, Any]]:
+def _parse_prefix(lines: list[str], count: int) -> tuple[int, Mapping[str, Any]]:
     """Return (line count, values) for the longest valid prefix of at most `count` lines."""
     while count > 0:
         try:
@@ -238,7 +240,7 @@ def _contains(values: Any, path: KeyPath) -> bool:  # `values` is any TOML value
     return True
 
 
-def _place(path: Path, text: str, message: str) -> str:
+def _format_syntax_error(path: Path, text: str, message: str) -> str:
     """Move the position in a tomllib error message to the front, as `file:line`."""
     match = re.search(r" \(at line (\d+), column (\d+)\)$", message)
     if match:
@@ -247,13 +249,13 @@ def _place(path: Path, text: str, message: str) -> str:
     return f"{path}:{line}: {message}"
 
 
-def _suggestion(wrong: str, known: Collection[str]) -> str:
+def _suggest(value: str, known: Collection[str]) -> str:
     """Suggest the closest valid value, or list them all."""
-    near = difflib.get_close_matches(wrong[:64], known, n=1)
-    return f"did you mean {near[0]}?" if near else f"use one of: {', '.join(sorted(known))}"
+    matches = difflib.get_close_matches(value[:64], known, n=1)
+    return f"did you mean {matches[0]}?" if matches else f"use one of: {', '.join(sorted(known))}"
 
 
-def _shown(value: object) -> str:
+def _quote(value: object) -> str:
     """Quote and truncate a value for an error message."""
     text = repr(value)
     return text if len(text) <= 60 else f"{text[:57]}..."

@@ -24,25 +24,25 @@ from typing import TypeVar, assert_never
 
 from raftalloc.core.decide import admin, allocations
 from raftalloc.core.decide.allocations import Decision
-from raftalloc.core.decide.idempotency import answered, recall
+from raftalloc.core.decide.idempotency import build_answered_event, lookup_outcome
 from raftalloc.core.decide.migration import migrate
 from raftalloc.core.decide.node_load import measure_node
 from raftalloc.core.decide.quotas import apply_quotas
 from raftalloc.core.decide.reservations import cancel_reservation, reserve
 from raftalloc.core.decide.resize import resize
-from raftalloc.core.encoding.blocks import COMMANDS, Asks
+from raftalloc.core.encoding.blocks import COMMANDS, CommandColumns
 from raftalloc.core.encoding.results import SETTLED as SETTLED
-from raftalloc.core.encoding.results import Log
-from raftalloc.core.evolve.dispatch import begin, evolve
+from raftalloc.core.encoding.results import ResultCollector
+from raftalloc.core.evolve.dispatch import begin_entry, evolve
 from raftalloc.core.fastpath import expiry, runner
 from raftalloc.core.fastpath.eligibility import Batch
 from raftalloc.core.model.commands import (
     Allocate,
     ApplyQuotas,
-    Asked,
     Cancel,
     CancelReservation,
     Command,
+    CommandEnvelope,
     Cordon,
     DelegateBudget,
     DeleteQuota,
@@ -68,51 +68,51 @@ from raftalloc.core.model.commands import (
     Tick,
     Uncordon,
 )
-from raftalloc.core.model.events import Event, Happened, LeaderTook, Refused
+from raftalloc.core.model.events import Event, EventRecord, LeaderTook, Refused
 from raftalloc.core.model.records import DONE, REJECTED, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.quota import delegation
 from raftalloc.core.settle import due_ms, settle
 from raftalloc.core.state.root import State
 
-Answer = TypeVar("Answer")
+Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
-class Applied:
+class ApplyResult:
     """An entry's events in order, and one outcome per command."""
 
-    happened: Sequence[Happened]
+    events: Sequence[EventRecord]
     outcomes: Sequence[Outcome]
 
 
-def apply(state: State, entry: Entry, index: int) -> Applied:
+def apply(state: State, entry: Entry, index: int) -> ApplyResult:
     """Decide and apply one log entry, updating `state` in place."""
-    begin(state, index, entry.at_ms)
-    log, batch, row = Log(), runner.batch_of(entry.asked), 0
-    expire = partial(expiry.carry_out, state, log)
-    while row < len(entry.asked):
+    begin_entry(state, index, entry.at_ms)
+    log, batch, row = ResultCollector(), runner.build_batch(entry.envelopes), 0
+    expire = partial(expiry.expire_due, state, log)
+    while row < len(entry.envelopes):
         # `TakeLead` must extend leases before `settle` can expire them because of the outage.
-        if not _takes_lead(entry.asked, row):
-            _run(state, settle(state, expire), SETTLED, log)
-        together = runner.carry_out(state, batch, row, log) if batch is not None else 0
-        if not together:
-            log.answer(_carry_out(state, entry.asked[row], row, log, batch))
-        row += together or 1
-    _run(state, settle(state, expire, last=True), SETTLED, log)
-    return Applied(log.happened(), log.outcomes())
+        if not _is_take_lead(entry.envelopes, row):
+            _run_decision(state, settle(state, expire), SETTLED, log)
+        batched = runner.apply_run(state, batch, row, log) if batch is not None else 0
+        if not batched:
+            log.add_outcome(_apply_command(state, entry.envelopes[row], row, log, batch))
+        row += batched or 1
+    _run_decision(state, settle(state, expire, last=True), SETTLED, log)
+    return ApplyResult(log.events(), log.outcomes())
 
 
-def _takes_lead(asked: Sequence[Asked], row: int) -> bool:
-    if isinstance(asked, Asks):  # Avoid decoding the command into an object.
-        return asked.commands.numbers[row] == COMMANDS.numbers[TakeLead]
-    return isinstance(asked[row].command, TakeLead)
+def _is_take_lead(envelopes: Sequence[CommandEnvelope], row: int) -> bool:
+    if isinstance(envelopes, CommandColumns):  # Avoid decoding the command into an object.
+        return envelopes.commands.type_ids[row] == COMMANDS.type_ids[TakeLead]
+    return isinstance(envelopes[row].command, TakeLead)
 
 
-def fold(state: State, happened: Sequence[Happened], *, index: int, at_ms: int) -> None:
+def fold(state: State, records: Sequence[EventRecord], *, index: int, at_ms: int) -> None:
     """Replay one entry's recorded events, reproducing exactly the state that `apply` left."""
-    begin(state, index, at_ms)
-    for item in happened:
+    begin_entry(state, index, at_ms)
+    for item in records:
         evolve(state, item.event)
 
 
@@ -121,79 +121,87 @@ def next_due_ms(state: State) -> int:
     return due_ms(state)
 
 
-def minds_time(state: State) -> bool:
+def needs_clock_ticks(state: State) -> bool:
     """Return whether leases, durations or sessions need the cluster clock kept current.
 
     A new leader uses the last logged time to measure the outage that it compensates for.
     """
-    runs_out = state.deadlines.any_impatient or state.sessions.oldest_ms() > 0
+    runs_out = state.deadlines.any_clock_sensitive or state.sessions.oldest_ms() > 0
     return runs_out and state.live_count() > 0
 
 
-def _carry_out(state: State, asked: Asked, row: int, log: Log, batch: Batch | None) -> Outcome:
-    known = recall(state, asked)
-    if known is not None:
-        if known.rejection is not None and not known.replayed:
-            _emit(state, _refused(asked.command, known.rejection), row, log)
-        return known
-    started = batch.started_at(row) if batch is not None else 0
-    if started or (batch is not None and runner.has_many(asked.command)):
-        result = _go_on(state, asked, row, log, started)
+def _apply_command(
+    state: State, envelope: CommandEnvelope, row: int, log: ResultCollector, batch: Batch | None
+) -> Outcome:
+    stored = lookup_outcome(state, envelope)
+    if stored is not None:
+        if stored.rejection is not None and not stored.replayed:
+            _emit(state, _rejection_event(envelope.command, stored.rejection), row, log)
+        return stored
+    started = batch.members_started(row) if batch is not None else 0
+    if started or (batch is not None and runner.has_many_members(envelope.command)):
+        result = _allocate_members(state, envelope, row, log, started)
     else:
-        result = _run(state, decide(state, asked.command, asked.origin), row, log)
+        result = _run_decision(state, decide(state, envelope.command, envelope.origin), row, log)
     if isinstance(result, Rejection):
-        refused = _refused(asked.command, result)
-        _emit(state, refused, row, log)
+        event = _rejection_event(envelope.command, result)
+        _emit(state, event, row, log)
         result = Outcome(REJECTED, rejection=result)
-    result = result.at(state.index)
-    memory = answered(asked, result)
-    if memory is not None:
-        _emit(state, memory, row, log)
+    result = result.with_index(state.index)
+    outcome_event = build_answered_event(envelope, result)
+    if outcome_event is not None:
+        _emit(state, outcome_event, row, log)
     return result
 
 
-def _go_on(state: State, asked: Asked, row: int, log: Log, started: int) -> Outcome | Rejection:
+def _allocate_members(
+    state: State, envelope: CommandEnvelope, row: int, log: ResultCollector, started: int
+) -> Outcome | Rejection:
     """Allocate a job array or gang, using the fast path where possible.
 
     `started` members have already been granted. An array alternates between the slow and fast
     paths, doubling the slow chunk when the fast path makes little progress. A gang takes one path
     as a whole.
     """
-    command, origin = asked.command, asked.origin
+    command, origin = envelope.command, envelope.origin
     assert isinstance(command, Allocate), "only Allocate has members"
     if command.gang:
-        started = command.count if runner.start_gang(state, asked, row, log) else 0
-        return _run(state, allocations.allocate(state, command, origin, started), row, log)
-    few = runner.RUN_MIN
+        started = command.count if runner.start_gang(state, envelope, row, log) else 0
+        return _run_decision(state, allocations.allocate(state, command, origin, started), row, log)
+    chunk = runner.RUN_MIN
     while started < command.count:
-        by_themselves = allocations.allocate(state, command, origin, started, few)
-        result = _run(state, by_themselves, row, log)
-        if isinstance(result, Rejection) or result.count != started + few:
+        decision = allocations.allocate(state, command, origin, started, chunk)
+        result = _run_decision(state, decision, row, log)
+        if isinstance(result, Rejection) or result.count != started + chunk:
             return result  # All members have started, or no more can.
-        started += few
-        others = runner.start_others(state, asked, row, started, log)
-        started += others
-        few = runner.RUN_MIN if others > few else 2 * few
-    return _run(state, allocations.allocate(state, command, origin, command.count), row, log)
+        started += chunk
+        batched = runner.start_remaining_members(state, envelope, row, started, log)
+        started += batched
+        chunk = runner.RUN_MIN if batched > chunk else 2 * chunk
+    return _run_decision(
+        state, allocations.allocate(state, command, origin, command.count), row, log
+    )
 
 
-def _run(state: State, decision: Generator[Event, None, Answer], cause: int, log: Log) -> Answer:
+def _run_decision(
+    state: State, decision: Generator[Event, None, Result], cause: int, log: ResultCollector
+) -> Result:
     """Apply each event that a decision yields, then return the decision's result."""
     while True:
         try:
             event = next(decision)
         except StopIteration as stop:
-            answer: Answer = stop.value
-            return answer
+            result: Result = stop.value
+            return result
         _emit(state, event, cause, log)
 
 
-def _emit(state: State, event: Event, cause: int, log: Log) -> None:
+def _emit(state: State, event: Event, cause: int, log: ResultCollector) -> None:
     evolve(state, event)
     log.emit(event, cause)
 
 
-def _refused(command: Command, rejection: Rejection) -> Refused:
+def _rejection_event(command: Command, rejection: Rejection) -> Refused:
     return Refused(
         rejection.code,
         rejection.field,
@@ -226,7 +234,7 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
         case RegisterNode():
             return admin.register_node(state, command)
         case Cordon() | Uncordon() | Drain() | MarkLost() | MarkReturned():
-            return admin.change_node(state, command)
+            return admin.change_node_state(state, command)
         case RemoveNode():
             return admin.remove_node(state, command)
         case SetQuota():
@@ -246,7 +254,7 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
         case DelegateBudget():
             return delegation.delegate(state, command, origin.principal)
         case ReturnBudget():
-            return delegation.give_back(state, command, origin.principal)
+            return delegation.return_budget(state, command, origin.principal)
         case TakeLead():
             return _take_lead(command)
         case Tick():

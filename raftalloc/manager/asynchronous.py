@@ -16,7 +16,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.agent.node import NodeAgent
-from raftalloc.agent.use import Meter
+from raftalloc.agent.use import UtilizationMeter
 from raftalloc.api.v1 import (
     allocator_pb2,
     events_pb2,
@@ -26,27 +26,33 @@ from raftalloc.api.v1 import (
 )
 from raftalloc.client.client import TIMEOUT_S, Client
 from raftalloc.client.handles import rebalance
-from raftalloc.client.handles.acquire import Asking
+from raftalloc.client.handles.acquire import Acquirer
 from raftalloc.client.handles.allocation import Allocation
 from raftalloc.client.handles.keepalive import KeepAlive
 from raftalloc.client.handles.reservation import Reservation
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quantities import Amount, limits_of
-from raftalloc.client.model.queue import QueueSettings, queue_message
+from raftalloc.client.model.quantities import Amount, parse_limits
+from raftalloc.client.model.queue import QueueSettings, build_set_queue_request
 from raftalloc.client.model.requests import (
     Constraint,
     Priority,
     ResourceRequest,
-    names_of,
-    reserve_message,
+    build_reserve_request,
+    check_names,
 )
 from raftalloc.client.model.results import HistoryRecord, Refusal, UtilizationMetrics
-from raftalloc.client.model.times import Length, Moment, index_or_ms, length_ms, moment_ms
-from raftalloc.client.model.usage import UsageReport, report_message
-from raftalloc.config import load_config, tls_of_client
+from raftalloc.client.model.times import (
+    Duration,
+    Timestamp,
+    parse_index_or_time,
+    to_duration_ms,
+    to_epoch_ms,
+)
+from raftalloc.client.model.usage import UsageReport, build_report_request
+from raftalloc.config import find_client_tls, load_config
 from raftalloc.errors import InvalidRequest, Rejected
-from raftalloc.manager.questions import Questions
-from raftalloc.manager.quotas import QuotaCalls
+from raftalloc.manager.questions import DiagnosticsMixin
+from raftalloc.manager.quotas import QuotaMixin
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -61,7 +67,7 @@ if TYPE_CHECKING:
 HISTORY_MAX: Final = 1000
 
 
-class ResourceManager(QuotaCalls, Questions):
+class ResourceManager(QuotaMixin, DiagnosticsMixin):
     """Allocate resources and manage nodes, quotas and reservations.
 
     Use `async with`, or call `initialize` and `close`. A manager is bound to the event loop that
@@ -109,7 +115,7 @@ class ResourceManager(QuotaCalls, Questions):
         Raises:
             InvalidRequest: More than one of `config_path`, `endpoints` and `data_dir` is set.
         """
-        if sum(each is not None for each in (config_path, endpoints, data_dir)) > 1:
+        if sum(option is not None for option in (config_path, endpoints, data_dir)) > 1:
             raise InvalidRequest(
                 "ResourceManager",
                 "conflicting connection options",
@@ -122,11 +128,11 @@ class ResourceManager(QuotaCalls, Questions):
         self._timeout = timeout
         self._replica: EmbeddedReplica | None = None
         self._client: Client | None = None
-        self._asking: Asking | None = None
+        self._acquirer: Acquirer | None = None
         self._keep_alive: KeepAlive | None = None
         self._agent: NodeAgent | None = None
         self._sync: SyncResourceManager | None = None
-        self._starting = asyncio.Lock()
+        self._init_lock = asyncio.Lock()
 
     async def initialize(self) -> None:
         """Connect to the cluster or open the embedded replica. Repeated calls do nothing.
@@ -136,7 +142,7 @@ class ResourceManager(QuotaCalls, Questions):
             DataDirectoryError: The data directory is in use, corrupt or incompatible.
             Unavailable: The cluster did not respond within the timeout.
         """
-        async with self._starting:
+        async with self._init_lock:
             if self._client is not None:
                 return
             client = await self._connect()
@@ -145,7 +151,7 @@ class ResourceManager(QuotaCalls, Questions):
             except BaseException:
                 await self._disconnect(client)
                 raise
-            self._asking = Asking(client)
+            self._acquirer = Acquirer(client)
             self._keep_alive = KeepAlive(
                 lambda request, timeout: client.allocator.renew(request, timeout=timeout)
             )
@@ -221,7 +227,10 @@ class ResourceManager(QuotaCalls, Questions):
         """
         if self._agent is None:
             agent = NodeAgent(
-                self.client, node_id=node_id, attributes=attributes, look=Meter().look
+                self.client,
+                node_id=node_id,
+                attributes=attributes,
+                sample_utilization=UtilizationMeter().sample,
             )
             await agent.start()
             self._agent = agent
@@ -251,8 +260,8 @@ class ResourceManager(QuotaCalls, Questions):
                 `idempotency_key`.
         """
         message = request.to_message()
-        client, keep_alive, asking = self._parts()
-        decision = await asking.decide(message)
+        client, keep_alive, acquirer = self._components()
+        decision = await acquirer.acquire(message)
         allocation = Allocation(
             client,
             keep_alive,
@@ -275,17 +284,19 @@ class ResourceManager(QuotaCalls, Questions):
         Returns:
             One allocation per request, in the same order. Check `success` on each.
         """
-        for each in requests:
-            each.to_message()  # Validate every request before sending any.
-        asked = [asyncio.ensure_future(self.allocate_resources(each)) for each in requests]
+        for request in requests:
+            request.to_message()  # Validate every request before sending any.
+        tasks = [asyncio.ensure_future(self.allocate_resources(request)) for request in requests]
         try:
-            return await asyncio.gather(*asked)
+            return await asyncio.gather(*tasks)
         except BaseException:
-            for task in asked:
+            for task in tasks:
                 task.cancel()  # Withdraws the request if it is still pending.
-            ended = await asyncio.gather(*asked, return_exceptions=True)
-            held = [found for found in ended if isinstance(found, Allocation) and found.success]
-            await asyncio.gather(*(found.release() for found in held), return_exceptions=True)
+            results = await asyncio.gather(*tasks, return_exceptions=True)
+            granted = [
+                result for result in results if isinstance(result, Allocation) and result.success
+            ]
+            await asyncio.gather(*(result.release() for result in granted), return_exceptions=True)
             raise
 
     async def allocations_of(self, agent_id: str, *, keep_alive: bool = True) -> list[Allocation]:
@@ -298,19 +309,20 @@ class ResourceManager(QuotaCalls, Questions):
         Returns:
             The allocations, ordered by ID.
         """
-        client, keeper, _ = self._parts()
+        client, renewer, _ = self._components()
         request = allocator_pb2.ListRequest(
             agent_id=check_name(agent_id, field="agent_id"), state=types_pb2.Allocation.STATE_LIVE
         )
-        held = [
-            Allocation(client, keeper, [each]) async for each in client.allocator.list_all(request)
+        allocations = [
+            Allocation(client, renewer, [message])
+            async for message in client.allocator.list_all(request)
         ]
         if keep_alive:
-            for allocation in held:
+            for allocation in allocations:
                 allocation.keep()
-        return held
+        return allocations
 
-    async def set_queue(self, **settings: Any) -> QueueSettings:
+    async def set_queue(self, /, **settings: Any) -> QueueSettings:
         """Update the cluster-wide queue settings. Omitted settings are unchanged.
 
         Args:
@@ -335,7 +347,7 @@ class ResourceManager(QuotaCalls, Questions):
         Returns:
             All settings after the update, with durations in seconds.
         """
-        request = queue_message(**settings)
+        request = build_set_queue_request(**settings)
         return QueueSettings.of((await self.client.queue.set_queue(request)).settings)
 
     async def get_queue(self) -> QueueSettings:
@@ -345,8 +357,8 @@ class ResourceManager(QuotaCalls, Questions):
     async def reserve_resources(
         self,
         workflow_id: str,
-        start_time: Moment,
-        duration: Length,
+        start_time: Timestamp,
+        duration: Duration,
         resources: Mapping[str, Amount],
         priority: Priority = Priority.MEDIUM,
         *,
@@ -374,7 +386,7 @@ class ResourceManager(QuotaCalls, Questions):
             The reservation. A rejection does not raise: `success` is False, and `reason` and
             `refusal` give the cause.
         """
-        message = reserve_message(
+        message = build_reserve_request(
             workflow_id=workflow_id,
             start_time=start_time,
             duration=duration,
@@ -386,13 +398,13 @@ class ResourceManager(QuotaCalls, Questions):
             constraints=constraints,
         )
         try:
-            answer = await self.client.reservations.reserve(message)
+            response = await self.client.reservations.reserve(message)
         except Rejected as error:
             return Reservation(self.client, None, Refusal.of_error(error))
-        return Reservation(self.client, answer.reservation)
+        return Reservation(self.client, response.reservation)
 
     async def get_utilization_metrics(
-        self, *, at: int | Moment | None = None
+        self, *, at: int | Timestamp | None = None
     ) -> UtilizationMetrics:
         """Get the capacity and usage of the whole fleet.
 
@@ -405,7 +417,7 @@ class ResourceManager(QuotaCalls, Questions):
         Raises:
             Compacted: `at` is older than the retained history.
         """
-        at_index, at_time_ms = index_or_ms(at, field="at")
+        at_index, at_time_ms = parse_index_or_time(at, field="at")
         request = usage_pb2.UtilizationRequest(at_index=at_index, at_time_ms=at_time_ms)
         return UtilizationMetrics(await self.client.usage.utilization(request))
 
@@ -413,8 +425,8 @@ class ResourceManager(QuotaCalls, Questions):
         self,
         by: str = "team",
         *,
-        since: Length | Moment = "24h",
-        until: Moment | None = None,
+        since: Duration | Timestamp = "24h",
+        until: Timestamp | None = None,
         level: int = 1,
         rates: Mapping[str, Amount | Mapping[str, Amount]] | None = None,
         billing: str = "sum",
@@ -440,16 +452,16 @@ class ResourceManager(QuotaCalls, Questions):
         Raises:
             Compacted: The range starts before the retained history.
         """
-        begin: Moment | int
+        start: Timestamp | int
         if isinstance(since, datetime) or (isinstance(since, str) and "-" in since):
-            begin = since
+            start = since
         else:
-            begin, _ = await self._range_ms(since)
-        request = report_message(by, begin, until, level=level, rates=rates, billing=billing)
+            start, _ = await self._resolve_range_ms(since)
+        request = build_report_request(by, start, until, level=level, rates=rates, billing=billing)
         return UsageReport.of(by, await self.client.usage.report(request))
 
     async def migrate(
-        self, allocation_id: int, *, to: str = "", deadline: Length = 300
+        self, allocation_id: int, *, to: str = "", deadline: Duration = 300
     ) -> allocator_pb2.MigrateResponse:
         """Move a live allocation to another node, granting the replacement first.
 
@@ -467,7 +479,7 @@ class ResourceManager(QuotaCalls, Questions):
         Raises:
             Rejected: The allocation cannot be moved. It is left unchanged.
         """
-        grace_ms = length_ms(deadline, field="deadline")
+        grace_ms = to_duration_ms(deadline, field="deadline")
         request = allocator_pb2.MigrateRequest(
             allocation_id=allocation_id, to_node_id=to, grace_ms=grace_ms
         )
@@ -485,14 +497,14 @@ class ResourceManager(QuotaCalls, Questions):
             The proposed `moves` with their gains, and the imbalance `before` and `after` them, in
             millionths. Skipped moves are still listed.
         """
-        proposed = await rebalance.plan(self.client, max_moves=max_moves)
+        plan = await rebalance.plan(self.client, max_moves=max_moves)
         if apply:
-            await rebalance.apply(self.client, proposed.moves)
-        return proposed
+            await rebalance.apply(self.client, plan.moves)
+        return plan
 
     async def get_allocation_history(
         self,
-        time_range: Length | tuple[Moment, Moment] = "24h",
+        time_range: Duration | tuple[Timestamp, Timestamp] = "24h",
         *,
         agent_id: str = "",
         workflow_id: str = "",
@@ -516,7 +528,7 @@ class ResourceManager(QuotaCalls, Questions):
             raise InvalidRequest("agent_id", "is missing", "pass agent_id or workflow_id")
         if isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:
             raise InvalidRequest("limit", "must be a positive integer", f"e.g. {HISTORY_MAX}")
-        from_ms, to_ms = await self._range_ms(time_range)
+        from_ms, to_ms = await self._resolve_range_ms(time_range)
         request = events_pb2.HistoryRequest(
             agent_id=check_name(agent_id, field="agent_id", optional=True),
             workflow_id=check_name(workflow_id, field="workflow_id", optional=True),
@@ -558,8 +570,8 @@ class ResourceManager(QuotaCalls, Questions):
         request = fleet_pb2.RegisterNodeRequest(
             node_id=check_name(node_id, field="node_id"),
             provider=provider,
-            capacity=limits_of(resources),
-            devices=names_of(devices, "devices"),
+            capacity=parse_limits(resources),
+            devices=check_names(devices, "devices"),
             attributes=dict(attributes or {}),
             static=static,
         )
@@ -584,13 +596,13 @@ class ResourceManager(QuotaCalls, Questions):
             tls = self._tls or config.tls_files("client")
             return Client(config.endpoints(), tls=tls, timeout=self._timeout)
         if self._endpoints is not None:
-            tls = self._tls or tls_of_client(self._endpoints)
+            tls = self._tls or find_client_tls(self._endpoints)
             return Client(self._endpoints, tls=tls, timeout=self._timeout)
         # Import lazily, so that remote clients do not load Raft and RocksDB.
-        from raftalloc.server.embedded import open_embedded, usual_directory
+        from raftalloc.server.embedded import default_data_directory, open_embedded
 
         self._replica = await open_embedded(
-            usual_directory() if self._data_dir is None else self._data_dir
+            default_data_directory() if self._data_dir is None else self._data_dir
         )
         return Client(transport=self._replica.transport, timeout=self._timeout)
 
@@ -603,14 +615,16 @@ class ResourceManager(QuotaCalls, Questions):
             if replica is not None:
                 await replica.close()
 
-    def _parts(self) -> tuple[Client, KeepAlive, Asking]:
+    def _components(self) -> tuple[Client, KeepAlive, Acquirer]:
         """Return the objects created by `initialize`, or raise `InvalidRequest`."""
         client = self.client
         assert self._keep_alive is not None
-        assert self._asking is not None
-        return client, self._keep_alive, self._asking
+        assert self._acquirer is not None
+        return client, self._keep_alive, self._acquirer
 
-    async def _range_ms(self, time_range: Length | tuple[Moment, Moment]) -> tuple[int, int]:
+    async def _resolve_range_ms(
+        self, time_range: Duration | tuple[Timestamp, Timestamp]
+    ) -> tuple[int, int]:
         """Resolve a time range to (start, end) on the cluster clock. An end of 0 means now."""
         if isinstance(time_range, tuple):
             if len(time_range) != 2:
@@ -620,9 +634,9 @@ class ResourceManager(QuotaCalls, Questions):
                     'pass (start, end), or a duration such as "24h"',
                 )
             return (
-                moment_ms(time_range[0], field="time_range[0]"),
-                moment_ms(time_range[1], field="time_range[1]"),
+                to_epoch_ms(time_range[0], field="time_range[0]"),
+                to_epoch_ms(time_range[1], field="time_range[1]"),
             )
-        length = length_ms(time_range, field="time_range")
+        window_ms = to_duration_ms(time_range, field="time_range")
         now_ms = (await self.client.usage.utilization(usage_pb2.UtilizationRequest())).at_ms
-        return max(0, now_ms - length), 0
+        return max(0, now_ms - window_ms), 0

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import allocator_pb2, simulation_pb2
 from raftalloc.client.model.requests import ResourceRequest
-from raftalloc.client.model.times import Moment, index_or_ms
+from raftalloc.client.model.times import Timestamp, parse_index_or_time
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 
-class Questions:
+class DiagnosticsMixin:
     """Mixin that provides `explain` and `what_if`."""
 
     @property
@@ -21,7 +21,7 @@ class Questions:
         raise NotImplementedError
 
     async def explain(
-        self, what: ResourceRequest | int, *, at: int | Moment | None = None
+        self, what: ResourceRequest | int, *, at: int | Timestamp | None = None
     ) -> allocator_pb2.ExplainResponse:
         """Explain why a request is pending, granted or preempted, or evaluate a new one.
 
@@ -37,7 +37,7 @@ class Questions:
             Rejected: `UNKNOWN_ALLOCATION` if the ID is not found.
             Compacted: `at` is older than the retained history.
         """
-        at_index, at_time_ms = index_or_ms(at, field="at")
+        at_index, at_time_ms = parse_index_or_time(at, field="at")
         request = allocator_pb2.ExplainRequest(at_index=at_index, at_time_ms=at_time_ms)
         if isinstance(what, ResourceRequest):
             request.request.CopyFrom(what.to_message())
@@ -48,7 +48,7 @@ class Questions:
     async def what_if(
         self,
         *steps: ResourceRequest | simulation_pb2.WhatIfStep,
-        at: int | Moment | None = None,
+        at: int | Timestamp | None = None,
     ) -> simulation_pb2.WhatIfResponse:
         """Simulate a sequence of steps on a copy of the state, without changing the cluster.
 
@@ -63,7 +63,7 @@ class Questions:
         Raises:
             Compacted: `at` is older than the retained history.
         """
-        at_index, at_time_ms = index_or_ms(at, field="at")
+        at_index, at_time_ms = parse_index_or_time(at, field="at")
         request = simulation_pb2.WhatIfRequest(at_index=at_index, at_time_ms=at_time_ms)
         for step in steps:
             if isinstance(step, ResourceRequest):

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.model.adjustments import adjustment_of
-from raftalloc.client.model.budgets import Delegation, new_token, unit_s
+from raftalloc.client.model.adjustments import parse_adjustment
+from raftalloc.client.model.budgets import Delegation, new_token, parse_unit_seconds
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quantities import Amount, check_kind, limits_of
-from raftalloc.client.model.queue import weight_of
+from raftalloc.client.model.quantities import Amount, check_kind, parse_limits
+from raftalloc.client.model.queue import parse_weight
 from raftalloc.client.model.results import QuotaUsage, parents_first
-from raftalloc.client.model.times import Length, Moment, index_or_ms, length_ms
+from raftalloc.client.model.times import Duration, Timestamp, parse_index_or_time, to_duration_ms
 from raftalloc.client.stubs import quotas
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 
-class QuotaCalls:
+class QuotaMixin:
     """Mixin that provides quota management. `ResourceManager` documents units and errors."""
 
     @property
@@ -73,15 +73,15 @@ class QuotaCalls:
         """
         if rules:
             name = check_name(agent_type, field="agent_type")
-            given = {"limits": resources, "parent": parent, **rules}
-            given |= {"weight": weight} if weight else {}
-            done = await quotas.set_rules(self.client.quotas, name, given)
-            return QuotaUsage(done.quota)
+            changes = {"limits": resources, "parent": parent, **rules}
+            changes |= {"weight": weight} if weight else {}
+            response = await quotas.update_quota(self.client.quotas, name, changes)
+            return QuotaUsage(response.quota)
         request = quotas_pb2.SetQuotaRequest(
             agent_type=check_name(agent_type, field="agent_type"),
             parent=check_name(parent, field="parent", optional=True),
-            limits=limits_of(resources),
-            weight=weight_of(weight),
+            limits=parse_limits(resources),
+            weight=parse_weight(weight),
         )
         return QuotaUsage((await self.client.quotas.set_quota(request)).quota)
 
@@ -101,7 +101,7 @@ class QuotaCalls:
             Rejected: `UNKNOWN_QUOTA`, `QUOTA_CHANGED` after a concurrent update, or `LIMIT_REACHED`
                 if there are too many rules.
         """
-        message = adjustment_of(check_name(name, field="name"), rule, field="rule")
+        message = parse_adjustment(check_name(name, field="name"), rule, field="rule")
         quota = check_name(agent_type, field="agent_type")
         return QuotaUsage((await quotas.put_adjustment(self.client.quotas, quota, message)).quota)
 
@@ -131,7 +131,7 @@ class QuotaCalls:
         agent_type: str = "",
         quota: str = "",
         parent_token: str = "",
-        ttl: Length = "1d",
+        ttl: Duration = "1d",
     ) -> Delegation:
         """Set aside part of a budget for the holders of a bearer token.
 
@@ -160,13 +160,15 @@ class QuotaCalls:
             agent_id=check_name(agent_id, field="agent_id"),
             agent_type=check_name(agent_type, field="agent_type", optional=True),
             amounts_unit_s={
-                check_kind(kind, "amounts"): unit_s(kind, str(amount), f"amounts.{kind}")
+                check_kind(kind, "amounts"): parse_unit_seconds(
+                    kind, str(amount), f"amounts.{kind}"
+                )
                 for kind, amount in amounts.items()
             },
             token=token,
             parent_token=parent_token,
             quota=check_name(quota, field="quota", optional=True),
-            ttl_ms=length_ms(ttl, field="ttl"),
+            ttl_ms=to_duration_ms(ttl, field="ttl"),
         )
         return Delegation((await self.client.quotas.delegate_budget(request)).delegation_id, token)
 
@@ -179,11 +181,13 @@ class QuotaCalls:
         Raises:
             Rejected: `UNKNOWN_DELEGATION`, or `WRONG_OWNER` if another principal owns it.
         """
-        ident = delegation if isinstance(delegation, int) else delegation.id
-        await self.client.quotas.return_budget(quotas_pb2.ReturnBudgetRequest(delegation_id=ident))
+        delegation_id = delegation if isinstance(delegation, int) else delegation.id
+        await self.client.quotas.return_budget(
+            quotas_pb2.ReturnBudgetRequest(delegation_id=delegation_id)
+        )
 
     async def get_quota_usage(
-        self, agent_type: str, *, at: int | Moment | None = None
+        self, agent_type: str, *, at: int | Timestamp | None = None
     ) -> QuotaUsage:
         """Get the quota of an agent type.
 
@@ -198,7 +202,7 @@ class QuotaCalls:
             Rejected: `UNKNOWN_QUOTA` if the agent type has never been configured or used.
             Compacted: `at` is older than the retained history.
         """
-        at_index, at_time_ms = index_or_ms(at, field="at")
+        at_index, at_time_ms = parse_index_or_time(at, field="at")
         request = quotas_pb2.GetQuotaUsageRequest(
             agent_type=check_name(agent_type, field="agent_type"),
             at_index=at_index,
@@ -207,7 +211,7 @@ class QuotaCalls:
         return QuotaUsage((await self.client.quotas.get_quota_usage(request)).quota)
 
     async def get_quota_tree(
-        self, under: str = "root", *, agents: bool = False, at: int | Moment | None = None
+        self, under: str = "root", *, agents: bool = False, at: int | Timestamp | None = None
     ) -> list[QuotaUsage]:
         """List a quota and all its descendants, including implicitly created quotas.
 
@@ -223,7 +227,7 @@ class QuotaCalls:
             Rejected: `UNKNOWN_QUOTA` if `under` does not exist.
             Compacted: `at` is older than the retained history.
         """
-        at_index, at_time_ms = index_or_ms(at, field="at")
+        at_index, at_time_ms = parse_index_or_time(at, field="at")
         request = quotas_pb2.ListQuotasRequest(
             with_implicit=True,
             with_entitlements=True,
@@ -232,11 +236,11 @@ class QuotaCalls:
             at_index=at_index,
             at_time_ms=at_time_ms,
         )
-        answer = await self.client.quotas.list_quotas(request)
-        leaves: dict[str, list[quotas_pb2.AgentUsage]] = {}
-        for agent in answer.agents:
-            leaves.setdefault(agent.quota, []).append(agent)
+        response = await self.client.quotas.list_quotas(request)
+        agents_by_quota: dict[str, list[quotas_pb2.AgentUsage]] = {}
+        for agent in response.agents:
+            agents_by_quota.setdefault(agent.quota, []).append(agent)
         return [
-            QuotaUsage(each, leaves.get(each.agent_type, ()))
-            for each in parents_first(answer.quotas)
+            QuotaUsage(quota, agents_by_quota.get(quota.agent_type, ()))
+            for quota in parents_first(response.quotas)
         ]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar
 
 from raftalloc.client.client import TIMEOUT_S
-from raftalloc.client.handles.acquire import ABANDON_S
+from raftalloc.client.handles.acquire import CLEANUP_TIMEOUT_S
 from raftalloc.manager.asynchronous import ResourceManager
 
 if TYPE_CHECKING:
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from raftalloc.client.model.quantities import Amount
     from raftalloc.client.model.requests import Priority, ResourceRequest
     from raftalloc.client.model.results import Refusal
-    from raftalloc.client.model.times import Length
+    from raftalloc.client.model.times import Duration
     from raftalloc.errors import RaftallocError
     from raftalloc.security.files import TlsFiles
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-JOIN_S: Final = 10.0
+SHUTDOWN_TIMEOUT_S: Final = 10.0
 
 
 def _blocking(
@@ -48,7 +48,7 @@ def _blocking(
     return call
 
 
-def _reserving(
+def _blocking_reservation(
     method: Callable[Concatenate[ResourceManager, P], Coroutine[Any, Any, Reservation]],
 ) -> Callable[Concatenate[SyncResourceManager, P], SyncReservation]:
     """Wrap a method like `_blocking`, converting its result to a `SyncReservation`."""
@@ -101,7 +101,7 @@ class SyncResourceManager:
         )
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        self._starting = threading.Lock()
+        self._loop_lock = threading.Lock()
 
     initialize = _blocking(ResourceManager.initialize)
     start_resource_tracking = _blocking(ResourceManager.start_resource_tracking)
@@ -123,7 +123,7 @@ class SyncResourceManager:
     rebalance = _blocking(ResourceManager.rebalance)
     get_allocation_history = _blocking(ResourceManager.get_allocation_history)
     register_node = _blocking(ResourceManager.register_node)
-    reserve_resources = _reserving(ResourceManager.reserve_resources)
+    reserve_resources = _blocking_reservation(ResourceManager.reserve_resources)
 
     def allocate_resources(self, request: ResourceRequest) -> SyncAllocation:
         """Allocate resources. See `ResourceManager.allocate_resources`."""
@@ -131,13 +131,13 @@ class SyncResourceManager:
 
     def allocate_many(self, requests: Sequence[ResourceRequest]) -> list[SyncAllocation]:
         """Submit several requests concurrently. See `ResourceManager.allocate_many`."""
-        granted = self.run(self.asynchronous.allocate_many(requests))
-        return [SyncAllocation(self, allocation) for allocation in granted]
+        allocations = self.run(self.asynchronous.allocate_many(requests))
+        return [SyncAllocation(self, allocation) for allocation in allocations]
 
     def allocations_of(self, agent_id: str, *, keep_alive: bool = True) -> list[SyncAllocation]:
         """List an agent's live allocations. See `ResourceManager.allocations_of`."""
-        held = self.run(self.asynchronous.allocations_of(agent_id, keep_alive=keep_alive))
-        return [SyncAllocation(self, allocation) for allocation in held]
+        allocations = self.run(self.asynchronous.allocations_of(agent_id, keep_alive=keep_alive))
+        return [SyncAllocation(self, allocation) for allocation in allocations]
 
     @property
     def client(self) -> Client:
@@ -156,10 +156,10 @@ class SyncResourceManager:
         Raises:
             RuntimeError: The caller is on the manager's own loop and would deadlock.
         """
-        loop = self._started()
+        loop = self._ensure_loop()
         done = threading.Event()
 
-        async def marked() -> T:
+        async def run_and_signal() -> T:
             try:
                 return await coroutine
             finally:
@@ -170,27 +170,29 @@ class SyncResourceManager:
             raise RuntimeError(
                 "cannot block on the manager's own loop; await manager.asynchronous methods instead"
             )
-        future = asyncio.run_coroutine_threadsafe(marked(), loop)
+        future = asyncio.run_coroutine_threadsafe(run_and_signal(), loop)
         try:
             return future.result()
         except KeyboardInterrupt:
             future.cancel()
-            done.wait(ABANDON_S + 1)
+            done.wait(CLEANUP_TIMEOUT_S + 1)
             raise
 
     def close(self) -> None:
         """Close the manager and stop its thread. Allocations are not released."""
-        with self._starting:
+        with self._loop_lock:
             loop, thread = self._loop, self._thread
             self._loop = self._thread = None
         if loop is None or thread is None:
             return
         atexit.unregister(self.close)
         try:
-            asyncio.run_coroutine_threadsafe(self.asynchronous.close(), loop).result(JOIN_S)
+            asyncio.run_coroutine_threadsafe(self.asynchronous.close(), loop).result(
+                SHUTDOWN_TIMEOUT_S
+            )
         finally:
             loop.call_soon_threadsafe(loop.stop)
-            thread.join(JOIN_S)
+            thread.join(SHUTDOWN_TIMEOUT_S)
 
     def __enter__(self) -> Self:
         self.initialize()
@@ -204,9 +206,9 @@ class SyncResourceManager:
     ) -> None:
         self.close()
 
-    def _started(self) -> asyncio.AbstractEventLoop:
+    def _ensure_loop(self) -> asyncio.AbstractEventLoop:
         """Return the event loop, starting its thread on first use."""
-        with self._starting:
+        with self._loop_lock:
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
                 self._thread = threading.Thread(
@@ -266,9 +268,9 @@ class SyncAllocation:
     @property
     def members(self) -> tuple[SyncAllocation, ...]:
         """The individual allocations of the request. See `Allocation.members`."""
-        return tuple(SyncAllocation(self._manager, each) for each in self.asynchronous.members)
+        return tuple(SyncAllocation(self._manager, member) for member in self.asynchronous.members)
 
-    def renew(self, extension: Length | None = None) -> None:
+    def renew(self, extension: Duration | None = None) -> None:
         """Renew the allocation. See `Allocation.renew`."""
         self._manager.run(self.asynchronous.renew(extension))
 

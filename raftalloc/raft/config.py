@@ -33,8 +33,8 @@ class Timing:
     tail_entries: int = 10_000
     tail_bytes: int = 64 << 20
     chunk_bytes: int = 256 << 10
-    owed_entries: int = 20_000
-    owed_bytes: int = 64 << 20
+    unapplied_entries_max: int = 20_000
+    unapplied_bytes_max: int = 64 << 20
 
 
 DEFAULT_TIMING: Final = Timing()

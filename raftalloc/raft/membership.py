@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, Self
 import msgpack
 
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
-from raftalloc.ports import Seat
+from raftalloc.ports import RaftMember
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 MEMBERSHIP: Final = b"\x02"
 """Type byte of a configuration entry."""
 VOTERS_MAX: Final = 7
-SEATS_MAX: Final = 9
+MEMBERS_MAX: Final = 9
 INCARNATION_BYTES: Final = 16
 
 UNKNOWN_REPLICA: Final = "UNKNOWN_REPLICA"
@@ -36,28 +36,35 @@ CHANGE_UNDER_WAY: Final = "CHANGE_UNDER_WAY"
 REPLICA_LEADS: Final = "REPLICA_LEADS"
 
 _FORMAT: Final = 1
-Seats = tuple[Seat, ...]
+Configuration = tuple[RaftMember, ...]
 """All members, sorted by replica id."""
 
 
-def encode(seats: Seats) -> bytes:
+def encode(members: Configuration) -> bytes:
     """Encode a configuration for the log or a snapshot."""
     rows = [
-        [seat.replica_id, seat.raft, seat.grpc, seat.http, seat.is_voter, seat.incarnation]
-        for seat in seats
+        [
+            member.replica_id,
+            member.raft,
+            member.grpc,
+            member.http,
+            member.is_voter,
+            member.incarnation,
+        ]
+        for member in members
     ]
     packed: bytes = msgpack.packb([_FORMAT, rows])
     return packed
 
 
-def decode(data: bytes) -> Seats:
+def decode(data: bytes) -> Configuration:
     """Decode a configuration, ignoring fields appended by later versions.
 
     Raises `DataDirectoryError` if it is malformed.
     """
     try:
         _, rows, *_ = msgpack.unpackb(data)
-        return tuple(Seat(*row[:6]) for row in rows)
+        return tuple(RaftMember(*row[:6]) for row in rows)
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise DataDirectoryError(
             "cannot decode a cluster configuration in the Raft log; "
@@ -65,17 +72,17 @@ def decode(data: bytes) -> Seats:
         ) from error
 
 
-def seat_of(seats: Seats, replica_id: str) -> Seat | None:
+def find_member(members: Configuration, replica_id: str) -> RaftMember | None:
     """Return the member with this id, if any."""
-    return next((seat for seat in seats if seat.replica_id == replica_id), None)
+    return next((member for member in members if member.replica_id == replica_id), None)
 
 
-def voters_of(seats: Seats) -> frozenset[str]:
+def voter_ids(members: Configuration) -> frozenset[str]:
     """Return the ids of the voting members."""
-    return frozenset(seat.replica_id for seat in seats if seat.is_voter)
+    return frozenset(member.replica_id for member in members if member.is_voter)
 
 
-def address_of(text: str) -> tuple[str, int]:
+def parse_address(text: str) -> tuple[str, int]:
     """Parse host:port, or raise `InvalidRequest`. An empty string yields ("", 0)."""
     host, _, port = text.rpartition(":")
     if not text:
@@ -87,94 +94,96 @@ def address_of(text: str) -> tuple[str, int]:
     return host, int(port)
 
 
-def seats_of(peers: Mapping[str, tuple[str, int]]) -> Seats:
+def from_addresses(peers: Mapping[str, tuple[str, int]]) -> Configuration:
     """Build an all-voter configuration from Raft addresses alone."""
     return tuple(
-        Seat(name, f"{host}:{port}" if host else "", "", "", is_voter=True, incarnation=b"")
+        RaftMember(name, f"{host}:{port}" if host else "", "", "", is_voter=True, incarnation=b"")
         for name, (host, port) in sorted(peers.items())
     )
 
 
-def added(seats: Seats, newcomer: Seat) -> Seats:
+def add_learner(members: Configuration, new_member: RaftMember) -> Configuration:
     """Return the configuration with a new learner, or raise `Rejected` or `InvalidRequest`."""
-    if seat_of(seats, newcomer.replica_id) is not None:
+    if find_member(members, new_member.replica_id) is not None:
         raise Rejected(
             REPLICA_EXISTS,
-            f"{newcomer.replica_id} is already a member",
+            f"{new_member.replica_id} is already a member",
             field="replica_id",
             remedy="choose another id, or replace the existing replica",
         )
-    if len(seats) >= SEATS_MAX or len(voters_of(seats)) >= VOTERS_MAX:
+    if len(members) >= MEMBERS_MAX or len(voter_ids(members)) >= VOTERS_MAX:
         raise Rejected(
             TOO_MANY_REPLICAS,
-            f"the cluster has {len(seats)} replicas; "
-            f"the limit is {VOTERS_MAX} voters and {SEATS_MAX} members",
+            f"the cluster has {len(members)} replicas; "
+            f"the limit is {VOTERS_MAX} voters and {MEMBERS_MAX} members",
             field="replica_id",
             remedy="remove a replica first",
         )
-    taken = {
-        address: seat.replica_id for seat in seats for address in (seat.raft, seat.grpc, seat.http)
+    address_owners = {
+        address: member.replica_id
+        for member in members
+        for address in (member.raft, member.grpc, member.http)
     }
     for name in ("raft", "grpc", "http"):
-        address = getattr(newcomer, name)
-        if address and address in taken:
-            problem = f"{address} is already used by {taken[address]}"
+        address = getattr(new_member, name)
+        if address and address in address_owners:
+            problem = f"{address} is already used by {address_owners[address]}"
             raise InvalidRequest(name, problem, "choose an unused address")
-    learner = replace(newcomer, is_voter=False, incarnation=b"")
-    return _in_order((*seats, learner))
+    learner = replace(new_member, is_voter=False, incarnation=b"")
+    return _sort_by_id((*members, learner))
 
 
-def removed(seats: Seats, replica_id: str) -> Seats:
+def remove_member(members: Configuration, replica_id: str) -> Configuration:
     """Return the configuration without a member, or raise `Rejected`."""
-    seat = _known(seats, replica_id)
-    if seat.is_voter and len(voters_of(seats)) == 1:
+    member = _require_member(members, replica_id)
+    if member.is_voter and len(voter_ids(members)) == 1:
         raise Rejected(
             LAST_VOTER,
             f"{replica_id} is the last voter",
             field="replica_id",
             remedy="add another replica and wait until it becomes a voter",
         )
-    return tuple(each for each in seats if each is not seat)
+    return tuple(other for other in members if other is not member)
 
 
-def replaced(seats: Seats, replica_id: str) -> Seats:
+def replace_member(members: Configuration, replica_id: str) -> Configuration:
     """Demote a member to a learner that accepts any incarnation, or raise `Rejected`."""
-    seat = _known(seats, replica_id)
-    removed(seats, replica_id)
-    return _in_order(
+    member = _require_member(members, replica_id)
+    remove_member(members, replica_id)
+    return _sort_by_id(
         (
-            *(each for each in seats if each is not seat),
-            replace(seat, is_voter=False, incarnation=b""),
+            *(other for other in members if other is not member),
+            replace(member, is_voter=False, incarnation=b""),
         )
     )
 
 
-def promoted(seats: Seats, replica_id: str, incarnation: bytes) -> Seats:
+def promote_learner(members: Configuration, replica_id: str, incarnation: bytes) -> Configuration:
     """Make a learner a voter bound to `incarnation`, or raise `Rejected`."""
-    seat = _known(seats, replica_id)
-    return _in_order(
+    member = _require_member(members, replica_id)
+    return _sort_by_id(
         (
-            *(each for each in seats if each is not seat),
-            replace(seat, is_voter=True, incarnation=incarnation),
+            *(other for other in members if other is not member),
+            replace(member, is_voter=True, incarnation=incarnation),
         )
     )
 
 
-def _known(seats: Seats, replica_id: str) -> Seat:
-    seat = seat_of(seats, replica_id)
-    if seat is None:
-        there = ", ".join(each.replica_id for each in seats)
+def _require_member(members: Configuration, replica_id: str) -> RaftMember:
+    member = find_member(members, replica_id)
+    if member is None:
+        known_ids = ", ".join(other.replica_id for other in members)
         raise Rejected(
             UNKNOWN_REPLICA,
             f"{replica_id!r} is not a cluster member",
             field="replica_id",
-            remedy=f"use one of {there}",
+            remedy=f"use one of {known_ids}",
         )
-    return seat
+    return member
 
 
-def _in_order(seats: Seats) -> Seats:
-    return tuple(sorted(seats, key=lambda seat: seat.replica_id))
+def _sort_by_id(members: Configuration) -> Configuration:
+    return tuple(sorted(members, key=lambda member: member.replica_id))
 
 
 class Peer(str):

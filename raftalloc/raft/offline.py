@@ -26,7 +26,7 @@ REASON_CHARACTERS_MAX = 500
 
 
 @dataclass(frozen=True, slots=True)
-class Overview:
+class LogSummary:
     """Summary of a WAL.
 
     The log is empty if `last_index < first_index`. `unfinished_bytes` is the size of a torn final
@@ -47,7 +47,7 @@ class Overview:
 
 
 @dataclass(frozen=True, slots=True)
-class Shown:
+class RecordView:
     """A WAL record and its location. `entry` holds the proposed bytes of a proposal only."""
 
     segment: str
@@ -60,7 +60,7 @@ class Shown:
     entry: bytes | None
 
 
-def log_directory(path: str) -> str:
+def find_log_directory(path: str) -> str:
     """Return `path` or `path/raft`, whichever holds a WAL, or raise `DataDirectoryError`."""
     for directory in (path, str(Path(path) / "raft")):
         if any(name.endswith(SUFFIX) for name in SystemLogDisk().list(directory)):
@@ -87,7 +87,9 @@ def check_unused(directory: str) -> None:
         os.close(descriptor)
 
 
-def overview(directory: str, show: Callable[[Shown], None] | None = None) -> Overview:
+def inspect_log(
+    directory: str, on_record: Callable[[RecordView], None] | None = None
+) -> LogSummary:
     """Read and verify the whole WAL, passing each record to `on_record`.
 
     Raises `DataDirectoryError` if it is corrupt or in use.
@@ -95,33 +97,33 @@ def overview(directory: str, show: Callable[[Shown], None] | None = None) -> Ove
     check_unused(directory)
 
     def visit(segment: Segment, offset: int, batch: int, records: list[Record]) -> None:
-        if show is not None:
+        if on_record is not None:
             for record in records:
-                show(_shown(segment, offset, batch, record))
+                on_record(_view_record(segment, offset, batch, record))
 
-    found = read_log(SystemLogDisk(), directory, None, visit)
-    if found is None:
+    recovered = read_log(SystemLogDisk(), directory, None, visit)
+    if recovered is None:
         raise DataDirectoryError(f"{directory}: no Raft log found")
-    contents, header = found.contents, found.segments[-1].header
-    return Overview(
+    contents, header = recovered.contents, recovered.segments[-1].header
+    return LogSummary(
         directory=directory,
         cluster_id=header.cluster_id,
         replica_id=header.replica_id,
-        segments=len(found.segments),
-        batches=found.last - found.segments[0].header.batch,
+        segments=len(recovered.segments),
+        batches=recovered.last_batch - recovered.segments[0].header.batch,
         first_index=contents.base,
         last_index=contents.next_index - 1,
         term=contents.current_term,
         vote=contents.vote,
         commit_index=min(contents.commit, contents.next_index - 1),
-        unfinished_bytes=found.torn_end - found.end,
+        unfinished_bytes=recovered.torn_end - recovered.end,
     )
 
 
-def _shown(segment: Segment, offset: int, batch: int, record: Record) -> Shown:
+def _view_record(segment: Segment, offset: int, batch: int, record: Record) -> RecordView:
     kind, a, b, payload = record
     is_proposal = KIND_NAMES[kind] == "entry" and payload[:COMMAND_OFFSET] == b"\0"
-    return Shown(
+    return RecordView(
         segment=segment.path,
         offset=offset,
         batch=batch,
@@ -135,7 +137,7 @@ def _shown(segment: Segment, offset: int, batch: int, record: Record) -> Shown:
 
 def skip_entry(
     directory: str, index: int, *, at_ms: int, reason: str, token: Callable[[int], bytes]
-) -> Shown:
+) -> RecordView:
     """Append a skip record to the WAL in `directory` and return the skipped entry.
 
     The write is crash-safe and holds the WAL lock. `token(n)` returns n unpredictable bytes.
@@ -144,15 +146,15 @@ def skip_entry(
         DataDirectoryError: The WAL is in use or corrupt.
         InvalidRequest: The entry is absent, is not a proposal, or is already skipped.
     """
-    entries: dict[int, Shown] = {}
+    entries: dict[int, RecordView] = {}
 
-    def see(record: Shown) -> None:
+    def see(record: RecordView) -> None:
         if record.kind == "entry" and record.a == index:
             entries[index] = record
 
-    found = overview(directory, see)
-    _check(index, found.first_index, found.last_index, entries.get(index), reason)
-    identity = Identity(found.cluster_id, found.replica_id)
+    summary = inspect_log(directory, see)
+    _validate_skip(index, summary.first_index, summary.last_index, entries.get(index), reason)
+    identity = Identity(summary.cluster_id, summary.replica_id)
     journal = Journal(SystemLogDisk(), directory, identity, token=token)
     try:
         if index in journal.skips:
@@ -166,7 +168,9 @@ def skip_entry(
     return entries[index]
 
 
-def _check(index: int, first: int, last: int, entry: Shown | None, reason: str) -> None:
+def _validate_skip(
+    index: int, first: int, last: int, entry: RecordView | None, reason: str
+) -> None:
     if not 0 < len(reason.strip()) <= REASON_CHARACTERS_MAX:
         problem = f"{len(reason)} characters"
         raise InvalidRequest(

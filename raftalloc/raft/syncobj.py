@@ -21,45 +21,45 @@ from pysyncobj.version import VERSION
 
 from raftalloc.errors import ConfigError, DataDirectoryError, OutcomeUnknown, Overloaded
 from raftalloc.raft.membership import MEMBERSHIP, Peer
-from raftalloc.raft.node.member import Member
+from raftalloc.raft.node.member import RaftNode
 from raftalloc.raft.protocol import version_check
-from raftalloc.raft.protocol.conf_change import ANSWERS
-from raftalloc.raft.protocol.durability_gate import Gate
+from raftalloc.raft.protocol.conf_change import RESPONSE_TYPES
+from raftalloc.raft.protocol.durability_gate import DurabilityGate
 from raftalloc.raft.protocol.quorum import LEADER
-from raftalloc.raft.protocol.tick import Turning
+from raftalloc.raft.protocol.tick import TickMixin
 from raftalloc.raft.transport.frames import FRAME_BODY_BYTES
 from raftalloc.raft.transport.memory import LocalNetwork
-from raftalloc.raft.transport.tcp import Wire
+from raftalloc.raft.transport.tcp import TcpTransport
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from raftalloc.ports import Seat
+    from raftalloc.ports import RaftMember
     from raftalloc.raft.config import Timing
-    from raftalloc.raft.membership import Seats
+    from raftalloc.raft.membership import Configuration
     from raftalloc.raft.transport.base import Transport
 
 APPLY_SECONDS: Final = 0.02
 """Time spent applying entries in one tick before yielding to the event loop."""
-LONG_BYTES: Final = 8 << 10
+LARGE_ENTRY_BYTES: Final = 8 << 10
 """An entry this large (a few hundred requests) may take a heartbeat interval to apply."""
 GRACE_HEARTBEATS: Final = 4
 """Heartbeat intervals to wait for peers after a local stall before acting on a timeout."""
 _SYNCOBJ: Final = pysyncobj.syncobj
 _REGULAR: Final = 0
-_REGULAR_HEAD: Final = bytes([_REGULAR])
+_REGULAR_PREFIX: Final = bytes([_REGULAR])
 
 
-class Replica(Member):
+class Replica(RaftNode):
     """The concrete `RaftNode`, backed by a `SyncObj` subclass."""
 
-    def open_log(self) -> _Log:
+    def open_core(self) -> _SyncObjCore:
         """Recover the WAL and bind the Raft port."""
         version_check.check_version(VERSION)
         nodes = {peer: Peer(peer, address) for peer, address in self.peers.items()}
-        me = nodes.pop(self.replica_id)
+        self_node = nodes.pop(self.replica_id)
         journal = Journal(
             self.log_disk,
             self.directory,
@@ -67,27 +67,29 @@ class Replica(Member):
             token=self.rng.token,
             segment_bytes=self.timing.segment_bytes,
         )
-        transport = self._transport(nodes)
-        transport.guest = Peer
+        transport = self._create_transport(nodes)
+        transport.make_non_member = Peer
         try:
-            log = _Log(me, nodes.values(), _conf_of(self.timing), transport, self, journal)
-            transport.on_heard = log.on_heard
-            transport.open(log.outgoing, self.driver.kick, self.fail)
+            core = _SyncObjCore(
+                self_node, nodes.values(), _build_conf(self.timing), transport, self, journal
+            )
+            transport.on_messages_delivered = core.on_messages_delivered
+            transport.open(core.annotate_outgoing, self.driver.schedule_tick, self.fail)
         except OSError as error:
-            journal.close(refused=True)
+            journal.close(discard_pending=True)
             host, port = self.peers[self.replica_id]
             raise ConfigError(
                 f"replica {self.replica_id}: cannot listen on {host}:{port}: {error}"
             ) from error
         except BaseException:
-            journal.close(refused=True)
+            journal.close(discard_pending=True)
             raise
-        return log
+        return core
 
-    def _transport(self, nodes: dict[str, Peer]) -> Transport:
+    def _create_transport(self, nodes: dict[str, Peer]) -> Transport:
         if isinstance(self.net, LocalNetwork):
             return self.net.transport(self.replica_id, nodes)
-        return Wire(
+        return TcpTransport(
             cluster_id=self.cluster_id,
             replica_id=self.replica_id,
             address=self.peers[self.replica_id],
@@ -101,7 +103,7 @@ class Replica(Member):
         )
 
 
-class _Log(Turning, SyncObj):
+class _SyncObjCore(TickMixin, SyncObj):
     """Implements `RaftCore`. A method named `_SyncObj__x` overrides pysyncobj's private `__x`."""
 
     # Declared for mypy, because pysyncobj is untyped.
@@ -111,34 +113,36 @@ class _Log(Turning, SyncObj):
 
     def __init__(
         self,
-        me: Peer,
+        self_node: Peer,
         others: Any,
         conf: SyncObjConf,
         transport: Transport,
-        owner: Member,
+        owner: RaftNode,
         journal: Journal,
     ) -> None:
         self._owner = owner
         self._journal = journal
-        is_known = journal.identify()
-        super().__init__(me, list(others), conf=conf, nodeClass=_as_it_is, transport=transport)
-        self.resume()
+        is_legacy_log = journal.ensure_incarnation()
+        super().__init__(
+            self_node, list(others), conf=conf, nodeClass=_identity, transport=transport
+        )
+        self.recover_state()
         self._SyncObj__raftCommitIndex = journal.getRaftCommitIndex()
-        self._gate = self._SyncObj__transport = Gate(self._SyncObj__transport, journal)
-        self.begin_with(owner.seats, is_known=is_known)
+        self._gate = self._SyncObj__transport = DurabilityGate(self._SyncObj__transport, journal)
+        self.init_membership(owner.initial_members, is_legacy_log=is_legacy_log)
         journal.on_durable = self._on_durable
         journal.on_fatal = owner.fail
 
     def _SyncObj__onNodeDisconnected(self, node: Any) -> None:  # noqa: N802
         """Trigger a fast election if the lost peer was the leader."""
         super()._SyncObj__onNodeDisconnected(node)
-        self.link_lost(node)
-        self._owner.driver.kick()
+        self.on_connection_lost(node)
+        self._owner.driver.schedule_tick()
 
     def _on_durable(self) -> None:
         self._gate.release()
-        self._wake_durable()
-        self.go_on()
+        self._wake_durable_waiters()
+        self.make_progress()
 
     @property
     def _SyncObj__raftLog(self) -> Journal:  # noqa: N802
@@ -155,7 +159,7 @@ class _Log(Turning, SyncObj):
         return self._SyncObj__raftState == LEADER
 
     @property
-    def leads(self) -> bool:
+    def is_ready_leader(self) -> bool:
         """Whether this replica is the leader and has applied its term's no-op entry."""
         if self._SyncObj__raftState != LEADER:
             return False
@@ -172,11 +176,11 @@ class _Log(Turning, SyncObj):
         return "" if leader is None else str(leader.id)
 
     @property
-    def has_more_to_do(self) -> bool:
+    def has_pending_work(self) -> bool:
         """Whether another tick would commit or apply entries without any new message."""
         durable, commit = self._journal.durable_index, self._SyncObj__raftCommitIndex
         if min(commit, durable) > self._SyncObj__raftLastApplied and not (
-            self.is_paused or self._is_held
+            self.is_paused or self._is_apply_blocked
         ):
             return True
         return durable > commit and self.is_alone and self.is_raft_leader
@@ -190,9 +194,9 @@ class _Log(Turning, SyncObj):
     def incarnation(self) -> bytes:
         return self._journal.incarnation
 
-    def stand_now(self) -> None:
+    def campaign_now(self) -> None:
         self._SyncObj__raftElectionDeadline = 0
-        self._owner.driver.kick()
+        self._owner.driver.schedule_tick()
 
     @property
     def term(self) -> int:
@@ -209,61 +213,63 @@ class _Log(Turning, SyncObj):
     def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803
         """Replace pysyncobj's tick, omitting its dumps, compaction, polling and elections."""
         assert not timeToWait, "a tick must not block the event loop"
-        work_seconds = self.now() - self._SyncObj__startTime
-        if work_seconds > self._SyncObj__numOneSecondDumps:
+        uptime_seconds = self.now() - self._SyncObj__startTime
+        if uptime_seconds > self._SyncObj__numOneSecondDumps:
             self._SyncObj__numOneSecondDumps += 1
             self._journal.onOneSecondTimer()
-        self.take_turn()
-        self.look_after_members()
-        self.send_for_readers()
+        self.full_tick()
+        self.reconcile_membership()
+        self.maybe_send_read_round()
         for callback in self._SyncObj__onTickCallbacks:
             callback()
 
-    def why_no_lead(self) -> Exception:
-        return self._owner.no_lead()
+    def leadership_lost_error(self) -> Exception:
+        return self._owner.not_leader_error()
 
-    def forgive_silence(self) -> None:
+    def extend_timeouts(self) -> None:
         """Postpone the election and check-quorum timeouts after a local stall."""
         now = pysyncobj.syncobj.monotonicTime()
         grace = GRACE_HEARTBEATS * self.conf.appendEntriesPeriod
         deadline = now + grace
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, deadline)
         responses = self._SyncObj__lastResponseTime
-        for node, heard in responses.items():
-            responses[node] = max(heard, deadline - self.conf.raftMaxTimeout)
+        for node, responded_at in responses.items():
+            responses[node] = max(responded_at, deadline - self.conf.raftMaxTimeout)
 
     def append(self, entry: bytes, callback: Callable[[object, Exception | None], None]) -> None:
         """Queue a proposal for the next tick."""
-        if not self.put_in_line(_REGULAR_HEAD + entry, callback):
+        if not self.enqueue_proposal(_REGULAR_PREFIX + entry, callback):
             callback(None, Overloaded("the Raft proposal queue is full"))
 
-    def change(
-        self, change: Callable[[Seats], Seats], callback: Callable[[object, Exception | None], None]
+    def propose_conf_change(
+        self,
+        change: Callable[[Configuration], Configuration],
+        callback: Callable[[object, Exception | None], None],
     ) -> int:
         """Append a configuration and return its index. Raises `Rejected` or `InvalidRequest`."""
-        seats = change(self.seats)
-        self.check_change()
-        self.check_quorum(seats)
-        return self.change_seats(seats, callback)
+        members = change(self.members)
+        self.check_no_pending_change()
+        self.check_majority_reachable(members)
+        return self.append_configuration(members, callback)
 
-    def call_back(
-        self, index: int, term: int, answer: Callable[[object, Exception | None], None]
+    def add_apply_callback(
+        self, index: int, term: int, callback: Callable[[object, Exception | None], None]
     ) -> None:
-        self._SyncObj__commandsWaitingCommit[index].append((term, answer))
+        self._SyncObj__commandsWaitingCommit[index].append((term, callback))
 
-    def node_of(self, seat: Seat) -> Peer:
+    def register_peer(self, member: RaftMember) -> Peer:
         """Register a member with the transport, preferring its address in `cluster.toml`."""
-        host, _, port = seat.raft.rpartition(":")
+        host, _, port = member.raft.rpartition(":")
         address = (host, int(port)) if port else ("", 0)
-        address = self._owner.peers.get(seat.replica_id, address)
-        node = Peer(seat.replica_id, address)
+        address = self._owner.peers.get(member.replica_id, address)
+        node = Peer(member.replica_id, address)
         self._SyncObj__transport.addNode(node)
         return node
 
-    def is_named(self, node: Peer) -> bool:
+    def is_static_peer(self, node: Peer) -> bool:
         return node.id in self._owner.peers
 
-    def on_seats(self) -> None:
+    def on_configuration_changed(self) -> None:
         """Adjust the tick schedule, which differs for a sole member."""
         self._owner.driver.set_alone(self.is_alone)
 
@@ -288,46 +294,46 @@ class _Log(Turning, SyncObj):
         journal.skip(index, at_ms, reason)
         return True
 
-    def ask_to_stand(self, to_replica_id: str) -> bool:
-        return self.hand_over(to_replica_id)
+    def request_campaign(self, to_replica_id: str) -> bool:
+        return self.send_timeout_now(to_replica_id)
 
-    def tell(self, replica_id: str, message: dict[str, Any]) -> bool:
+    def send_message(self, replica_id: str, message: dict[str, Any]) -> bool:
         node = next((node for node in self.otherNodes if node.id == replica_id), None)
         return node is not None and bool(self._SyncObj__transport.send(node, message))
 
     def handle_other(self, node: Peer, message: dict[str, Any]) -> None:
         """Offer the message to the service's listeners first."""
-        if not self._owner.heard(node.id, message):
+        if not self._owner.dispatch_message(node.id, message):
             super().handle_other(node, message)
 
     def close(self) -> None:
         """Close the connections and the WAL."""
-        self.drop_incoming()
+        self.discard_spool()
         self.destroy()
 
-    def outgoing(self, message: dict[str, Any]) -> dict[str, Any]:
+    def annotate_outgoing(self, message: dict[str, Any]) -> dict[str, Any]:
         """Add the incarnation to responses, and the read round and cluster time to appends."""
         kind = message.get("type")
-        if kind in ANSWERS:
+        if kind in RESPONSE_TYPES:
             return {**message, "inc": self._journal.incarnation}
         if kind != "append_entries":
             return message
         message = {**message, "round": self._round}
-        at_ms = self._owner.stamp(self.term) if self.leads else 0
+        at_ms = self._owner.get_cluster_time(self.term) if self.is_ready_leader else 0
         return {**message, "at_ms": at_ms} if at_ms else message
 
     def _SyncObj__onMessageReceived(self, node: Peer, message: dict[str, Any]) -> None:  # noqa: N802
         """Extract gossip and cluster time, then dispatch. Forwarded commands are unsupported."""
         if message["type"] == "gossip":
             if node in self.otherNodes:
-                self._owner.beside.listen(str(node.id), message["gossip"])
+                self._owner.hooks.on_gossip(str(node.id), message["gossip"])
             return
         if (
             message["type"] == "append_entries"
             and message["term"] >= self.raftCurrentTerm
             and "at_ms" in message
         ):
-            self._owner.hear(message["at_ms"])
+            self._owner.on_cluster_time(message["at_ms"])
         self.handle(node, message)
 
     def now(self) -> float:
@@ -340,12 +346,14 @@ class _Log(Turning, SyncObj):
         return float(low + (high - low) * self._owner.rng.random())
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
-        self.take_commands()
+        self.flush_proposals()
 
-    def refuse(self, answers: Sequence[Callable[[Any, Exception | None], None]]) -> None:
+    def reject_proposals(
+        self, callbacks: Sequence[Callable[[Any, Exception | None], None]]
+    ) -> None:
         """Fail proposals that pysyncobj would have forwarded to the leader."""
-        for answer in answers:
-            answer(None, self._owner.no_lead())
+        for callback in callbacks:
+            callback(None, self._owner.not_leader_error())
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
         """Apply committed, durable entries until `APPLY_SECONDS` have passed."""
@@ -358,69 +366,73 @@ class _Log(Turning, SyncObj):
             return False
         now = self._owner.clock.monotonic
         until = now() + APPLY_SECONDS
-        may_apply, waiting = self._owner.beside.may_apply, self._SyncObj__commandsWaitingCommit
+        may_apply, waiting = self._owner.hooks.may_apply, self._SyncObj__commandsWaitingCommit
         for command, index, term in journal.entries_after(applied, ready):
-            self._is_held = not may_apply(index)
-            if self._is_held:
+            self._is_apply_blocked = not may_apply(index)
+            if self._is_apply_blocked:
                 break
             applied += 1
             assert index == applied, "an unapplied entry is missing from the log"
-            if len(command) >= LONG_BYTES and self._SyncObj__raftState == LEADER:
-                self.tell_commit()
-            result = self._deliver(index, command)
+            if len(command) >= LARGE_ENTRY_BYTES and self._SyncObj__raftState == LEADER:
+                self.broadcast_commit()
+            result = self._apply_entry(index, command)
             self._SyncObj__raftLastApplied = index
             for proposed_term, callback in waiting.pop(index, ()):
                 if proposed_term == term:
                     callback(result, None)
                 else:
-                    callback(None, _unknown())
+                    callback(None, _outcome_unknown())
             if now() > until:
                 break
         return False
 
-    def _has_room(self) -> bool:
+    def _can_accept_entries(self) -> bool:
         """Bound the backlog of committed entries while the service blocks applying."""
-        owed = self._SyncObj__raftCommitIndex - self._SyncObj__raftLastApplied
-        if not self._is_held or owed <= 0:
+        unapplied = self._SyncObj__raftCommitIndex - self._SyncObj__raftLastApplied
+        if not self._is_apply_blocked or unapplied <= 0:
             return True
         timing, commit = self._owner.timing, self._SyncObj__raftCommitIndex
-        first = self._journal.tail_from(commit, timing.owed_entries, timing.owed_bytes)
+        first = self._journal.find_tail_start(
+            commit, timing.unapplied_entries_max, timing.unapplied_bytes_max
+        )
         return first <= self._SyncObj__raftLastApplied + 1
 
-    def _deliver(self, index: int, command: bytes) -> object:
+    def _apply_entry(self, index: int, command: bytes) -> object:
         """Apply a proposal, a configuration or a no-op. Any other type means corruption."""
         kind = command[0]
         if kind == _REGULAR:
             skips = self._journal.skips
-            take = self._owner.beside.skip if skips and index in skips else self._owner.deliver
-            return take(index, command[1:])
+            handler = (
+                self._owner.hooks.skip if skips and index in skips else self._owner.apply_entry
+            )
+            return handler(index, command[1:])
         if kind == MEMBERSHIP[0]:
-            self.drop_links()
+            self.disconnect_removed_peers()
             return index
         if kind != pysyncobj.syncobj._COMMAND_TYPE.NO_OP:
             raise DataDirectoryError(f"entry {index} of the Raft log has unknown type {kind}")
         return None
 
-    def _forget_callers(self, index: int) -> None:
+    def _fail_proposals_through(self, index: int) -> None:
         waiting = self._SyncObj__commandsWaitingCommit
-        for known in [known for known in waiting if known <= index]:
-            for _, callback in waiting.pop(known):
-                callback(None, _unknown())
+        for pending_index in [pending_index for pending_index in waiting if pending_index <= index]:
+            for _, callback in waiting.pop(pending_index):
+                callback(None, _outcome_unknown())
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
         """Disable pysyncobj's in-place compaction, which can lose writes. See `compact`."""
 
 
-def _as_it_is(peer: Peer) -> Peer:
+def _identity(peer: Peer) -> Peer:
     """Serve as pysyncobj's node factory, leaving a `Peer` unwrapped."""
     return peer
 
 
-def _unknown() -> OutcomeUnknown:
+def _outcome_unknown() -> OutcomeUnknown:
     return OutcomeUnknown("the entry may have been overwritten by another leader")
 
 
-def _conf_of(timing: Timing) -> SyncObjConf:
+def _build_conf(timing: Timing) -> SyncObjConf:
     """Configure pysyncobj with its unused features turned off."""
     return SyncObjConf(
         autoTick=False,

@@ -10,11 +10,11 @@ from raftalloc.analytics.usage import MILLION
 from raftalloc.core.model.commands import PRIORITY_NAMES
 from raftalloc.core.model.quantities import GPU
 
-PERCENTS: Final = (50, 90, 99)
+PERCENTILES: Final = (50, 90, 99)
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class RunInfo:
     """Report inputs that cannot be derived from events.
 
     Attributes:
@@ -38,58 +38,58 @@ class Facts:
     extras: dict[str, object] = field(default_factory=dict)
 
 
-def report_of(tally: Tally, facts: Facts) -> dict[str, object]:
+def build_report(tally: Tally, info: RunInfo) -> dict[str, object]:
     """Return the report as JSON values, with shares in 0..1 and waits in trace seconds."""
     usage = tally.usage
     kinds = usage.kinds()
     rejected = tally.rejected + tally.withdrawn
     return {
-        "policy": facts.policy,
+        "policy": info.policy,
         "placed": tally.placed,
         "rejected": dict(sorted(rejected.items())),
         "preempted": tally.preempted,
-        "waits_s": _waits(tally, facts.speed),
+        "waits_s": _wait_percentiles(tally, info.speed),
         "utilisation": {kind: _share(usage.mean_ppm(kind)) for kind in kinds},
         "gpu_allocated_percent": _percent(usage.peak_ppm(GPU)) if GPU in kinds else None,
-        "allocations_per_s": round(tally.placed / facts.wall_s, 1) if facts.wall_s > 0 else 0.0,
-        "lost": facts.lost,
-        "mode": facts.mode,
-        "interrupted": facts.interrupted,
-        "speed": facts.speed,
-        "nodes": facts.nodes,
-        "rows": facts.rows,
-        "submitted": facts.submitted,
-        "skipped": dict(sorted(facts.skipped.items())),
-        "acknowledged": facts.acknowledged,
-        "waiting": facts.submitted - tally.placed - rejected.total(),
+        "allocations_per_s": round(tally.placed / info.wall_s, 1) if info.wall_s > 0 else 0.0,
+        "lost": info.lost,
+        "mode": info.mode,
+        "interrupted": info.interrupted,
+        "speed": info.speed,
+        "nodes": info.nodes,
+        "rows": info.rows,
+        "submitted": info.submitted,
+        "skipped": dict(sorted(info.skipped.items())),
+        "acknowledged": info.acknowledged,
+        "waiting": info.submitted - tally.placed - rejected.total(),
         "live": tally.live,
         "ended": dict(sorted(tally.ended.items())),
         "utilisation_peak": {kind: _share(usage.peak_ppm(kind)) for kind in kinds},
-        "utilisation_over_time": _course(tally, facts.speed),
-        "trace_s": round(facts.trace_s, 3),
-        "wall_s": round(facts.wall_s, 3),
-        **facts.extras,
+        "utilisation_over_time": _utilization_series(tally, info.speed),
+        "trace_s": round(info.trace_s, 3),
+        "wall_s": round(info.wall_s, 3),
+        **info.extras,
     }
 
 
-def _waits(tally: Tally, speed: float) -> dict[str, dict[str, float]]:
+def _wait_percentiles(tally: Tally, speed: float) -> dict[str, dict[str, float]]:
     return {
         PRIORITY_NAMES[priority]: {
             f"p{percent}": round(tally.waits.quantile_ms(priority, percent) * speed / 1000, 3)
-            for percent in PERCENTS
+            for percent in PERCENTILES
         }
         for priority in tally.waits.priorities()
     }
 
 
-def _course(tally: Tally, speed: float) -> dict[str, object]:
+def _utilization_series(tally: Tally, speed: float) -> dict[str, object]:
     """Return mean utilization over equal intervals, starting at the first submission."""
     usage = tally.usage
-    step_ms = usage.course.step_ms if usage.course is not None else 0
+    step_ms = usage.used_series.step_ms if usage.used_series is not None else 0
     return {
         "step_s": round(step_ms * speed / 1000, 3),
         "kinds": {
-            kind: [_share(share) for share in usage.course_ppm(kind)] for kind in usage.kinds()
+            kind: [_share(share) for share in usage.series_ppm(kind)] for kind in usage.kinds()
         },
     }
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import ssl
 from typing import Final, Protocol
 
-from raftalloc.security.names import Identity, identity_of
+from raftalloc.security.names import Identity, parse_identity
 
 _RECORD_BYTES: Final = 16 << 10
-_OF_VERIFY_CODE: Final = {
+_REASON_BY_VERIFY_CODE: Final = {
     9: "expired", 10: "expired",
     18: "other_ca", 19: "other_ca", 20: "other_ca", 21: "other_ca", 7: "other_ca", 30: "other_ca",
 }  # fmt: skip
@@ -32,7 +32,7 @@ class Channel(Protocol):
     def identity(self) -> Identity | None:
         """The peer's identity, or None if it presented no raftalloc certificate."""
 
-    def begin(self) -> bytes:
+    def start_handshake(self) -> bytes:
         """Start the handshake and return any bytes to send."""
 
     def receive(self, data: memoryview) -> list[bytes]:
@@ -41,10 +41,10 @@ class Channel(Protocol):
         Send the result of `take_outgoing` after every call.
         """
 
-    def take(self) -> bytes:
+    def take_outgoing(self) -> bytes:
         """Drain pending handshake and alert bytes. Also valid after a `ChannelError`."""
 
-    def seal(self, data: bytes | memoryview) -> bytes:
+    def encrypt(self, data: bytes | memoryview) -> bytes:
         """Encrypt all of `data` and return the bytes to send."""
 
 
@@ -54,16 +54,16 @@ class PlainChannel:
     is_open = True
     identity: Identity | None = None
 
-    def begin(self) -> bytes:
+    def start_handshake(self) -> bytes:
         return b""
 
     def receive(self, data: memoryview) -> list[bytes]:
         return [bytes(data)]
 
-    def take(self) -> bytes:
+    def take_outgoing(self) -> bytes:
         return b""
 
-    def seal(self, data: bytes | memoryview) -> bytes:
+    def encrypt(self, data: bytes | memoryview) -> bytes:
         return bytes(data)
 
 
@@ -78,16 +78,16 @@ class TlsChannel:
     @property
     def identity(self) -> Identity | None:
         names = (self._tls.getpeercert() or {}).get("subjectAltName", ())
-        return identity_of(str(pair[1]) for pair in names if pair[0] == "URI")
+        return parse_identity(str(pair[1]) for pair in names if pair[0] == "URI")
 
-    def begin(self) -> bytes:
-        self._shake()
-        return self.take()
+    def start_handshake(self) -> bytes:
+        self._advance_handshake()
+        return self.take_outgoing()
 
     def receive(self, data: memoryview) -> list[bytes]:
         self._in.write(data)
         parts: list[bytes] = []
-        if not self.is_open and not self._shake():
+        if not self.is_open and not self._advance_handshake():
             return parts
         tls = self._tls
         try:
@@ -102,35 +102,35 @@ class TlsChannel:
             return parts
         except ssl.SSLError as error:
             if not parts:
-                raise ChannelError(_reason(error), str(error)) from error
+                raise ChannelError(_classify_error(error), str(error)) from error
         return parts
 
-    def take(self) -> bytes:
+    def take_outgoing(self) -> bytes:
         return self._out.read() if self._out.pending else b""
 
-    def seal(self, data: bytes | memoryview) -> bytes:
+    def encrypt(self, data: bytes | memoryview) -> bytes:
         try:
             self._tls.write(data)
         except ssl.SSLError as error:
-            raise ChannelError(_reason(error), str(error)) from error
+            raise ChannelError(_classify_error(error), str(error)) from error
         return self._out.read()
 
-    def _shake(self) -> bool:
+    def _advance_handshake(self) -> bool:
         """Advance the handshake and return whether it is complete."""
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError as error:
-            raise ChannelError(_reason(error), str(error)) from error
+            raise ChannelError(_classify_error(error), str(error)) from error
         self.is_open = True
         return True
 
 
-def _reason(error: ssl.SSLError) -> str:
+def _classify_error(error: ssl.SSLError) -> str:
     """Map an SSL error to a `ChannelError.reason` label."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return _OF_VERIFY_CODE.get(error.verify_code, "bad_certificate")
+        return _REASON_BY_VERIFY_CODE.get(error.verify_code, "bad_certificate")
     name = error.reason or ""
     if "PEER_DID_NOT_RETURN_A_CERTIFICATE" in name:
         return "no_certificate"

@@ -21,27 +21,27 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 
-class _Watch:
+class _FileWatcher:
     """Change detector for TLS files. Invalid files are logged per change, not per handshake."""
 
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
         self._signature: Signature = files.signature()
 
-    def reload(self, use: Callable[[TlsFiles], None]) -> bool:
+    def reload(self, load: Callable[[TlsFiles], None]) -> bool:
         """Call `load` if the files changed, and return whether they were reloaded."""
         try:
             signature: Signature = self._files.signature()
-            missing = None
+            stat_error = None
         except ConfigError as error:
-            signature, missing = (), error
+            signature, stat_error = (), error
         if signature == self._signature:
             return False
         self._signature = signature
         try:
-            if missing is not None:
-                raise missing
-            use(self._files)
+            if stat_error is not None:
+                raise stat_error
+            load(self._files)
         except ConfigError as error:
             logger.warning(
                 "certificate reload failed; keeping the previous certificates: %s", error
@@ -56,49 +56,51 @@ class TlsContexts:
     def __init__(self, files: TlsFiles) -> None:
         """Load the files. Raises `ConfigError` if they are invalid."""
         self._files = files
-        self._watch = _Watch(files)
-        self._use(files)
+        self._watcher = _FileWatcher(files)
+        self._load(files)
 
-    def channel(self, *, server: bool) -> TlsChannel:
+    def new_channel(self, *, server: bool) -> TlsChannel:
         """Create a channel that uses the most recent valid certificates."""
-        if self._watch.reload(self._use):
+        if self._watcher.reload(self._load):
             logger.info("reloaded certificate %s for new connections", self._files.certificate)
         return TlsChannel(self._server if server else self._client, server=server)
 
-    def _use(self, files: TlsFiles) -> None:
-        self._server, self._client = _contexts(files)
+    def _load(self, files: TlsFiles) -> None:
+        self._server, self._client = _build_contexts(files)
 
 
-class Reloading:
+class PemReloader:
     """Reloadable PEM data for libraries that run TLS themselves, such as gRPC."""
 
     def __init__(self, files: TlsFiles) -> None:
         """Load the files. Raises `ConfigError` if they are invalid."""
-        self._watch = _Watch(files)
-        self.pem = _usable(files)
+        self._watcher = _FileWatcher(files)
+        self.pem = _read_validated(files)
 
-    def changed(self) -> bool:
+    def reload(self) -> bool:
         """Reload the files if needed and return whether `pem` changed. Any thread may call."""
-        before = self.pem
-        return self._watch.reload(self._use) and self.pem != before
+        previous = self.pem
+        return self._watcher.reload(self._load) and self.pem != previous
 
-    def _use(self, files: TlsFiles) -> None:
-        self.pem = _usable(files)
+    def _load(self, files: TlsFiles) -> None:
+        self.pem = _read_validated(files)
 
 
-def _usable(files: TlsFiles) -> Pem:
+def _read_validated(files: TlsFiles) -> Pem:
     """Read the files and check that the key matches the certificate. Raises `ConfigError`."""
     pem = files.read()
-    _contexts(files)
+    _build_contexts(files)
     return pem
 
 
-def _contexts(files: TlsFiles) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+def _build_contexts(files: TlsFiles) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     files.read()
-    return _context(ssl.PROTOCOL_TLS_SERVER, files), _context(ssl.PROTOCOL_TLS_CLIENT, files)
+    return _build_context(ssl.PROTOCOL_TLS_SERVER, files), _build_context(
+        ssl.PROTOCOL_TLS_CLIENT, files
+    )
 
 
-def _context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
+def _build_context(protocol: int, files: TlsFiles) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False

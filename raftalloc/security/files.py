@@ -48,10 +48,8 @@ class TlsFiles:
         Returns:
             The paths of `ca.pem`, `<name>.pem` and `<name>-key.pem`.
         """
-        place = Path(directory)
-        return cls(
-            str(place / "ca.pem"), str(place / f"{name}.pem"), str(place / f"{name}-key.pem")
-        )
+        base = Path(directory)
+        return cls(str(base / "ca.pem"), str(base / f"{name}.pem"), str(base / f"{name}-key.pem"))
 
     def signature(self) -> Signature:
         """Return a value that changes when any of the files is modified or replaced.
@@ -72,10 +70,10 @@ class TlsFiles:
 
 def _stat(path: str) -> tuple[int, int, int]:
     try:
-        found = os.stat(path)
+        stats = os.stat(path)
     except OSError as error:
-        raise _unreadable(path, error) from error
-    return found.st_ino, found.st_size, found.st_mtime_ns
+        raise _read_error(path, error) from error
+    return stats.st_ino, stats.st_size, stats.st_mtime_ns
 
 
 def _read(path: str) -> bytes:
@@ -83,7 +81,7 @@ def _read(path: str) -> bytes:
         with Path(path).open("rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
-        raise _unreadable(path, error) from error
+        raise _read_error(path, error) from error
     if len(content) > FILE_BYTES_MAX or b"-----BEGIN " not in content:
         raise ConfigError(
             f"{path}: not a valid PEM file; reissue it: raftalloc certs issue --force"
@@ -91,7 +89,7 @@ def _read(path: str) -> bytes:
     return content
 
 
-def _unreadable(path: str, error: OSError) -> ConfigError:
+def _read_error(path: str, error: OSError) -> ConfigError:
     if isinstance(error, FileNotFoundError):
         return ConfigError(
             f"{path}: no such file; create certificates with `raftalloc certs init` and "

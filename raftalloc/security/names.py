@@ -38,14 +38,14 @@ class Identity:
         return f"spiffe://raftalloc/{self.cluster_id}/{self.role}/{self.name}"
 
 
-def is_name(text: str) -> bool:
+def is_valid_name(text: str) -> bool:
     """Return whether `text` is a valid cluster ID, replica ID or principal."""
     return re.fullmatch(NAME_PATTERN, text) is not None
 
 
-def identity_of(uris: Iterable[str]) -> Identity | None:
+def parse_identity(uris: Iterable[str]) -> Identity | None:
     """Parse a certificate's URIs. Returns None unless exactly one is a raftalloc identity."""
-    found = [match for uri in uris if (match := _URI.fullmatch(uri))]
-    if len(found) != 1:
+    matches = [match for uri in uris if (match := _URI.fullmatch(uri))]
+    if len(matches) != 1:
         return None
-    return Identity(found[0]["cluster"], found[0]["role"], found[0]["name"])
+    return Identity(matches[0]["cluster"], matches[0]["role"], matches[0]["name"])

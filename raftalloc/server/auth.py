@@ -16,13 +16,13 @@ if TYPE_CHECKING:
 
     from raftalloc.api.v1 import allocator_pb2
 
-EVERYBODY: Final = "*"
+ALL_PRINCIPALS: Final = "*"
 
 
 class Roles:
     """The principals that hold each role."""
 
-    def __init__(self, non_preemptible: str = EVERYBODY) -> None:
+    def __init__(self, non_preemptible: str = ALL_PRINCIPALS) -> None:
         """Parse a comma-separated list of principals. `*` matches all."""
         self._non_preemptible = frozenset(name.strip() for name in non_preemptible.split(","))
 
@@ -34,7 +34,7 @@ class Roles:
         batch: bool = False,
     ) -> None:
         """Raise Forbidden for the first request that needs a role the principal lacks."""
-        if not self._non_preemptible.isdisjoint((principal, EVERYBODY)):
+        if not self._non_preemptible.isdisjoint((principal, ALL_PRINCIPALS)):
             return
         for row, request in enumerate(requests):
             if request.non_preemptible:

@@ -33,10 +33,10 @@ if TYPE_CHECKING:
 
     from raftalloc.ports import Clock
     from raftalloc.server.rpc import Rpc
-    from raftalloc.server.transport.dispatch import Backend
+    from raftalloc.server.transport.dispatch import Dispatcher
     from raftalloc.server.wiring.replica import RunningReplica
 
-Answer = TypeVar("Answer", bound=Message)
+Response = TypeVar("Response", bound=Message)
 
 REPLICA_ID: Final = "local"
 log = get_logger(__name__)
@@ -47,7 +47,7 @@ class EmbeddedReplica:
 
     def __init__(self, replica: RunningReplica) -> None:
         self._replica = replica
-        self.transport = LocalTransport(replica.backend)
+        self.transport = LocalTransport(replica.dispatcher)
 
     @property
     def failure(self) -> BaseException | None:
@@ -60,13 +60,13 @@ class EmbeddedReplica:
         await self._replica.close()
 
 
-def usual_directory() -> Path:
+def default_data_directory() -> Path:
     """Return ./raftalloc-data/local.
 
     For compatibility, return ./raftalloc-data if that is itself a data directory.
     """
-    place = Path(Storage().data_dir)
-    return place if (place / IDENTITY).exists() else place / REPLICA_ID
+    base = Path(Storage().data_dir)
+    return base if (base / IDENTITY).exists() else base / REPLICA_ID
 
 
 async def open_embedded(data_dir: str | Path, *, clock: Clock | None = None) -> EmbeddedReplica:
@@ -91,10 +91,10 @@ async def open_embedded(data_dir: str | Path, *, clock: Clock | None = None) -> 
         REPLICA_ID,
         ports=system_ports(clock=clock, net=LocalNetwork(clock)),
         directory=config.storage.data_dir,
-        on_fatal=_stopped,
+        on_fatal=_log_fatal,
     )
     try:
-        await replica.led()
+        await replica.wait_until_leader()
     except BaseException:
         await replica.close()
         raise
@@ -104,76 +104,78 @@ async def open_embedded(data_dir: str | Path, *, clock: Clock | None = None) -> 
 class LocalTransport:
     """A client `Transport` that dispatches directly to the in-process replica."""
 
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
 
     async def unary(
         self,
         method: str,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> tuple[Answer, Mapping[str, str | bytes]]:
+    ) -> tuple[Response, Mapping[str, str | bytes]]:
         """Make a unary call and return the response and trailing metadata."""
-        rpc = self._backend.rpcs[method]
-        call = Call(metadata=dict(metadata), seconds=timeout)
+        rpc = self._dispatcher.rpcs[method]
+        call = Call(metadata=dict(metadata), timeout_seconds=timeout)
         try:
-            answer = await self._backend.unary_here(rpc, request, call)
+            response = await self._dispatcher.unary_local(rpc, request, call)
         except Exception as error:
-            raise _known(rpc, error) from error
-        return as_type(response_type, answer), call.trailing
+            raise _to_transport_error(rpc, error) from error
+        return as_type(response_type, response), call.trailing
 
     async def stream(
         self,
         method: str,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncIterator[Answer]:
+    ) -> AsyncIterator[Response]:
         """Make a server-streaming call."""
-        rpc = self._backend.rpcs[method]
-        call = Call(metadata=dict(metadata), seconds=timeout)
+        rpc = self._dispatcher.rpcs[method]
+        call = Call(metadata=dict(metadata), timeout_seconds=timeout)
         try:
-            async with aclosing(self._backend.stream(rpc, request, call)) as answers:
-                async for answer in answers:
-                    assert isinstance(answer, response_type), f"{method} returned {type(answer)}"
-                    yield answer
+            async with aclosing(self._dispatcher.stream(rpc, request, call)) as responses:
+                async for response in responses:
+                    assert isinstance(response, response_type), (
+                        f"{method} returned {type(response)}"
+                    )
+                    yield response
         except Exception as error:
-            raise _known(rpc, error) from error
+            raise _to_transport_error(rpc, error) from error
 
     async def duplex(
         self,
         method: str,
         requests: AsyncIterator[Message],
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncIterator[Answer]:
+    ) -> AsyncIterator[Response]:
         """Make a bidirectional streaming call."""
-        rpc = self._backend.rpcs[method]
-        call = Call(metadata=dict(metadata), seconds=timeout)
+        rpc = self._dispatcher.rpcs[method]
+        call = Call(metadata=dict(metadata), timeout_seconds=timeout)
         data = (request.SerializeToString() async for request in requests)
         try:
-            async with aclosing(self._backend.duplex(rpc, data, call)) as answers:
-                async for answer in answers:
-                    yield response_type.FromString(answer)
+            async with aclosing(self._dispatcher.duplex(rpc, data, call)) as responses:
+                async for response in responses:
+                    yield response_type.FromString(response)
         except Exception as error:
-            raise _known(rpc, error) from error
+            raise _to_transport_error(rpc, error) from error
 
     async def close(self) -> None:
         """Do nothing: the transport does not own the replica."""
 
 
-def _stopped(error: BaseException) -> None:
+def _log_fatal(error: BaseException) -> None:
     log.error("the embedded replica has stopped", why=str(error))
 
 
-def _known(rpc: Rpc, error: Exception) -> Exception:
+def _to_transport_error(rpc: Rpc, error: Exception) -> Exception:
     """Map any exception to one that a `Transport` may raise."""
     if isinstance(error, RaftallocError):
         return error

@@ -18,23 +18,25 @@ class Leadership:
         self, *, replica_id: str, addresses: Mapping[str, str], consensus: Consensus, ticker: Ticker
     ) -> None:
         self.replica_id = replica_id
-        self._first_addresses = addresses
+        self._configured_addresses = addresses
         self._consensus = consensus
         self._ticker = ticker
 
     @property
     def addresses(self) -> dict[str, str]:
         """The address of each member, by replica id. cluster.toml takes precedence."""
-        first = self._first_addresses
+        configured = self._configured_addresses
         members = self._consensus.members
-        return {seat.replica_id: first.get(seat.replica_id, seat.grpc) for seat in members}
+        return {
+            member.replica_id: configured.get(member.replica_id, member.grpc) for member in members
+        }
 
     @property
-    def has_lead(self) -> bool:
+    def is_active_leader(self) -> bool:
         """Whether this replica is the leader and accepts commands."""
-        return self._ticker.has_lead
+        return self._ticker.is_active_leader
 
-    async def confirm(self) -> None:
+    async def read_barrier(self) -> None:
         """Confirm leadership and wait until all acknowledged writes are applied (ReadIndex).
 
         Raises NotLeader or NoLeader.
@@ -43,16 +45,16 @@ class Leadership:
 
     @property
     def own_address(self) -> str:
-        return self._first_addresses.get(self.replica_id, "")
+        return self._configured_addresses.get(self.replica_id, "")
 
     @property
     def leader_address(self) -> str:
         """The leader's address, or "" if no leader is known."""
-        return self.address_of(self._consensus.leader_id)
+        return self.member_address(self._consensus.leader_id)
 
-    def address_of(self, replica_id: str) -> str:
+    def member_address(self, replica_id: str) -> str:
         """Return a member's address, or "" for a non-member."""
-        for seat in self._consensus.members:
-            if seat.replica_id == replica_id:
-                return self._first_addresses.get(replica_id, seat.grpc)
+        for member in self._consensus.members:
+            if member.replica_id == replica_id:
+                return self._configured_addresses.get(replica_id, member.grpc)
         return ""

@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.config import load_config
 from raftalloc.errors import ConfigError, DataDirectoryError, RaftallocError
-from raftalloc.memory import freeze_anew, keep_freed_memory
-from raftalloc.security.inspection import check_own_files
-from raftalloc.server.transport.grpc_server import GrpcServer, take_descriptors
+from raftalloc.memory import keep_freed_memory, refreeze_gc
+from raftalloc.security.inspection import check_replica_certificate
+from raftalloc.server.transport.grpc_server import GrpcServer, raise_descriptor_limit
 from raftalloc.server.transport.http import HttpServer
 from raftalloc.server.wiring.bootstrap import initial_commands
 from raftalloc.server.wiring.components import system_ports
-from raftalloc.server.wiring.jit_warmup import LOADING
+from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.replica import installed_version, open_replica
 from raftalloc.system import SystemClock
 from raftalloc.telemetry.logs import configure, get_logger
@@ -41,10 +41,10 @@ if TYPE_CHECKING:
 EXIT_SOFTWARE: Final = 70
 EXIT_DIRECTORY: Final = 73
 EXIT_CONFIG: Final = 78
-_READY_SECONDS: Final = 0.1
-_SERVING_SECONDS: Final = 0.5
+_NOT_READY_POLL_SECONDS: Final = 0.1
+_SERVING_POLL_SECONDS: Final = 0.5
 """Readiness poll intervals. Polling slows down once serving, to reduce idle wakeups."""
-_HAND_OVER_SECONDS: Final = 1.5
+_TRANSFER_TIMEOUT_SECONDS: Final = 1.5
 _EPILOG: Final = f"""\
 exit codes:
   0   clean shutdown after a signal
@@ -58,13 +58,15 @@ log = get_logger("raftalloc.server.main")
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one replica until it is signalled, and return the exit code."""
-    parser = _parser()
+    parser = _build_parser()
     parsed = parser.parse_args(arguments)
     if parsed.replica is None and not parsed.check:
         parser.error("--replica is required; use a replica id from the configuration file")
     if sys.flags.optimize:
         # Without assertions, a bug could be replicated to every log.
-        return _refuse("python -O removes the assertions that guard the state; run without -O", 2)
+        return _report_error(
+            "python -O removes the assertions that guard the state; run without -O", 2
+        )
     try:
         config = load_config(parsed.config)
         initial_commands(config)
@@ -81,44 +83,46 @@ def main(arguments: Sequence[str] | None = None) -> int:
         keep_freed_memory()
         asyncio.run(serve(config, replica, os.path.abspath(directory), system_ports()))
     except ConfigError as error:
-        return _refuse(str(error), EXIT_CONFIG)
+        return _report_error(str(error), EXIT_CONFIG)
     except DataDirectoryError as error:
-        return _refuse(str(error), EXIT_DIRECTORY)
+        return _report_error(str(error), EXIT_DIRECTORY)
     except RaftallocError as error:
         log.exception("replica could not start")
-        return _refuse(str(error), EXIT_SOFTWARE)
+        return _report_error(str(error), EXIT_SOFTWARE)
     return 0
 
 
 async def serve(config: Config, replica: Replica, directory: str, ports: Ports) -> None:
     """Serve until SIGTERM or SIGINT. Raises ConfigError or DataDirectoryError."""
     stop = asyncio.Event()
-    _on_signals(stop)
+    _install_signal_handlers(stop)
     check_ports(ports.net, config, replica)
-    connections_max = take_descriptors()
-    LOADING.begin()  # Overlaps with event store startup.
+    connections_max = raise_descriptor_limit()
+    KERNEL_LOADER.start()  # Overlaps with event store startup.
     running = await open_replica(
-        config, replica.replica_id, ports=ports, directory=directory, on_fatal=_die
+        config, replica.replica_id, ports=ports, directory=directory, on_fatal=_exit_on_fatal
     )
     grpc_server = GrpcServer(
-        running.backend,
+        running.dispatcher,
         message_bytes=config.limits.message_bytes,
         tls=config.tls_files(replica.replica_id),
         cluster_id=config.cluster_id,
         connections_max=connections_max,
-        knocked=running.metrics.handshake_began,
+        on_handshake=running.metrics.record_handshake,
     )
     http_server = HttpServer(
-        metrics=running.metrics.render, health=running.health, ready=running.ready
+        metrics=running.metrics.render,
+        health=running.unhealthy_reason,
+        ready=running.not_ready_reason,
     )
     try:
         await _listen(config, replica, grpc_server, http_server)
         # Startup objects are long-lived, so exclude them from garbage collection.
         gc.freeze()
         # Installing a snapshot replaces the state, so the old one must become collectable.
-        running.on_jump("gc", freeze_anew)
+        running.on_snapshot_installed("gc", refreeze_gc)
         log.info("replica is up", grpc=str(replica.grpc), http=str(replica.http), data=directory)
-        await _until(stop, running, grpc_server)
+        await _publish_readiness(stop, running, grpc_server)
     finally:
         await _shut_down(config, running, grpc_server, http_server)
 
@@ -130,7 +134,7 @@ def check_tls(config: Config, replica: Replica) -> str:
         return ""
     now_s = SystemClock().wall_ms() // 1000
     addresses = config.tls_addresses()[replica.replica_id]
-    return check_own_files(files, config.cluster_id, replica.replica_id, addresses, now_s)
+    return check_replica_certificate(files, config.cluster_id, replica.replica_id, addresses, now_s)
 
 
 def check_ports(net: Net | LocalNetwork, config: Config, replica: Replica) -> None:
@@ -157,17 +161,24 @@ async def _listen(
         ) from error
 
 
-async def _until(stop: asyncio.Event, running: RunningReplica, grpc_server: GrpcServer) -> None:
+async def _publish_readiness(
+    stop: asyncio.Event, running: RunningReplica, grpc_server: GrpcServer
+) -> None:
     """Publish readiness to the gRPC health service until `stop` is set."""
     serving = False
     stopped = asyncio.create_task(stop.wait(), name="stop")
     while not stopped.done():
-        ready = not running.ready()
+        ready = not running.not_ready_reason()
         if ready != serving:
             serving = ready
             await grpc_server.set_serving(serving=serving)
-            log.info("replica is ready" if ready else "replica is not ready", why=running.ready())
-        await asyncio.wait([stopped], timeout=_SERVING_SECONDS if serving else _READY_SECONDS)
+            log.info(
+                "replica is ready" if ready else "replica is not ready",
+                why=running.not_ready_reason(),
+            )
+        await asyncio.wait(
+            [stopped], timeout=_SERVING_POLL_SECONDS if serving else _NOT_READY_POLL_SECONDS
+        )
 
 
 async def _shut_down(
@@ -177,7 +188,7 @@ async def _shut_down(
     log.info("replica is shutting down")
     await grpc_server.set_serving(serving=False)
     try:
-        await asyncio.wait_for(running.hand_over(), _HAND_OVER_SECONDS)
+        await asyncio.wait_for(running.transfer_leadership(), _TRANSFER_TIMEOUT_SECONDS)
     except TimeoutError:
         log.info("leadership transfer timed out")
     running.end_streams()
@@ -187,31 +198,31 @@ async def _shut_down(
     log.info("replica is down")
 
 
-def _on_signals(stop: asyncio.Event) -> None:
+def _install_signal_handlers(stop: asyncio.Event) -> None:
     """Set `stop` on the first signal and exit immediately on the second."""
 
-    def stopped(number: signal.Signals) -> None:
+    def handle_signal(number: signal.Signals) -> None:
         if stop.is_set():
             os._exit(128 + number)
         stop.set()
 
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopped, number)
+        loop.add_signal_handler(number, handle_signal, number)
 
 
-def _die(error: BaseException) -> None:
+def _exit_on_fatal(error: BaseException) -> None:
     """Exit without cleanup: the state may be inconsistent and must not be served or saved."""
     log.error("replica is stopping after a fatal error", why=str(error), exc_info=error)
     os._exit(EXIT_SOFTWARE)
 
 
-def _refuse(problem: str, code: int) -> int:
+def _report_error(problem: str, code: int) -> int:
     sys.stderr.write(f"raftallocd: {problem}\n")
     return code
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="raftallocd",
         description="Run one replica of a raftalloc cluster.",

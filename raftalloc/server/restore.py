@@ -21,10 +21,10 @@ from raftalloc.raft import membership
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
-from raftalloc.server.wiring.bootstrap import first_seats
-from raftalloc.service.fsm.indexing import keys_of
-from raftalloc.service.fsm.recovery import Manifest, digest_of
-from raftalloc.storage.backups import Head, head_of, read_backup
+from raftalloc.server.wiring.bootstrap import initial_members
+from raftalloc.service.fsm.indexing import build_index_keys
+from raftalloc.service.fsm.recovery import Manifest, hash_state
+from raftalloc.storage.backups import BackupHeader, parse_header, read_backup
 from raftalloc.storage.directory import open_directory
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.system import SystemDisk, SystemRng, sync_directory
@@ -33,14 +33,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftalloc.config import Config
-    from raftalloc.raft.membership import Seats
+    from raftalloc.raft.membership import Configuration
 
 FIRST_TERM: Final = 1
 """Term of the base entry of a restored log. The first election uses a higher term."""
 
 
 @dataclass(frozen=True, slots=True)
-class Restored:
+class RestoreResult:
     """Summary of a restore. `first_event` is the lowest event index, or 0 without events."""
 
     index: int
@@ -53,8 +53,8 @@ class Restored:
 
 
 @dataclass(frozen=True, slots=True)
-class _Checked:
-    head: Head
+class _VerifiedBackup:
+    head: BackupHeader
     state: bytes
     blocks: int
     first_event: int
@@ -64,60 +64,62 @@ def restore(
     path: Path,
     config: Config,
     progress: Callable[[str], None] = lambda _what: None,
-) -> Restored:
+) -> RestoreResult:
     """Create the data directory of every replica.
 
     Raises DataDirectoryError. A failure never leaves a partial directory under its final name.
     """
     rng = SystemRng()
-    seats = first_seats(config, lambda: rng.token(membership.INCARNATION_BYTES))
-    directories = [Path(config.data_directory(seat.replica_id)) for seat in seats]
+    members = initial_members(config, lambda: rng.token(membership.INCARNATION_BYTES))
+    directories = [Path(config.data_directory(member.replica_id)) for member in members]
     for directory in directories:
-        _refuse_used(directory)
+        _require_empty(directory)
     progress("checking the backup")
-    checked = _check(path)
-    for seat, directory in zip(seats, directories, strict=True):
+    backup = _verify_backup(path)
+    for member, directory in zip(members, directories, strict=True):
         progress(f"creating {directory}")
-        _make(path, checked, directory, Identity(config.cluster_id, seat.replica_id), seats)
-    return Restored(
-        index=checked.head.index,
+        _create_directory(
+            path, backup, directory, Identity(config.cluster_id, member.replica_id), members
+        )
+    return RestoreResult(
+        index=backup.head.index,
         cluster_id=config.cluster_id,
-        from_cluster_id=checked.head.cluster_id,
-        content_digest=entries.content_digest(entries.decode_state(checked.state)),
-        blocks=checked.blocks,
-        first_event=checked.first_event,
+        from_cluster_id=backup.head.cluster_id,
+        content_digest=entries.content_digest(entries.decode_state(backup.state)),
+        blocks=backup.blocks,
+        first_event=backup.first_event,
         directories=tuple(str(each) for each in directories),
     )
 
 
-def _refuse_used(directory: Path) -> None:
+def _require_empty(directory: Path) -> None:
     if directory.exists() and any(directory.iterdir()):
         raise DataDirectoryError(
             f"{directory} is not empty; restore creates a new cluster, "
             "so choose another storage.data_dir"
         )
-    beside = _beside(directory)
-    if beside.exists():
-        raise DataDirectoryError(f"{beside} was left by an interrupted restore; remove it")
+    staging = _staging_path(directory)
+    if staging.exists():
+        raise DataDirectoryError(f"{staging} was left by an interrupted restore; remove it")
 
 
-def _beside(directory: Path) -> Path:
+def _staging_path(directory: Path) -> Path:
     return directory.with_name(directory.name + ".restoring")
 
 
-def _check(path: Path) -> _Checked:
+def _verify_backup(path: Path) -> _VerifiedBackup:
     """Verify the whole backup, keeping only the snapshot in memory."""
-    head: Head | None = None
+    head: BackupHeader | None = None
     parts: list[bytes] = []
     chain, count, first = b"", 0, 0
     for kind, content in read_backup(path):
         if kind == "head":
-            head = head_of(content)
+            head = parse_header(content)
         elif kind == "state":
             parts.append(content)
         elif kind == "blocks":
             for index, data in content:
-                chain = _follow(path, chain, index, data)
+                chain = _verify_chain(path, chain, index, data)
                 first, count = first or index, count + 1
     state = b"".join(parts)
     if head is None or len(state) != head.state_bytes:
@@ -130,10 +132,10 @@ def _check(path: Path) -> _Checked:
         raise DataDirectoryError(
             f"{path}: the snapshot index does not match the header; use another backup"
         )
-    return _Checked(head, state, count, first)
+    return _VerifiedBackup(head, state, count, first)
 
 
-def _follow(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
+def _verify_chain(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
     """Check that a block extends the hash chain and return its hash. Any block may be first."""
     try:
         block = entries.decode_block(data)
@@ -145,48 +147,56 @@ def _follow(path: Path, chain: bytes, index: int, data: bytes) -> bytes:
     return block.chain
 
 
-def _make(path: Path, checked: _Checked, directory: Path, identity: Identity, seats: Seats) -> None:
-    beside = _beside(directory)
+def _create_directory(
+    path: Path, backup: _VerifiedBackup, directory: Path, identity: Identity, members: Configuration
+) -> None:
+    staging = _staging_path(directory)
     cluster_id, replica_id = identity.cluster_id, identity.replica_id
-    opened = open_directory(SystemDisk(), str(beside), cluster_id=cluster_id, replica_id=replica_id)
+    opened = open_directory(
+        SystemDisk(), str(staging), cluster_id=cluster_id, replica_id=replica_id
+    )
     try:
-        asyncio.run(_fill(path, checked, opened.events_path, cluster_id))
-        _begin_log(opened.raft_path, checked.head.index, identity, seats)
+        asyncio.run(_fill_event_store(path, backup, opened.events_path, cluster_id))
+        _create_log(opened.raft_path, backup.head.index, identity, members)
     finally:
         opened.close()
     if directory.exists():
         directory.rmdir()
-    beside.rename(directory)
+    staging.rename(directory)
     sync_directory(str(directory.parent))
 
 
-def _begin_log(path: str, index: int, identity: Identity, seats: Seats) -> None:
+def _create_log(path: str, index: int, identity: Identity, members: Configuration) -> None:
     """Create a Raft log that starts after the backup's index, with the given members."""
-    own = membership.seat_of(seats, identity.replica_id)
-    assert own is not None
+    local_member = membership.find_member(members, identity.replica_id)
+    assert local_member is not None
     journal = Journal(SystemLogDisk(), path, identity, token=SystemRng().token)
-    journal.identify(own.incarnation)
-    journal.rebase(index + 1, FIRST_TERM, membership.encode(seats))
+    journal.ensure_incarnation(local_member.incarnation)
+    journal.rebase(index + 1, FIRST_TERM, membership.encode(members))
     journal.setCurrentTerm(FIRST_TERM, None)
     journal.close()
 
 
-async def _fill(path: Path, checked: _Checked, events_path: str, cluster_id: str) -> None:
+async def _fill_event_store(
+    path: Path, backup: _VerifiedBackup, events_path: str, cluster_id: str
+) -> None:
     store = RocksStore(SystemDisk(), events_path)
     try:
         for kind, content in read_backup(path):
             if kind == "blocks":
-                await store.append_all([(index, data, _keys(data)) for index, data in content])
-        manifest = Manifest.of(
+                await store.append_all(
+                    [(index, data, _index_keys(data)) for index, data in content]
+                )
+        manifest = Manifest.create(
             cluster_id=cluster_id,
-            index=checked.head.index,
-            chain=bytes.fromhex(checked.head.chain),
-            state_digest=digest_of(checked.state),
+            index=backup.head.index,
+            chain=bytes.fromhex(backup.head.chain),
+            state_digest=hash_state(backup.state),
         )
-        await store.save_snapshot(checked.head.index, checked.state, manifest.encode())
+        await store.save_snapshot(backup.head.index, backup.state, manifest.encode())
     finally:
         await store.close()
 
 
-def _keys(data: bytes) -> list[str]:
-    return keys_of(entries.decode_events(entries.decode_block(data).events))
+def _index_keys(data: bytes) -> list[str]:
+    return build_index_keys(entries.decode_events(entries.decode_block(data).events))

@@ -41,7 +41,7 @@ READ: Final = "raftalloc-read"
 REQUEST_ID: Final = "raftalloc-request-id"
 """Request metadata: the id of this request in the logs."""
 
-PRINCIPAL: Final = "local"
+DEFAULT_PRINCIPAL: Final = "local"
 """The principal of callers without TLS."""
 PRINCIPAL_KEY: Final = "raftalloc-principal"
 """Request metadata: the original caller of a forwarded call. Trusted only from a replica."""
@@ -89,10 +89,10 @@ Parsed = TypeVar("Parsed", bound="Message")
 class Call:
     """Per-call context: the caller, the time left and the trailing metadata to return."""
 
-    principal: str = PRINCIPAL
+    principal: str = DEFAULT_PRINCIPAL
     request_id: str = ""
     metadata: Mapping[str, str | bytes] = field(default_factory=dict)
-    seconds: float | None = None
+    timeout_seconds: float | None = None
     trailing: dict[str, str | bytes] = field(default_factory=dict)
 
 
@@ -117,43 +117,43 @@ class Rpc:
     high_concurrency: bool
     client_streams: bool
     server_streams: bool
-    is_dated: bool
+    supports_history: bool
     handler: Callable[[Any, Call], Any]
 
 
-def parsed(kind: type[Parsed], data: bytes) -> Parsed:
+def parse_message(message_type: type[Parsed], data: bytes) -> Parsed:
     """Deserialize a request. Raises InvalidRequest."""
     try:
-        return kind.FromString(data)
+        return message_type.FromString(data)
     except DecodeError as error:
-        expected = kind.DESCRIPTOR.full_name
+        expected = message_type.DESCRIPTOR.full_name
         raise InvalidRequest(
             "request", f"is not a valid {expected}", "check the client's proto definitions"
         ) from error
 
 
-def table(servicers: Mapping[str, object]) -> dict[str, Rpc]:
+def build_rpc_table(servicers: Mapping[str, object]) -> dict[str, Rpc]:
     """Map each path to its method. `servicers` is keyed by short name, such as `Allocator`."""
-    found = {}
+    rpcs = {}
     for service in SERVICES.values():
         for method in service.methods:
-            rpc = _rpc(service, method, servicers[service.name])
-            found[rpc.path] = rpc
-    return found
+            rpc = _build_rpc(service, method, servicers[service.name])
+            rpcs[rpc.path] = rpc
+    return rpcs
 
 
-def dated_table(servicers: Mapping[str, object]) -> dict[str, Rpc]:
+def build_historical_rpc_table(servicers: Mapping[str, object]) -> dict[str, Rpc]:
     """Build the table of the methods in `servicers` that support historical reads."""
-    found = {}
+    rpcs = {}
     for service in SERVICES.values():
         for method in service.methods if service.name in servicers else ():
-            if _is_dated(method):
-                rpc = _rpc(service, method, servicers[service.name])
-                found[rpc.path] = rpc
-    return found
+            if _supports_history(method):
+                rpc = _build_rpc(service, method, servicers[service.name])
+                rpcs[rpc.path] = rpc
+    return rpcs
 
 
-def _rpc(service: ServiceDescriptor, method: MethodDescriptor, servicer: object) -> Rpc:
+def _build_rpc(service: ServiceDescriptor, method: MethodDescriptor, servicer: object) -> Rpc:
     policy = _read_policy(method)
     return Rpc(
         path=f"/{service.full_name}/{method.name}",
@@ -168,7 +168,7 @@ def _rpc(service: ServiceDescriptor, method: MethodDescriptor, servicer: object)
         high_concurrency=policy.high_concurrency,
         client_streams=method.client_streaming,
         server_streams=method.server_streaming,
-        is_dated=_is_dated(method),
+        supports_history=_supports_history(method),
         handler=getattr(servicer, method.name),
     )
 
@@ -185,5 +185,5 @@ def _read_policy(method: MethodDescriptor) -> options_pb2.MethodPolicy:
     return policy
 
 
-def _is_dated(method: MethodDescriptor) -> bool:
+def _supports_history(method: MethodDescriptor) -> bool:
     return "at_index" in method.input_type.fields_by_name

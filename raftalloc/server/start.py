@@ -12,12 +12,12 @@ def main() -> int:
     # Imports create almost no garbage, so collecting during them only slows startup.
     gc.disable()
     # structlog imports rich and pygments for a traceback style that the daemon never uses.
-    is_left_out = "rich" not in sys.modules
-    if is_left_out:
+    block_rich = "rich" not in sys.modules
+    if block_rich:
         cast("dict[str, object]", sys.modules)["rich"] = None
     from raftalloc.server.main import main as run
 
-    if is_left_out:
+    if block_rich:
         del sys.modules["rich"]
     gc.enable()
     return run()

@@ -41,7 +41,7 @@ REJECTION: Final = "raftalloc-rejection-bin"
 NO_OTHER_REPLICA: Final = "NO_OTHER_REPLICA"
 """Rejection code for a leadership transfer when there is no other voter."""
 
-OF_REJECTION: Final[Mapping[str, StatusCode]] = {
+STATUS_BY_REJECTION: Final[Mapping[str, StatusCode]] = {
     **{spec.code: StatusCode[spec.category] for spec in rejections.SPECS},
     NO_OTHER_REPLICA: StatusCode.FAILED_PRECONDITION,
     membership.UNKNOWN_REPLICA: StatusCode.NOT_FOUND,
@@ -54,7 +54,7 @@ OF_REJECTION: Final[Mapping[str, StatusCode]] = {
 }
 
 # Most specific first: the first match wins.
-OF_ERROR: Final[tuple[tuple[type[Exception], StatusCode], ...]] = (
+STATUS_BY_ERROR: Final[tuple[tuple[type[Exception], StatusCode], ...]] = (
     (InvalidRequest, StatusCode.INVALID_ARGUMENT),
     (Unauthenticated, StatusCode.UNAUTHENTICATED),
     (Forbidden, StatusCode.PERMISSION_DENIED),
@@ -85,22 +85,22 @@ class PassedOn(Exception):
         self.status = status
 
 
-def status_of(error: Exception) -> Status:
+def error_to_status(error: Exception) -> Status:
     """Convert an exception to a status, hiding the details of unexpected errors."""
     if isinstance(error, PassedOn):
         return error.status
-    code = code_of(error)
+    code = error_status_code(error)
     known = isinstance(error, (RaftallocError, TimeoutError))
     kind = "OutcomeUnknown" if isinstance(error, TimeoutError) else type(error).__name__
     trailing: list[tuple[str, str | bytes]] = [(ERROR, kind if known else "ReplicaFailed")]
-    detail = detail_of(error)
+    detail = error_details(error)
     if detail is not None:
         trailing.append((REJECTION, detail.SerializeToString()))
-    text = _text(error) if known else "internal error; see the replica's log for details"
+    text = _format_error(error) if known else "internal error; see the replica's log for details"
     return Status(code, text or "deadline exceeded", tuple(trailing))
 
 
-def _text(error: Exception) -> str:
+def _format_error(error: Exception) -> str:
     """Include the field and remedy in the text, since generic clients rarely show metadata."""
     if not isinstance(error, Rejected):
         return str(error)
@@ -108,35 +108,35 @@ def _text(error: Exception) -> str:
     return f"{field}{error.message}" + (f"; {error.remedy}" if error.remedy else "")
 
 
-def code_of(error: Exception) -> StatusCode:
+def error_status_code(error: Exception) -> StatusCode:
     if isinstance(error, Rejected):
-        return OF_REJECTION[error.code]
-    return next(code for kind, code in OF_ERROR if isinstance(error, kind))
+        return STATUS_BY_REJECTION[error.code]
+    return next(code for kind, code in STATUS_BY_ERROR if isinstance(error, kind))
 
 
-def rejected(rejection: Rejection) -> Rejected:
+def rejection_to_error(rejection: Rejection) -> Rejected:
     """Convert a core rejection to an exception. Only Allocate returns rejections as values."""
     return Rejected(
         rejection.code,
         rejections.describe(rejection),
         field=rejection.field,
-        remedy=rejections.remedy_of(rejection),
+        remedy=rejections.suggest_remedy(rejection),
         numbers=dict(rejection.numbers),
     )
 
 
-def rejection_message(rejection: Rejection, *, may_wait: bool = False) -> types_pb2.Rejection:
+def rejection_to_proto(rejection: Rejection, *, may_wait: bool = False) -> types_pb2.Rejection:
     """Convert a core rejection. With `may_wait`, the remedy may suggest queueing."""
     return types_pb2.Rejection(
         code=rejection.code,
         field=rejection.field,
         message=rejections.describe(rejection),
-        remedy=rejections.remedy_of(rejection, may_wait=may_wait),
+        remedy=rejections.suggest_remedy(rejection, may_wait=may_wait),
         numbers=dict(rejection.numbers),
     )
 
 
-def detail_of(error: Exception) -> types_pb2.Rejection | None:
+def error_details(error: Exception) -> types_pb2.Rejection | None:
     """Return the structured details of an error, if it has any."""
     if isinstance(error, Rejected):
         return types_pb2.Rejection(

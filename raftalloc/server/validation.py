@@ -19,10 +19,12 @@ from raftalloc.core.model.quantities import (
     DURATION_MS_MAX,
     NAME_BYTES_MAX,
     Vector,
-    is_kind,
-    scale_of,
-    text_of,
-    unit_of,
+    display_unit,
+    format_quantity,
+    unit_scale,
+)
+from raftalloc.core.model.quantities import (
+    is_valid_kind as is_kind,
 )
 from raftalloc.errors import InvalidRequest
 
@@ -34,8 +36,8 @@ PAGE_DEFAULT: Final = 100
 TIME_MS_MAX: Final = 1 << 46
 """A timestamp in the year 4199. Adding any valid duration cannot overflow."""
 _CONTROL: Final = re.compile("[\x00-\x1f\x7f-\x9f]")
-_SHOWN_MAX: Final = 40
-_KIND_MAX: Final = 128
+_QUOTED_LENGTH_MAX: Final = 40
+_KIND_LENGTH_MAX: Final = 128
 """Exceeds the longest resource kind: a base name, a dot and 64 characters."""
 
 TOKEN_MIN: Final = 32
@@ -43,23 +45,23 @@ TOKEN_MAX: Final = 256
 """Length bounds of a budget delegation token, in characters."""
 
 
-def shown(value: str) -> str:
+def quote(value: str) -> str:
     """Quote and truncate a value for an error message."""
-    text = repr(value[: _SHOWN_MAX + 1])
-    return text if len(value) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}...'"
+    text = repr(value[: _QUOTED_LENGTH_MAX + 1])
+    return text if len(value) <= _QUOTED_LENGTH_MAX else f"{text[:_QUOTED_LENGTH_MAX]}...'"
 
 
-def in_path(key: str) -> str:
+def sanitize_key(key: str) -> str:
     """Truncate a map key and mask unprintable characters, for use in a field path."""
-    return "".join(c if c.isprintable() else "?" for c in key[:_SHOWN_MAX])
+    return "".join(c if c.isprintable() else "?" for c in key[:_QUOTED_LENGTH_MAX])
 
 
-def name(field: str, value: str) -> str:
+def optional_name(field: str, value: str) -> str:
     """Validate an optional name: at most 256 bytes of UTF-8, without control characters."""
     if len(value) > NAME_BYTES_MAX or (
         not value.isascii() and len(value.encode()) > NAME_BYTES_MAX
     ):
-        problem = f"{shown(value)} is too long ({len(value)} characters)"
+        problem = f"{quote(value)} is too long ({len(value)} characters)"
         raise InvalidRequest(field, problem, f"use at most {NAME_BYTES_MAX} bytes of UTF-8")
     bad = _CONTROL.search(value)
     if bad:
@@ -71,15 +73,15 @@ def name(field: str, value: str) -> str:
 def required_name(field: str, value: str) -> str:
     if not value:
         raise InvalidRequest(field, "is required", f"use a name of 1 to {NAME_BYTES_MAX} bytes")
-    return name(field, value)
+    return optional_name(field, value)
 
 
-def at_most(field: str, values: Sized, limit: int) -> None:
+def max_items(field: str, values: Sized, limit: int) -> None:
     if len(values) > limit:
         raise InvalidRequest(field, f"has too many items ({len(values)})", f"send at most {limit}")
 
 
-def whole(field: str, value: int, low: int, high: int) -> int:
+def int_in_range(field: str, value: int, low: int, high: int) -> int:
     if not low <= value <= high:
         raise InvalidRequest(field, f"{value} is out of range", f"use {low} to {high}")
     return value
@@ -98,25 +100,25 @@ def duration_ms(field: str, value: int, low: int = 0) -> int:
 
 def time_ms(field: str, value: int) -> int:
     """Validate a Unix timestamp in milliseconds; 0 means unset."""
-    return whole(field, value, 0, TIME_MS_MAX)
+    return int_in_range(field, value, 0, TIME_MS_MAX)
 
 
-def identifier(field: str, value: int) -> int:
+def optional_id(field: str, value: int) -> int:
     """Validate a server-assigned id; 0 means unset."""
     if value < 0:
         raise InvalidRequest(field, f"{value} is negative", "use a positive integer")
     return value
 
 
-def required_identifier(field: str, value: int) -> int:
+def required_id(field: str, value: int) -> int:
     if value == 0:
         raise InvalidRequest(field, "is required", "use the id returned by the original request")
-    return identifier(field, value)
+    return optional_id(field, value)
 
 
-def page_size(value: int, most: int = PAGE_MAX) -> int:
+def page_size(value: int, maximum: int = PAGE_MAX) -> int:
     """Validate a page size; 0 selects the default."""
-    return whole("page_size", value, 0, most) or PAGE_DEFAULT
+    return int_in_range("page_size", value, 0, maximum) or PAGE_DEFAULT
 
 
 def vector(field: str, amounts: Mapping[str, int], kinds_max: int, low: int) -> Vector:
@@ -126,59 +128,61 @@ def vector(field: str, amounts: Mapping[str, int], kinds_max: int, low: int) -> 
             field, f"has too many resource kinds ({len(amounts)})", f"use at most {kinds_max}"
         )
     for kind, amount in amounts.items():
-        if not known_kind(kind):
-            raise InvalidRequest(f"{field}.{in_path(kind)}", *_unknown_kind(kind))
+        if not is_valid_kind(kind):
+            raise InvalidRequest(f"{field}.{sanitize_key(kind)}", *_describe_bad_kind(kind))
         if not low <= amount <= AMOUNT_MAX:
-            raise InvalidRequest(f"{field}.{kind}", *_bad_amount(kind, amount, low))
+            raise InvalidRequest(f"{field}.{kind}", *_describe_bad_amount(kind, amount, low))
     return tuple(sorted(amounts.items()))
 
 
-def one_of(field: str, value: str, known: Collection[str]) -> str:
-    if value not in known:
-        raise InvalidRequest(field, f"{shown(value)} is not a valid choice", nearest(value, known))
+def one_of(field: str, value: str, choices: Collection[str]) -> str:
+    if value not in choices:
+        raise InvalidRequest(
+            field, f"{quote(value)} is not a valid choice", suggest(value, choices)
+        )
     return value
 
 
-def nearest(wrong: str, known: Collection[str]) -> str:
+def suggest(value: str, choices: Collection[str]) -> str:
     """Suggest the closest valid value, or list them all."""
-    near = difflib.get_close_matches(wrong[:64], known, n=1)
-    return f"did you mean {near[0]}?" if near else f"use one of: {', '.join(known)}"
+    matches = difflib.get_close_matches(value[:64], choices, n=1)
+    return f"did you mean {matches[0]}?" if matches else f"use one of: {', '.join(choices)}"
 
 
-def known_kind(kind: str) -> bool:
+def is_valid_kind(kind: str) -> bool:
     """Return whether `kind` is well-formed. The length check keeps huge keys out of the cache."""
-    return len(kind) <= _KIND_MAX and _remembered_kind(kind)
+    return len(kind) <= _KIND_LENGTH_MAX and _is_kind_cached(kind)
 
 
 @lru_cache(maxsize=1024)
-def _remembered_kind(kind: str) -> bool:
+def _is_kind_cached(kind: str) -> bool:
     return is_kind(kind)  # Requests reuse a few kinds.
 
 
-def _unknown_kind(kind: str) -> tuple[str, str]:
+def _describe_bad_kind(kind: str) -> tuple[str, str]:
     base, dot, _ = kind.partition(".")
     if dot and base == "gpu":
         return "gpu has no subtypes", "request gpu and list the models in gpu_models"
     if dot and base in BASE_KINDS:
         return (
-            f"{shown(kind)} has an invalid subtype",
+            f"{quote(kind)} has an invalid subtype",
             "use 1 to 64 characters from a-z, 0-9, '-' and '_' after the dot",
         )
-    return f"{shown(kind)} is not a valid resource kind", nearest(kind, BASE_KINDS)
+    return f"{quote(kind)} is not a valid resource kind", suggest(kind, BASE_KINDS)
 
 
-def _bad_amount(kind: str, amount: int, low: int) -> tuple[str, str]:
+def _describe_bad_amount(kind: str, amount: int, low: int) -> tuple[str, str]:
     if amount < low:
-        smallest = f"{text_of(kind, 1)} {unit_of(kind)}"
+        smallest = f"{format_quantity(kind, 1)} {display_unit(kind)}"
         problem = f"{amount} is not positive" if low else f"{amount} is negative"
         return (
             problem,
-            f"use at least {low}, in canonical units (1 = {smallest}, scale {scale_of(kind)})",
+            f"use at least {low}, in canonical units (1 = {smallest}, scale {unit_scale(kind)})",
         )
     return f"{amount} is too large", f"use at most {AMOUNT_MAX} canonical units"
 
 
-def digest_of(field: str, token: str) -> str:
+def hash_token(field: str, token: str) -> str:
     """Validate a secret token and return the digest that the cluster stores, or "" if unset."""
     if token and not TOKEN_MIN <= len(token) <= TOKEN_MAX:
         problem = f"has {len(token)} characters"

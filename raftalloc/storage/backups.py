@@ -31,14 +31,14 @@ if TYPE_CHECKING:
 
 MAGIC: Final = b"raftalloc-backup 1\n"
 FORMAT: Final = 1
-UNFINISHED: Final = ".part"
+TEMP_SUFFIX: Final = ".part"
 FRAME_BYTES_MAX: Final = 1 << 30
-_FRAME: Final = struct.Struct(">II")
+_FRAME_HEADER: Final = struct.Struct(">II")
 _DIGEST_BYTES: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
+class BackupHeader:
     """Backup metadata. The field names are part of the file format.
 
     Attributes:
@@ -62,23 +62,23 @@ class BackupWriter:
     def __init__(self, path: Path) -> None:
         """Prepare to write `path`. Raises `DataDirectoryError` if it exists."""
         self._path = path
-        self._beside = path.with_name(path.name + UNFINISHED)
+        self._temp_path = path.with_name(path.name + TEMP_SUFFIX)
         if path.exists():
             raise DataDirectoryError(f"{path} already exists; choose another file name")
         self._hash = hashlib.blake2b(digest_size=_DIGEST_BYTES)
-        self._blocks = 0
+        self._block_count = 0
         self._file: BinaryIO | None = None
 
     def __enter__(self) -> Self:
         """Create the temporary file. Raises `DataDirectoryError` if it exists."""
         try:
-            self._file = self._beside.open("xb")
+            self._file = self._temp_path.open("xb")
         except FileExistsError as error:
             raise DataDirectoryError(
-                f"{self._beside} already exists: another backup is running or was interrupted; "
+                f"{self._temp_path} already exists: another backup is running or was interrupted; "
                 "remove the file if no backup is running"
             ) from error
-        self._put(MAGIC)
+        self._write(MAGIC)
         return self
 
     def __exit__(
@@ -93,37 +93,37 @@ class BackupWriter:
         try:
             with file:
                 if kind is None:
-                    end = {"blocks": self._blocks, "digest": self._hash.digest()}
-                    file.write(_framed(["end", end]))
+                    trailer = {"blocks": self._block_count, "digest": self._hash.digest()}
+                    file.write(_encode_frame(["end", trailer]))
                     file.flush()
                     os.fsync(file.fileno())
             if kind is None:
-                self._name()
+                self._publish()
         finally:
-            self._beside.unlink(missing_ok=True)
+            self._temp_path.unlink(missing_ok=True)
 
-    def head(self, head: Head) -> None:
+    def write_header(self, header: BackupHeader) -> None:
         """Write the header, which must be the first frame."""
-        self._put(_framed(["head", asdict(head)]))
+        self._write(_encode_frame(["head", asdict(header)]))
 
-    def state(self, part: bytes) -> None:
+    def write_state(self, chunk: bytes) -> None:
         """Append the next chunk of the serialized state."""
-        self._put(_framed(["state", part]))
+        self._write(_encode_frame(["state", chunk]))
 
-    def blocks(self, blocks: Sequence[tuple[int, bytes]]) -> None:
+    def write_blocks(self, blocks: Sequence[tuple[int, bytes]]) -> None:
         """Append (index, block) pairs, which must be in ascending order."""
-        self._blocks += len(blocks)
-        self._put(_framed(["blocks", list(blocks)]))
+        self._block_count += len(blocks)
+        self._write(_encode_frame(["blocks", list(blocks)]))
 
-    def _put(self, data: bytes) -> None:
+    def _write(self, data: bytes) -> None:
         assert self._file is not None
         self._hash.update(data)
         self._file.write(data)
 
-    def _name(self) -> None:
+    def _publish(self) -> None:
         try:
             # Unlike a rename, a link cannot overwrite a file created in the meantime.
-            os.link(self._beside, self._path)
+            os.link(self._temp_path, self._path)
         except FileExistsError as error:
             raise DataDirectoryError(
                 f"{self._path} already exists; choose another file name"
@@ -137,7 +137,7 @@ def read_backup(path: Path) -> Iterator[tuple[str, Any]]:
     The backup is only known to be complete once the iterator is exhausted. Raises
     `DataDirectoryError` if the file is missing or corrupt.
     """
-    whole = hashlib.blake2b(digest_size=_DIGEST_BYTES)
+    file_hash = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     try:
         with path.open("rb") as file:
             magic = file.read(len(MAGIC))
@@ -145,51 +145,51 @@ def read_backup(path: Path) -> Iterator[tuple[str, Any]]:
                 raise DataDirectoryError(
                     f"{path} is not a raftalloc backup, or its format is unsupported"
                 )
-            whole.update(magic)
+            file_hash.update(magic)
             while True:
-                data, kind, content = _frame(path, file)
+                data, kind, content = _read_frame(path, file)
                 if kind == "end":
-                    _check_end(path, file, content, whole.digest())
+                    _check_trailer(path, file, content, file_hash.digest())
                     return
-                whole.update(data)
+                file_hash.update(data)
                 yield kind, content
     except FileNotFoundError as error:
         raise DataDirectoryError(f"{path}: no such file") from error
 
 
-def head_of(content: Any) -> Head:
+def parse_header(content: Any) -> BackupHeader:
     """Parse the content of a "head" frame. Raises `DataDirectoryError` if it is invalid."""
     try:
-        return Head(**content)
+        return BackupHeader(**content)
     except TypeError as error:
         raise DataDirectoryError(f"invalid backup header ({error})") from error
 
 
-def _framed(payload: list[object]) -> bytes:
+def _encode_frame(payload: list[object]) -> bytes:
     data: bytes = msgpack.packb(payload)
-    return _FRAME.pack(len(data), value(data)) + data
+    return _FRAME_HEADER.pack(len(data), value(data)) + data
 
 
-def _frame(path: Path, file: BinaryIO) -> tuple[bytes, str, Any]:
-    at = file.tell()
-    lengths = file.read(_FRAME.size)
-    if len(lengths) < _FRAME.size:
-        raise _damaged(path, at, "unexpected end of file")
-    size, crc = _FRAME.unpack(lengths)
+def _read_frame(path: Path, file: BinaryIO) -> tuple[bytes, str, Any]:
+    offset = file.tell()
+    header = file.read(_FRAME_HEADER.size)
+    if len(header) < _FRAME_HEADER.size:
+        raise _corruption_error(path, offset, "unexpected end of file")
+    size, crc = _FRAME_HEADER.unpack(header)
     data = file.read(size) if size <= FRAME_BYTES_MAX else b""
     if len(data) != size or value(data) != crc:
-        raise _damaged(path, at, "checksum mismatch")
+        raise _corruption_error(path, offset, "checksum mismatch")
     try:
         kind, content = msgpack.unpackb(data)
     except (ValueError, TypeError) as error:
-        raise _damaged(path, at, str(error)) from error
-    return lengths + data, str(kind), content
+        raise _corruption_error(path, offset, str(error)) from error
+    return header + data, str(kind), content
 
 
-def _check_end(path: Path, file: BinaryIO, content: Any, digest: bytes) -> None:
+def _check_trailer(path: Path, file: BinaryIO, content: Any, digest: bytes) -> None:
     if not isinstance(content, dict) or content.get("digest") != digest or file.read(1):
-        raise _damaged(path, file.tell(), "digest mismatch")
+        raise _corruption_error(path, file.tell(), "digest mismatch")
 
 
-def _damaged(path: Path, at: int, problem: str) -> DataDirectoryError:
-    return DataDirectoryError(f"{path}: damaged at offset {at}: {problem}; use another backup")
+def _corruption_error(path: Path, offset: int, problem: str) -> DataDirectoryError:
+    return DataDirectoryError(f"{path}: damaged at offset {offset}: {problem}; use another backup")

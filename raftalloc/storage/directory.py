@@ -31,8 +31,8 @@ LOCK: Final = "lock"
 DIVERGED: Final = "diverged.json"
 STOPPED: Final = "stopped.json"
 JOURNAL: Final = "raft"
-PARTS: Final = (JOURNAL, "events")
-ROOM_BYTES: Final = 4 << 20
+SUBDIRECTORIES: Final = (JOURNAL, "events")
+FREE_BYTES_MIN: Final = 4 << 20
 """Free space required for a new replica, whose Raft log starts at 1 MiB and doubles."""
 
 
@@ -51,7 +51,7 @@ class DataDirectory:
 def open_directory(disk: Disk, path: str, *, cluster_id: str, replica_id: str) -> DataDirectory:
     """Open and lock a data directory, creating it if needed. Raises `DataDirectoryError`."""
     try:
-        unlock = _take(disk, path, cluster_id, replica_id)
+        unlock = _lock_and_initialize(disk, path, cluster_id, replica_id)
     except OSError as error:
         raise DataDirectoryError(
             f"{path}: the data directory cannot be used ({error.strerror or error}); "
@@ -67,7 +67,9 @@ def open_directory(disk: Disk, path: str, *, cluster_id: str, replica_id: str) -
     )
 
 
-def _take(disk: Disk, path: str, cluster_id: str, replica_id: str) -> Callable[[], None]:
+def _lock_and_initialize(
+    disk: Disk, path: str, cluster_id: str, replica_id: str
+) -> Callable[[], None]:
     """Lock, validate and initialize the directory, and return the unlock function.
 
     The identity is written last, so its presence proves that initialization finished.
@@ -77,23 +79,23 @@ def _take(disk: Disk, path: str, cluster_id: str, replica_id: str) -> Callable[[
     unlock = disk.lock(f"{path}/{LOCK}")
     try:
         # Check again: another process may have initialized the directory before it was locked.
-        known = _check_identity(disk, path, cluster_id, replica_id)
-        _check_mark(disk, path)
-        if known and JOURNAL not in disk.list(path):
+        initialized = _check_identity(disk, path, cluster_id, replica_id)
+        _check_not_diverged(disk, path)
+        if initialized and JOURNAL not in disk.list(path):
             raise DataDirectoryError(
                 f"{path}: the Raft log ({JOURNAL}/) is missing, so this replica has lost its vote "
                 "and acknowledged entries; restore the log, or move the whole directory away "
                 "and rebuild the replica from its peers"
             )
-        if not known and not disk.has_room(path, ROOM_BYTES):
+        if not initialized and not disk.has_free_space(path, FREE_BYTES_MIN):
             raise DataDirectoryError(
-                f"{path}: a new replica needs at least {ROOM_BYTES >> 20} MiB of free disk space; "
+                f"{path}: a new replica needs at least {FREE_BYTES_MIN >> 20} MiB of free disk space; "
                 "free some space, or use another directory"
             )
-        for name in PARTS:
+        for name in SUBDIRECTORIES:
             disk.make_directory(f"{path}/{name}")
-        if not known:
-            disk.write(f"{path}/{IDENTITY}", _encode(cluster_id, replica_id))
+        if not initialized:
+            disk.write(f"{path}/{IDENTITY}", _encode_identity(cluster_id, replica_id))
     except BaseException:
         unlock()
         raise
@@ -102,17 +104,17 @@ def _take(disk: Disk, path: str, cluster_id: str, replica_id: str) -> Callable[[
 
 def mark_diverged(disk: Disk, path: str, *, index: int, reason: str) -> None:
     """Record a divergence, so that the directory cannot be opened again. Raises `OSError`."""
-    mark = {"format": FORMAT, "index": index, "reason": reason}
-    disk.write(f"{path}/{DIVERGED}", (json.dumps(mark, indent=2) + "\n").encode())
+    marker = {"format": FORMAT, "index": index, "reason": reason}
+    disk.write(f"{path}/{DIVERGED}", (json.dumps(marker, indent=2) + "\n").encode())
 
 
 def mark_stopped(disk: Disk, path: str, *, index: int, reason: str) -> None:
     """Record the log entry that the replica failed to apply. Raises `OSError`."""
-    mark = {"format": FORMAT, "index": index, "reason": reason}
-    disk.write(f"{path}/{STOPPED}", (json.dumps(mark, indent=2) + "\n").encode())
+    marker = {"format": FORMAT, "index": index, "reason": reason}
+    disk.write(f"{path}/{STOPPED}", (json.dumps(marker, indent=2) + "\n").encode())
 
 
-def stopped_at(disk: Disk, path: str) -> int:
+def read_stopped_index(disk: Disk, path: str) -> int:
     """Return the index recorded by `mark_stopped`, or 0 if it is missing or malformed."""
     content = disk.read(f"{path}/{STOPPED}")
     try:
@@ -121,13 +123,13 @@ def stopped_at(disk: Disk, path: str) -> int:
         return 0
 
 
-def _check_mark(disk: Disk, path: str) -> None:
+def _check_not_diverged(disk: Disk, path: str) -> None:
     content = disk.read(f"{path}/{DIVERGED}")
     if content is None:
         return
     try:
-        mark = json.loads(content)
-        reason = f"{mark['reason']}"
+        marker = json.loads(content)
+        reason = f"{marker['reason']}"
     except (ValueError, KeyError, TypeError):
         reason = f"{DIVERGED} exists but cannot be read"
     raise DataDirectoryError(
@@ -136,7 +138,7 @@ def _check_mark(disk: Disk, path: str) -> None:
     )
 
 
-def _encode(cluster_id: str, replica_id: str) -> bytes:
+def _encode_identity(cluster_id: str, replica_id: str) -> bytes:
     identity = {"format": FORMAT, "cluster_id": cluster_id, "replica_id": replica_id}
     return (json.dumps(identity, indent=2) + "\n").encode()
 
@@ -148,15 +150,15 @@ def _check_identity(disk: Disk, path: str, cluster_id: str, replica_id: str) -> 
     """
     content = disk.read(f"{path}/{IDENTITY}")
     if content is None:
-        others = [
+        unrelated_files = [
             name
             for name in disk.list(path)
             if name not in (LOCK, f"{IDENTITY}.tmp")
-            and not (name in PARTS and not disk.list(f"{path}/{name}"))
+            and not (name in SUBDIRECTORIES and not disk.list(f"{path}/{name}"))
         ]
-        if others:
+        if unrelated_files:
             raise DataDirectoryError(
-                f"{path}: contains other files ({others[0]}) but no {IDENTITY}; "
+                f"{path}: contains other files ({unrelated_files[0]}) but no {IDENTITY}; "
                 "use an empty or new directory"
             )
         return False

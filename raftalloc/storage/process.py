@@ -27,14 +27,14 @@ from raftalloc.system import SystemClock, SystemDisk, read_frame, write_frame
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.ports import Child, Clock, Disk, Spawn
+    from raftalloc.ports import ChildProcess, Clock, Disk, Spawner
 
-BEHIND_BYTES_MAX: Final = 16 << 20
+PENDING_BYTES_MAX: Final = 16 << 20
 """Unacknowledged bytes above which `append` applies backpressure."""
-BEHIND_BLOCKS_MAX: Final = 4096
-GATHER_SECONDS: Final = 0.005
-GATHER_BYTES_MAX: Final = 256 << 10
-PART_BYTES: Final = 1 << 20
+PENDING_BLOCKS_MAX: Final = 4096
+BATCH_DELAY_SECONDS: Final = 0.005
+BATCH_BYTES_MAX: Final = 256 << 10
+CHUNK_BYTES: Final = 1 << 20
 """Maximum snapshot bytes per frame."""
 OPEN_SECONDS_MAX: Final = 10.0
 """Time to wait for an exiting store process to release the RocksDB lock."""
@@ -46,10 +46,10 @@ _METHODS: Final = (
     "bounds",
     "size",
     "prune",
-    "take_part",
-    "save_parts",
-    "load_parts",
-    "give_part",
+    "write_chunk",
+    "finish_save",
+    "begin_load",
+    "read_chunk",
     "snapshots",
     "note",
     "set_note",
@@ -59,44 +59,44 @@ _METHODS: Final = (
 
 
 async def open_process_store(
-    spawn: Spawn, path: str, *, clock: Clock | None = None
+    spawn: Spawner, path: str, *, clock: Clock | None = None
 ) -> ProcessStore:
     """Start the child and wait until it has opened the store at the absolute `path`.
 
     Raises `DataDirectoryError` if the store cannot be opened.
     """
-    child = await spawn.child("raftalloc.storage.process", [path])
+    child = await spawn.start_child("raftalloc.storage.process", [path])
     try:
         _, error, _ = msgpack.unpackb(await child.receive())
-    except EOFError as gone:
+    except EOFError as eof:
         await child.stop()
-        raise DataDirectoryError(f"{path}: the store process exited during startup") from gone
+        raise DataDirectoryError(f"{path}: the store process exited during startup") from eof
     if error:
         await child.stop()
-        raise _exception(error)
+        raise _decode_error(error)
     return ProcessStore(child, clock or SystemClock())
 
 
 class ProcessStore:
     """A `ports.EventStore` that forwards calls to the store process."""
 
-    def __init__(self, child: Child, clock: Clock) -> None:
+    def __init__(self, child: ChildProcess, clock: Clock) -> None:
         self._child = child
         self._clock = clock
-        self._numbers = 0
+        self._last_id = 0
         self._calls: dict[int, asyncio.Future[Any]] = {}
-        self._gathered: list[tuple[int, bytes, list[str]]] = []
-        self._gathered_bytes = 0
-        self._has_gathered = asyncio.Event()
-        self._sending = asyncio.Lock()
-        self._behind: dict[int, tuple[int, int]] = {}
-        self._behind_blocks = 0
-        self._behind_bytes = 0
-        self._taken = asyncio.Event()
+        self._batch: list[tuple[int, bytes, list[str]]] = []
+        self._batch_bytes = 0
+        self._batch_started = asyncio.Event()
+        self._send_lock = asyncio.Lock()
+        self._inflight_batches: dict[int, tuple[int, int]] = {}
+        self._pending_blocks = 0
+        self._pending_bytes = 0
+        self._batch_acked = asyncio.Event()
         self._failure: Exception | None = None
         self._closed = False
-        self._reader = asyncio.create_task(self._read_answers(), name="event-store-responses")
-        self._gatherer = asyncio.create_task(self._send_gathered(), name="event-store-appends")
+        self._reader = asyncio.create_task(self._read_responses(), name="event-store-responses")
+        self._flusher = asyncio.create_task(self._flush_loop(), name="event-store-appends")
 
     @property
     def pid(self) -> int:
@@ -108,71 +108,71 @@ class ProcessStore:
 
         Raises `ReplicaFailed` if an earlier append failed.
         """
-        while self._is_behind and self._failure is None:
-            self._taken.clear()
-            await self._taken.wait()
+        while self._is_backlogged and self._failure is None:
+            self._batch_acked.clear()
+            await self._batch_acked.wait()
         self._raise_if_failed()
-        self._gathered.append((index, block, list(keys)))
-        self._gathered_bytes += len(block)
-        self._behind_blocks += 1
-        self._behind_bytes += len(block)
-        self._has_gathered.set()
-        if self._gathered_bytes > GATHER_BYTES_MAX:
-            async with self._sending:
+        self._batch.append((index, block, list(keys)))
+        self._batch_bytes += len(block)
+        self._pending_blocks += 1
+        self._pending_bytes += len(block)
+        self._batch_started.set()
+        if self._batch_bytes > BATCH_BYTES_MAX:
+            async with self._send_lock:
                 await self._flush()
 
     async def read(self, from_index: int, limit: int) -> list[tuple[int, bytes]]:
-        return [(index, block) for index, block in await self._ask("read", from_index, limit)]
+        return [(index, block) for index, block in await self._call("read", from_index, limit)]
 
     async def find(self, key: str, before_index: int, limit: int) -> list[tuple[int, bytes]]:
-        found = await self._ask("find", key, before_index, limit)
-        return [(index, block) for index, block in found]
+        blocks = await self._call("find", key, before_index, limit)
+        return [(index, block) for index, block in blocks]
 
     async def bounds(self) -> tuple[int, int]:
-        lowest, highest = await self._ask("bounds")
+        lowest, highest = await self._call("bounds")
         return lowest, highest
 
     async def size(self) -> int:
-        return int(await self._ask("size"))
+        return int(await self._call("size"))
 
     async def prune(self, below_index: int) -> int:
-        return int(await self._ask("prune", below_index))
+        return int(await self._call("prune", below_index))
 
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
         """Save a snapshot and return (path, size). Chunking lets other calls interleave."""
-        number = self._next_number()
-        for start in range(0, len(state), PART_BYTES):
-            await self._ask("take_part", number, state[start : start + PART_BYTES])
-        path, size = await self._ask("save_parts", index, number, manifest)
+        transfer_id = self._next_id()
+        for start in range(0, len(state), CHUNK_BYTES):
+            await self._call("write_chunk", transfer_id, state[start : start + CHUNK_BYTES])
+        path, size = await self._call("finish_save", index, transfer_id, manifest)
         return path, size
 
     async def load_snapshot(self) -> tuple[int, bytes, bytes] | None:
         """Fetch the newest valid snapshot in chunks."""
-        number = self._next_number()
-        found = await self._ask("load_parts", number)
-        if found is None:
+        transfer_id = self._next_id()
+        snapshot = await self._call("begin_load", transfer_id)
+        if snapshot is None:
             return None
-        index, size, manifest = found
+        index, size, manifest = snapshot
         state = bytearray(size)
-        for start in range(0, size, PART_BYTES):
-            state[start : start + PART_BYTES] = await self._ask("give_part", number, start)
+        for start in range(0, size, CHUNK_BYTES):
+            state[start : start + CHUNK_BYTES] = await self._call("read_chunk", transfer_id, start)
         return index, cast("bytes", state), manifest  # Safe: the buffer is not modified again.
 
     async def snapshots(self) -> list[int]:
-        return list(await self._ask("snapshots"))
+        return list(await self._call("snapshots"))
 
     async def note(self) -> bytes:
-        return bytes(await self._ask("note"))
+        return bytes(await self._call("note"))
 
     async def set_note(
         self, note: bytes, blocks: Sequence[tuple[int, bytes, Sequence[str]]]
     ) -> None:
-        await self._ask(
+        await self._call(
             "set_note", note, [(index, block, list(keys)) for index, block, keys in blocks]
         )
 
     async def sync(self) -> None:
-        await self._ask("sync")
+        await self._call("sync")
 
     async def close(self) -> None:
         """Sync and close the store, then stop the process. Idempotent."""
@@ -181,87 +181,87 @@ class ProcessStore:
         self._closed = True
         try:
             if self._failure is None:
-                await self._ask("close")
+                await self._call("close")
         finally:
-            self._gatherer.cancel()
-            await asyncio.wait([self._gatherer])
+            self._flusher.cancel()
+            await asyncio.wait([self._flusher])
             await self._child.stop()
             await self._reader
 
-    async def _ask(self, method: str, *arguments: object) -> Any:
+    async def _call(self, method: str, *arguments: object) -> Any:
         self._raise_if_failed()
-        number = self._next_number()
+        call_id = self._next_id()
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        async with self._sending:
+        async with self._send_lock:
             await self._flush()
-            self._calls[number] = future
-            await self._send(number, method, arguments)
+            self._calls[call_id] = future
+            await self._send(call_id, method, arguments)
         return await future
 
     @property
-    def _is_behind(self) -> bool:
-        return self._behind_bytes > BEHIND_BYTES_MAX or self._behind_blocks >= BEHIND_BLOCKS_MAX
+    def _is_backlogged(self) -> bool:
+        return self._pending_bytes > PENDING_BYTES_MAX or self._pending_blocks >= PENDING_BLOCKS_MAX
 
-    async def _send_gathered(self) -> None:
+    async def _flush_loop(self) -> None:
         """Flush each batch `BATCH_DELAY_SECONDS` after its first append."""
         try:
             while True:
-                await self._has_gathered.wait()
-                await self._clock.sleep(GATHER_SECONDS)
-                async with self._sending:
+                await self._batch_started.wait()
+                await self._clock.sleep(BATCH_DELAY_SECONDS)
+                async with self._send_lock:
                     await self._flush()
         except ReplicaFailed:
             return  # `_fail` has already notified all waiters.
 
     async def _flush(self) -> None:
         """Send the batch as one frame. The caller must hold `_send_lock` to preserve order."""
-        self._has_gathered.clear()
-        if not self._gathered:
+        self._batch_started.clear()
+        if not self._batch:
             return
-        blocks, size = self._gathered, self._gathered_bytes
-        self._gathered, self._gathered_bytes = [], 0
-        number = self._next_number()
-        self._behind[number] = (len(blocks), size)
-        await self._send(number, "append_all", (blocks,))
+        blocks, size = self._batch, self._batch_bytes
+        self._batch, self._batch_bytes = [], 0
+        call_id = self._next_id()
+        self._inflight_batches[call_id] = (len(blocks), size)
+        await self._send(call_id, "append_all", (blocks,))
 
-    async def _send(self, number: int, method: str, arguments: Sequence[object]) -> None:
+    async def _send(self, call_id: int, method: str, arguments: Sequence[object]) -> None:
         try:
-            await self._child.send(msgpack.packb((number, method, arguments)))
-        except EOFError as gone:
+            await self._child.send(msgpack.packb((call_id, method, arguments)))
+        except EOFError as eof:
             self._fail(ReplicaFailed(f"the store process {self.pid} exited"))
-            raise ReplicaFailed(f"the store process {self.pid} exited") from gone
+            raise ReplicaFailed(f"the store process {self.pid} exited") from eof
 
-    def _next_number(self) -> int:
-        self._numbers += 1
-        return self._numbers
+    def _next_id(self) -> int:
+        self._last_id += 1
+        return self._last_id
 
-    async def _read_answers(self) -> None:
+    async def _read_responses(self) -> None:
         while True:
             try:
-                number, error, result = msgpack.unpackb(await self._child.receive())
+                call_id, error, result = msgpack.unpackb(await self._child.receive())
             except EOFError:
                 self._fail(ReplicaFailed(f"the store process {self.pid} exited"))
                 return
-            if number in self._behind:
-                blocks, size = self._behind.pop(number)
-                self._behind_blocks -= blocks
-                self._behind_bytes -= size
-                self._taken.set()
+            if call_id in self._inflight_batches:
+                blocks, size = self._inflight_batches.pop(call_id)
+                self._pending_blocks -= blocks
+                self._pending_bytes -= size
+                self._batch_acked.set()
                 if error:
-                    self._fail(_exception(error))
+                    self._fail(_decode_error(error))
                 continue
-            future = self._calls.pop(number)
+            future = self._calls.pop(call_id)
             if future.done():
                 continue
             if error:
-                future.set_exception(_exception(error))
+                future.set_exception(_decode_error(error))
             else:
                 future.set_result(result)
 
     def _fail(self, error: Exception) -> None:
         """Mark the store as permanently failed and wake all waiters."""
         self._failure = self._failure or error
-        self._taken.set()
+        self._batch_acked.set()
         calls, self._calls = self._calls, {}
         for future in calls.values():
             if not future.done():
@@ -272,43 +272,43 @@ class ProcessStore:
             raise ReplicaFailed(f"the event store has failed: {self._failure}") from self._failure
 
 
-def _exception(error: Sequence[str]) -> Exception:
+def _decode_error(error: Sequence[str]) -> Exception:
     name, text = error
     return DataDirectoryError(text) if name == "DataDirectoryError" else ReplicaFailed(text)
 
 
-class _Served(RocksStore):
+class _ChildStore(RocksStore):
     """The child's store, extended with chunked snapshot transfers keyed by a parent-chosen ID."""
 
     def __init__(self, disk: Disk, path: str) -> None:
         super().__init__(disk, path)
-        self._states: dict[int, bytearray] = {}
+        self._transfers: dict[int, bytearray] = {}
 
-    async def take_part(self, number: int, part: bytes) -> None:
+    async def write_chunk(self, transfer_id: int, chunk: bytes) -> None:
         """Append a chunk to an incoming snapshot."""
-        self._states.setdefault(number, bytearray()).extend(part)
+        self._transfers.setdefault(transfer_id, bytearray()).extend(chunk)
 
-    async def save_parts(self, index: int, number: int, manifest: bytes) -> tuple[str, int]:
+    async def finish_save(self, index: int, transfer_id: int, manifest: bytes) -> tuple[str, int]:
         """Save the received chunks as a snapshot."""
-        state = cast("bytes", self._states.pop(number, b""))
+        state = cast("bytes", self._transfers.pop(transfer_id, b""))
         return await self.save_snapshot(index, state, manifest)
 
-    async def load_parts(self, number: int) -> tuple[int, int, bytes] | None:
+    async def begin_load(self, transfer_id: int) -> tuple[int, int, bytes] | None:
         """Stage the newest snapshot for transfer and return (index, state size, manifest)."""
-        found = await self.load_snapshot()
-        if found is None:
+        snapshot = await self.load_snapshot()
+        if snapshot is None:
             return None
-        index, state, manifest = found
+        index, state, manifest = snapshot
         if state:
-            self._states[number] = bytearray(state)
+            self._transfers[transfer_id] = bytearray(state)
         return index, len(state), manifest
 
-    async def give_part(self, number: int, start: int) -> bytes:
+    async def read_chunk(self, transfer_id: int, start: int) -> bytes:
         """Return the chunk at offset `start`, freeing the snapshot after its last chunk."""
-        state = self._states[number]
-        if start + PART_BYTES >= len(state):
-            del self._states[number]
-        return bytes(state[start : start + PART_BYTES])
+        state = self._transfers[transfer_id]
+        if start + CHUNK_BYTES >= len(state):
+            del self._transfers[transfer_id]
+        return bytes(state[start : start + CHUNK_BYTES])
 
 
 def main() -> None:
@@ -317,50 +317,50 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     # Redirect stdout, so that library output cannot corrupt the frame stream.
-    answers = os.dup(sys.stdout.fileno())
+    response_fd = os.dup(sys.stdout.fileno())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-    asyncio.run(_serve(sys.argv[1], sys.stdin.fileno(), answers))
+    asyncio.run(_serve(sys.argv[1], sys.stdin.fileno(), response_fd))
 
 
-async def _serve(path: str, asked: int, answers: int) -> None:
+async def _serve(path: str, request_fd: int, response_fd: int) -> None:
     """Serve requests sequentially. Blocking is safe because the loop has no other tasks."""
     try:
-        store = await _open(path)
+        store = await _open_with_retry(path)
     except DataDirectoryError as error:
-        write_frame(answers, msgpack.packb((0, ("DataDirectoryError", str(error)), None)))
+        write_frame(response_fd, msgpack.packb((0, ("DataDirectoryError", str(error)), None)))
         return
-    write_frame(answers, msgpack.packb((0, None, None)))
+    write_frame(response_fd, msgpack.packb((0, None, None)))
     try:
-        while (frame := read_frame(asked)) is not None:
-            write_frame(answers, msgpack.packb(await _answer(store, *msgpack.unpackb(frame))))
+        while (frame := read_frame(request_fd)) is not None:
+            write_frame(response_fd, msgpack.packb(await _dispatch(store, *msgpack.unpackb(frame))))
     except BrokenPipeError:
         return  # The parent exited before reading the response.
     finally:
         await store.close()
 
 
-async def _open(path: str) -> _Served:
+async def _open_with_retry(path: str) -> _ChildStore:
     clock = SystemClock()
     deadline = clock.monotonic() + OPEN_SECONDS_MAX
     while True:
         try:
-            return _Served(SystemDisk(), path)
+            return _ChildStore(SystemDisk(), path)
         except DataDirectoryError as error:
             if "in use" not in str(error) or clock.monotonic() > deadline:
                 raise
         await clock.sleep(_OPEN_RETRY_SECONDS)
 
 
-async def _answer(
-    store: _Served, number: int, method: str, arguments: Sequence[Any]
+async def _dispatch(
+    store: _ChildStore, call_id: int, method: str, arguments: Sequence[Any]
 ) -> tuple[int, tuple[str, str] | None, object]:
     assert method in _METHODS, method
     try:
-        return number, None, await getattr(store, method)(*arguments)
+        return call_id, None, await getattr(store, method)(*arguments)
     except RaftallocError as error:
-        return number, (type(error).__name__, str(error)), None
+        return call_id, (type(error).__name__, str(error)), None
     except Exception as error:  # noqa: BLE001 - forwarded to the parent, which raises it
-        return number, (type(error).__name__, f"{method}: {error}"), None
+        return call_id, (type(error).__name__, f"{method}: {error}"), None
 
 
 if __name__ == "__main__":

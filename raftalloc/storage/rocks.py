@@ -31,7 +31,7 @@ from rocksdict import (
 
 from raftalloc.errors import DataDirectoryError
 from raftalloc.ports import UNSYNCED_BYTES_MAX
-from raftalloc.storage.snapshots import Snapshots
+from raftalloc.storage.snapshots import SnapshotStore
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -46,9 +46,9 @@ PRUNE_BLOCKS_MAX: Final = 1000
 _WRITE_BUFFER_BYTES: Final = 16 << 20
 _BACKGROUND_BYTES_PER_S: Final = 64 << 20
 """Combined flush and compaction rate limit. Too low to sustain 20 MB/s of appended blocks."""
-_BLOCK: Final = b"b"
-_KEY: Final = b"k"
-_NOTE: Final = b"n"
+_BLOCK_PREFIX: Final = b"b"
+_SECONDARY_PREFIX: Final = b"k"
+_METADATA_KEY: Final = b"n"
 _INDEX: Final = struct.Struct(">Q")
 _INDEX_MAX: Final = (1 << 64) - 1
 _KEYS_LENGTH: Final = struct.Struct(">I")
@@ -68,12 +68,12 @@ class RocksStore:
         self._path = path
         self._read_only = read_only
         self._unsynced_bytes = 0
-        self._snapshots = Snapshots(disk, f"{path}/snapshots")
+        self._snapshots = SnapshotStore(disk, f"{path}/snapshots")
         try:
             self._db: Rdict | None = Rdict(f"{path}/db", options=_options(), access_type=access)
         except Exception as error:
             # rocksdict raises plain `Exception`, so only the message identifies the cause.
-            raise DataDirectoryError(f"{path}: {_reason(error)}") from error
+            raise DataDirectoryError(f"{path}: {_describe_open_error(error)}") from error
 
     async def append(self, index: int, block: bytes, keys: Sequence[str]) -> None:
         await self.append_all([(index, block, keys)])
@@ -83,67 +83,69 @@ class RocksStore:
         batch = WriteBatch(raw_mode=True)
         _put_all(batch, blocks)
         self._unsynced_bytes += batch.size_in_bytes()
-        self._open_db().write(batch)
+        self._require_db().write(batch)
         if self._unsynced_bytes > UNSYNCED_BYTES_MAX:
             self._unsynced_bytes = 0
             await self.sync()
 
     async def read(self, from_index: int, limit: int) -> list[tuple[int, bytes]]:
         """Return up to `limit` blocks from `from_index` on, stopping at `READ_BYTES_MAX`."""
-        found: list[tuple[int, bytes]] = []
+        blocks: list[tuple[int, bytes]] = []
         size = 0
-        for key, value in _scan(self._open_db(), _BLOCK + _INDEX.pack(from_index), _BLOCK):
-            found.append((_INDEX.unpack(key[1:])[0], _split(value)[0]))
+        for key, value in _scan(
+            self._require_db(), _BLOCK_PREFIX + _INDEX.pack(from_index), _BLOCK_PREFIX
+        ):
+            blocks.append((_INDEX.unpack(key[1:])[0], _decode_value(value)[0]))
             size += len(value)
-            if len(found) >= limit or size >= READ_BYTES_MAX:
+            if len(blocks) >= limit or size >= READ_BYTES_MAX:
                 break
-        return found
+        return blocks
 
     async def find(self, key: str, before_index: int, limit: int) -> list[tuple[int, bytes]]:
         """Return blocks indexed under `key` and older than `before_index`, newest first."""
         if before_index <= 0:
             return []
-        db = self._open_db()
-        prefix = _prefix(key)
-        found: list[tuple[int, bytes]] = []
-        for name, _ in _scan_back(db, prefix + _INDEX.pack(before_index - 1), prefix):
-            value = db.get(_BLOCK + name[-_INDEX.size :])
+        db = self._require_db()
+        prefix = _secondary_prefix(key)
+        blocks: list[tuple[int, bytes]] = []
+        for db_key, _ in _scan_reverse(db, prefix + _INDEX.pack(before_index - 1), prefix):
+            value = db.get(_BLOCK_PREFIX + db_key[-_INDEX.size :])
             if value is None:
                 raise DataDirectoryError(
-                    f"the event store is damaged: no block for the key {name!r}"
+                    f"the event store is damaged: no block for the key {db_key!r}"
                 )
-            found.append((_INDEX.unpack(name[-_INDEX.size :])[0], _split(value)[0]))
-            if len(found) >= limit:
+            blocks.append((_INDEX.unpack(db_key[-_INDEX.size :])[0], _decode_value(value)[0]))
+            if len(blocks) >= limit:
                 break
-        return found
+        return blocks
 
     async def bounds(self) -> tuple[int, int]:
         """Return the lowest and highest stored index, or (0, 0) if the store is empty."""
-        db = self._open_db()
-        first = next(_scan(db, _BLOCK, _BLOCK), None)
-        last = next(_scan_back(db, _BLOCK + _INDEX.pack(_INDEX_MAX), _BLOCK), None)
+        db = self._require_db()
+        first = next(_scan(db, _BLOCK_PREFIX, _BLOCK_PREFIX), None)
+        last = next(_scan_reverse(db, _BLOCK_PREFIX + _INDEX.pack(_INDEX_MAX), _BLOCK_PREFIX), None)
         if first is None or last is None:
             return (0, 0)
         return _INDEX.unpack(first[0][1:])[0], _INDEX.unpack(last[0][1:])[0]
 
     async def size(self) -> int:
         """Return the size of the SST files and memtables in bytes."""
-        db = self._open_db()
+        db = self._require_db()
         names = ("rocksdb.live-sst-files-size", "rocksdb.cur-size-all-mem-tables")
         return sum(db.property_int_value(name) or 0 for name in names)
 
     async def prune(self, below_index: int) -> int:
         """Delete up to `PRUNE_BLOCKS_MAX` old blocks and their keys, and return the count."""
-        db = self._open_db()
+        db = self._require_db()
         batch = WriteBatch(raw_mode=True)
         count = 0
-        for name, value in _scan(db, _BLOCK, _BLOCK):
-            number = name[1:]
-            if _INDEX.unpack(number)[0] >= below_index or count == PRUNE_BLOCKS_MAX:
+        for db_key, value in _scan(db, _BLOCK_PREFIX, _BLOCK_PREFIX):
+            encoded_index = db_key[1:]
+            if _INDEX.unpack(encoded_index)[0] >= below_index or count == PRUNE_BLOCKS_MAX:
                 break
-            for key in _split(value)[1]:
-                batch.delete(_prefix(key) + number)
-            batch.delete(name)
+            for key in _decode_value(value)[1]:
+                batch.delete(_secondary_prefix(key) + encoded_index)
+            batch.delete(db_key)
             count += 1
         if count:
             db.write(batch)
@@ -151,7 +153,7 @@ class RocksStore:
 
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
         """Save a snapshot with a RocksDB checkpoint, and return its path and state size."""
-        db = self._open_db()
+        db = self._require_db()
         await self.sync()
         return self._snapshots.save(index, state, manifest, lambda path: _checkpoint(db, path))
 
@@ -163,7 +165,7 @@ class RocksStore:
 
     async def note(self) -> bytes:
         """Return the metadata record, or empty bytes if it was never set."""
-        return self._open_db().get(_NOTE) or b""
+        return self._require_db().get(_METADATA_KEY) or b""
 
     async def set_note(
         self, note: bytes, blocks: Sequence[tuple[int, bytes, Sequence[str]]]
@@ -171,13 +173,13 @@ class RocksStore:
         """Write the metadata record and older blocks atomically, then sync."""
         batch = WriteBatch(raw_mode=True)
         _put_all(batch, blocks)
-        batch.put(_NOTE, note)
-        self._open_db().write(batch)
+        batch.put(_METADATA_KEY, note)
+        self._require_db().write(batch)
         await self.sync()
 
     async def sync(self) -> None:
         """Make all appended blocks durable."""
-        self._open_db().flush_wal(sync=True)
+        self._require_db().flush_wal(sync=True)
 
     async def close(self) -> None:
         """Sync and close the database. Idempotent."""
@@ -187,7 +189,7 @@ class RocksStore:
                 db.flush_wal(sync=True)
             db.close()
 
-    def _open_db(self) -> Rdict:
+    def _require_db(self) -> Rdict:
         if self._db is None:
             raise DataDirectoryError(f"{self._path}: the event store is closed")
         return self._db
@@ -208,7 +210,7 @@ def _options() -> Options:
     return options
 
 
-def _reason(error: Exception) -> str:
+def _describe_open_error(error: Exception) -> str:
     text = str(error)
     if "lock" in text.lower():
         return f"the event store is in use by another process ({text})"
@@ -226,24 +228,24 @@ def _checkpoint(db: Rdict, path: str) -> None:
 
 def _put_all(batch: WriteBatch, blocks: Sequence[tuple[int, bytes, Sequence[str]]]) -> None:
     for index, block, keys in blocks:
-        number = _INDEX.pack(index)
-        batch.put(_BLOCK + number, _with_keys(block, keys))
+        encoded_index = _INDEX.pack(index)
+        batch.put(_BLOCK_PREFIX + encoded_index, _encode_value(block, keys))
         for key in keys:
-            batch.put(_prefix(key) + number, b"")
+            batch.put(_secondary_prefix(key) + encoded_index, b"")
 
 
-def _prefix(key: str) -> bytes:
+def _secondary_prefix(key: str) -> bytes:
     """Encode a secondary key. The NUL terminator stops it from matching longer keys."""
     assert "\0" not in key, f"index key {key!r} contains a zero byte"
-    return _KEY + key.encode() + b"\0"
+    return _SECONDARY_PREFIX + key.encode() + b"\0"
 
 
-def _with_keys(block: bytes, keys: Sequence[str]) -> bytes:
+def _encode_value(block: bytes, keys: Sequence[str]) -> bytes:
     names = "\0".join(keys).encode()
     return _KEYS_LENGTH.pack(len(names)) + names + block
 
 
-def _split(value: bytes) -> tuple[bytes, list[str]]:
+def _decode_value(value: bytes) -> tuple[bytes, list[str]]:
     """Split a stored value into the block and its secondary keys."""
     start = _KEYS_LENGTH.size
     end = start + _KEYS_LENGTH.unpack(value[:start])[0]
@@ -258,20 +260,20 @@ def _scan(db: Rdict, start: bytes, prefix: bytes) -> Iterator[tuple[bytes, bytes
     while cursor.valid() and cursor.key().startswith(prefix):
         yield cursor.key(), cursor.value()
         cursor.next()
-    _check(cursor)
+    _check_iterator(cursor)
 
 
-def _scan_back(db: Rdict, start: bytes, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _scan_reverse(db: Rdict, start: bytes, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Iterate like `_scan`, in descending key order."""
     cursor = db.iter()
     cursor.seek_for_prev(start)
     while cursor.valid() and cursor.key().startswith(prefix):
         yield cursor.key(), cursor.value()
         cursor.prev()
-    _check(cursor)
+    _check_iterator(cursor)
 
 
-def _check(cursor: RdictIter) -> None:
+def _check_iterator(cursor: RdictIter) -> None:
     """Raise `DataDirectoryError` on corruption, which otherwise looks like the end of data."""
     try:
         cursor.status()

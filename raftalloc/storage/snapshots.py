@@ -31,7 +31,7 @@ _STATE: Final = "state"
 _PREFIX: Final = "snap-"
 
 
-class Snapshots:
+class SnapshotStore:
     """A directory of snapshots, created on the first save."""
 
     def __init__(self, disk: Disk, path: str) -> None:
@@ -51,35 +51,35 @@ class Snapshots:
             self._disk.make_directory(directory)
             checkpoint(f"{directory}/db")
             self._disk.write(f"{directory}/{_STATE}", state)
-            self._disk.write(f"{directory}/{_MANIFEST}", _encode(index, state, manifest))
-        self._drop_old()
+            self._disk.write(f"{directory}/{_MANIFEST}", _encode_manifest(index, state, manifest))
+        self._prune()
         return directory, len(state)
 
     def load(self) -> tuple[int, bytes, bytes] | None:
         """Return (index, state, manifest) of the newest valid snapshot, or None."""
-        for index in self._indices():
-            found = self._load(index)
-            if found is not None:
-                return (index, *found)
+        for index in self._all_indices():
+            snapshot = self._load(index)
+            if snapshot is not None:
+                return (index, *snapshot)
             logger.warning("skipping snapshot %s: damaged or incomplete", self._directory(index))
         return None
 
     def load_at(self, index: int) -> tuple[int, bytes, bytes] | None:
         """Load the newest valid snapshot at or before `index`, in the same form as `load`."""
-        for each in self._indices():
-            found = self._load(each) if each <= index else None
-            if found is not None:
-                return (each, *found)
+        for candidate in self._all_indices():
+            snapshot = self._load(candidate) if candidate <= index else None
+            if snapshot is not None:
+                return (candidate, *snapshot)
         return None
 
     def indices(self) -> list[int]:
         """Return the indexes of snapshots with a valid manifest, newest first."""
-        return [index for index in self._indices() if self._manifest(index) is not None]
+        return [index for index in self._all_indices() if self._read_manifest(index) is not None]
 
     def _directory(self, index: int) -> str:
         return f"{self._path}/{_PREFIX}{index:020d}"
 
-    def _indices(self) -> list[int]:
+    def _all_indices(self) -> list[int]:
         names = (
             name.removeprefix(_PREFIX)
             for name in self._disk.list(self._path)
@@ -87,24 +87,24 @@ class Snapshots:
         )
         return sorted((int(name) for name in names if name.isdigit()), reverse=True)
 
-    def _manifest(self, index: int) -> dict[str, object] | None:
+    def _read_manifest(self, index: int) -> dict[str, object] | None:
         content = self._disk.read(f"{self._directory(index)}/{_MANIFEST}")
         if content is None:
             return None
         body, _, digest = content.rpartition(b"\n")
         if hashlib.sha256(body).hexdigest().encode() != digest:
             return None
-        found = json.loads(body)
+        manifest = json.loads(body)
         if (
-            not isinstance(found, dict)
-            or found.get("format") != FORMAT
-            or found.get("index") != index
+            not isinstance(manifest, dict)
+            or manifest.get("format") != FORMAT
+            or manifest.get("index") != index
         ):
             return None
-        return found
+        return manifest
 
     def _load(self, index: int) -> tuple[bytes, bytes] | None:
-        manifest = self._manifest(index)
+        manifest = self._read_manifest(index)
         state = self._disk.read(f"{self._directory(index)}/{_STATE}")
         if manifest is None or state is None:
             return None
@@ -112,15 +112,15 @@ class Snapshots:
             return None
         return state, base64.b64decode(str(manifest["manifest"]))
 
-    def _drop_old(self) -> None:
-        whole = self.indices()
-        keep = set(whole[:SNAPSHOTS_KEPT])
-        for index in self._indices():
-            if index not in keep and index < whole[0]:
+    def _prune(self) -> None:
+        complete = self.indices()
+        keep = set(complete[:SNAPSHOTS_KEPT])
+        for index in self._all_indices():
+            if index not in keep and index < complete[0]:
                 self._disk.remove_tree(self._directory(index))
 
 
-def _encode(index: int, state: bytes, manifest: bytes) -> bytes:
+def _encode_manifest(index: int, state: bytes, manifest: bytes) -> bytes:
     body = json.dumps(
         {
             "format": FORMAT,

@@ -48,8 +48,8 @@ class Logger(Protocol):
 
 _Fields = MutableMapping[str, Any]
 _request: Final[ContextVar[Mapping[str, object]]] = ContextVar("request", default={})  # noqa: B039 - never written to
-_ours: Final = logging.getLogger(ROOT)
-_ours.addHandler(logging.NullHandler())
+_package_logger: Final = logging.getLogger(ROOT)
+_package_logger.addHandler(logging.NullHandler())
 
 
 def _add_request(_: object, __: str, fields: _Fields) -> _Fields:
@@ -59,15 +59,15 @@ def _add_request(_: object, __: str, fields: _Fields) -> _Fields:
 
 
 # Applied to all records, including those of other libraries.
-_COMMON: Final[list[structlog.typing.Processor]] = [
+_COMMON_PROCESSORS: Final[list[structlog.typing.Processor]] = [
     structlog.stdlib.add_log_level,
     structlog.stdlib.add_logger_name,
     structlog.processors.TimeStamper(fmt="iso", utc=True),
 ]
-_OURS: Final[list[structlog.typing.Processor]] = [
+_PACKAGE_PROCESSORS: Final[list[structlog.typing.Processor]] = [
     structlog.stdlib.filter_by_level,
     _add_request,
-    *_COMMON,
+    *_COMMON_PROCESSORS,
     cast("structlog.typing.Processor", structlog.stdlib.ProcessorFormatter.wrap_for_formatter),
 ]
 
@@ -76,7 +76,9 @@ def get_logger(name: str) -> Logger:
     """Return a logger, prefixing its name with `raftalloc.` if necessary."""
     full = name if name.partition(".")[0] == ROOT else f"{ROOT}.{name}"
     logger = structlog.wrap_logger(
-        logging.getLogger(full), processors=_OURS, wrapper_class=structlog.stdlib.BoundLogger
+        logging.getLogger(full),
+        processors=_PACKAGE_PROCESSORS,
+        wrapper_class=structlog.stdlib.BoundLogger,
     )
     return cast("Logger", logger)
 
@@ -96,7 +98,7 @@ def configure(level: str, style: str, replica_id: str, stream: TextIO | None = N
     handler = logging.StreamHandler(stream)
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
-            foreign_pre_chain=_COMMON,
+            foreign_pre_chain=_COMMON_PROCESSORS,
             processors=[
                 structlog.stdlib.ProcessorFormatter.remove_processors_meta,
                 add_replica,
@@ -117,7 +119,7 @@ def bind_request(**fields: object) -> None:
 
 def is_debug() -> bool:
     """Return whether debug logging is on, so that hot paths can skip building records."""
-    return _ours.isEnabledFor(logging.DEBUG)
+    return _package_logger.isEnabledFor(logging.DEBUG)
 
 
 def _renderers(style: str, *, colors: bool) -> list[structlog.typing.Processor]:

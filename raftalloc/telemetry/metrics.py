@@ -19,7 +19,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from raftalloc.core.encoding.results import Outcomes, count_by, count_types, of_types
+from raftalloc.core.encoding.results import Outcomes, count_by, count_types, filter_by_type
 from raftalloc.core.model import events
 from raftalloc.core.model.adjustments import QuotaAdjusted
 from raftalloc.core.model.events import BudgetReached
@@ -29,7 +29,7 @@ from raftalloc.telemetry.observers import ObserverGuard, reraise
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.records import KindUse, Outcome
 
 P = ParamSpec("P")
@@ -46,7 +46,7 @@ _BATCH_COMMANDS: Final = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_00
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class GaugeSample:
     """A replica's gauge values. `kinds` is in canonical units; `nodes` counts by state name."""
 
     is_leader: bool
@@ -72,7 +72,7 @@ class Sample:
 
 
 # Unlabelled gauges: (name, help, `GaugeSample` field).
-_PLAIN: Final = (
+_UNLABELLED_GAUGES: Final = (
     (
         "raftalloc_raft_is_leader",
         "1 if this replica is the leader and accepts commands. Sums to 1 in a healthy cluster.",
@@ -152,7 +152,7 @@ _PLAIN: Final = (
         "quotas_bursting",
     ),
 )
-_KINDS: Final = (
+_KIND_GAUGES: Final = (
     (
         "raftalloc_kind_capacity_units",
         (
@@ -189,7 +189,7 @@ _KINDS: Final = (
 
 
 # Event counters: (name, help, event type, event field used as the label).
-_EVENTS: Final = (
+_EVENT_COUNTERS: Final = (
     (
         "raftalloc_allocations_ended",
         "Allocations ended, by reason, such as RELEASED, LEASE_EXPIRED or DURATION_ENDED.",
@@ -284,7 +284,7 @@ class Metrics:
         self._rpcs = self._counter(
             "raftalloc_rpcs", "Completed RPCs, by method and gRPC status code.", "method", "code"
         )
-        self._of_rpc: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
+        self._rpc_series: dict[tuple[str, str], tuple[Counter, Histogram]] = {}
         self._rpcs_open = self._gauge("raftalloc_rpcs_open", "RPCs in progress, including streams.")
         self._handshakes = self._counter(
             "raftalloc_grpc_handshakes",
@@ -307,7 +307,7 @@ class Metrics:
             "Time to write and fdatasync one Raft log batch. A lower bound on commit latency.",
             _LATENCY_SECONDS,
         )
-        self._links = {
+        self._transport_failures = {
             "refused": self._counter(
                 "raftalloc_raft_links_refused",
                 "Failed inbound and outbound Raft connection attempts, by reason. "
@@ -340,11 +340,14 @@ class Metrics:
             _LATENCY_SECONDS,
             "operation",
         )
-        self._estimates = {way: self._estimate(way) for way in ("early", "late")}
+        self._estimates = {
+            direction: self._estimate_histogram(direction) for direction in ("early", "late")
+        }
         self._grants = self._counter("raftalloc_grants", "Allocations granted.")
         self._queued = self._counter("raftalloc_requests_queued", "Requests added to the queue.")
-        self._counted = [
-            (self._counter(name, text, label), event, label) for name, text, event, label in _EVENTS
+        self._event_counters = [
+            (self._counter(name, help_text, label), event, label)
+            for name, help_text, event, label in _EVENT_COUNTERS
         ]
         self._bursts = self._counter(
             "raftalloc_quota_bursts",
@@ -369,7 +372,7 @@ class Metrics:
             count=lambda observer: errors.labels(observer).inc(), escalate=escalate
         )
 
-    def observe(self, sample: Callable[[], Sample]) -> None:
+    def register_gauges(self, sample: Callable[[], GaugeSample]) -> None:
         """Register the state gauges, which call `sample` on each scrape."""
         self._registry.register(_Gauges(sample, self.guard))
 
@@ -386,13 +389,13 @@ class Metrics:
     def rpc_done(self, method: str, code: str, seconds: float) -> None:
         """Record a completed RPC. `method` must be a known name, to bound label cardinality."""
         self._rpcs_open.dec()
-        found = self._of_rpc.get((method, code))
-        if found is None:
-            found = self._rpcs.labels(method, code), self._rpc_seconds.labels(method)
-            self._of_rpc[method, code] = found
-        answered, taken = found
-        answered.inc()
-        taken.observe(seconds)
+        series = self._rpc_series.get((method, code))
+        if series is None:
+            series = self._rpcs.labels(method, code), self._rpc_seconds.labels(method)
+            self._rpc_series[method, code] = series
+        counter, latency = series
+        counter.inc()
+        latency.observe(seconds)
 
     @_guarded
     def rpc_forwarded(self, method: str) -> None:
@@ -400,83 +403,85 @@ class Metrics:
         self._forwarded.labels(method).inc()
 
     @_guarded
-    def handshake_began(self) -> None:
+    def record_handshake(self) -> None:
         """Count a TLS handshake on the gRPC port. Thread-safe."""
         self._handshakes.inc()
 
     @_guarded
-    def invalid_request(self) -> None:
+    def record_invalid_request(self) -> None:
         """Count a malformed request."""
         self._invalid.inc()
 
     @_guarded
-    def committed(self, seconds: float) -> None:
+    def record_commit(self, seconds: float) -> None:
         """Record the latency of an entry that this replica proposed."""
         self._commit_seconds.observe(seconds)
 
     @_guarded
-    def link(self, kind: str, reason: str) -> None:
+    def record_transport_failure(self, kind: str, reason: str) -> None:
         """Count a Raft transport failure. `kind` is `refused`, `lost` or `dropped`."""
-        self._links[kind].labels(reason).inc()
+        self._transport_failures[kind].labels(reason).inc()
 
     @_guarded
-    def journal_synced(self, seconds: float) -> None:
+    def record_wal_sync(self, seconds: float) -> None:
         """Record the duration of a WAL write and sync."""
         self._journal_seconds.observe(seconds)
 
     @_guarded
-    def stored(self, operation: str, seconds: float) -> None:
+    def record_store_operation(self, operation: str, seconds: float) -> None:
         """Record the duration of an event store `append`, `fsync` or `snapshot`."""
         self._store_seconds.labels(operation).observe(seconds)
 
     @_guarded
-    def started_off_estimate(self, error_ms: int) -> None:
+    def record_estimate_error(self, error_ms: int) -> None:
         """Record a request's actual start minus its estimated start."""
         self._estimates["early" if error_ms < 0 else "late"].observe(abs(error_ms) / 1000)
 
     @_guarded
-    def decided(
-        self, commands: int, happened: Sequence[Happened], outcomes: Sequence[Outcome] = ()
+    def record_entry(
+        self, commands: int, records: Sequence[EventRecord], outcomes: Sequence[Outcome] = ()
     ) -> None:
         """Count the commands and events of an applied entry."""
         self._entry_commands.observe(commands)
         if isinstance(outcomes, Outcomes):
-            self._fast_path.inc(len(outcomes) - outcomes.alone)
-        counts = count_types(happened)
+            self._fast_path.inc(len(outcomes) - outcomes.slow_path_count)
+        counts = count_types(records)
         if events.Granted in counts:
             self._grants.inc(counts[events.Granted])
         if events.Queued in counts:
             self._queued.inc(counts[events.Queued])
-        for counter, event, name in self._counted:
+        for counter, event, name in self._event_counters:
             if event in counts:
-                for label, count in count_by(happened, event, name).items():
+                for label, count in count_by(records, event, name).items():
                     counter.labels(label).inc(count)
-        for burst in of_types(happened, QuotaBurst) if QuotaBurst in counts else ():
+        for burst in filter_by_type(records, QuotaBurst) if QuotaBurst in counts else ():
             if isinstance(burst, QuotaBurst) and (burst.until_ms or burst.spent):
                 self._bursts.labels("SPENT" if burst.spent else "BEGUN").inc()
 
-    def _estimate(self, way: str) -> Histogram:
-        side = {"early": "before", "late": "after"}[way]
-        text = (
+    def _estimate_histogram(self, direction: str) -> Histogram:
+        side = {"early": "before", "late": "after"}[direction]
+        help_text = (
             f"Estimation error for requests that started {side} their estimated start time. "
             "An exact estimate counts as 0 seconds late."
         )
-        return self._histogram(f"raftalloc_start_{way}_seconds", text, _ESTIMATE_SECONDS)
+        return self._histogram(f"raftalloc_start_{direction}_seconds", help_text, _ESTIMATE_SECONDS)
 
-    def _counter(self, name: str, text: str, *labels: str) -> Counter:
-        return Counter(name, text, labels, registry=self._registry)
+    def _counter(self, name: str, help_text: str, *labels: str) -> Counter:
+        return Counter(name, help_text, labels, registry=self._registry)
 
-    def _gauge(self, name: str, text: str, *labels: str) -> Gauge:
-        return Gauge(name, text, labels, registry=self._registry)
+    def _gauge(self, name: str, help_text: str, *labels: str) -> Gauge:
+        return Gauge(name, help_text, labels, registry=self._registry)
 
-    def _histogram(self, name: str, text: str, buckets: Sequence[float], *labels: str) -> Histogram:
-        return Histogram(name, text, labels, buckets=buckets, registry=self._registry)
+    def _histogram(
+        self, name: str, help_text: str, buckets: Sequence[float], *labels: str
+    ) -> Histogram:
+        return Histogram(name, help_text, labels, buckets=buckets, registry=self._registry)
 
 
 class _Gauges(Collector):
     """Exports a fresh `GaugeSample` on each scrape."""
 
-    def __init__(self, sample: Callable[[], Sample], guard: ObserverGuard) -> None:
+    def __init__(self, sample: Callable[[], GaugeSample], guard: ObserverGuard) -> None:
         self._sample = sample
         self._guard = guard
 
@@ -490,8 +495,8 @@ class _Gauges(Collector):
 
     def _families(self) -> Iterable[GaugeMetricFamily]:
         sample = self._sample()
-        for name, text, field in _PLAIN:
-            yield GaugeMetricFamily(name, text, value=float(getattr(sample, field)))
+        for name, help_text, field in _UNLABELLED_GAUGES:
+            yield GaugeMetricFamily(name, help_text, value=float(getattr(sample, field)))
         nodes = GaugeMetricFamily(
             "raftalloc_nodes",
             "Nodes by state: READY, CORDONED, DRAINING or LOST. Excludes providers.",
@@ -500,18 +505,18 @@ class _Gauges(Collector):
         for state, count in sample.nodes:
             nodes.add_metric([state], count)
         yield nodes
-        for name, text, field in _KINDS:
-            family = GaugeMetricFamily(name, text, labels=["kind"])
-            for use in sample.kinds:
-                family.add_metric([use.kind], float(getattr(use, field)))
+        for name, help_text, field in _KIND_GAUGES:
+            family = GaugeMetricFamily(name, help_text, labels=["kind"])
+            for usage in sample.kinds:
+                family.add_metric([usage.kind], float(getattr(usage, field)))
             yield family
         ratio = GaugeMetricFamily(
             "raftalloc_kind_used_ratio",
             "Fraction of capacity used by allocations, from 0 to 1.",
             labels=["kind"],
         )
-        for use in sample.kinds:
-            ratio.add_metric([use.kind], use.used / use.capacity if use.capacity else 0.0)
+        for usage in sample.kinds:
+            ratio.add_metric([usage.kind], usage.used / usage.capacity if usage.capacity else 0.0)
         yield ratio
 
 
@@ -523,5 +528,7 @@ class _WithoutCreated(Collector):
 
     def collect(self) -> Iterable[Metric]:
         for metric in self._registry.collect():
-            metric.samples = [each for each in metric.samples if not each.name.endswith("_created")]
+            metric.samples = [
+                sample for sample in metric.samples if not sample.name.endswith("_created")
+            ]
             yield metric

@@ -7,7 +7,7 @@ import pytest
 
 from raftalloc.agent import cgroups
 from raftalloc.agent.devices import UNKNOWN_MODEL, gpu_models
-from raftalloc.agent.machine import cpu_milli, discover, disk_mib, memory_mib, network_mbps
+from raftalloc.agent.machine import cpu_millicores, discover, disk_mib, memory_mib, network_mbps
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -48,7 +48,7 @@ def test_the_least_limit_of_a_version_2_group_and_its_ancestors_counts(tmp_path:
         },
     )
     assert memory_mib(root) == 512
-    assert cgroups.cpu_milli(root) == 1500
+    assert cgroups.cpu_limit_millicores(root) == 1500
 
 
 def test_a_version_1_group_is_read_too_and_no_limit_is_none(tmp_path: Path) -> None:
@@ -64,8 +64,8 @@ def test_a_version_1_group_is_read_too_and_no_limit_is_none(tmp_path: Path) -> N
             "sys/fs/cgroup/cpu/cpu.cfs_period_us": "100000\n",
         },
     )
-    assert cgroups.memory_bytes(root) == 256 << 20
-    assert cgroups.cpu_milli(root) == 333
+    assert cgroups.memory_limit_bytes(root) == 256 << 20
+    assert cgroups.cpu_limit_millicores(root) == 333
 
 
 def test_in_a_container_the_mount_is_the_group_itself(tmp_path: Path) -> None:
@@ -76,20 +76,20 @@ def test_in_a_container_the_mount_is_the_group_itself(tmp_path: Path) -> None:
             "sys/fs/cgroup/cpu.max": "50000 100000\n",
         },
     )
-    assert cgroups.cpu_milli(root) == 500
+    assert cgroups.cpu_limit_millicores(root) == 500
 
 
 def test_without_limits_there_are_none(tmp_path: Path) -> None:
-    assert cgroups.cpu_milli(tmp_path) is None
-    assert cgroups.memory_bytes(tmp_path) is None
-    assert cpu_milli(tmp_path) == len(os.sched_getaffinity(0)) * 1000
+    assert cgroups.cpu_limit_millicores(tmp_path) is None
+    assert cgroups.memory_limit_bytes(tmp_path) is None
+    assert cpu_millicores(tmp_path) == len(os.sched_getaffinity(0)) * 1000
 
 
 def test_a_limit_below_the_cpus_counts_and_one_above_does_not(tmp_path: Path) -> None:
     root = write(tmp_path, {"sys/fs/cgroup/cpu.max": "10000 100000\n"})
-    assert cpu_milli(root) == 100
+    assert cpu_millicores(root) == 100
     root = write(tmp_path, {"sys/fs/cgroup/cpu.max": "100000000 100000\n"})
-    assert cpu_milli(root) == len(os.sched_getaffinity(0)) * 1000
+    assert cpu_millicores(root) == len(os.sched_getaffinity(0)) * 1000
 
 
 def interface(name: str, speed: str, state: str = "up", *, physical: bool = True) -> dict[str, str]:

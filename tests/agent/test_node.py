@@ -14,7 +14,7 @@ from raftalloc.agent.__main__ import main
 from raftalloc.agent.machine import Machine
 from raftalloc.agent.node import NodeAgent
 from raftalloc.api.v1 import fleet_pb2
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.errors import InvalidRequest, NoLeader, RaftallocError, Rejected
 from tests.waiting import PATIENCE_S
@@ -83,7 +83,7 @@ def test_an_agent_registers_what_it_finds_and_heartbeats(run: Run) -> None:
             Client(transport=fleet),
             attributes={"zone": "a"},
             capacity={"disk": 2048, "memory": 0},
-            find=lambda: MACHINE,
+            discover_machine=lambda: MACHINE,
         )
         assert agent.node_id == ""
         await agent.start()
@@ -111,7 +111,9 @@ def test_an_agent_tells_with_its_heartbeats_how_much_is_in_use(run: Run) -> None
             assert dict(capacity) == MACHINE.capacity
             return shares.pop() if len(shares) > 1 else shares[0]
 
-        agent = NodeAgent(Client(transport=fleet), find=lambda: MACHINE, look=look)
+        agent = NodeAgent(
+            Client(transport=fleet), discover_machine=lambda: MACHINE, sample_utilization=look
+        )
         await agent.start()
         await fleet.heard(3)
         await agent.stop()
@@ -124,7 +126,7 @@ def test_an_agent_tells_with_its_heartbeats_how_much_is_in_use(run: Run) -> None
 def test_an_agent_that_nobody_knows_any_more_registers_again(run: Run) -> None:
     async def scene() -> None:
         fleet = FakeFleet()
-        agent = NodeAgent(Client(transport=fleet), node_id="n", find=lambda: MACHINE)
+        agent = NodeAgent(Client(transport=fleet), node_id="n", discover_machine=lambda: MACHINE)
         await agent.start()
         fleet.unknown = True
         await fleet.heard(3)
@@ -140,7 +142,7 @@ def test_an_agent_outlives_an_outage_and_says_so_once(
     async def scene() -> None:
         fleet = FakeFleet()
         client = Client(transport=fleet, timeout=0.05)
-        agent = NodeAgent(client, find=lambda: MACHINE)
+        agent = NodeAgent(client, discover_machine=lambda: MACHINE)
         await agent.start()
         fleet.faults = [NoLeader("none")] * 20
         await fleet.heard(2)
@@ -153,7 +155,7 @@ def test_an_agent_outlives_an_outage_and_says_so_once(
 def test_an_agent_whose_node_is_refused_ends(run: Run) -> None:
     async def scene() -> None:
         fleet = FakeFleet()
-        agent = NodeAgent(Client(transport=fleet), find=lambda: MACHINE)
+        agent = NodeAgent(Client(transport=fleet), discover_machine=lambda: MACHINE)
         await agent.start()
         fleet.faults = [Rejected("LIMIT_REACHED", "too many")]
         with pytest.raises(Rejected):
@@ -161,7 +163,7 @@ def test_an_agent_whose_node_is_refused_ends(run: Run) -> None:
         await agent.stop()
         fleet.faults = [Rejected("LIMIT_REACHED", "too many")]
         with pytest.raises(Rejected):
-            await NodeAgent(Client(transport=fleet), find=lambda: MACHINE).start()
+            await NodeAgent(Client(transport=fleet), discover_machine=lambda: MACHINE).start()
 
     run(scene())
 
@@ -169,12 +171,12 @@ def test_an_agent_whose_node_is_refused_ends(run: Run) -> None:
 def test_a_machine_that_changed_is_registered_anew(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftalloc.agent.node.DISCOVER_EVERY_S", 0.0)
+    monkeypatch.setattr("raftalloc.agent.node.DISCOVERY_INTERVAL_S", 0.0)
 
     async def scene() -> None:
         found = [MACHINE]
         fleet = FakeFleet()
-        agent = NodeAgent(Client(transport=fleet), find=lambda: found[0])
+        agent = NodeAgent(Client(transport=fleet), discover_machine=lambda: found[0])
         await agent.start()
         await fleet.heard(2)
         found[0] = Machine("host", {"cpu": 2000})
@@ -221,7 +223,7 @@ def test_wrong_arguments_are_named(
 def test_the_agent_as_a_process_keeps_its_node_ready_until_it_is_told_to_stop(
     run: Run, tmp_path: Path
 ) -> None:
-    group = LocalGroup.create(
+    group = LocalCluster.create(
         tmp_path, replicas=1, any_ports=True, settings={"fleet": {"heartbeat_timeout_ms": 2000}}
     )
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.agent.use import SMOOTH_S, Meter
+from raftalloc.agent.use import SMOOTHING_S, UtilizationMeter
 from tests.agent.test_machine import write
 
 if TYPE_CHECKING:
@@ -21,35 +21,37 @@ def cpu_time(seconds: float) -> dict[str, str]:
 
 
 def test_cpu_is_the_mean_since_the_last_look(tmp_path: Path) -> None:
-    meter = Meter(write(tmp_path, cpu_time(100)), disk_path="/nowhere")
-    assert meter.look(HAS, 10.0) == {}, "one look tells no rate"
+    meter = UtilizationMeter(write(tmp_path, cpu_time(100)), disk_path="/nowhere")
+    assert meter.sample(HAS, 10.0) == {}, "one look tells no rate"
     write(tmp_path, cpu_time(120))
-    assert meter.look(HAS, 20.0) == {"cpu": 500}, "20 s of 4 CPUs in 10 s"
+    assert meter.sample(HAS, 20.0) == {"cpu": 500}, "20 s of 4 CPUs in 10 s"
 
 
 def test_a_peak_is_smoothed(tmp_path: Path) -> None:
-    meter = Meter(write(tmp_path, cpu_time(0)), disk_path="/nowhere")
-    meter.look(HAS, 0.0)
+    meter = UtilizationMeter(write(tmp_path, cpu_time(0)), disk_path="/nowhere")
+    meter.sample(HAS, 0.0)
     write(tmp_path, cpu_time(0))
-    assert meter.look(HAS, 10.0) == {"cpu": 0}
+    assert meter.sample(HAS, 10.0) == {"cpu": 0}
     write(tmp_path, cpu_time(24))
-    assert meter.look(HAS, 10.0 + SMOOTH_S / 10) == {"cpu": 100}, "all of 6 s, a tenth of SMOOTH_S"
+    assert meter.sample(HAS, 10.0 + SMOOTHING_S / 10) == {"cpu": 100}, (
+        "all of 6 s, a tenth of SMOOTH_S"
+    )
 
 
 def test_a_counter_that_began_anew_is_no_negative_use(tmp_path: Path) -> None:
-    meter = Meter(write(tmp_path, cpu_time(100)), disk_path="/nowhere")
-    meter.look(HAS, 0.0)
+    meter = UtilizationMeter(write(tmp_path, cpu_time(100)), disk_path="/nowhere")
+    meter.sample(HAS, 0.0)
     write(tmp_path, cpu_time(140))
-    meter.look(HAS, 10.0)
+    meter.sample(HAS, 10.0)
     write(tmp_path, cpu_time(1))
-    assert meter.look(HAS, 20.0) == {"cpu": 1000}, "as before"
+    assert meter.sample(HAS, 20.0) == {"cpu": 1000}, "as before"
 
 
 def test_memory_is_what_is_not_available(tmp_path: Path) -> None:
     meminfo = "MemTotal: 1024000 kB\nMemFree: 1 kB\nMemAvailable:  256000 kB\n"
-    assert Meter(write(tmp_path, {"proc/meminfo": meminfo}), "/nowhere").look(HAS, 0.0) == {
-        "memory": 750
-    }
+    assert UtilizationMeter(write(tmp_path, {"proc/meminfo": meminfo}), "/nowhere").sample(
+        HAS, 0.0
+    ) == {"memory": 750}
 
 
 def test_within_a_control_group_it_is_the_groups_own(tmp_path: Path) -> None:
@@ -63,10 +65,10 @@ def test_within_a_control_group_it_is_the_groups_own(tmp_path: Path) -> None:
         "sys/fs/cgroup/pod/memory.stat": f"anon 1\ninactive_file {100 << 20}\n",
         **cpu_time(0),
     }
-    meter = Meter(write(tmp_path, files), disk_path="/nowhere")
-    assert meter.look(HAS, 0.0) == {"memory": 500}
+    meter = UtilizationMeter(write(tmp_path, files), disk_path="/nowhere")
+    assert meter.sample(HAS, 0.0) == {"memory": 500}
     write(tmp_path, {"sys/fs/cgroup/pod/cpu.stat": "usage_usec 15000000\n"})
-    assert meter.look(HAS, 10.0) == {"cpu": 250, "memory": 500}
+    assert meter.sample(HAS, 10.0) == {"cpu": 250, "memory": 500}
 
 
 def test_a_version_1_group_is_read_too(tmp_path: Path) -> None:
@@ -80,10 +82,10 @@ def test_a_version_1_group_is_read_too(tmp_path: Path) -> None:
         "sys/fs/cgroup/memory/job/memory.usage_in_bytes": str(300 << 20),
         "sys/fs/cgroup/memory/job/memory.stat": f"total_inactive_file {50 << 20}\n",
     }
-    meter = Meter(write(tmp_path, files), disk_path="/nowhere")
-    meter.look(HAS, 0.0)
+    meter = UtilizationMeter(write(tmp_path, files), disk_path="/nowhere")
+    meter.sample(HAS, 0.0)
     write(tmp_path, {f"{group}cpuacct.usage": "21000000000\n"})
-    assert meter.look(HAS, 10.0) == {"cpu": 500, "memory": 250}
+    assert meter.sample(HAS, 10.0) == {"cpu": 500, "memory": 250}
 
 
 def test_the_network_is_its_busier_direction(tmp_path: Path) -> None:
@@ -91,21 +93,23 @@ def test_the_network_is_its_busier_direction(tmp_path: Path) -> None:
     files = {f"{path}operstate": "up", f"{path}speed": "1000"}
     counters = {"rx_bytes": "0", "tx_bytes": "0"}
     root = write(tmp_path, {**files, **{f"{path}statistics/{k}": v for k, v in counters.items()}})
-    meter = Meter(root, disk_path="/nowhere")
-    assert meter.look(HAS, 0.0) == {}
+    meter = UtilizationMeter(root, disk_path="/nowhere")
+    assert meter.sample(HAS, 0.0) == {}
     write(tmp_path, {f"{path}statistics/rx_bytes": "500000000", f"{path}statistics/tx_bytes": "1"})
-    assert meter.look(HAS, 10.0) == {"network": 400}, "4 Gbit in 10 s, of 1000 Mbps"
+    assert meter.sample(HAS, 10.0) == {"network": 400}, "4 Gbit in 10 s, of 1000 Mbps"
 
 
 @pytest.mark.parametrize("text", ["", "cpu\n", "cpu x y z 1 2 3 4 5\n", "\x00\xff"])
 def test_what_cannot_be_told_is_left_out(tmp_path: Path, text: str) -> None:
-    meter = Meter(write(tmp_path, {"proc/stat": text, "proc/meminfo": text}), disk_path="/nowhere")
-    assert meter.look(HAS, 0.0) == meter.look(HAS, 10.0) == {}
+    meter = UtilizationMeter(
+        write(tmp_path, {"proc/stat": text, "proc/meminfo": text}), disk_path="/nowhere"
+    )
+    assert meter.sample(HAS, 0.0) == meter.sample(HAS, 10.0) == {}
 
 
 def test_this_machine_can_be_looked_at() -> None:
-    meter = Meter()
-    meter.look({"cpu": 1000, "memory": 1 << 20, "disk": 1 << 30}, 0.0)
-    found = meter.look({"cpu": 1000, "memory": 1 << 20, "disk": 1 << 30}, 10.0)
+    meter = UtilizationMeter()
+    meter.sample({"cpu": 1000, "memory": 1 << 20, "disk": 1 << 30}, 0.0)
+    found = meter.sample({"cpu": 1000, "memory": 1 << 20, "disk": 1 << 30}, 10.0)
     assert {"memory", "disk"} <= set(found)
     assert all(0 <= share <= 1000 for share in found.values())

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.analytics.fairness import MILLION, Shares, jain_ppm
-from raftalloc.core.model.events import Happened, Resized
+from raftalloc.analytics.fairness import MILLION, DominantShares, jain_ppm
+from raftalloc.core.model.events import EventRecord, Resized
 from tests.analytics.test_tally import ended
 
 
 def test_the_dominant_share_is_the_most_of_any_kind_in_the_mean_over_time():
-    shares = Shares()
+    shares = DominantShares()
     shares.advance(1_000)
-    shares.begin(1, "a", (("cpu", 2_000), ("memory", 1_024)))
-    shares.begin(2, "b", (("cpu", 1_000),))
-    shares.add(2_000, [Happened(ended(1), 0)])
+    shares.seed(1, "a", (("cpu", 2_000), ("memory", 1_024)))
+    shares.seed(2, "b", (("cpu", 1_000),))
+    shares.add(2_000, [EventRecord(ended(1), 0)])
     shares.advance(3_000)
     capacity_ms = {"cpu": 4_000 * 2_000, "memory": 1_024 * 2_000}
     # a held all memory for half of the time, and half of the cpu; b a quarter of the cpu all the time.
@@ -22,21 +22,21 @@ def test_the_dominant_share_is_the_most_of_any_kind_in_the_mean_over_time():
 
 
 def test_what_is_resized_counts_with_what_it_holds_then():
-    shares = Shares()
+    shares = DominantShares()
     shares.advance(1)
-    shares.begin(1, "a", (("cpu", 1),))
-    shares.add(11, [Happened(Resized(1, (("cpu", 3),), ("n",), (), "a", "", "n"), 0)])
+    shares.seed(1, "a", (("cpu", 1),))
+    shares.add(11, [EventRecord(Resized(1, (("cpu", 3),), ("n",), (), "a", "", "n"), 0)])
     shares.advance(21)
     assert shares.dominant_ppm({"cpu": 80}) == {"a": MILLION // 2}
 
 
 def test_what_ends_twice_or_was_never_there_changes_nothing():
-    shares = Shares()
+    shares = DominantShares()
     shares.advance(1)
-    shares.add(1, [Happened(ended(7), 0)])
-    shares.begin(1, "a", (("cpu", 1),))
-    shares.add(1, [Happened(ended(1), 0)])
-    shares.add(1, [Happened(ended(1), 0)])
+    shares.add(1, [EventRecord(ended(7), 0)])
+    shares.seed(1, "a", (("cpu", 1),))
+    shares.add(1, [EventRecord(ended(1), 0)])
+    shares.add(1, [EventRecord(ended(1), 0)])
     shares.advance(11)
     assert shares.dominant_ppm({"cpu": 10}) == {"a": 0}
 

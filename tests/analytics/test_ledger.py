@@ -11,9 +11,9 @@ from raftalloc.analytics.ledger import GROUPINGS, IDLE, OUT_OF_SERVICE, RESERVED
 from raftalloc.analytics.opening import open_ledger
 from raftalloc.core.codec import entries
 from raftalloc.core.machine import fold
-from raftalloc.core.model.commands import ApplyQuotas, Asked
+from raftalloc.core.model.commands import ApplyQuotas, CommandEnvelope
 from raftalloc.core.model.periods import MONTH
-from raftalloc.core.model.quota_spec import Allowance, Budget, QuotaNode
+from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.state.root import State
 from tests.core.oracle.budgets import start_of
 from tests.core.support.choices import SeededDice
@@ -67,7 +67,7 @@ def noted_by(walk: Walk) -> list:
 
     def noted(at_ms, asked, **options):
         applied = enter(at_ms, asked, **options)
-        log.append((walk.rig.log[-1], applied.happened))
+        log.append((walk.rig.log[-1], applied.events))
         return applied
 
     walk.rig.enter = noted  # type: ignore[method-assign]  # the rig keeps no events
@@ -98,7 +98,7 @@ def test_debits_equal_credits_equal_capacity_times_time_over_any_stretch_of_any_
         expected = by_hand(log, from_ms, until_ms)
         for by in GROUPINGS:
             ledger = ledger_of(log, by, from_ms, until_ms)
-            assert ledger.differences() == {}
+            assert ledger.discrepancies() == {}
             found = Counter({("capacity", kind): units for kind, units in ledger.capacity.items()})
             found.update({("overdrawn", kind): units for kind, units in ledger.overdrawn.items()})
             for line in ledger.lines():
@@ -107,7 +107,7 @@ def test_debits_equal_credits_equal_capacity_times_time_over_any_stretch_of_any_
 
 
 KINDS = ("cpu", "memory", "gpu", "api_quota", "api_quota.openai")
-PLENTY = Allowance(budgets=tuple(Budget(kind, 10**14, MONTH, warnings=()) for kind in KINDS))
+PLENTY = QuotaSpec(budgets=tuple(Budget(kind, 10**14, MONTH, warnings=()) for kind in KINDS))
 TREE = (("org", "root"), ("team", "org"), ("t0", "team"), ("t1", "team"), ("t2", "org"))
 
 
@@ -116,14 +116,14 @@ def test_what_a_budget_says_is_spent_is_what_the_ledger_debits(seed: int):
     walk, dice = Walk(judged=False), SeededDice(seed)
     log = noted_by(walk)
     nodes = tuple(QuotaNode(name, parent, allowance=PLENTY) for name, parent in TREE)
-    walk.batch.append(Asked(ApplyQuotas(nodes)))
+    walk.batch.append(CommandEnvelope(ApplyQuotas(nodes)))
     walk.begin(dice)
     actions = (
         *[walk.allocate] * 4, *[walk.hold] * 3, *[walk.pause] * 2, walk.until_due, walk.rush, walk.burst,
         walk.reserve, walk.draw, walk.fleet, walk.queue, walk.lead,
     )  # fmt: skip
     for _ in range(120):
-        dice.pick(actions)(dice)
+        dice.choice(actions)(dice)
     walk.flush()
     state, end_ms = walk.rig.state, walk.rig.state.now_ms
     from_ms = max(START_MS, start_of(MONTH, end_ms))
@@ -164,7 +164,7 @@ def test_a_mistake_on_either_side_shows():
     ledger = ledger_of(log, "kind", START_MS, end_ms)
     key = next(key for key in ledger._lines if key[1] == USED)
     ledger._lines[key] += 1
-    assert ledger.differences() == {key[2]: -1}
+    assert ledger.discrepancies() == {key[2]: -1}
 
 
 def test_beyond_so_many_groups_the_rest_shares_a_line(monkeypatch):
@@ -174,4 +174,4 @@ def test_beyond_so_many_groups_the_rest_shares_a_line(monkeypatch):
     groups = {line.group for line in ledger.lines() if line.account == USED}
     assert ledgers.OTHERS in groups
     assert len(groups) == 2
-    assert ledger.differences() == {}
+    assert ledger.discrepancies() == {}

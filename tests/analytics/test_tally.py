@@ -6,8 +6,8 @@ from raftalloc.core.model.events import (
     DEADLINE,
     DURATION_ENDED,
     Ended,
+    EventRecord,
     Granted,
-    Happened,
     LeaderTook,
     NodeRegistered,
     NodeRemoved,
@@ -48,9 +48,9 @@ def ended(allocation_id, reason=DURATION_ENDED):
 def tally_of(*blocks, counts=()):
     tally = Tally()
     node = NodeRegistered("n1", False, (("cpu", 4000), ("gpu", 1000)), ("T4",), (), True)
-    tally.add(0, [Happened(node, 0)])
+    tally.add(0, [EventRecord(node, 0)])
     for at_ms, events in blocks:
-        tally.add(at_ms, [Happened(event, 0) for event in events], counts)
+        tally.add(at_ms, [EventRecord(event, 0) for event in events], counts)
     return tally
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.output import Exit
-from raftalloc.cli.signals import until_ended
+from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import RaftallocError
 from raftalloc.memory import keep_freed_memory
 from tests.bench import (
@@ -142,7 +142,7 @@ def _finished(bench: Bench, context: Context) -> bool:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         course = bench.measure(context)
-        return course is None or bool(asyncio.run(until_ended(_to_its_end(course))))
+        return course is None or bool(asyncio.run(run_until_signal(_to_its_end(course))))
     except KeyboardInterrupt:
         return False
 

@@ -9,7 +9,7 @@ import asyncio
 import time
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from tests.bench import ours
 from tests.bench.machine import cpu_seconds
 from tests.bench.registry import Bench, Context
@@ -31,7 +31,7 @@ _POLL_SECONDS: Final = 0.02
 async def measure(context: Context) -> None:
     """Kill a follower, have the others work, start it."""
     count = (QUICK_EVENTS if context.quick else EVENTS) // EVENTS_EACH
-    async with ours.started(context.directory / NAME, kind=LocalGroup) as running:
+    async with ours.started(context.directory / NAME, kind=LocalCluster) as running:
         group = running.group
         holder = await running.caller("holder", module="tests.bench.holder")
         await running.wait_compiled()
@@ -55,7 +55,7 @@ async def _come_back(
     is_back = asyncio.Event()
     serving = asyncio.create_task(_serve(holder, is_back))
     try:
-        await group.wait_answering(follower)
+        await group.wait_responsive(follower)
         up = time.perf_counter()
         await _reach(group, follower, wanted)
         there = time.perf_counter()
@@ -75,7 +75,7 @@ async def _serve(holder: Child, is_back: asyncio.Event) -> None:
         await holder.ask("turn", count=SERVED)
 
 
-async def _reach(group: LocalGroup, replica: str, index: int) -> None:
+async def _reach(group: LocalCluster, replica: str, index: int) -> None:
     while (await group.status(replica, seconds=30)).applied_index < index:  # noqa: ASYNC110 - in another process
         await asyncio.sleep(_POLL_SECONDS)
 

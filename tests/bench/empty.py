@@ -10,9 +10,9 @@ from typing import Any
 import grpc
 
 from raftalloc.cli.local_cluster import HOST
-from raftalloc.security.contexts import Reloading
+from raftalloc.security.contexts import PemReloader
 from raftalloc.security.files import TlsFiles
-from raftalloc.server.transport.grpc_server import credentials_of
+from raftalloc.server.transport.grpc_server import build_server_credentials
 from tests.bench.children import answer_lines, own_cpu_seconds
 
 
@@ -27,7 +27,7 @@ async def main(options: dict[str, Any]) -> None:
     server.add_generic_rpc_handlers(
         (grpc.method_handlers_generic_handler("empty.Empty", {"Call": handler}),)
     )
-    credentials = credentials_of(Reloading(TlsFiles(*options["tls"])))
+    credentials = build_server_credentials(PemReloader(TlsFiles(*options["tls"])))
     port = server.add_secure_port(f"{HOST}:0", credentials)
     await server.start()
 

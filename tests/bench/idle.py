@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from tests.bench.machine import cpu_seconds
 from tests.bench.registry import Bench, Context
 from tests.chaos import etcd
@@ -21,9 +21,9 @@ CALM_SECONDS: Final = 2.0
 async def measure(context: Context) -> None:
     """A group that has just been started, and is left alone."""
     seconds = 1.0 if context.quick else SECONDS
-    async with LocalGroup.create(context.directory / "idle", any_ports=True) as group:
+    async with LocalCluster.create(context.directory / "idle", any_ports=True) as group:
         group.start()
-        await group.wait_answering()
+        await group.wait_responsive()
         leader = await group.wait_leader()
         for _ in range(context.runs):
             context.say(f"{seconds:g} s of nothing")

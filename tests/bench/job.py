@@ -12,7 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from raftalloc.cli.commands.demo.dice import Dice
+from raftalloc.cli.commands.demo.dice import SplitMix64
 from tests.bench import parts
 from tests.bench.figures import quantiles_ms
 
@@ -35,8 +35,8 @@ _SAMPLE: Final = 5_000
 
 def nodes(count: int = NODES) -> list[tuple[int, int]]:
     """Cores and memory of each, in thousandths and MiB: the same fleet for all."""
-    dice = Dice(1)
-    return [(dice.between(*NODE_CPU), dice.between(*NODE_MEMORY)) for _ in range(count)]
+    dice = SplitMix64(1)
+    return [(dice.randint(*NODE_CPU), dice.randint(*NODE_MEMORY)) for _ in range(count)]
 
 
 def sizes(agent: int) -> tuple[int, int]:
@@ -94,10 +94,10 @@ async def drive(job: Job, callers: int, seconds: float) -> dict[str, Any]:
     count = _Count(began, began + seconds)
 
     async def one(number: int) -> None:
-        dice = Dice(number)
+        dice = SplitMix64(number)
         agent = number % AGENTS
         while (asked := clock()) < count.until:
-            held = await job.allocate(number, agent, dice.pick(CPU), dice.pick(MEMORY))
+            held = await job.allocate(number, agent, dice.choice(CPU), dice.choice(MEMORY))
             answered = clock()
             if asked >= count.since and answered < count.until:
                 taken.append(answered - asked)

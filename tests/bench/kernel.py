@@ -13,12 +13,12 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from raftalloc.core.codec import entries
-from raftalloc.core.fastpath.kernel import KERNEL, Run
+from raftalloc.core.fastpath.kernel import KERNEL, KernelFunction
 from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import (
     MEDIUM,
     Allocate,
-    Asked,
+    CommandEnvelope,
     Entry,
     OpenSession,
     Origin,
@@ -85,13 +85,17 @@ def made(nodes: int) -> tuple[State, int]:
     state, dice = State.genesis(), SeededDice(nodes)
     registered = []
     for at in range(nodes):
-        size = dice.pick((1, 2, 4, 16, 64))
-        capacity = tuple((kind, size * dice.pick((700, 1000, 1024))) for kind in KINDS)
-        registered.append(Asked(RegisterNode(f"node-{at}", provider=False, capacity=capacity)))
+        size = dice.choice((1, 2, 4, 16, 64))
+        capacity = tuple((kind, size * dice.choice((700, 1000, 1024))) for kind in KINDS)
+        registered.append(
+            CommandEnvelope(RegisterNode(f"node-{at}", provider=False, capacity=capacity))
+        )
     plenty = (("cpu", 1 << 50), ("memory", 1 << 50))
-    quotas = [Asked(SetQuota(f"type{at}", "root", plenty)) for at in range(TYPES)]
+    quotas = [CommandEnvelope(SetQuota(f"type{at}", "root", plenty)) for at in range(TYPES)]
     apply(state, Entry(1, "bench", registered), 1)
-    applied = apply(state, Entry(1, "bench", [*quotas, Asked(OpenSession(), Origin("bench"))]), 2)
+    applied = apply(
+        state, Entry(1, "bench", [*quotas, CommandEnvelope(OpenSession(), Origin("bench"))]), 2
+    )
     return state, applied.outcomes[-1].subject
 
 
@@ -100,17 +104,17 @@ def _round(state: State, session: int, figures: Figures, nodes: int, how: str = 
     dice, first = SeededDice(state.index), state.index * BATCH
     asked, agents = [], []
     for at in range(BATCH):
-        kind = dice.pick(range(TYPES))
-        agents.append(f"type{kind}_{dice.pick(range(50))}")
+        kind = dice.choice(range(TYPES))
+        agents.append(f"type{kind}_{dice.choice(range(50))}")
         command = Allocate(
             agents[-1], f"type{kind}", f"flow{at % 30}", MEDIUM, _demand(dice),
             duration_ms=3_600_000, lease_ttl_ms=60_000,
         )  # fmt: skip
-        asked.append(Asked(command, Origin("bench", session, first + at)))
+        asked.append(CommandEnvelope(command, Origin("bench", session, first + at)))
     outcomes = _entry(state, asked, Clock(figures, f"allocation{how}, {nodes} nodes"))
     assert all(outcome.status == GRANTED for outcome in outcomes), outcomes[0]
     back = [
-        Asked(
+        CommandEnvelope(
             Release(outcome.subject, outcome.token, agent),
             Origin("bench", session, first + BATCH + at),
         )
@@ -121,31 +125,33 @@ def _round(state: State, session: int, figures: Figures, nodes: int, how: str = 
 
 
 def _demand(dice: SeededDice) -> Vector:
-    kinds = dice.pick((("cpu", "memory"), ("cpu", "disk", "memory"), ("cpu", "memory", "network")))
-    return tuple((kind, 1000 * dice.pick((1, 1, 2, 4))) for kind in kinds)
+    kinds = dice.choice(
+        (("cpu", "memory"), ("cpu", "disk", "memory"), ("cpu", "memory", "network"))
+    )
+    return tuple((kind, 1000 * dice.choice((1, 1, 2, 4))) for kind in kinds)
 
 
-def _entry(state: State, asked: list[Asked], clock: Clock) -> Any:
+def _entry(state: State, asked: list[CommandEnvelope], clock: Clock) -> Any:
     """From bytes to bytes."""
     data, compiled = entries.encode_entry(Entry(2, "bench", asked)), KERNEL.run
     KERNEL.run = _measured(compiled, clock) if compiled is not None else None
     try:
         entry = clock.timed("decode", lambda: entries.decode_entry(data))
         applied = clock.timed("fold", lambda: apply(state, entry, state.index + 1))
-        clock.timed("encode", lambda: entries.encode_events(applied.happened))
+        clock.timed("encode", lambda: entries.encode_events(applied.events))
     finally:
         KERNEL.run = compiled
     return applied.outcomes
 
 
-def _measured(run: Run, clock: Clock) -> Run:
+def _measured(run: KernelFunction, clock: Clock) -> KernelFunction:
     def measured(*arrays: Any) -> tuple[int, int, int]:
         start = time.process_time()
         answer = run(*arrays)
         clock.in_kernel += time.process_time() - start
         return answer
 
-    return cast("Run", measured)
+    return cast("KernelFunction", measured)
 
 
 def relate(figures: Figures) -> None:

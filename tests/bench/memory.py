@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from tests.bench import ours
 from tests.bench.children import Child
 from tests.bench.machine import resident_mb
@@ -33,7 +33,7 @@ MESSAGES: Final = 10
 async def measure(context: Context) -> None:
     """A group that has just been started, and an agent that has allocated something and given it back."""
     directory = context.directory / NAME
-    async with ours.started(directory, NODES, kind=LocalGroup) as running:
+    async with ours.started(directory, NODES, kind=LocalCluster) as running:
         group = running.group
         await running.wait_compiled()
         for name in group.replica_ids:

@@ -14,7 +14,7 @@ from dataclasses import astuple
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, quotas_pb2, types_pb2
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import SecureChannels
 from raftalloc.security.files import TlsFiles
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
     from pathlib import Path
 
-    from raftalloc.client.rpc.sessions import Stamp
+    from raftalloc.client.rpc.sessions import SequenceRange
     from tests.bench.job import Job
 
 _SERVICE: Final = "/raftalloc.api.v1.Allocator"
@@ -77,7 +77,7 @@ class Plain:
         message = request(agent, cpu, memory)
         stamp = await self._stamp(message)
         answer = await self._allocate(message)
-        self._sessions.done(stamp)
+        self._sessions.release(stamp)
         held: types_pb2.Allocation = answer.granted.allocations[0]
         return held
 
@@ -85,12 +85,12 @@ class Plain:
         message = release(held)
         stamp = await self._stamp(message)
         await self._release(message)
-        self._sessions.done(stamp)
+        self._sessions.release(stamp)
 
     async def _stamp(
         self, message: allocator_pb2.AllocateRequest | allocator_pb2.ReleaseRequest
-    ) -> Stamp:
-        stamp = await self._sessions.take(1)
+    ) -> SequenceRange:
+        stamp = await self._sessions.acquire(1)
         message.idempotency.session, message.idempotency.sequence = stamp.session, stamp.first
         return stamp
 
@@ -217,7 +217,7 @@ def release(held: types_pb2.Allocation) -> allocator_pb2.ReleaseRequest:
     )
 
 
-class Sampled(LocalGroup):
+class Sampled(LocalCluster):
     """Replicas that count what they spend their time on."""
 
     def program(self, replica_id: str) -> tuple[str, ...]:
@@ -228,7 +228,7 @@ class Sampled(LocalGroup):
 class Group:
     """Three replicas that run, with nodes and a quota."""
 
-    def __init__(self, group: LocalGroup, leader: str) -> None:
+    def __init__(self, group: LocalCluster, leader: str) -> None:
         self.leader = leader
         self.group = group
         self._callers: list[tuple[int, Path]] = []
@@ -297,7 +297,7 @@ class Group:
 
 @asynccontextmanager
 async def started(
-    directory: Path, nodes: int = NODES, *, kind: type[LocalGroup] = Sampled
+    directory: Path, nodes: int = NODES, *, kind: type[LocalCluster] = Sampled
 ) -> AsyncIterator[Group]:
     """A group on the disk, synced; every agent's type has a quota that is checked, and stands below two others.
 
@@ -305,7 +305,7 @@ async def started(
     """
     async with kind.create(directory, any_ports=True) as group:
         group.start()
-        await group.wait_answering()
+        await group.wait_responsive()
         leader = await group.wait_leader()
         async with Client(group.endpoints, tls=group.tls, timeout=50, attempt_timeout=25) as client:
             for name, parent in (("division", "root"), ("team", "division"), ("agent", "team")):

@@ -6,21 +6,21 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client.batching.writes import Gathering
+from raftalloc.client.batching.writes import WriteBatcher
 from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router
 from raftalloc.client.stubs.allocator import AllocatorService
 from raftalloc.core.codec.entries import decode_entry, encode_entry, encode_events
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply
-from raftalloc.core.model.commands import BEST_FIT, Asked, Entry, OpenSession, Origin
+from raftalloc.core.model.commands import BEST_FIT, CommandEnvelope, Entry, OpenSession, Origin
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.server.auth import Roles
 from raftalloc.server.convert import batch_request
-from raftalloc.server.convert.batch_response import answer_of
-from raftalloc.server.convert.request_cache import Forms
-from raftalloc.service.fsm.engine import spoken_of_all
-from raftalloc.service.leader.proposer import Answer
+from raftalloc.server.convert.batch_response import build_response
+from raftalloc.server.convert.request_cache import RequestCache
+from raftalloc.service.fsm.engine import affected_ids_by_outcome
+from raftalloc.service.leader.proposer import ProposalResult
 from tests.bench.job import CPU, MEMORY
 from tests.bench.kernel import BATCH, made
 from tests.bench.ours import release, request
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftalloc.client.rpc.transport import Transport
-    from raftalloc.core.machine import Applied
+    from raftalloc.core.machine import ApplyResult
 
 CALLERS: Final = 64
 ALONE: Final = 10
@@ -66,7 +66,7 @@ async def _calls(group: _Group) -> int:
         timeout=60,
         attempt_timeout=60,
     )
-    gathering = Gathering(caller)
+    gathering = WriteBatcher(caller)
     service = AllocatorService(caller, gathering)
 
     async def one(row: int) -> None:
@@ -85,26 +85,26 @@ class _Group:
 
     def __init__(self) -> None:
         self._state, _ = made(_NODES)
-        self._forms, self._roles = Forms(BEST_FIT), Roles()
+        self._forms, self._roles = RequestCache(BEST_FIT), Roles()
 
     async def unary(
         self, _method: str, message: Any, _answer: type[Any], **_options: Any
     ) -> tuple[Any, dict[str, str]]:
         """Allocator's OpenSession and Apply."""
         if isinstance(message, allocator_pb2.OpenSessionRequest):
-            _, applied = self._applied([Asked(OpenSession(), Origin(_PRINCIPAL))])
+            _, applied = self._applied([CommandEnvelope(OpenSession(), Origin(_PRINCIPAL))])
             session = applied.outcomes[0].subject
             return allocator_pb2.OpenSessionResponse(session=session), {}
-        rows = batch_request.read(message, _PRINCIPAL, self._forms, self._roles)
-        entry, applied = self._applied(rows.asked)
+        rows = batch_request.parse(message, _PRINCIPAL, self._forms, self._roles)
+        entry, applied = self._applied(rows.envelopes)
         index, state = self._state.index, self._state
-        granted = Grants.of(state, spoken_of_all(entry.asked, applied.outcomes))
-        answer = Answer(applied.outcomes, index, entry.at_ms, granted)
-        return answer_of(state, rows, answer), {}
+        granted = Grants.capture(state, affected_ids_by_outcome(entry.envelopes, applied.outcomes))
+        answer = ProposalResult(applied.outcomes, index, entry.at_ms, granted)
+        return build_response(state, rows, answer), {}
 
-    def _applied(self, asked: Sequence[Asked]) -> tuple[Entry, Applied]:
+    def _applied(self, asked: Sequence[CommandEnvelope]) -> tuple[Entry, ApplyResult]:
         index = self._state.index + 1
         entry = decode_entry(encode_entry(Entry(index, _PRINCIPAL, asked)))
         applied = apply(self._state, entry, index)
-        encode_events(applied.happened)
+        encode_events(applied.events)
         return entry, applied

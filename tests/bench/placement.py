@@ -12,22 +12,22 @@ import time
 from itertools import product
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import (
     FIRST_FIT,
     MEDIUM,
     POLICY_NAMES,
     Allocate,
-    Asked,
     Command,
+    CommandEnvelope,
     Entry,
     RegisterNode,
 )
-from raftalloc.core.placement.demand import Ask
-from raftalloc.core.placement.free_capacity import Room
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.pipeline import place
-from raftalloc.core.scheduler.feasibility import ask_of
+from raftalloc.core.scheduler.feasibility import compile_request
 from raftalloc.core.state.root import State
 from tests.bench.figures import Figures, quantiles_ms
 from tests.bench.registry import Bench, Context
@@ -60,16 +60,16 @@ def _measure_policy(figures: Figures, nodes: int, policy: int, name: str, decisi
     later: list[float] = []
     for at in range(decisions):
         command = _request(at, policy)
-        queued = as_queued(state, command, Asked(command).origin)
-        ask = ask_of(state, queued)
-        assert isinstance(ask, Ask), "base kinds are known"
+        queued = to_queued(state, command, CommandEnvelope(command).origin)
+        ask = compile_request(state, queued)
+        assert isinstance(ask, Demand), "base kinds are known"
         began = time.thread_time()
-        placement = place(state, Room(state), ask, 0)
+        placement = place(state, FreeCapacity(state), ask, 0)
         taken = time.thread_time() - began
         assert placement is not None, "two thirds of the fleet are free"
         (first if at < len(SHAPES) else later).append(taken)
         index += 1
-        apply(state, Entry(2, "bench", (Asked(command),)), index)
+        apply(state, Entry(2, "bench", (CommandEnvelope(command),)), index)
     p50, p99 = quantiles_ms(later)
     figures.add(NAME, f"{name}_{nodes}_p50", p50, "ms")
     figures.add(NAME, f"{name}_{nodes}_p99", p99, "ms")
@@ -81,7 +81,7 @@ def _fleet(nodes: int, policy: int) -> State:
     registrations = [_node(at) for at in range(nodes)]
     fill = [_request(at * 7, policy=FIRST_FIT if at % 3 else policy) for at in range(nodes // 3)]
     for index, commands in enumerate((*_blocks(registrations), *_blocks(fill)), 1):
-        apply(state, Entry(1, "bench", tuple(map(Asked, commands))), index)
+        apply(state, Entry(1, "bench", tuple(map(CommandEnvelope, commands))), index)
     return state
 
 

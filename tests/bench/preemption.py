@@ -10,20 +10,20 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import (
     HIGH,
     LOW,
     Allocate,
-    Asked,
     Command,
+    CommandEnvelope,
     Entry,
     Origin,
     RegisterNode,
     SetQueue,
 )
-from raftalloc.core.preemption.priority import find
+from raftalloc.core.preemption.priority import find_plan
 from raftalloc.core.state.root import State
 from tests.bench.figures import Figures, quantiles_ms
 from tests.bench.registry import Bench, Context
@@ -47,11 +47,11 @@ def measure(context: Context) -> None:
 
 
 def _search(context: Context, state: State, members: int, name: str) -> None:
-    queued = as_queued(state, _request(HIGH, _CPU // 3, members), Origin("local"))
+    queued = to_queued(state, _request(HIGH, _CPU // 3, members), Origin("local"))
     times: list[float] = []
     for _ in range(2 if context.quick else 5):
         began = time.thread_time()
-        plan = find(state, queued)
+        plan = find_plan(state, queued)
         times.append(time.thread_time() - began)
         assert plan is not None, "low priority makes room"
     context.figures.add(NAME, name, quantiles_ms(times)[0], "ms")
@@ -69,7 +69,7 @@ def _full(nodes: int, candidates: int) -> State:
     ]
     commands += [_request(LOW, _CPU // candidates, 1)] * (nodes * candidates)
     for begin in range(0, len(commands), 1_000):
-        asked = tuple(map(Asked, commands[begin : begin + 1_000]))
+        asked = tuple(map(CommandEnvelope, commands[begin : begin + 1_000]))
         apply(state, Entry(1, "bench", asked), state.index + 1)
     apply(state, Entry(_HOUR_MS, "bench", ()), state.index + 1)
     return state

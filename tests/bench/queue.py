@@ -10,14 +10,14 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.encoding.blocks import Asks
+from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.fastpath.kernel import KERNEL
-from raftalloc.core.machine import Applied, apply
+from raftalloc.core.machine import ApplyResult, apply
 from raftalloc.core.model.commands import (
     MEDIUM,
     Allocate,
-    Asked,
     Command,
+    CommandEnvelope,
     Entry,
     RegisterNode,
     Release,
@@ -86,8 +86,8 @@ class _Group:
 
     def release(self, allocation_id: int) -> None:
         """Give it back."""
-        row = self.state.leases.row(allocation_id)
-        token = self.state.leases.get(row, "token")
+        row = self.state.allocations.row(allocation_id)
+        token = self.state.allocations.get(row, "token")
         self.ask([Release(allocation_id, token, "bench")])
 
     def batch(self) -> float:
@@ -98,9 +98,9 @@ class _Group:
         self.ask(Release(outcome.subject, outcome.token, "bench") for outcome in granted)
         return (time.thread_time() - began) / _BLOCK * 1e6
 
-    def ask(self, commands: Iterable[Command]) -> Applied:
+    def ask(self, commands: Iterable[Command]) -> ApplyResult:
         """One entry, in columns as it comes from the log."""
-        asked = Asks.of([Asked(command) for command in commands])
+        asked = CommandColumns.from_envelopes([CommandEnvelope(command) for command in commands])
         return apply(self.state, Entry(1_000, "bench", asked), self.state.index + 1)
 
     def _request(self, at: int, cpu: int, wait_ms: int = 0) -> Command:

@@ -28,26 +28,26 @@ import numpy as np
 
 from raftalloc.core.codec import entries
 from raftalloc.core.fastpath import kernel_arrays
-from raftalloc.core.fastpath.kernel import KERNEL, Run
-from raftalloc.core.machine import Applied, apply, next_due_ms
-from raftalloc.core.model.adjustments import FLEET, LIMIT, WAITS, Adjustment, Condition
+from raftalloc.core.fastpath.kernel import KERNEL, KernelFunction
+from raftalloc.core.machine import ApplyResult, apply, next_due_ms
+from raftalloc.core.model.adjustments import FLEET, LIMIT, OLDEST_WAIT, Adjustment, Condition
 from raftalloc.core.model.commands import (
     MEDIUM,
     PRIORITY_WITH_FAIR_TREE,
     Allocate,
     ApplyQuotas,
-    Asked,
     Command,
+    CommandEnvelope,
     Entry,
     RegisterNode,
     Release,
     SetQueue,
     Tick,
 )
-from raftalloc.core.model.quota_spec import Allowance, Budget, QuotaNode
+from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.quota import checks
 from raftalloc.core.state.root import State
-from raftalloc.core.state.usage_history import HALF_LIFE_MS
+from raftalloc.core.state.usage_history import DEFAULT_HALF_LIFE_MS
 from tests.bench.figures import Figures
 from tests.bench.registry import Bench, Context
 
@@ -60,11 +60,11 @@ RULES: Final = 100
 DEMAND: Final = (("cpu", 1000), ("memory", 1024))
 PLENTY: Final = (("cpu", 1 << 40), ("memory", 1 << 40))
 HALF: Final = (("cpu", 1 << 39), ("memory", 1 << 39))
-LENDS: Final = Allowance(nominal=PLENTY, borrowing=HALF, lending=HALF)
+LENDS: Final = QuotaSpec(nominal=PLENTY, borrowing=HALF, lending=HALF)
 METERS: Final = {
-    "limits": Allowance(),
-    "per agent": Allowance(agent_limits=HALF),
-    "budget": Allowance(budgets=(Budget("cpu", 1 << 40),)),
+    "limits": QuotaSpec(),
+    "per agent": QuotaSpec(agent_limits=HALF),
+    "budget": QuotaSpec(budgets=(Budget("cpu", 1 << 40),)),
 }
 
 
@@ -112,7 +112,7 @@ def _measure_tree(figures: Figures, name: str, times: int) -> None:
 
     def asks() -> None:
         for _ in range(times):
-            assert next(checks.shortages(state, charge), None) is None
+            assert next(checks.find_shortfalls(state, charge), None) is None
 
     def grants() -> None:
         _grants(state, times // 10)
@@ -131,22 +131,22 @@ def _measure_tree(figures: Figures, name: str, times: int) -> None:
         )
 
 
-def _added_in_a_batch(state: State, compiled: Run) -> float:
+def _added_in_a_batch(state: State, compiled: KernelFunction) -> float:
     """What a tree adds to each request of a batch: the loop runs with it and without, in turns; the best of each."""
     best = {"with": inf, "without": inf}
 
     def compared(
-        asked: kernel_arrays.Asked,
-        told: kernel_arrays.Told,
-        live: kernel_arrays.Live,
-        following: kernel_arrays.Next,
+        asked: kernel_arrays.KernelInput,
+        told: kernel_arrays.KernelOutput,
+        live: kernel_arrays.AllocationArrays,
+        following: kernel_arrays.Counters,
         *others: Any,
     ) -> tuple[int, int, int]:
         nothing_above, places = np.full_like(asked.quotas, -1), np.arange(BATCH)
-        told_back = kernel_arrays.nothing_told(0, 0, BATCH)
+        told_back = kernel_arrays.allocate_output(0, 0, BATCH)
         all_back = asked._replace(
-            releases=~asked.releases,
-            idents=following.ident + places,
+            is_release=~asked.is_release,
+            allocation_ids=following.next_id + places,
             tokens=following.token + places,
             agents=np.zeros_like(places),  # names are written down later
             principals=np.zeros_like(places),
@@ -157,16 +157,16 @@ def _added_in_a_batch(state: State, compiled: Run) -> float:
                 start = time.process_time()
                 done, free, high = compiled(charged, told, live, following, *others)
                 best[which] = min(best[which], time.process_time() - start)
-                assert done == len(asked.releases), "all of them fit"
-                live = live._replace(free_count=free, high=high)
+                assert done == len(asked.is_release), "all of them fit"
+                live = live._replace(free_count=free, high_water=high)
                 done, free, high = compiled(all_back, told_back, live, following, *others)
-                assert done == len(asked.releases), "all of them are given back"
-                live = live._replace(free_count=free, high=high)
+                assert done == len(asked.is_release), "all of them are given back"
+                live = live._replace(free_count=free, high_water=high)
         return compiled(asked, told, live, following, *others)
 
-    asked = [Asked(Allocate("bench_1", "bench", "", MEDIUM, DEMAND))] * BATCH
+    asked = [CommandEnvelope(Allocate("bench_1", "bench", "", MEDIUM, DEMAND))] * BATCH
     entry = entries.decode_entry(entries.encode_entry(Entry(1, "bench", asked)))
-    KERNEL.run = cast("Run", compared)
+    KERNEL.run = cast("KernelFunction", compared)
     try:
         apply(state, entry, state.index + 1)
     finally:
@@ -175,13 +175,13 @@ def _added_in_a_batch(state: State, compiled: Run) -> float:
     return (best["with"] - best["without"]) / BATCH * 1e6
 
 
-def _in_batches(allowance: Allowance, times: int) -> float:
+def _in_batches(allowance: QuotaSpec, times: int) -> float:
     """A grant and its release, in us, where the team has these rules."""
     state, spent = _made("limits"), list[float]()
 
-    def enter(commands: Sequence[Command]) -> Applied:
+    def enter(commands: Sequence[Command]) -> ApplyResult:
         entry = entries.decode_entry(
-            entries.encode_entry(Entry(1, "bench", list(map(Asked, commands))))
+            entries.encode_entry(Entry(1, "bench", list(map(CommandEnvelope, commands))))
         )
         start = time.process_time()
         applied = apply(state, entry, state.index + 1)
@@ -205,17 +205,17 @@ def _in_batches(allowance: Allowance, times: int) -> float:
 def _ticks(rules: int, times: int) -> float:
     """An entry and the question what is due, in us, where so many quotas have a rule."""
     state = _made("none")
-    conditions = Condition(WAITS, 3_600_000), Condition(FLEET, 700, below=True)
+    conditions = Condition(OLDEST_WAIT, 3_600_000), Condition(FLEET, 700, below=True)
     busy = Adjustment("busy", conditions, LIMIT, 200, share=True)
     nodes = [
-        QuotaNode(f"q{at}", "root", PLENTY, allowance=Allowance(adjustments=(busy,)))
+        QuotaNode(f"q{at}", "root", PLENTY, allowance=QuotaSpec(adjustments=(busy,)))
         for at in range(rules)
     ]
-    apply(state, Entry(1, "bench", (Asked(ApplyQuotas(tuple(nodes))),)), state.index + 1)
+    apply(state, Entry(1, "bench", (CommandEnvelope(ApplyQuotas(tuple(nodes))),)), state.index + 1)
 
     def ticks() -> None:
         for _ in range(times):
-            apply(state, Entry(1, "bench", (Asked(Tick()),)), state.index + 1)
+            apply(state, Entry(1, "bench", (CommandEnvelope(Tick()),)), state.index + 1)
             next_due_ms(state)
 
     return _micros(ticks) / times
@@ -231,7 +231,7 @@ def _made(name: str) -> State:
     state = State.genesis()
     capacity = (("cpu", 64_000), ("memory", 262_144))
     nodes = [RegisterNode(f"n{at}", provider=False, capacity=capacity) for at in range(100)]
-    apply(state, Entry(1, "bench", tuple(map(Asked, nodes))), 1)
+    apply(state, Entry(1, "bench", tuple(map(CommandEnvelope, nodes))), 1)
     lent = QuotaNode("", "", allowance=LENDS)
     rule = lent if name == "lent" else QuotaNode("", "", PLENTY)
     above, tree = "root", []
@@ -239,11 +239,11 @@ def _made(name: str) -> State:
         tree.append(QuotaNode(level, above, rule.limits, allowance=rule.allowance))
         above = level
     if name == "lent":
-        tree.append(QuotaNode("root", "", allowance=Allowance(nominal=PLENTY)))
-    apply(state, Entry(1, "bench", (Asked(ApplyQuotas(tuple(tree))),)), 2)
+        tree.append(QuotaNode("root", "", allowance=QuotaSpec(nominal=PLENTY)))
+    apply(state, Entry(1, "bench", (CommandEnvelope(ApplyQuotas(tuple(tree))),)), 2)
     if name == "remembered":
-        remember = SetQueue(order=PRIORITY_WITH_FAIR_TREE, half_life_ms=HALF_LIFE_MS)
-        apply(state, Entry(1, "bench", (Asked(remember),)), 3)
+        remember = SetQueue(order=PRIORITY_WITH_FAIR_TREE, half_life_ms=DEFAULT_HALF_LIFE_MS)
+        apply(state, Entry(1, "bench", (CommandEnvelope(remember),)), 3)
     return state
 
 
@@ -253,9 +253,9 @@ def _grants(state: State, times: int) -> None:
             return
         times -= 1
         asked = Allocate("bench_1", "bench", "", MEDIUM, DEMAND)
-        granted = apply(state, Entry(1, "bench", (Asked(asked),)), index).outcomes[0]
+        granted = apply(state, Entry(1, "bench", (CommandEnvelope(asked),)), index).outcomes[0]
         release = Release(granted.subject, granted.token, "bench_1")
-        apply(state, Entry(1, "bench", (Asked(release),)), index + 1)
+        apply(state, Entry(1, "bench", (CommandEnvelope(release),)), index + 1)
 
 
 def relate(figures: Figures) -> None:

@@ -16,7 +16,7 @@ from itertools import cycle
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.status import READ
 from raftalloc.client.rpc.transport import SecureChannels
@@ -51,7 +51,7 @@ async def measure(context: Context) -> None:
     """Every case in every run. `stale` asks a follower, all else the leader."""
     for run in range(context.runs):
         await floor.measure_once(context)
-        async with ours.started(context.directory / f"reads-{run}", kind=LocalGroup) as group:
+        async with ours.started(context.directory / f"reads-{run}", kind=LocalCluster) as group:
             tls = group.group.config.tls_files(group.leader)
             assert tls is not None, "groups are made with certificates"
             log = context.directory / "empty.log"

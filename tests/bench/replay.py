@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.model.commands import BEST_FIT, COUNT_MAX
-from raftalloc.replay.offline.runner import EmbeddedReplay
-from raftalloc.replay.report import report_of
+from raftalloc.replay.offline.runner import OfflineReplay
+from raftalloc.replay.report import build_report
 from raftalloc.replay.traces.fleet import read_fleet
 from raftalloc.replay.traces.tasks import read_trace
 from raftalloc.replay.traces.workload import make_workload
@@ -69,11 +69,11 @@ def _measure(figures: Figures, trace: _Trace, rows: int) -> None:
     nodes = trace.nodes if trace.nodes.startswith("uniform") else str(TRACES / trace.nodes)
     tasks = read_trace(str(TRACES / f"{trace.name}.csv"), limit=rows)
     workload = make_workload(tasks, policy=BEST_FIT, gangs=False, members_max=COUNT_MAX)
-    replay = EmbeddedReplay(read_fleet(nodes), workload)
+    replay = OfflineReplay(read_fleet(nodes), workload)
     began = time.process_time()
     finished = replay.run(lambda _tasks, _at_ms: None, lambda: False)
     taken = time.process_time() - began
-    report = report_of(replay.tally, replay.facts(policy="best_fit", finished=finished))
+    report = build_report(replay.tally, replay.run_info(policy="best_fit", finished=finished))
     assert report["lost"] == 0, "an acknowledged task is not in the events"
     placed = replay.tally.placed
     assert placed > 0, f"nothing of {trace.name} was placed"

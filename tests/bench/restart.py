@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.errors import RaftallocError
 from raftalloc.system import SystemClock
 from tests.bench import ours
@@ -36,7 +36,7 @@ _ANSWER_SECONDS: Final = 120.0
 async def measure(context: Context) -> None:
     """Fill a group once; then a follower, and all."""
     live = QUICK_LIVE if context.quick else LIVE
-    async with ours.started(context.directory / NAME, kind=LocalGroup) as running:
+    async with ours.started(context.directory / NAME, kind=LocalCluster) as running:
         group = running.group
         holder = await running.caller("holder", module="tests.bench.holder")
         await running.wait_compiled()
@@ -53,7 +53,7 @@ async def measure(context: Context) -> None:
 
 
 async def _restart(
-    figures: Figures, group: LocalGroup, replicas: Sequence[str], held: int, who: str
+    figures: Figures, group: LocalCluster, replicas: Sequence[str], held: int, who: str
 ) -> None:
     for name in replicas:
         await group.kill(name)
@@ -66,11 +66,11 @@ async def _restart(
     recovered = _recovered_at(group.log(first).read_bytes()[ends[first] :].decode())
     figures.add(NAME, f"{who}: has its state", recovered - wall_s, "s")
     figures.add(NAME, f"{who}: processor", cpu_seconds(group.pid(first), children=False), "s")
-    await group.wait_answering()
+    await group.wait_responsive()
     await group.wait_leader()
 
 
-async def _first_answer(group: LocalGroup, replicas: Sequence[str], held: int) -> str:
+async def _first_answer(group: LocalCluster, replicas: Sequence[str], held: int) -> str:
     """Who of them has answered a read; each is asked again and again."""
 
     async def ask(name: str) -> str:

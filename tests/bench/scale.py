@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.core.codec import entries
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply
-from raftalloc.core.model.commands import MEDIUM, Allocate, Asked, Entry, Origin, Release
+from raftalloc.core.model.commands import MEDIUM, Allocate, CommandEnvelope, Entry, Origin, Release
 from raftalloc.core.model.records import DONE, GRANTED
 from tests.bench.kernel import BATCH, TYPES, made
 from tests.bench.registry import Bench, Context
@@ -93,13 +93,13 @@ class Load:
         """What became of them, and the seconds of a replica."""
         first, self._sequence = self._sequence + 1, self._sequence + len(commands)
         asked = [
-            Asked(command, Origin("bench", self._session, sequence))
+            CommandEnvelope(command, Origin("bench", self._session, sequence))
             for sequence, command in enumerate(commands, first)
         ]
         data = entries.encode_entry(Entry(2, "bench", asked))
         began = time.process_time()
         applied = apply(self._state, entries.decode_entry(data), self._state.index + 1)
-        entries.encode_events(applied.happened)
+        entries.encode_events(applied.events)
         return applied.outcomes, time.process_time() - began
 
 

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import admin_pb2
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from tests.bench import ours
 from tests.bench.batch import LARGE_NODES, LEASE_MS
 from tests.bench.figures import quantiles_ms
@@ -39,7 +39,7 @@ _SNAPSHOT: Final = "/raftalloc.api.v1.Admin/Snapshot"
 _SNAPSHOT_SECONDS: Final = 60.0
 
 
-class _Timed(LocalGroup):
+class _Timed(LocalCluster):
     """Replicas that write their pauses down."""
 
     def program(self, replica_id: str) -> tuple[str, ...]:
@@ -47,7 +47,7 @@ class _Timed(LocalGroup):
         return "tests.bench.stopwatch", str(_file(self, replica_id)), *super().program(replica_id)
 
 
-def _file(group: LocalGroup, replica_id: str) -> Path:
+def _file(group: LocalCluster, replica_id: str) -> Path:
     return group.log(replica_id).with_suffix(".pauses")
 
 

@@ -19,7 +19,7 @@ ENVIRONMENT = {**os.environ, "PYTHONPATH": str(ROOT)}
 BURNS = """
 import threading, time
 from raftalloc.core import machine
-from raftalloc.storage import memory
+from raftalloc.storage import snapshots
 
 def burn(seconds):
     until = time.thread_time() + seconds
@@ -27,12 +27,12 @@ def burn(seconds):
         sum(range(100))
 
 exec("def decide(burn): burn(0.6)", vars(machine))
-exec("def keep(burn): burn(0.3)", vars(memory))
+exec("def keep(burn): burn(0.3)", vars(snapshots))
 input("loaded\\n")
 done, over = threading.Event(), threading.Event()
 threading.Thread(target=lambda: (burn(0.2), done.set(), over.wait()), name="raft-log").start()
 machine.decide(burn)
-memory.keep(burn)
+snapshots.keep(burn)
 time.sleep(0.2)
 done.wait()
 input("burnt\\n")

@@ -18,7 +18,7 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import events_pb2
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import SecureChannels
 from raftalloc.security.files import TlsFiles
@@ -52,7 +52,7 @@ async def measure(context: Context) -> None:
     """The same load without watchers, and with them on one stream and on a thousand."""
     for run in range(context.runs):
         await floor.measure_once(context)
-        async with ours.started(context.directory / f"watch-{run}", kind=LocalGroup) as group:
+        async with ours.started(context.directory / f"watch-{run}", kind=LocalCluster) as group:
             loader = await group.caller("watch-load", module="tests.bench.watch")
             watchers = await group.caller("watch-watchers", module="tests.bench.watch")
             try:

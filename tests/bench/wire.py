@@ -12,16 +12,16 @@ from raftalloc.client.batching.columns import pack, unpack
 from raftalloc.core.codec.entries import decode_entry, encode_entry
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.machine import apply
-from raftalloc.core.model.commands import BEST_FIT, Asked, Entry, RegisterNode
+from raftalloc.core.model.commands import BEST_FIT, CommandEnvelope, Entry, RegisterNode
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.state.root import State
 from raftalloc.server.auth import Roles
 from raftalloc.server.convert import batch_request
-from raftalloc.server.convert.batch_response import answer_of
-from raftalloc.server.convert.request_cache import Forms
+from raftalloc.server.convert.batch_response import build_response
+from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.convert.responses import allocate_response
-from raftalloc.service.fsm.engine import spoken_of_all
-from raftalloc.service.leader.proposer import Answer
+from raftalloc.service.fsm.engine import affected_ids_by_outcome
+from raftalloc.service.leader.proposer import ProposalResult
 from tests.bench.job import AGENTS, CPU, MEMORY, nodes
 from tests.bench.ours import request
 from tests.bench.registry import Bench, Context
@@ -59,21 +59,26 @@ def _measure(figures: Figures, size: int) -> None:
         request(row % AGENTS, CPU[row % len(CPU)], MEMORY[row // len(CPU) % len(MEMORY)])
         for row in range(size)
     ]
-    forms, roles = Forms(BEST_FIT), Roles()
+    forms, roles = RequestCache(BEST_FIT), Roles()
     message = timed("pack", lambda: pack(asking))
-    rows = timed("read", lambda: batch_request.read(message, "bench", forms, roles))
-    data = timed("encode", lambda: encode_entry(Entry(2, "bench", rows.asked)))
+    rows = timed("read", lambda: batch_request.parse(message, "bench", forms, roles))
+    data = timed("encode", lambda: encode_entry(Entry(2, "bench", rows.envelopes)))
     state, entry = _fleet(), decode_entry(data)
     outcomes = apply(state, entry, 2).outcomes
-    grants = timed("note", lambda: Grants.of(state, spoken_of_all(entry.asked, outcomes)))
-    answer = Answer(outcomes, 2, 2, grants)
-    told = timed("answer", lambda: answer_of(state, rows, answer))
+    grants = timed(
+        "note", lambda: Grants.capture(state, affected_ids_by_outcome(entry.envelopes, outcomes))
+    )
+    answer = ProposalResult(outcomes, 2, 2, grants)
+    told = timed("answer", lambda: build_response(state, rows, answer))
     timed("unpack", lambda: unpack(message, told, "bench"))
-    timed("alone_read", lambda: [Forms(BEST_FIT).asked(each, "bench") for each in asking])
+    timed(
+        "alone_read",
+        lambda: [RequestCache(BEST_FIT).parse_envelope(each, "bench") for each in asking],
+    )
     timed(
         "alone_answer",
         lambda: [
-            allocate_response(state, asked, answer, at) for at, asked in enumerate(rows.asked)
+            allocate_response(state, asked, answer, at) for at, asked in enumerate(rows.envelopes)
         ],
     )
 
@@ -81,7 +86,9 @@ def _measure(figures: Figures, size: int) -> None:
 def _fleet() -> State:
     state = State.genesis()
     fleet = [
-        Asked(RegisterNode(f"n{row}", False, (("cpu", cpu), ("memory", memory)), static=True))
+        CommandEnvelope(
+            RegisterNode(f"n{row}", False, (("cpu", cpu), ("memory", memory)), static=True)
+        )
         for row, (cpu, memory) in enumerate(nodes())
     ]
     apply(state, Entry(1, "bench", tuple(fleet)), 1)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from raftalloc.cli.output import Exit
-from raftalloc.cli.signals import until_ended
+from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import RaftallocError
 from tests.chaos import etcd, power
 from tests.chaos.course import Plan, run
@@ -33,7 +33,7 @@ def main() -> int:
     arguments.directory.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="chaos-", dir=arguments.directory)).resolve()
     try:
-        ran = asyncio.run(until_ended(_course(arguments, directory, report)))
+        ran = asyncio.run(run_until_signal(_course(arguments, directory, report)))
     except (RaftallocError, power.NoPowerDisk) as error:
         say(f"{error}; no verdict, the data is kept in {directory}")
         return int(Exit.LOCAL)
@@ -48,7 +48,7 @@ def main() -> int:
         return int(Exit.INTERRUPTED)
     if report.violations:
         say(f"the data, with the log of each replica, is kept in {directory}")
-        return int(Exit.NO)
+        return int(Exit.FAILURE)
     shutil.rmtree(directory)
     return int(Exit.OK)
 

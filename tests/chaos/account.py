@@ -10,39 +10,41 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from raftalloc.cli.commands.demo import collect, oracle
-from raftalloc.cli.commands.demo.log import Fault
+from raftalloc.cli.commands.demo.log import Violation
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftalloc.cli.commands.demo.log import Log
-    from raftalloc.cli.commands.demo.oracle import Acknowledged
-    from raftalloc.cli.local_cluster import LocalGroup
+    from raftalloc.cli.commands.demo.oracle import Acknowledgements
+    from raftalloc.cli.local_cluster import LocalCluster
 
 
 @dataclass(frozen=True, slots=True)
 class Account:
     """violations: what must not be. checks: how many things each check looked at."""
 
-    violations: list[Fault]
+    violations: list[Violation]
     checks: dict[str, int]
 
 
-async def settle(group: LocalGroup, told: Acknowledged, say: Callable[[str], None]) -> Account:
+async def settle(
+    group: LocalCluster, told: Acknowledgements, say: Callable[[str], None]
+) -> Account:
     """Wait until the replicas stand still, read the log of each, and judge. Raises what keeps it from that."""
     say("waiting until the last leases run out")
     await collect.wait_idle(group, await group.wait_leader())
-    found = await collect.digests(group)
+    found = await collect.fetch_digests(group)
     say(f"reading the event log of each replica up to index {found.index}")
-    logs = await collect.logs(group, found.index)
+    logs = await collect.fetch_logs(group, found.index)
     events = min(len(log) for log in logs.values())
     say(f"judging {events} events a replica")
     violations = await asyncio.to_thread(_judge, told, logs)
     if not found.equal:
         digests = f"digests differ at index {found.index}: {found.by_replica}"
-        violations.append(Fault("digests", "", found.index, digests))
-    if found.sound != "ok":
-        violations.append(Fault("invariants", "", found.index, found.sound))
+        violations.append(Violation("digests", "", found.index, digests))
+    if found.invariant_status != "ok":
+        violations.append(Violation("invariants", "", found.index, found.invariant_status))
     checks = {
         "grants": len(told.grants),
         "releases": len(told.released),
@@ -55,10 +57,10 @@ async def settle(group: LocalGroup, told: Acknowledged, say: Callable[[str], Non
     return Account(violations, checks)
 
 
-def _judge(told: Acknowledged, logs: dict[str, Log]) -> list[Fault]:
+def _judge(told: Acknowledgements, logs: dict[str, Log]) -> list[Violation]:
     return [
-        *oracle.lost(told, logs),
-        *oracle.duplicated(told, logs),
-        *oracle.over_capacity(logs),
-        *oracle.disagreements(logs),
+        *oracle.find_lost(told, logs),
+        *oracle.find_duplicates(told, logs),
+        *oracle.find_over_capacity(logs),
+        *oracle.find_disagreements(logs),
     ]

@@ -9,8 +9,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.commands.demo.dice import Dice
-from raftalloc.cli.local_cluster import GroupError, LocalGroup
+from raftalloc.cli.commands.demo.dice import SplitMix64
+from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.errors import RaftallocError, Unavailable
 from tests.chaos import account, faults
@@ -46,7 +46,7 @@ class Plan:
 
 async def run(plan: Plan, directory: Path, report: Report, say: Callable[[str], None]) -> None:
     """Play it; `report` grows, so that what broke off says how far it came. Raises what keeps it from a verdict."""
-    group = LocalGroup.create(directory, cluster_id="chaos", any_ports=True)
+    group = LocalCluster.create(directory, cluster_id="chaos", any_ports=True)
     disks = faults.power_disks(group) if "power" in plan.faults else {}
     try:
         with _environment(without_sync=plan.without_sync):
@@ -60,7 +60,7 @@ async def _play(plan: Plan, victims: Victims, report: Report, say: Callable[[str
     group = victims.group
     say(f"starting {len(group.replica_ids)} replicas in {group.directory}")
     group.start()
-    await group.wait_answering()
+    await group.wait_responsive()
     await group.wait_leader()
     async with Client(group.endpoints, tls=group.tls) as client:
         await register(client, plan.nodes)
@@ -96,7 +96,7 @@ def _environment(*, without_sync: bool) -> Iterator[None]:
 async def _rounds(
     plan: Plan, victims: Victims, load: Load, report: Report, say: Callable[[str], None]
 ) -> None:
-    loop, dice = asyncio.get_running_loop(), Dice(plan.seed)
+    loop, dice = asyncio.get_running_loop(), SplitMix64(plan.seed)
     load.start(plan.agents)
     say(f"{plan.agents} agents at work")
     while load.told.count() < FIRST_GRANTS:
@@ -105,8 +105,8 @@ async def _rounds(
     began = loop.time()
     for number in range(plan.rounds):
         fault = plan.faults[number % len(plan.faults)]
-        await asyncio.sleep(dice.between(*CALM_MS) / 1000)
-        done = await _round(fault, dice.between(*HOLD_MS) / 1000, victims, load)
+        await asyncio.sleep(dice.randint(*CALM_MS) / 1000)
+        done = await _round(fault, dice.randint(*HOLD_MS) / 1000, victims, load)
         report.rounds.append(done)
         report.seconds = loop.time() - began
         report.operations = dict(load.outcomes)
@@ -146,18 +146,16 @@ async def _while_all_run(
         while not task.done():
             for name in group.replica_ids:
                 if name not in victims.hit and not group.alive(name):
-                    raise GroupError(
-                        f"replica {name} ended; its log says:\n{group.last_lines(name)}"
-                    )
+                    raise GroupError(f"replica {name} ended; its log says:\n{group.log_tail(name)}")
             await asyncio.wait((task,), timeout=_POLL_SECONDS)
         return task.result()
     finally:
         task.cancel()
 
 
-async def _all_caught_up(group: LocalGroup) -> None:
+async def _all_caught_up(group: LocalCluster) -> None:
     """Until all have applied what was committed when the fault ended. Raises Unavailable, GroupError."""
-    await group.wait_answering(seconds=CATCH_UP_SECONDS)
+    await group.wait_responsive(seconds=CATCH_UP_SECONDS)
     leader = await group.wait_leader(seconds=CATCH_UP_SECONDS)
     aim = (await group.status(leader)).commit_index
     loop = asyncio.get_running_loop()

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
-from raftalloc.cli.commands.demo.dice import Dice
+from raftalloc.cli.commands.demo.dice import SplitMix64
 from raftalloc.cli.commands.demo.workload import HOLD_MS as WORK_MS
 from raftalloc.cli.local_cluster import HOST, free_ports
 from raftalloc.errors import Unavailable
@@ -80,15 +80,15 @@ async def run(
     kills = sum(plan.faults[each % len(plan.faults)] == "kill" for each in range(plan.rounds))
     say(f"etcd, {name}: starting three members")
     members = Members(directory, SETTINGS[name])
-    dice = Dice(plan.seed)
+    dice = SplitMix64(plan.seed)
     work: list[asyncio.Task[None]] = []
     try:
         await members.start(*range(3))
         await members.wait_leader()
         work = [asyncio.create_task(members.work(row)) for row in range(plan.agents)]
         for number in range(kills):
-            await asyncio.sleep(dice.between(300, 900) / 1000)
-            rounds.append(await _kill_leader(members, dice.between(100, 500) / 1000))
+            await asyncio.sleep(dice.randint(300, 900) / 1000)
+            rounds.append(await _kill_leader(members, dice.randint(100, 500) / 1000))
             say(f"{number + 1}/{kills} etcd, {name}: writes taken after {rounds[-1].gap_ms} ms")
     finally:
         for each in work:
@@ -173,14 +173,14 @@ class Members:
 
     async def work(self, row: int) -> None:
         """An agent of the same pace as ours: write, hold, write."""
-        dice, member, number = Dice(row), row % 3, 0
+        dice, member, number = SplitMix64(row), row % 3, 0
         while True:
             number += 1
             # An agent goes on at the next member where one does not answer.
             while not await self.put(f"agent/{row}/{number}", member, ATTEMPT_SECONDS):
                 member = (member + 1) % 3
                 await asyncio.sleep(_POLL_SECONDS / 2)
-            await asyncio.sleep(dice.between(*WORK_MS) / 2000)
+            await asyncio.sleep(dice.randint(*WORK_MS) / 2000)
 
     async def put(self, key: str, row: int, seconds: float = CALL_SECONDS) -> bool:
         """Whether a write was acknowledged by this member."""

@@ -13,7 +13,7 @@ from tests.chaos.power import PowerDisk
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from raftalloc.cli.local_cluster import LocalGroup
+    from raftalloc.cli.local_cluster import LocalCluster
 
 DISK_MEGABYTES: Final = 512
 
@@ -21,7 +21,7 @@ DISK_MEGABYTES: Final = 512
 class Victims:
     """The group, and whom the fault of this round has hit."""
 
-    def __init__(self, group: LocalGroup, disks: Mapping[str, PowerDisk]) -> None:
+    def __init__(self, group: LocalCluster, disks: Mapping[str, PowerDisk]) -> None:
         """`disks`: of each replica, where power can be cut."""
         self.group = group
         self.disks = disks
@@ -72,7 +72,7 @@ class Victims:
 
     async def start_again(self) -> None:
         """Undo a kill or a restart."""
-        await self.group.wait_ended(*self.hit)
+        await self.group.wait_exited(*self.hit)
         self.group.start(*self.hit)
 
     async def go_on(self) -> None:
@@ -87,7 +87,7 @@ class Victims:
         names = self.group.running()
         for name in names:
             self.group.signal(name, signal.SIGKILL)
-        await asyncio.gather(*(self.group.wait_ended(name) for name in names))
+        await asyncio.gather(*(self.group.wait_exited(name) for name in names))
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +108,7 @@ FAULTS: Final = {
 }
 
 
-def power_disks(group: LocalGroup) -> dict[str, PowerDisk]:
+def power_disks(group: LocalCluster) -> dict[str, PowerDisk]:
     """A file system of its own for each replica, mounted where its data will be. Raises NoPowerDisk."""
     disks: dict[str, PowerDisk] = {}
     try:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.cli.commands.demo import fleet
-from raftalloc.cli.commands.demo.oracle import Acknowledged
-from raftalloc.cli.commands.demo.workload import LEASE_MS, Ending, agent_ids, jobs
+from raftalloc.cli.commands.demo.oracle import Acknowledgements
+from raftalloc.cli.commands.demo.workload import LEASE_MS, Ending, agent_ids, generate_jobs
 from raftalloc.errors import OutcomeUnknown, Rejected, Unavailable
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class Load:
 
     def __init__(self, client: Client, seed: int) -> None:
         """Nobody works yet."""
-        self.told = Acknowledged()
+        self.told = Acknowledgements()
         self.outcomes: Counter[str] = Counter()
         self.slowest = 0.0
         self._client = client
@@ -99,7 +99,7 @@ class Load:
         return bool(held)
 
     async def _work(self, agent_id: str, seed: int) -> None:
-        for job in jobs(agent_id, seed):
+        for job in generate_jobs(agent_id, seed):
             if self._ended.is_set():
                 return
             held = await self._ask(job.request)

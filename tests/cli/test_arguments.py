@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.cli import arguments
-from raftalloc.core.model.quantities import scale_of, text_of
+from raftalloc.core.model.quantities import format_quantity, unit_scale
 from raftalloc.errors import InvalidRequest
 
 
 def test_resources_become_canonical_units():
     words = ["cpu=4", "memory=1.5", "disk.nvme=10", "gpu=0.25"]
-    assert arguments.resources(words) == {
+    assert arguments.parse_resources(words) == {
         "cpu": 4000,
         "memory": 1536,
         "disk.nvme": 10240,
@@ -24,9 +24,9 @@ def test_resources_become_canonical_units():
 
 @given(kind=st.sampled_from(["cpu", "memory", "gpu", "api_quota"]), units=st.integers(0, 1 << 50))
 def test_what_is_shown_can_be_typed_again(kind, units):
-    shown = text_of(kind, units)
-    assert arguments.resources([f"{kind}={shown}"], zero=True) == {kind: units}
-    assert scale_of(kind) > 0
+    shown = format_quantity(kind, units)
+    assert arguments.parse_resources([f"{kind}={shown}"], allow_zero=True) == {kind: units}
+    assert unit_scale(kind) > 0
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_what_is_shown_can_be_typed_again(kind, units):
 )
 def test_resources_that_mean_nothing_are_refused_by_name(words, field):
     with pytest.raises(InvalidRequest) as refused:
-        arguments.resources(words)
+        arguments.parse_resources(words)
     assert refused.value.field == field
     assert refused.value.remedy
 
@@ -58,17 +58,17 @@ def test_resources_that_mean_nothing_are_refused_by_name(words, field):
     [("90", 90_000), ("1.5", 1500), ("250ms", 250), ("1h30m", 5_400_000), ("2d", 172_800_000)],
 )
 def test_durations_are_read(text, length_ms):
-    assert arguments.duration(text, field="lease") == length_ms
+    assert arguments.parse_duration(text, field="lease") == length_ms
 
 
 def test_no_duration_is_zero():
-    assert arguments.duration(None, field="lease") == 0
+    assert arguments.parse_duration(None, field="lease") == 0
 
 
 @pytest.mark.parametrize("text", ["", "soon", "5x", "-1s", "1h 30m", "0.0001s", "20000d", "h"])
 def test_durations_that_mean_nothing_are_refused(text):
     with pytest.raises(InvalidRequest) as refused:
-        arguments.duration(text, field="lease")
+        arguments.parse_duration(text, field="lease")
     assert refused.value.field == "lease"
 
 
@@ -83,28 +83,28 @@ def test_durations_that_mean_nothing_are_refused(text):
     ],
 )
 def test_moments_are_read(text, at_ms):
-    assert arguments.moment(text, field="start", now_ms=1_000_000_000) == at_ms
+    assert arguments.parse_time(text, field="start", now_ms=1_000_000_000) == at_ms
 
 
 @pytest.mark.parametrize("text", ["1h30m", "+1h30m", "1970-01-01T01:30:01Z"])
 def test_a_deadline_may_be_a_length_of_time(text):
-    assert arguments.deadline(text, field="deadline", now_ms=1_000) == 5_401_000
+    assert arguments.parse_deadline(text, field="deadline", now_ms=1_000) == 5_401_000
 
 
 @pytest.mark.parametrize("text", ["1h", "-1h", "3600", "60m", "1970-01-12T12:46:40Z"])
 def test_what_looks_back_takes_lengths_and_times(text):
-    assert arguments.past(text, field="since", now_ms=1_000_000_000) == 996_400_000
+    assert arguments.parse_past_time(text, field="since", now_ms=1_000_000_000) == 996_400_000
 
 
 @pytest.mark.parametrize("text", ["+1h", "2026-12-01T09:00:00Z"])
 def test_what_looks_back_does_not_look_ahead(text):
     with pytest.raises(InvalidRequest, match=r"since: .* is still to come"):
-        arguments.past(text, field="since", now_ms=1_000_000_000)
+        arguments.parse_past_time(text, field="since", now_ms=1_000_000_000)
 
 
 def test_a_moment_that_means_nothing_is_refused():
     with pytest.raises(InvalidRequest, match="start: 'tomorrow' is no time"):
-        arguments.moment("tomorrow", field="start", now_ms=0)
+        arguments.parse_time("tomorrow", field="start", now_ms=0)
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ def test_a_moment_that_means_nothing_is_refused():
     ],
 )
 def test_constraints_are_read(word, key, operator, values):
-    (constraint,) = arguments.constraints([word])
+    (constraint,) = arguments.parse_constraints([word])
     assert constraint == types_pb2.Constraint(
         key=key,
         operator=types_pb2.Constraint.Operator.Value(f"OPERATOR_{operator}"),
@@ -130,25 +130,25 @@ def test_constraints_are_read(word, key, operator, values):
 @pytest.mark.parametrize("word", ["zone=", "=a", "generation>x", "generation<1,2", "zone=a,,b", ""])
 def test_constraints_that_mean_nothing_are_refused(word):
     with pytest.raises(InvalidRequest) as refused:
-        arguments.constraints(["nvme", word])
+        arguments.parse_constraints(["nvme", word])
     assert refused.value.field == "constraints[1]"
 
 
 def test_devices_are_counted_out():
-    assert arguments.devices(["A100:2", "T4"]) == ["A100", "A100", "T4"]
+    assert arguments.parse_devices(["A100:2", "T4"]) == ["A100", "A100", "T4"]
 
 
 @pytest.mark.parametrize("word", ["A100:0", "A100:x", ":3", "A100:65", ""])
 def test_devices_that_mean_nothing_are_refused(word):
     with pytest.raises(InvalidRequest):
-        arguments.devices([word])
+        arguments.parse_devices([word])
 
 
 def test_attributes_are_read():
-    assert arguments.attributes(["zone=a", "note=x=y"]) == {"zone": "a", "note": "x=y"}
+    assert arguments.parse_attributes(["zone=a", "note=x=y"]) == {"zone": "a", "note": "x=y"}
 
 
 @pytest.mark.parametrize("words", [["zone"], ["=a"], ["zone=a", "zone=b"]])
 def test_attributes_that_mean_nothing_are_refused(words):
     with pytest.raises(InvalidRequest):
-        arguments.attributes(words)
+        arguments.parse_attributes(words)

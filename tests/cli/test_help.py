@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.cli.output import EXIT_MEANINGS
-from raftalloc.cli.registry import Commands, load_all
+from raftalloc.cli.registry import LazyCommandGroup, load_all
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -37,7 +37,7 @@ def test_every_command_has_help_and_json(words, raftalloc):
 
 
 def test_the_list_says_of_each_command_what_it_says_of_itself():
-    listed = Commands().commands
+    listed = LazyCommandGroup().commands
     for name, command in load_all().items():
         assert listed[name].help == command.help.splitlines()[0]
 

@@ -40,8 +40,8 @@ def test_an_unknown_command_is_a_usage_error(raftalloc):
 ERRORS = [
     (errors.InvalidRequest("resources.cpu", "is negative", "ask for more"), Exit.USAGE),
     (errors.ConfigError("cluster.toml:3: port"), Exit.USAGE),
-    (errors.Rejected("NO_CAPACITY", "no room", remedy="wait"), Exit.NO),
-    (errors.Compacted(1, 7), Exit.NO),
+    (errors.Rejected("NO_CAPACITY", "no room", remedy="wait"), Exit.FAILURE),
+    (errors.Compacted(1, 7), Exit.FAILURE),
     (errors.NoLeader("nobody leads"), Exit.UNAVAILABLE),
     (errors.NotLeader("n2"), Exit.UNAVAILABLE),
     (errors.Overloaded("too much"), Exit.UNAVAILABLE),
@@ -130,8 +130,8 @@ def test_names_are_never_taken_for_markup(group, raftalloc):
 
 def test_endpoints_come_from_the_option_the_environment_or_the_usual_ports(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert connection.known_endpoints(["a:1,b:2", "c:3"]) == ("a:1", "b:2", "c:3")
-    assert connection.known_endpoints(None) == connection.DEFAULT_ENDPOINTS
+    assert connection.resolve_endpoints(["a:1,b:2", "c:3"]) == ("a:1", "b:2", "c:3")
+    assert connection.resolve_endpoints(None) == connection.DEFAULT_ENDPOINTS
 
 
 def test_the_environment_names_endpoints(group, raftalloc, monkeypatch):
@@ -181,7 +181,7 @@ def test_json_of_a_message_has_numbers_and_short_names():
     allocation.allocation.id = 1 << 60
     allocation.allocation.state = types_pb2.Allocation.STATE_LIVE
     allocation.allocation.resources["cpu"] = 4000
-    plain = output.plain(allocation)["allocation"]
+    plain = output.message_to_json(allocation)["allocation"]
     assert isinstance(plain, dict)
     assert (plain["id"], plain["state"], plain["priority"]) == (1 << 60, "LIVE", "")
     assert plain["resources"] == {"cpu": 4000}
@@ -200,7 +200,7 @@ def test_json_of_a_message_has_numbers_and_short_names():
     ],
 )
 def test_lengths_of_time_are_shown_in_their_two_largest_units(length_ms, words):
-    assert output.span(length_ms) == words
+    assert output.format_duration(length_ms) == words
 
 
 def test_the_module_runs_as_the_command_does():

@@ -148,9 +148,9 @@ def replicas() -> Callable[[int], contextlib.AbstractAsyncContextManager[list[Fa
 
 async def fail_with(context: Any, error: Exception, leader: str = "") -> None:
     """End the call as a replica does that raises `error`."""
-    from raftalloc.server.status import status_of
+    from raftalloc.server.status import error_to_status
 
-    status = status_of(error)
+    status = error_to_status(error)
     extra = (("raftalloc-leader", leader),) if leader else ()
     await context.abort(status.code, status.text, (*status.trailing, *extra))
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
-from raftalloc.client.model.adjustments import adjustment_of
+from raftalloc.client.model.adjustments import parse_adjustment
 from tests.cluster.test_quotas import prepare, read
 
 if TYPE_CHECKING:
@@ -24,12 +24,12 @@ RULE = f"waits>{WAITS_MS}ms: limit+100%, for={LASTS_MS}ms, cooldown=1h"
 
 def test_neither_a_new_leader_nor_a_restart_moves_or_repeats_it(tmp_path, run: Run):
     async def story() -> None:
-        async with LocalGroup.create(tmp_path, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path, any_ports=True) as group:
             group.start()
             leader = await group.wait_leader()
             async with Client(group.endpoints, tls=group.tls, timeout=60.0) as client:
                 team = quotas_pb2.QuotaNode(name="team", limits={"cpu": 4_000})
-                team.allowance.adjustments.append(adjustment_of("busy", RULE, field="rule"))
+                team.allowance.adjustments.append(parse_adjustment("busy", RULE, field="rule"))
                 await prepare(client, team)
                 for number in range(3):
                     asked = allocator_pb2.AllocateRequest(

@@ -13,8 +13,8 @@ import pytest
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.cli.commands.demo import collect
-from raftalloc.cli.commands.demo.oracle import Acknowledged
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.commands.demo.oracle import Acknowledgements
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from tests.cluster.test_group import more_than, register, worker
 
@@ -30,7 +30,7 @@ COMMAND = (sys.executable, "-c", "from raftalloc.cli.main import main; main()")
 DONE = allocator_pb2.AllocateRequest(agent_id="last", workflow_id="w", resources={"cpu": 100})
 
 
-async def raftalloc(group: LocalGroup, *arguments: object) -> tuple[int, dict[str, Any], str]:
+async def raftalloc(group: LocalCluster, *arguments: object) -> tuple[int, dict[str, Any], str]:
     """The command line; its exit code, its report and what it told people."""
     words = [*COMMAND, *map(str, arguments), "--json"]
     environment = {**os.environ, "RAFTALLOC_TLS_DIRECTORY": group.config.tls.directory}
@@ -47,9 +47,9 @@ async def raftalloc(group: LocalGroup, *arguments: object) -> tuple[int, dict[st
     return done.returncode, json.loads(done.stdout) if done.stdout else {}, done.stderr
 
 
-async def written_to(group: LocalGroup, file: Path) -> tuple[dict[str, Any], int]:
+async def written_to(group: LocalCluster, file: Path) -> tuple[dict[str, Any], int]:
     """A backup while others write; what it says, and the last fencing token of the group."""
-    told, ended = Acknowledged(), asyncio.Event()
+    told, ended = Acknowledgements(), asyncio.Event()
     group.start()
     await group.wait_leader()
     endpoints = ",".join(group.endpoints)
@@ -71,11 +71,11 @@ async def written_to(group: LocalGroup, file: Path) -> tuple[dict[str, Any], int
 def test_a_new_group_goes_on_from_a_backup_of_a_live_one(tmp_path, run):
     async def story() -> None:
         file = tmp_path / "group.backup"
-        async with LocalGroup.create(tmp_path / "a", any_ports=True, settings=SHORT) as old:
+        async with LocalCluster.create(tmp_path / "a", any_ports=True, settings=SHORT) as old:
             report, token = await written_to(old, file)
             assert report["index"] > 100
             assert report["blocks"] > 90
-        async with LocalGroup.create(
+        async with LocalCluster.create(
             tmp_path / "b", cluster_id="second", any_ports=True, settings=SHORT
         ) as new:
             code, made, said = await raftalloc(new, "restore", file, "--config", new.config.path)
@@ -88,21 +88,21 @@ def test_a_new_group_goes_on_from_a_backup_of_a_live_one(tmp_path, run):
             new.start()
             await new.wait_leader()
             for name in new.replica_ids:
-                await new.wait_answering(name)
+                await new.wait_responsive(name)
             states = [await new.status(name, with_digest=True) for name in new.replica_ids]
             assert {each.invariants for each in states} == {"ok"}
             assert {each.lowest_index for each in states} == {made["first_event"]}
             async with Client(new.endpoints, tls=new.tls) as client:
                 granted = await client.allocator.allocate(DONE)
                 (first,) = granted.granted.allocations
-                told, ended = Acknowledged(), asyncio.Event()
+                told, ended = Acknowledgements(), asyncio.Event()
                 work = asyncio.create_task(worker(client, 77, told, ended))
                 await more_than(told, 60)
                 ended.set()
                 await work
-            found = await collect.digests(new)
+            found = await collect.fetch_digests(new)
             assert found.equal
-            assert found.sound == "ok"
+            assert found.invariant_status == "ok"
             assert token > first.fencing_token > 100, "they go on from where the backup was"
 
     run(story(), timeout=170)

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.cli.commands.demo import collect, oracle
-from raftalloc.cli.commands.demo.oracle import Acknowledged
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.commands.demo.oracle import Acknowledgements
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
-from raftalloc.raft.offline import log_directory, overview
+from raftalloc.raft.offline import find_log_directory, inspect_log
 from tests.cluster.test_group import more_than, register, worker
 from tests.waiting import PATIENCE_S
 
@@ -29,14 +29,14 @@ def log_bytes(directory: Path) -> int:
     return sum(each.stat().st_size for each in (directory / "raft").glob("*.wal"))
 
 
-async def lowest(group: LocalGroup, replica_id: str, wanted: int) -> None:
+async def lowest(group: LocalCluster, replica_id: str, wanted: int) -> None:
     """Wait until its history is whole again."""
     async with asyncio.timeout(PATIENCE_S):
         while (await group.status(replica_id)).lowest_index > wanted:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
 
 
-async def play(group: LocalGroup, told: Acknowledged, directory: Path) -> None:
+async def play(group: LocalCluster, told: Acknowledgements, directory: Path) -> None:
     """Load, while one is away, the leader is killed again and again, and one loses its events."""
     group.start()
     leader = await group.wait_leader()
@@ -48,20 +48,20 @@ async def play(group: LocalGroup, told: Acknowledged, directory: Path) -> None:
         await group.kill(away)
         count = await more_than(told, 300)
         group.start(away)
-        await group.wait_answering(away)
+        await group.wait_responsive(away)
         for _ in range(3):
             leader = await group.wait_leader()
             await group.kill(leader)
             await group.wait_leader(other_than=leader)
             count = await more_than(told, count + 60)
             group.start(leader)
-            await group.wait_answering(leader)
+            await group.wait_responsive(leader)
         leader = await group.wait_leader()
         robbed = next(name for name in group.replica_ids if name != leader)
         await group.kill(robbed)
         (directory / "data" / robbed / "events").rename(directory / "moved away")
         group.start(robbed)
-        await group.wait_answering(robbed)
+        await group.wait_responsive(robbed)
         await more_than(told, count + 60)
         ended.set()
         await asyncio.gather(*work)
@@ -69,19 +69,19 @@ async def play(group: LocalGroup, told: Acknowledged, directory: Path) -> None:
 
 def test_who_was_away_for_too_long_comes_back_by_a_snapshot_and_nothing_is_lost(tmp_path, run):
     async def story() -> None:
-        async with LocalGroup.create(tmp_path, any_ports=True, settings=SHORT) as group:
-            told = Acknowledged()
+        async with LocalCluster.create(tmp_path, any_ports=True, settings=SHORT) as group:
+            told = Acknowledgements()
             await play(group, told, tmp_path)
-            found = await collect.digests(group)
+            found = await collect.fetch_digests(group)
             for replica_id in group.replica_ids:
                 await lowest(group, replica_id, 3)
-            logs = await collect.logs(group, found.index)
-            assert oracle.lost(told, logs) == []
-            assert oracle.duplicated(told, logs) == []
-            assert oracle.over_capacity(logs) == []
-            assert oracle.disagreements(logs) == []
+            logs = await collect.fetch_logs(group, found.index)
+            assert oracle.find_lost(told, logs) == []
+            assert oracle.find_duplicates(told, logs) == []
+            assert oracle.find_over_capacity(logs) == []
+            assert oracle.find_disagreements(logs) == []
             assert found.equal
-            assert found.sound == "ok"
+            assert found.invariant_status == "ok"
             assert len({len(log) for log in logs.values()}) == 1
             for replica_id in group.replica_ids:
                 assert log_bytes(tmp_path / "data" / replica_id) < 10 * 65_536
@@ -90,7 +90,7 @@ def test_who_was_away_for_too_long_comes_back_by_a_snapshot_and_nothing_is_lost(
             )
             await group.stop()
             for replica_id in group.replica_ids:
-                seen = overview(log_directory(str(tmp_path / "data" / replica_id)))
+                seen = inspect_log(find_log_directory(str(tmp_path / "data" / replica_id)))
                 assert seen.last_index > 300
                 assert seen.first_index > 1
                 assert seen.segments <= 6, (

@@ -13,7 +13,7 @@ import pytest
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.cli.commands.demo import collect
-from raftalloc.cli.local_cluster import GroupError, LocalGroup
+from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.core.codec import entries
 from raftalloc.core.model.events import Granted
@@ -56,7 +56,7 @@ async def falsify(events: Path) -> int:
     return falsified
 
 
-def page(group: LocalGroup, replica_id: str, path: str) -> tuple[int, str]:
+def page(group: LocalCluster, replica_id: str, path: str) -> tuple[int, str]:
     address = group.config.replica(replica_id).http
     try:
         with urllib.request.urlopen(f"http://{address}{path}", timeout=5) as answer:
@@ -65,7 +65,7 @@ def page(group: LocalGroup, replica_id: str, path: str) -> tuple[int, str]:
         return error.code, error.read().decode()
 
 
-async def found_out(group: LocalGroup, client: Client, replica_id: str) -> str:
+async def found_out(group: LocalCluster, client: Client, replica_id: str) -> str:
     """Go on until the replica says that it differs."""
     for number in range(100):
         await allocate(client, f"go-on-{number}")
@@ -78,7 +78,7 @@ async def found_out(group: LocalGroup, client: Client, replica_id: str) -> str:
 
 def test_a_replica_whose_store_was_falsified_is_found_out_and_made_anew(tmp_path, run):
     async def story() -> None:
-        async with LocalGroup.create(tmp_path, replicas=3, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path, replicas=3, any_ports=True) as group:
             group.start()
             leader = await group.wait_leader()
             victim = next(each for each in group.replica_ids if each != leader)
@@ -90,12 +90,12 @@ def test_a_replica_whose_store_was_falsified_is_found_out_and_made_anew(tmp_path
                 await client.fleet.register_node(node)
                 for number in range(5):
                     await allocate(client, f"a{number}")
-                await collect.digests(group)
+                await collect.fetch_digests(group)
                 group.signal(victim, signal.SIGTERM)
-                await group.wait_ended(victim)
+                await group.wait_exited(victim)
                 assert await falsify(data / "events") > 0
                 group.start(victim)
-                await group.wait_answering(victim)
+                await group.wait_responsive(victim)
 
                 why = await found_out(group, client, victim)
                 assert "chain digest" in why
@@ -119,15 +119,15 @@ def test_a_replica_whose_store_was_falsified_is_found_out_and_made_anew(tmp_path
                 await group.kill(victim)
                 group.start(victim)
                 with pytest.raises(GroupError, match="must be made anew"):
-                    await group.wait_answering(victim, seconds=30)
+                    await group.wait_responsive(victim, seconds=30)
 
                 (data / DIVERGED).unlink()
                 (data / "events").rename(tmp_path / "events-of-old")
                 group.start(victim)
-                await group.wait_answering(victim)
+                await group.wait_responsive(victim)
                 await allocate(client, "back")
-            found = await collect.digests(group)
+            found = await collect.fetch_digests(group)
             assert found.equal
-            assert found.sound == "ok"
+            assert found.invariant_status == "ok"
 
     run(story(), timeout=150)

@@ -10,8 +10,8 @@ import pytest
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
 from raftalloc.cli.commands.demo import collect, oracle
-from raftalloc.cli.commands.demo.oracle import Acknowledged
-from raftalloc.cli.local_cluster import GroupError, LocalGroup
+from raftalloc.cli.commands.demo.oracle import Acknowledgements
+from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.errors import DataDirectoryError, OutcomeUnknown, Unavailable
 from tests import waiting
@@ -31,7 +31,7 @@ async def register(client: Client) -> None:
     await client.fleet.register_node(provider)
 
 
-async def worker(client: Client, number: int, told: Acknowledged, ended: asyncio.Event) -> None:
+async def worker(client: Client, number: int, told: Acknowledgements, ended: asyncio.Event) -> None:
     """Asks and gives back until the end; every third allocation is left to its lease, so that room comes back."""
     for turn in range(100_000):
         if ended.is_set():
@@ -63,17 +63,17 @@ async def worker(client: Client, number: int, told: Acknowledged, ended: asyncio
             told.released.add(allocation.id)
 
 
-async def more_than(told: Acknowledged, count: int) -> int:
+async def more_than(told: Acknowledgements, count: int) -> int:
     """Wait for so many grants; answers how many there are."""
     return await waiting.more_than(told.count, count)
 
 
 def test_nothing_is_lost_or_doubled_when_the_leader_is_killed_under_load(tmp_path, run):
     async def story() -> None:
-        async with LocalGroup.create(tmp_path, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path, any_ports=True) as group:
             group.start()
             leader = await group.wait_leader()
-            told, ended = Acknowledged(), asyncio.Event()
+            told, ended = Acknowledgements(), asyncio.Event()
             async with Client(group.endpoints, tls=group.tls) as client:
                 await register(client)
                 work = [
@@ -84,19 +84,19 @@ def test_nothing_is_lost_or_doubled_when_the_leader_is_killed_under_load(tmp_pat
                 new_leader = await group.wait_leader(other_than=leader)
                 between = await more_than(told, before + 20)
                 group.start(leader)
-                await group.wait_answering(leader)
+                await group.wait_responsive(leader)
                 await more_than(told, between + 20)
                 ended.set()
                 await asyncio.gather(*work)
             assert new_leader != leader
-            found = await collect.digests(group)
-            logs = await collect.logs(group, found.index)
-            assert oracle.lost(told, logs) == []
-            assert oracle.duplicated(told, logs) == []
-            assert oracle.over_capacity(logs) == []
-            assert oracle.disagreements(logs) == []
+            found = await collect.fetch_digests(group)
+            logs = await collect.fetch_logs(group, found.index)
+            assert oracle.find_lost(told, logs) == []
+            assert oracle.find_duplicates(told, logs) == []
+            assert oracle.find_over_capacity(logs) == []
+            assert oracle.find_disagreements(logs) == []
             assert found.equal
-            assert found.sound == "ok"
+            assert found.invariant_status == "ok"
             assert all(log for log in logs.values())
 
     run(story(), timeout=150)
@@ -104,18 +104,18 @@ def test_nothing_is_lost_or_doubled_when_the_leader_is_killed_under_load(tmp_pat
 
 def test_a_group_is_found_again_by_its_directory_and_ended_from_there(tmp_path, run):
     async def story() -> None:
-        started = LocalGroup.create(tmp_path, replicas=1, any_ports=True)
+        started = LocalCluster.create(tmp_path, replicas=1, any_ports=True)
         assert started.start() == ["n1"]
         try:
             await started.wait_leader()
-            found = LocalGroup.find(tmp_path)
+            found = LocalCluster.find(tmp_path)
             assert found is not None
             assert found.endpoints == started.endpoints
             assert found.running() == ["n1"]
             assert found.start() == [], "what runs is left as it is"
             assert await found.stop() == [], "it ended by itself on SIGTERM"
             assert started.running() == []
-            assert LocalGroup.find(tmp_path) is None
+            assert LocalCluster.find(tmp_path) is None
         finally:
             await started.stop()
 
@@ -124,7 +124,7 @@ def test_a_group_is_found_again_by_its_directory_and_ended_from_there(tmp_path, 
 
 def test_state_is_there_again_after_a_clean_restart_and_after_a_kill(tmp_path, run):
     async def story() -> None:
-        async with LocalGroup.create(tmp_path, replicas=1, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path, replicas=1, any_ports=True) as group:
             for number, end in enumerate((signal.SIGTERM, signal.SIGKILL, None)):
                 group.start()
                 await group.wait_leader()
@@ -139,14 +139,14 @@ def test_state_is_there_again_after_a_clean_restart_and_after_a_kill(tmp_path, r
                     await client.fleet.register_node(node)
                 if end is not None:
                     assert group.signal("n1", end)
-                    assert await group.wait_ended("n1") == []
+                    assert await group.wait_exited("n1") == []
 
     run(story(), timeout=120)
 
 
 def test_a_port_in_use_is_named_and_nothing_is_started(tmp_path, run):
     async def story() -> None:
-        async with LocalGroup.create(tmp_path / "a", replicas=1, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path / "a", replicas=1, any_ports=True) as group:
             taken = group.config.replica("n1").grpc
             assert taken is not None
             server = await asyncio.start_server(lambda *_: None, taken.host, taken.port)
@@ -160,7 +160,7 @@ def test_a_port_in_use_is_named_and_nothing_is_started(tmp_path, run):
 
 def test_a_replica_that_cannot_start_is_named_with_the_end_of_its_log(tmp_path, run):
     async def story() -> None:
-        async with LocalGroup.create(tmp_path, replicas=1, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path, replicas=1, any_ports=True) as group:
             # A file stands where the data directory is to be made.
             (tmp_path / "data").write_text("in the way")
             group.start()
@@ -171,14 +171,14 @@ def test_a_replica_that_cannot_start_is_named_with_the_end_of_its_log(tmp_path, 
 
 
 def test_a_pid_that_belongs_to_another_process_by_now_is_left_alone(tmp_path, run):
-    group = LocalGroup.create(tmp_path, replicas=1, any_ports=True)
+    group = LocalCluster.create(tmp_path, replicas=1, any_ports=True)
     # Process 1 runs on every machine, and was not started when this record says.
     record = {
         "config": group.config.path,
         "replicas": {"n1": {"pid": 1, "started_ticks": 12345678}},
     }
     (tmp_path / "run.json").write_text(json.dumps(record))
-    found = LocalGroup.find(tmp_path)
+    found = LocalCluster.find(tmp_path)
     assert found is not None
     assert found.running() == []
     assert not found.signal("n1", signal.SIGTERM)
@@ -187,4 +187,4 @@ def test_a_pid_that_belongs_to_another_process_by_now_is_left_alone(tmp_path, ru
 def test_a_damaged_record_is_refused_with_a_remedy(tmp_path):
     (tmp_path / "run.json").write_text("{")
     with pytest.raises(DataDirectoryError, match="remove it if no replica"):
-        LocalGroup.find(tmp_path)
+        LocalCluster.find(tmp_path)

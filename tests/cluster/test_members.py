@@ -10,8 +10,8 @@ import pytest
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli.commands.demo import collect, oracle
-from raftalloc.cli.commands.demo.oracle import Acknowledged
-from raftalloc.cli.local_cluster import HOST, LocalGroup, free_ports
+from raftalloc.cli.commands.demo.oracle import Acknowledgements
+from raftalloc.cli.local_cluster import HOST, LocalCluster, free_ports
 from raftalloc.client.client import Client
 from raftalloc.errors import Rejected, Unavailable
 from tests.cluster.test_group import more_than, register, worker
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
 Members = dict[str, admin_pb2.Member]
 
 
-def joined(group: LocalGroup, directory: Path) -> LocalGroup:
+def joined(group: LocalCluster, directory: Path) -> LocalCluster:
     """The same group as a fourth replica's file has it."""
     path = directory / "with-n4.toml"
     ports = free_ports(3)
@@ -34,7 +34,7 @@ def joined(group: LocalGroup, directory: Path) -> LocalGroup:
     text = (directory / "group.toml").read_text()
     text += "\n[replicas.n4]\n" + "".join(f'{name} = "{HOST}:{port}"\n' for name, port in rows)
     path.write_text(text)
-    return LocalGroup.configured(directory, path)
+    return LocalCluster.from_config(directory, path)
 
 
 async def until(client: Client, so: Callable[[Members], bool]) -> Members:
@@ -47,7 +47,7 @@ async def until(client: Client, so: Callable[[Members], bool]) -> Members:
             await asyncio.sleep(0.1)
 
 
-async def applied(group: LocalGroup, replica_id: str, index: int) -> None:
+async def applied(group: LocalCluster, replica_id: str, index: int) -> None:
     async with asyncio.timeout(PATIENCE_S):
         while (await group.status(replica_id)).applied_index < index:  # noqa: ASYNC110 - in another process
             await asyncio.sleep(0.05)
@@ -67,14 +67,14 @@ async def patiently(ask: Callable[[], object]) -> None:
                 return
 
 
-async def lose_and_replace(client: Client, group: LocalGroup, directory: Path) -> None:
+async def lose_and_replace(client: Client, group: LocalCluster, directory: Path) -> None:
     """n3 comes back without its disk: it does not count until it is replaced by itself."""
     await group.kill("n3")
     (directory / "data" / "n3").rename(directory / "lost")
     group.start("n3")
     await until(client, lambda members: members["n3"].stranger)
     # The others hear of it before it serves.
-    await group.wait_answering("n3")
+    await group.wait_responsive("n3")
     assert (await group.status("n3")).without_seat, "it says itself that it does not count"
     request = admin_pb2.ReplaceReplicaRequest(replica_id="n3")
     await patiently(lambda: client.admin.replace_replica(request, timeout=20.0))
@@ -83,7 +83,7 @@ async def lose_and_replace(client: Client, group: LocalGroup, directory: Path) -
     assert not (await group.status("n3")).without_seat
 
 
-async def add_fourth(client: Client, four: LocalGroup) -> None:
+async def add_fourth(client: Client, four: LocalCluster) -> None:
     replica = next(each for each in four.config.replicas if each.replica_id == "n4")
     request = admin_pb2.AddReplicaRequest(
         replica_id="n4",
@@ -96,7 +96,7 @@ async def add_fourth(client: Client, four: LocalGroup) -> None:
     await until(client, lambda members: members["n4"].voter)
 
 
-async def remove_first(client: Client, group: LocalGroup) -> None:
+async def remove_first(client: Client, group: LocalCluster) -> None:
     """Whoever leads."""
     request = admin_pb2.RemoveReplicaRequest(replica_id="n1")
     await patiently(lambda: client.admin.remove_replica(request, timeout=20.0))
@@ -108,10 +108,10 @@ async def remove_first(client: Client, group: LocalGroup) -> None:
 
 def test_members_come_go_and_lose_their_disks_under_load(tmp_path, run):
     async def story() -> None:
-        async with LocalGroup.create(tmp_path, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path, any_ports=True) as group:
             group.start()
             await group.wait_leader()
-            told, ended = Acknowledged(), asyncio.Event()
+            told, ended = Acknowledgements(), asyncio.Event()
             async with Client(group.endpoints, tls=group.tls) as client:
                 await register(client)
                 work = [
@@ -131,10 +131,10 @@ def test_members_come_go_and_lose_their_disks_under_load(tmp_path, run):
                     # What was acknowledged is in the leader's state; n2 may yet have to hear of it.
                     head = (await client.allocator.list(timeout=20.0)).index
                     await applied(group, "n2", head)
-                    logs = await collect.logs(group, head, "n2")
-                    assert oracle.lost(told, logs) == []
-                    assert oracle.duplicated(told, logs) == []
-                    assert oracle.over_capacity(logs) == []
+                    logs = await collect.fetch_logs(group, head, "n2")
+                    assert oracle.find_lost(told, logs) == []
+                    assert oracle.find_duplicates(told, logs) == []
+                    assert oracle.find_over_capacity(logs) == []
                 finally:
                     await four.stop()
                     await four.close()
@@ -144,10 +144,10 @@ def test_members_come_go_and_lose_their_disks_under_load(tmp_path, run):
 
 def test_leaders_that_are_stopped_in_peace_hand_over_and_nothing_is_lost(tmp_path, run):
     async def story() -> None:
-        async with LocalGroup.create(tmp_path, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path, any_ports=True) as group:
             group.start()
             await group.wait_leader()
-            told, ended = Acknowledged(), asyncio.Event()
+            told, ended = Acknowledgements(), asyncio.Event()
             async with Client(group.endpoints, tls=group.tls) as client:
                 await register(client)
                 work = [
@@ -158,18 +158,18 @@ def test_leaders_that_are_stopped_in_peace_hand_over_and_nothing_is_lost(tmp_pat
                     leader = await group.wait_leader()
                     term = (await group.status(leader)).term
                     assert group.signal(leader, signal.SIGTERM)
-                    assert await group.wait_ended(leader, seconds=PATIENCE_S) == []
+                    assert await group.wait_exited(leader, seconds=PATIENCE_S) == []
                     after = await group.wait_leader(other_than=leader)
                     assert (await group.status(after)).term == term + 1, "one election, at once"
                     group.start(leader)
-                    await group.wait_answering(leader)
+                    await group.wait_responsive(leader)
                     count = await more_than(told, count + 10)
                 ended.set()
                 await asyncio.gather(*work)
-            found = await collect.digests(group)
-            logs = await collect.logs(group, found.index)
-            assert oracle.lost(told, logs) == []
-            assert oracle.duplicated(told, logs) == []
+            found = await collect.fetch_digests(group)
+            logs = await collect.fetch_logs(group, found.index)
+            assert oracle.find_lost(told, logs) == []
+            assert oracle.find_duplicates(told, logs) == []
             assert found.equal
 
     run(story(), timeout=150)

@@ -13,7 +13,7 @@ import pytest
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2, queue_pb2, quotas_pb2, types_pb2
 from raftalloc.cli.commands.demo import collect
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.output import Exit
 from raftalloc.client.client import Client
 from raftalloc.client.model.budgets import new_token
@@ -53,7 +53,7 @@ async def read(client: Client, *types: str) -> AsyncGenerator[events_pb2.Event]:
 
 def test_a_grace_ends_when_it_was_to_end_whoever_leads_by_then(tmp_path, run: Run):
     async def story() -> None:
-        async with LocalGroup.create(tmp_path, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path, any_ports=True) as group:
             group.start()
             leader = await group.wait_leader()
             async with Client(group.endpoints, tls=group.tls, timeout=60.0) as client:
@@ -123,7 +123,7 @@ def test_children_spend_what_was_handed_on_to_the_last_hour_and_no_more_while_le
     tmp_path, run: Run
 ):
     async def story() -> None:
-        async with LocalGroup.create(tmp_path, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path, any_ports=True) as group:
             group.start()
             leader = await group.wait_leader()
             async with Client(group.endpoints, tls=group.tls, timeout=60.0) as client:
@@ -146,7 +146,7 @@ def test_children_spend_what_was_handed_on_to_the_last_hour_and_no_more_while_le
                 await group.kill(leader)
                 other = await group.wait_leader(other_than=leader)
                 group.start(leader)
-                await group.wait_answering(leader)
+                await group.wait_responsive(leader)
                 await group.kill(other)
                 await asyncio.gather(*children)
                 group.start(other)
@@ -156,8 +156,8 @@ def test_children_spend_what_was_handed_on_to_the_last_hour_and_no_more_while_le
             assert (one.allocations_count, one.kinds[0].left_unit_s) == (PART, 0)
             assert usage.allocations_count == PART
             assert len(told) <= PART
-            found = await collect.digests(group)
-            assert (found.equal, found.sound) == (True, "ok")
+            found = await collect.fetch_digests(group)
+            assert (found.equal, found.invariant_status) == (True, "ok")
 
     run(story(), timeout=200)
 
@@ -212,7 +212,7 @@ def test_limits_of_the_file_are_taken_once_and_then_changed_by_who_saw_the_diffe
         return int(json.loads(said)["quota"]["kinds"][0]["limit"]) // 1000
 
     async def story() -> None:
-        async with LocalGroup.create(tmp_path / "local", replicas=1, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path / "local", replicas=1, any_ports=True) as group:
             file = Path(group.config.path)
             rewrite(file, "", LIMITS)
             group.start()
@@ -223,7 +223,7 @@ def test_limits_of_the_file_are_taken_once_and_then_changed_by_who_saw_the_diffe
                 ("policy_analyzer_1", 9, "QUOTA_EXCEEDED"),
             ):
                 done = await asks("submit", f"cpu={cpu}", "--agent", agent, "--json")
-                assert done[0] == Exit.NO
+                assert done[0] == Exit.FAILURE
                 assert why in done[1]
             assert (await asks("submit", "cpu=8", "--agent", "policy_analyzer_1"))[0] == Exit.OK
 
@@ -237,7 +237,7 @@ def test_limits_of_the_file_are_taken_once_and_then_changed_by_who_saw_the_diffe
             assert ["compliance", "limit", "cpu", "64", "32"] in map(str.split, said.splitlines())
 
             code, said = await asks("quota", "apply", str(file), answer="y\n")
-            assert code == Exit.NO
+            assert code == Exit.FAILURE
             assert "compliance is at version" in said
             assert await limit() == 48
             assert (await asks("quota", "apply", str(file), "--yes"))[0] == Exit.OK

@@ -9,12 +9,12 @@ import grpc
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.errors import Forbidden, Unauthenticated, Unavailable
-from raftalloc.security.authority import Authority
-from raftalloc.security.certificates import Pair, make_ca, make_end
+from raftalloc.security.authority import CertificateAuthority
+from raftalloc.security.certificates import CertificateAndKey, create_ca, create_leaf
 from raftalloc.security.files import TlsFiles
 from raftalloc.security.names import CLIENT, Identity
 from tests.certificates import now_s
@@ -31,12 +31,12 @@ ALLOCATE = "/raftalloc.api.v1.Allocator/Allocate"
 
 
 @pytest.fixture(scope="module")
-def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalGroup]:
-    made = LocalGroup.create(tmp_path_factory.mktemp("tls"), any_ports=True)
+def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    made = LocalCluster.create(tmp_path_factory.mktemp("tls"), any_ports=True)
 
     async def start() -> None:
         made.start()
-        await made.wait_answering()
+        await made.wait_responsive()
         await made.wait_leader()
         async with Client(made.endpoints, tls=made.tls) as client:
             node = fleet_pb2.RegisterNodeRequest(node_id="n", capacity={"cpu": 64_000}, static=True)
@@ -50,12 +50,12 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalGroup]:
         asyncio.run(made.stop())
 
 
-def authority_of(group: LocalGroup) -> Authority:
-    return Authority(group.config.tls.directory, group.config.cluster_id, now_s())
+def authority_of(group: LocalCluster) -> CertificateAuthority:
+    return CertificateAuthority(group.config.tls.directory, group.config.cluster_id, now_s())
 
 
-def files_of(group: LocalGroup, principal: str) -> TlsFiles:
-    authority_of(group).client(principal)
+def files_of(group: LocalCluster, principal: str) -> TlsFiles:
+    authority_of(group).issue_client(principal)
     return TlsFiles.of_client(group.config.tls.directory, f"client-{principal}")
 
 
@@ -64,7 +64,7 @@ def asking() -> allocator_pb2.AllocateRequest:
 
 
 async def principal_at(
-    group: LocalGroup, replica_id: str, tls: TlsFiles | None, metadata: tuple = ()
+    group: LocalCluster, replica_id: str, tls: TlsFiles | None, metadata: tuple = ()
 ) -> str:
     transport = GrpcTransport(group.endpoint(replica_id), tls)
     try:
@@ -76,7 +76,9 @@ async def principal_at(
     return answer.granted.allocations[0].principal
 
 
-def test_the_principal_is_the_name_in_the_certificate_at_every_replica(group: LocalGroup, run: Run):
+def test_the_principal_is_the_name_in_the_certificate_at_every_replica(
+    group: LocalCluster, run: Run
+):
     async def story() -> None:
         alice = files_of(group, "alice")
         for replica_id in group.replica_ids:
@@ -86,7 +88,7 @@ def test_the_principal_is_the_name_in_the_certificate_at_every_replica(group: Lo
     run(story())
 
 
-def test_only_who_has_the_role_may_ask_to_be_spared_at_every_replica(group: LocalGroup, run: Run):
+def test_only_who_has_the_role_may_ask_to_be_spared_at_every_replica(group: LocalCluster, run: Run):
     async def story() -> None:
         request = asking()
         request.non_preemptible = True
@@ -108,7 +110,7 @@ def test_only_who_has_the_role_may_ask_to_be_spared_at_every_replica(group: Loca
     run(story())
 
 
-def test_a_client_cannot_say_that_it_hands_on_somebody_elses_call(group: LocalGroup, run: Run):
+def test_a_client_cannot_say_that_it_hands_on_somebody_elses_call(group: LocalCluster, run: Run):
     async def story() -> None:
         for replica_id in group.replica_ids:
             lie = (("raftalloc-principal", "alice"),)
@@ -118,7 +120,7 @@ def test_a_client_cannot_say_that_it_hands_on_somebody_elses_call(group: LocalGr
     run(story())
 
 
-def test_a_replicas_certificate_hands_on_whose_call_it_is(group: LocalGroup, run: Run):
+def test_a_replicas_certificate_hands_on_whose_call_it_is(group: LocalCluster, run: Run):
     async def story() -> None:
         leader = await group.wait_leader()
         replica = group.config.tls_files(leader)
@@ -130,7 +132,7 @@ def test_a_replicas_certificate_hands_on_whose_call_it_is(group: LocalGroup, run
     run(story())
 
 
-def forged(group: LocalGroup, directory: Path, who: str) -> TlsFiles | None:
+def forged(group: LocalCluster, directory: Path, who: str) -> TlsFiles | None:
     """The files of somebody who is not to be let in."""
     if who == "plaintext":
         return None
@@ -141,10 +143,10 @@ def forged(group: LocalGroup, directory: Path, who: str) -> TlsFiles | None:
         days, made = 1, now_s() - 10 * 86_400
     if who == "other group":
         cluster_id = "others"
-    ca = make_ca("others", now_s=now_s(), days=1)
+    ca = create_ca("others", now_s=now_s(), days=1)
     if who != "other CA":
-        ca = Pair((own / "ca.pem").read_bytes(), (own / "ca-key.pem").read_bytes())
-    pair = make_end(ca, Identity(cluster_id, CLIENT, "eve"), addresses=(), now_s=made, days=days)
+        ca = CertificateAndKey((own / "ca.pem").read_bytes(), (own / "ca-key.pem").read_bytes())
+    pair = create_leaf(ca, Identity(cluster_id, CLIENT, "eve"), addresses=(), now_s=made, days=days)
     (directory / "eve.pem").write_bytes(pair.certificate)
     (directory / "eve-key.pem").write_bytes(pair.key)
     return TlsFiles(str(own / "ca.pem"), str(directory / "eve.pem"), str(directory / "eve-key.pem"))
@@ -160,7 +162,7 @@ def forged(group: LocalGroup, directory: Path, who: str) -> TlsFiles | None:
     ],
 )
 def test_who_is_not_let_in_hears_why(
-    who: str, kind: type[Exception], says: str, group: LocalGroup, tmp_path: Path, run: Run
+    who: str, kind: type[Exception], says: str, group: LocalCluster, tmp_path: Path, run: Run
 ):
     async def story() -> None:
         with pytest.raises(kind, match=says):
@@ -170,13 +172,13 @@ def test_who_is_not_let_in_hears_why(
 
 
 def test_a_client_with_another_ca_does_not_trust_the_replica(
-    group: LocalGroup, tmp_path: Path, run: Run
+    group: LocalCluster, tmp_path: Path, run: Run
 ):
     async def story() -> None:
         own = group.tls
         assert own is not None
         ca = tmp_path / "ca.pem"
-        ca.write_bytes(make_ca("others", now_s=now_s(), days=1).certificate)
+        ca.write_bytes(create_ca("others", now_s=now_s(), days=1).certificate)
         wrong = TlsFiles(str(ca), own.certificate, own.key)
         with pytest.raises(Unavailable, match=r"its certificate is not of the CA in .*ca.pem"):
             await principal_at(group, "n1", wrong)
@@ -184,7 +186,7 @@ def test_a_client_with_another_ca_does_not_trust_the_replica(
     run(story())
 
 
-def test_strangers_who_say_nothing_are_closed_on_and_calls_go_on(group: LocalGroup, run: Run):
+def test_strangers_who_say_nothing_are_closed_on_and_calls_go_on(group: LocalCluster, run: Run):
     async def story() -> None:
         host, port = group.endpoint("n1").rsplit(":", 1)
         silent = [await asyncio.open_connection(host, int(port)) for _ in range(50)]
@@ -207,7 +209,7 @@ async def certificate_at(address: str, ca: bytes, tls: TlsFiles) -> bytes:
 
 
 def test_a_new_ca_and_new_certificates_are_taken_up_without_a_restart_and_nothing_is_lost(
-    group: LocalGroup, run: Run
+    group: LocalCluster, run: Run
 ):
     async def story() -> None:
         own = group.tls
@@ -231,10 +233,10 @@ def test_a_new_ca_and_new_certificates_are_taken_up_without_a_restart_and_nothin
         async with Client(group.endpoints, tls=own) as client:
             working = asyncio.create_task(work(client))
             authority.init(force=True)
-            new_ca = authority.show()[0][1]
+            new_ca = authority.list_certificates()[0][1]
             assert new_ca.is_ca
-            authority.everybody(group.config.tls_addresses(), force=True)
-            assert authority.forget_old() == 1
+            authority.issue_all(group.config.tls_addresses(), force=True)
+            assert authority.remove_old_cas() == 1
             only_new = authority.ca_path.read_bytes()
             # A replica that is killed comes back, and every link of it is one of the new certificates.
             before = len(granted)
@@ -242,7 +244,7 @@ def test_a_new_ca_and_new_certificates_are_taken_up_without_a_restart_and_nothin
             victim = next(name for name in group.replica_ids if name != leader)
             await group.kill(victim)
             group.start(victim)
-            await group.wait_answering(victim)
+            await group.wait_responsive(victim)
             for replica_id in group.replica_ids:
                 await certificate_at(group.endpoint(replica_id), only_new, own)
             while len(granted) < before + 20:
@@ -262,7 +264,7 @@ def test_a_new_ca_and_new_certificates_are_taken_up_without_a_restart_and_nothin
     run(story(), timeout=170)
 
 
-def test_localhost_is_as_good_as_its_address(group: LocalGroup, run: Run):
+def test_localhost_is_as_good_as_its_address(group: LocalCluster, run: Run):
     async def story() -> None:
         port = group.endpoint(await group.wait_leader()).rpartition(":")[2]
         async with Client([f"localhost:{port}"], tls=group.tls) as client:

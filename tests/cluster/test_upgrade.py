@@ -13,8 +13,8 @@ import pytest
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli.commands.demo import collect, oracle
-from raftalloc.cli.commands.demo.oracle import Acknowledged
-from raftalloc.cli.local_cluster import GroupError, LocalGroup
+from raftalloc.cli.commands.demo.oracle import Acknowledgements
+from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.errors import Rejected
 from tests.cluster import wheels
@@ -52,7 +52,7 @@ def built(path: Path) -> dict[str, Path]:
 class Mixed:
     """A group whose replicas run the version that each is told."""
 
-    def __init__(self, group: LocalGroup, pythons: dict[str, Path], patch: pytest.MonkeyPatch):
+    def __init__(self, group: LocalCluster, pythons: dict[str, Path], patch: pytest.MonkeyPatch):
         self.group = group
         self._pythons = pythons
         self._patch = patch
@@ -67,9 +67,9 @@ class Mixed:
 
     async def upgrade(self, replica_id: str) -> None:
         assert self.group.signal(replica_id, signal.SIGTERM)
-        assert await self.group.wait_ended(replica_id, seconds=PATIENCE_S) == []
+        assert await self.group.wait_exited(replica_id, seconds=PATIENCE_S) == []
         self.start(NEW, replica_id)
-        await self.group.wait_answering(replica_id)
+        await self.group.wait_responsive(replica_id)
 
     async def versions(self) -> dict[str, tuple[str, int]]:
         """Version and rules version by replica."""
@@ -88,13 +88,13 @@ def test_a_group_is_upgraded_one_replica_at_a_time_and_its_rules_by_hand(
     monkeypatch.chdir(tmp_path)
 
     async def story() -> None:
-        async with LocalGroup.create(tmp_path / "group", any_ports=True) as group:
+        async with LocalCluster.create(tmp_path / "group", any_ports=True) as group:
             mixed = Mixed(group, pythons, monkeypatch)
             mixed.start(OLD)
-            await group.wait_answering()
+            await group.wait_responsive()
             leader = await group.wait_leader()
             followers = [each for each in group.replica_ids if each != leader]
-            told, ended = Acknowledged(), asyncio.Event()
+            told, ended = Acknowledgements(), asyncio.Event()
             two = admin_pb2.RaiseRulesRequest(version=2)
             async with Client(group.endpoints, tls=group.tls) as client:
                 await register(client)
@@ -116,22 +116,22 @@ def test_a_group_is_upgraded_one_replica_at_a_time_and_its_rules_by_hand(
                 await more_than(told, count + 20)
                 ended.set()
                 await asyncio.gather(*work)
-            found = await collect.digests(group)
-            logs = await collect.logs(group, found.index)
+            found = await collect.fetch_digests(group)
+            logs = await collect.fetch_logs(group, found.index)
             assert found.equal
-            assert found.sound == "ok"
-            assert oracle.lost(told, logs) == []
-            assert oracle.duplicated(told, logs) == []
-            assert oracle.disagreements(logs) == []
+            assert found.invariant_status == "ok"
+            assert oracle.find_lost(told, logs) == []
+            assert oracle.find_duplicates(told, logs) == []
+            assert oracle.find_disagreements(logs) == []
             assert set((await mixed.versions()).values()) == {(NEW, 2)}
 
             # There is no way back to a version that does not know the rules: it says so, and the others go on.
             assert group.signal(leader, signal.SIGTERM)
-            assert await group.wait_ended(leader, seconds=PATIENCE_S) == []
+            assert await group.wait_exited(leader, seconds=PATIENCE_S) == []
             mixed.start(OLD, leader)
             # The matched text comes from the log of the release.
             with pytest.raises(GroupError, match="rules 2"):
-                await group.wait_answering(leader)
+                await group.wait_responsive(leader)
             assert await group.wait_leader(other_than=leader)
 
     run(story(), timeout=280)

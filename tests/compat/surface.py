@@ -21,7 +21,7 @@ import raftalloc
 from raftalloc import errors
 from raftalloc.cli.commands.demo.report import Report
 from raftalloc.cli.local_cluster import GroupError
-from raftalloc.client.handles.rebalance import Applied, Plan
+from raftalloc.client.handles.rebalance import MoveResult, Plan
 from raftalloc.client.rpc.transport import Untrusted, WrongName
 from raftalloc.core.codec.entries import (
     CHAIN_START,
@@ -38,17 +38,17 @@ from raftalloc.core.machine import apply
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Command
 from raftalloc.core.model.events import Event
-from raftalloc.raft.offline import Overview
+from raftalloc.raft.offline import LogSummary
 from raftalloc.raft.transport.base import Transport
-from raftalloc.raft.transport.messages import KINDS
+from raftalloc.raft.transport.messages import SCHEMAS
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Header
 from raftalloc.server.convert.events import detail_json
-from raftalloc.server.restore import Restored
-from raftalloc.service.fsm.indexing import about, keys_of
+from raftalloc.server.restore import RestoreResult
+from raftalloc.service.fsm.indexing import build_index_keys, event_attributes
 from raftalloc.service.fsm.recovery import Manifest
 from raftalloc.service.peers.gossip import Gossip
-from raftalloc.storage.backups import Head
+from raftalloc.storage.backups import BackupHeader
 
 GOLDEN = Path(__file__).with_name("golden")
 PACKAGE = Path(raftalloc.__file__).parent
@@ -95,14 +95,18 @@ def event_schemas():
 
 def command_fingerprints():
     """Fingerprint one command of each type, with no field at its default."""
-    records = [item.command for item in decode_entry(_input("commands")).asked]
+    records = [item.command for item in decode_entry(_input("commands")).envelopes]
     return {type(one).__name__: f"{fingerprint(Layout(type(one)), one):016x}" for one in records}
 
 
 def event_rendering():
     """Return the filter values, index keys and detail JSON of each event type. All three use reflection."""
     return [
-        [list(about(item.event)), " ".join(keys_of([item])), json.loads(detail_json(item.event))]
+        [
+            list(event_attributes(item.event)),
+            " ".join(build_index_keys([item])),
+            json.loads(detail_json(item.event)),
+        ]
         for item in decode_events(_input("events"))
     ]
 
@@ -116,18 +120,20 @@ def rejection_codes():
 
 
 def table_columns():
-    return [list(column) for column in decode_state(_input("genesis")).leases.table.widths.items()]
+    return [
+        list(column) for column in decode_state(_input("genesis")).allocations.table.widths.items()
+    ]
 
 
 def records_serialized_by_name():
     records = {
         "wal header": Header,
         "snapshot manifest": Manifest,
-        "backup head": Head,
-        "restore --json": Restored,
-        "log verify --json": Overview,
+        "backup head": BackupHeader,
+        "restore --json": RestoreResult,
+        "log verify --json": LogSummary,
         "rebalance --json": Plan,
-        "rebalance --json, applied": Applied,
+        "rebalance --json, applied": MoveResult,
         "demo report": Report,
     }
     return {use: _json_keys(record) for use, record in records.items()}
@@ -145,14 +151,14 @@ def exception_names():
 def raft_messages():
     return {
         kind: {name: item.type.__name__ for name, item in items.items()}
-        for kind, items in KINDS.items()
+        for kind, items in SCHEMAS.items()
     }
 
 
 def gossip_keys():
     source = MagicMock(wanted_second=0)
     source.first_index.return_value = 0
-    message = msgpack.unpackb(Gossip(digests=source, skips=source, version="").say())
+    message = msgpack.unpackb(Gossip(digests=source, skips=source, version="").build_message())
     return {key: type(value).__name__ for key, value in message.items()}
 
 
@@ -182,7 +188,7 @@ def decide_log(entries):
     state, chain, states, sections = decode_state(_input("genesis")), CHAIN_START, sha256(), set()
     for index, data in enumerate(map(b64decode, entries), 1):
         result = apply(state, decode_entry(data), index)
-        chain = next_chain(chain, index, data, encode_events(result.happened))
+        chain = next_chain(chain, index, data, encode_events(result.events))
         encoded = encode_state(state)
         states.update(encoded)
         sections.update(msgpack.unpackb(encoded, strict_map_key=False)[2])

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.analytics.ledger import RESERVED, Ledger
-from raftalloc.analytics.rates import MAX, MAX_GPU, MODES, SUM, Rates, in_billing_units
+from raftalloc.analytics.rates import MAX, MAX_GPU, MODES, SUM, Rates, to_billing_units
 from raftalloc.core.model.events import (
     Event,
-    Happened,
+    EventRecord,
     NodeRegistered,
     QuotaSet,
     ReservationEnded,
@@ -47,7 +47,7 @@ def parts(cpu: int, memory_gb: int, gpu: int = 0, licences: int = 0) -> list[tup
     ],
 )
 def test_slurm_billing_weights_by_their_three_modes(mode: str, asked: list, billing: int):
-    assert in_billing_units(Rates(WEIGHTS, mode).bill(asked)) == billing
+    assert to_billing_units(Rates(WEIGHTS, mode).bill(asked)) == billing
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_slurm_billing_weights_by_their_three_modes(mode: str, asked: list, bill
 )
 def test_slurm_a_node_is_billed_by_what_of_it_is_taken(cpu: int, memory_gb: int, hundredths: int):
     hundredfold = {key: 100 * rate for key, rate in WEIGHTS.items()}
-    assert in_billing_units(Rates(hundredfold, SUM).bill(parts(cpu, memory_gb))) == hundredths
+    assert to_billing_units(Rates(hundredfold, SUM).bill(parts(cpu, memory_gb))) == hundredths
 
 
 def test_slurm_two_who_may_use_a_reservation_and_do_not_are_charged_half_each():
@@ -74,17 +74,17 @@ def test_slurm_two_who_may_use_a_reservation_and_do_not_are_charged_half_each():
         (2001, [ReservationEnded(7, "COMPLETED", "planner", "w")]),
     )
     for at_ms, events in story:
-        ledger.add(at_ms, [Happened(event, -1) for event in events])
+        ledger.add(at_ms, [EventRecord(event, -1) for event in events])
     ledger.close(3000)
     held = {line.group: line.unit_ms for line in ledger.lines() if line.account == RESERVED}
     # An odd number of units: one of them pays one unit more, and nothing is lost.
     assert held == {"alice": (3001 * 1001 + 1) // 2, "bob": 3001 * 1001 // 2}
     assert sum(held.values()) == 3001 * 1001
-    assert ledger.differences() == {}
+    assert ledger.discrepancies() == {}
 
 
 def test_by_the_dearest_kind_a_class_of_nodes_may_have_a_rate_of_its_own():
     rates = {("cpu", ""): MICRO, ("cpu", "big"): 5 * MICRO}
     for mode in MODES:
-        assert in_billing_units(Rates(rates, mode).bill([("cpu", "big", 1000)])) == 5
-        assert in_billing_units(Rates(rates, mode).bill([("cpu", "small", 1000)])) == 1
+        assert to_billing_units(Rates(rates, mode).bill([("cpu", "big", 1000)])) == 5
+        assert to_billing_units(Rates(rates, mode).bill([("cpu", "small", 1000)])) == 1

@@ -9,8 +9,8 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.core.model.commands import ApplyQuotas
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
-from raftalloc.core.preemption.borrowers import Borrowing
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.preemption.borrowers import BorrowingOverlay
 from raftalloc.core.state.quotas import ROOT
 from tests.core.support.commands import Talk, allocate, node, vector
 
@@ -20,7 +20,7 @@ BEYOND_ALL = 1 << 63
 def own(name: str, parent: str = ROOT, weight: int = 1000, borrowing: int = -1, **kinds: int):
     """Build a quota with a nominal amount. The root's nominal quota defaults to 0."""
     bound = vector({"gpu": borrowing}) if borrowing >= 0 else ()
-    return QuotaNode(name, parent, weight=weight, allowance=Allowance(vector(kinds), bound))
+    return QuotaNode(name, parent, weight=weight, allowance=QuotaSpec(vector(kinds), bound))
 
 
 def shares(*tree: QuotaNode, asks: dict[str, int] | None = None, **uses: int) -> dict[str, int]:
@@ -31,13 +31,13 @@ def shares(*tree: QuotaNode, asks: dict[str, int] | None = None, **uses: int) ->
     talk.ask(1000, ApplyQuotas(tree))
     for kind, amount in uses.items():
         assert talk.ask(1001, allocate("cq", **{kind: amount})).token
-    borrowing = Borrowing(talk.state)
+    borrowing = BorrowingOverlay(talk.state)
     row = talk.state.quotas.row("cq")
     column = talk.state.kinds.column
     request = [(column(kind), amount) for kind, amount in vector(asks or {})]
     borrowing.charge(row, request, +1)
     names = talk.state.quotas.names
-    return {names[place[0]]: told(borrowing.share(place)[0]) for place in borrowing.way(row)}
+    return {names[place[0]]: told(borrowing.share(place)[0]) for place in borrowing.path(row)}
 
 
 def told(share: tuple[int, int]) -> int:

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from raftalloc.core.fairshare import drf
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Asked, Entry
+from raftalloc.core.model.commands import CommandEnvelope, Entry
 from raftalloc.core.model.events import Granted
 from raftalloc.core.query import views
 from raftalloc.core.state.root import State
@@ -56,7 +56,7 @@ def test_drf_the_papers_example(talk):
     assert dict(there(views.quota(talk.state, "a")).used) == {"cpu": 3000, "memory": 12 * 1024}
     assert dict(there(views.quota(talk.state, "b")).used) == {"cpu": 6000, "memory": 2 * 1024}
     for name in ("a", "b"):
-        assert Fraction(*drf.share_of(talk.state, name)) == Fraction(2, 3)
+        assert Fraction(*drf.quota_share(talk.state, name)) == Fraction(2, 3)
 
 
 def test_drf_unlike_asset_fairness_nobody_gets_less_than_an_equal_part_would_give(talk):
@@ -81,7 +81,7 @@ def test_drf_unlike_equal_incomes_both_end_with_the_same_share(talk):
         {"cpu": 9000, "memory": 18 * 1024},
         {"b": {"cpu": 3000, "memory": 1024}, "a": {"cpu": 1000, "memory": 4096}},
     )
-    shares = [Fraction(*drf.share_of(talk.state, name)) for name in ("a", "b")]
+    shares = [Fraction(*drf.quota_share(talk.state, name)) for name in ("a", "b")]
     assert shares[0] == shares[1]
 
 
@@ -107,7 +107,7 @@ class Sorter:
 
     def sorted(self) -> list[str]:
         askers = [(name, drf.ANY_KIND) for name in self.held]
-        ranks = drf.ranks_of(self.talk.state, askers)
+        ranks = drf.rank_requesters(self.talk.state, askers)
         return sorted(self.held, key=lambda name: (ranks[name, drf.ANY_KIND], name))
 
 
@@ -140,7 +140,7 @@ def test_drf_fairness_on_random_instances(seed):
     talk.rig.judged = False
     capacity = {"cpu": 40_000, "memory": 40 * 1024}
     tasks = {
-        name: {"cpu": dice.pick((500, 1000, 2000)), "memory": dice.pick((512, 1024, 2048))}
+        name: {"cpu": dice.choice((500, 1000, 2000)), "memory": dice.choice((512, 1024, 2048))}
         for name in ("a", "b", "c")
     }
     order = filled(talk, capacity, tasks)
@@ -180,8 +180,8 @@ def counts_of(tasks: dict[str, Task]) -> dict[str, int]:
     waiting = [allocate(name, count=200, wait_ms=90_000, **task) for name, task in tasks.items()]
     first = (FAIR, commands.RegisterNode("n1", provider=False, capacity=capacity), hold)
     for index, asked in enumerate((first, waiting, (commands.Release(1, 1, "x"),)), 1):
-        applied = apply(state, Entry(1000, "r1", tuple(map(Asked, asked))), index)
-    granted = [h.event.agent_type for h in applied.happened if isinstance(h.event, Granted)]
+        applied = apply(state, Entry(1000, "r1", tuple(map(CommandEnvelope, asked))), index)
+    granted = [h.event.agent_type for h in applied.events if isinstance(h.event, Granted)]
     return {name: granted.count(name) for name in tasks}
 
 

@@ -12,13 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftalloc.core.fairshare import drf
-from raftalloc.core.fairshare.drf import group_of
+from raftalloc.core.fairshare.drf import build_group
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Asked, Entry
+from raftalloc.core.model.commands import CommandEnvelope, Entry
 from raftalloc.core.model.events import Granted
 from raftalloc.core.query import views
-from raftalloc.core.query.explain import explain_waiting
+from raftalloc.core.query.explain import explain_pending
 from raftalloc.core.state.root import State
 from tests.core.support.commands import Talk, allocate, node, quota, there
 
@@ -42,7 +42,7 @@ def filled(talk: Talk, capacity: dict[str, int], tasks: dict[str, dict[str, int]
 
 def test_volcano_a_sibling_that_holds_another_kind_is_scaled_to_the_share_of_who_asks():
     """(10, 0) scaled by 0.5 / 1 is (5, 0), so the group's share is one half."""
-    group = group_of(1000, [(1000, {0: 10}), (1000, {1: 5})], [10, 10], 1)
+    group = build_group(1000, [(1000, {0: 10}), (1000, {1: 5})], [10, 10], 1)
     assert Fraction(*group.share((5, 10), 1)) == Fraction(1, 2)
     assert Fraction(*group.share((10, 10), 0)) == 1
 
@@ -109,7 +109,7 @@ def test_what_is_charged_at_a_group_stands_beside_its_members():
     tree(talk, {"a": "", "a1": "a", "b": ""})
     order = filled(talk, {"cpu": 12_000}, {name: {"cpu": 1000} for name in ("a", "a1", "b")})
     assert {name: order.count(name) for name in ("a", "a1", "b")} == {"a": 3, "a1": 3, "b": 6}
-    assert Fraction(*drf.share_of(talk.state, "a")) == Fraction(1, 2)
+    assert Fraction(*drf.quota_share(talk.state, "a")) == Fraction(1, 2)
 
 
 def test_types_below_default_stand_as_if_below_root():
@@ -135,8 +135,8 @@ class Bare:
 
     def ask(self, *asked: commands.Command) -> list[Granted]:
         self.index += 1
-        entry = Entry(1000 + self.index, "r1", tuple(Asked(command) for command in asked))
-        happened = apply(self.state, entry, self.index).happened
+        entry = Entry(1000 + self.index, "r1", tuple(CommandEnvelope(command) for command in asked))
+        happened = apply(self.state, entry, self.index).events
         return [each.event for each in happened if isinstance(each.event, Granted)]
 
 
@@ -179,7 +179,7 @@ def test_explain_shows_the_share_of_each_level():
     talk.ask(1000, FAIR, node("n1", cpu=10_000, memory=10_000))
     talk.ask(1001, allocate("a1", cpu=4000), allocate("a2", cpu=1000, memory=9000))
     talk.ask(1002, allocate("a1", cpu=9000, wait_ms=90_000))
-    told = there(explain_waiting(talk.state, 3))
+    told = there(explain_pending(talk.state, 3))
     assert told.levels == (("a", 500_000), ("a1", 400_000))
     talk.ask(1003, commands.SetQueue(order=commands.PRIORITY))
-    assert there(explain_waiting(talk.state, 3)).levels == ()
+    assert there(explain_pending(talk.state, 3)).levels == ()

@@ -10,7 +10,7 @@ Slurm's LimitFactor 2 turns a limit of 30 into 60. Limits here are never scaled;
 from __future__ import annotations
 
 from raftalloc.core.model.commands import ApplyQuotas
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import GRANTED
 from tests.core.support.commands import Talk, allocate, node
 
@@ -31,8 +31,8 @@ def started(talk: Talk, agent: str, of_type: str, cpu: int) -> int:
 
 
 def test_slurm_the_nearest_node_that_sets_a_limit_per_agent_decides_each_by_itself():
-    association = Allowance(agent_limits=(("cpu", 50_000),), agent_allocations_max=4)
-    partition = QuotaNode("interactive", "user", allowance=Allowance(agent_allocations_max=20))
+    association = QuotaSpec(agent_limits=(("cpu", 50_000),), agent_allocations_max=4)
+    partition = QuotaNode("interactive", "user", allowance=QuotaSpec(agent_allocations_max=20))
     tree = (QuotaNode("user", "root", allowance=association), partition)
     assert started(talk_of(*tree), "a", "interactive", cpu=1000) == 20
     assert started(talk_of(*tree), "a", "interactive", cpu=5000) == 10, (
@@ -42,13 +42,13 @@ def test_slurm_the_nearest_node_that_sets_a_limit_per_agent_decides_each_by_itse
 
 
 def test_slurm_limits_of_groups_hold_at_every_level():
-    above = QuotaNode("user", "root", allowance=Allowance(allocations_max=4))
-    below = QuotaNode("interactive", "user", allowance=Allowance(allocations_max=20))
+    above = QuotaNode("user", "root", allowance=QuotaSpec(allocations_max=4))
+    below = QuotaNode("interactive", "user", allowance=QuotaSpec(allocations_max=20))
     assert started(talk_of(above, below), "a", "interactive", cpu=1000) == 4
 
 
 def test_slurm_a_nearer_node_says_the_doubled_limit_itself():
-    above = QuotaNode("normal", "root", allowance=Allowance(agent_allocations_max=30))
-    below = QuotaNode("favoured", "normal", allowance=Allowance(agent_allocations_max=60))
+    above = QuotaNode("normal", "root", allowance=QuotaSpec(agent_allocations_max=30))
+    below = QuotaNode("favoured", "normal", allowance=QuotaSpec(agent_allocations_max=60))
     assert started(talk_of(above, below), "a", "favoured", cpu=1000) == 60
     assert started(talk_of(above, below), "b", "normal", cpu=1000) == 30

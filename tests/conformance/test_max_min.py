@@ -13,9 +13,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftalloc.core.fairshare.entitlement import entitlements, fill
+from raftalloc.core.fairshare.entitlement import entitlements, water_fill
 from raftalloc.core.model import commands
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from tests.core.support.commands import Talk, allocate, node, provider, quota
 
 PUBLISHED = {
@@ -38,7 +38,7 @@ wants = st.lists(st.tuples(st.integers(0, 1000), st.integers(1, 5)), min_size=1,
 
 
 def shared(capacity: int, asked: list[tuple[int, int]]) -> list[Fraction]:
-    return [Fraction(*share) for share in fill(capacity, asked)]
+    return [Fraction(*share) for share in water_fill(capacity, asked)]
 
 
 @given(st.integers(0, 3000), wants)
@@ -93,7 +93,7 @@ def entitled(talk: Talk, kind: str, *names: str) -> dict[str, int]:
 
 def ruled(name: str, nominal: int, *, borrowing: int = -1, lending: int = -1) -> QuotaNode:
     borrows, lends = ((("cpu", most),) if most >= 0 else () for most in (borrowing, lending))
-    return QuotaNode(name, "", allowance=Allowance((("cpu", nominal),), borrows, lends))
+    return QuotaNode(name, "", allowance=QuotaSpec((("cpu", nominal),), borrows, lends))
 
 
 def test_htcondor_group_quotas_scale_down_by_ratio(talk):

@@ -18,7 +18,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.calendars import DAILY
 from raftalloc.core.model.quota_spec import QuotaNode
 from raftalloc.core.query import views
-from raftalloc.core.state.usage_history import LOOK_MS
+from raftalloc.core.state.usage_history import SAMPLE_INTERVAL_MS
 from tests.core.support.commands import Talk, allocate, node
 
 HOUR = 3_600_000
@@ -60,7 +60,7 @@ def lived(tree: dict[Any, Any]) -> Talk:
 def factors(talk: Talk) -> dict[str, float]:
     return {
         name: factor / 1e6
-        for name, factor in fair_tree.factors(talk.state).items()
+        for name, factor in fair_tree.fair_tree_factors(talk.state).items()
         if name != "default"
     }
 
@@ -76,13 +76,13 @@ def test_kueue_one_sample_of_five_minutes_by_a_half_life_of_a_week():
     talk = Talk()
     talk.ask(0, commands.SetQueue(half_life_ms=168 * HOUR), node("n1", cpu=10**9))
     talk.ask(0, allocate("a", cpu=10**9))
-    past, row = talk.state.quotas.past, talk.state.quotas.row("a")
+    past, row = talk.state.quotas.history, talk.state.quotas.row("a")
     factor = 0.0
     for sample in (1, 2, 3):
         factor += 3.43764e-4 * (1 - factor)  # usage <- (1 - A) x usage + A x current
-        at_ms = sample * LOOK_MS
+        at_ms = sample * SAMPLE_INTERVAL_MS
         talk.ask(at_ms, commands.Tick())
-        used = past.all_used(row, {0: 10**9}, at_ms)[0] / past.weight(at_ms)
+        used = past.scaled_usage(row, {0: 10**9}, at_ms)[0] / past.weight(at_ms)
         assert used / 10**9 == pytest.approx(factor, abs=1e-9)
 
 
@@ -95,9 +95,9 @@ def test_kueue_what_was_just_admitted_counts_at_once_for_the_sample_that_it_is_a
         node("n1", cpu=1000),
     )
     talk.ask(0, allocate("a", cpu=1000))
-    past = talk.state.quotas.past
-    used = past.all_used(talk.state.quotas.row("a"), {0: 1000}, past.looks_ms())[0]
-    assert used / past.weight(past.looks_ms()) == pytest.approx(1000 * 3.43764e-4, rel=1e-6)
+    past = talk.state.quotas.history
+    used = past.scaled_usage(talk.state.quotas.row("a"), {0: 1000}, past.next_sample_ms())[0]
+    assert used / past.weight(past.next_sample_ms()) == pytest.approx(1000 * 3.43764e-4, rel=1e-6)
 
 
 def test_kai_24_gpu_hours_of_ten_gpus_in_ten_hours():
@@ -107,18 +107,18 @@ def test_kai_24_gpu_hours_of_ten_gpus_in_ten_hours():
     talk.ask(DAY + 3 * HOUR, commands.Tick())
     talk.ask(DAY + 10 * HOUR, commands.Tick())
     past, row, kind = (
-        talk.state.quotas.past,
+        talk.state.quotas.history,
         talk.state.quotas.row("a"),
         talk.state.kinds.column("gpu"),
     )
-    used = past.all_used(row, {}, talk.state.now_ms)[kind] / past.weight(talk.state.now_ms)
+    used = past.scaled_usage(row, {}, talk.state.now_ms)[kind] / past.weight(talk.state.now_ms)
     assert used / 10_000 == 0.24
 
 
 @pytest.mark.parametrize(("factor", "entitled"), [(0, 500), (500, 250), (1000, 0), (2000, 0)])
 def test_kai_what_over_its_own_quota_is_left_to_who_has_used_all(factor, entitled):
     """KAI's W' = max(0, W + k x (W - U)), where one of two equal queues has used the whole fleet."""
-    talk, later = Talk(), DAY + 10 * LOOK_MS
+    talk, later = Talk(), DAY + 10 * SAMPLE_INTERVAL_MS
     talk.ask(DAY, commands.SetQueue(reset=DAILY, past_weight=factor), node("n1", cpu=1000))
     talk.ask(DAY, allocate("a", cpu=1000))
     talk.ask(later, allocate("b", cpu=1000, wait_ms=HOUR))
@@ -192,7 +192,8 @@ def test_slurm_the_classic_factor():
         "U1": 0.3875, "U2": 0.275, "U3": 0.15, "U4": 0.25, "U5": 0.145833,
     }  # fmt: skip
     used = {
-        name: fair_tree.effective_use(talk.state, talk.state.quotas.row(name)) for name in expected
+        name: fair_tree.effective_usage(talk.state, talk.state.quotas.row(name))
+        for name in expected
     }
     assert {name: part / whole for name, (part, whole) in used.items()} == pytest.approx(
         expected, abs=1e-6

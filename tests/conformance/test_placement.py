@@ -22,16 +22,16 @@ import math
 import numpy as np
 import pytest
 
-from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Asked, Command, Entry
+from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.placement_spec import GANG_PACK, GANG_SPREAD, Terms
-from raftalloc.core.placement.demand import Ask
-from raftalloc.core.placement.free_capacity import Room
-from raftalloc.core.placement.scorers import cost_of
-from raftalloc.core.scheduler.feasibility import ask_of
+from raftalloc.core.model.placement_spec import GANG_PACK, GANG_SPREAD, PlacementSpec
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.scorers import score_nodes
+from raftalloc.core.scheduler.feasibility import compile_request
 from raftalloc.core.state.root import State
 from tests.core.support.commands import allocate, node
 
@@ -40,8 +40,8 @@ def entered(*blocks):
     """Return the state and the placements of the last block's grants."""
     state, went = State.genesis(), []
     for index, block in enumerate(blocks, 1):
-        applied = apply(state, Entry(1000, "r1", tuple(map(Asked, block))), index)
-        went = [h.event.node_id for h in applied.happened if isinstance(h.event, Granted)]
+        applied = apply(state, Entry(1000, "r1", tuple(map(CommandEnvelope, block))), index)
+        went = [h.event.node_id for h in applied.events if isinstance(h.event, Granted)]
     return state, went
 
 
@@ -52,7 +52,7 @@ def test_kueue_twelve_over_two_domains_of_ten(layout, counts):
         for rack in "xy"
         for at in (1, 2)
     ]
-    terms = Terms(gang_layout=layout, gang_key="rack")
+    terms = PlacementSpec(gang_layout=layout, gang_key="rack")
     _, went = entered(fleet, [allocate("a", cpu=1000, count=12, gang=True, terms=terms)])
     assert sorted(sum(name[0] == rack for name in went) for rack in "xy") == counts
 
@@ -94,11 +94,11 @@ def test_the_best_of_all_nodes_is_found_where_peers_look_at_a_few(nodes, peer_lo
 def test_kubernetes_balanced_allocation_of_a_half_and_nine_tenths_is_80():
     command = allocate("a", cpu=5000, memory=9216, policy=commands.BALANCED)
     state, _ = entered([node("n1", cpu=10_000, memory=10_240)])
-    queued = as_queued(state, command, commands.Origin())
-    ask = ask_of(state, queued)
-    assert isinstance(ask, Ask)
+    queued = to_queued(state, command, commands.Origin())
+    ask = compile_request(state, queued)
+    assert isinstance(ask, Demand)
     row = np.array([state.fleet.row("n1")])
-    cost = int(cost_of(state, Room(state), ask, row)[0])
+    cost = int(score_nodes(state, FreeCapacity(state), ask, row)[0])
     assert 100 - 100 * cost / (1 << 30) == pytest.approx(80, abs=1e-4)
 
 
@@ -114,7 +114,7 @@ def test_yunikorn_utilisation_of_a_node_by_weighted_kinds(plenty, expected):
         int(state.fleet.matrix.weights[column[kind]]) * amount
         for kind, amount in (("cpu", 10_000), ("memory", 10_240))
     )
-    ask = ask_of(state, as_queued(state, allocate("a", cpu=1), commands.Origin()))
-    assert isinstance(ask, Ask)
-    free = int(cost_of(state, Room(state), ask, np.array([row]))[0])
+    ask = compile_request(state, to_queued(state, allocate("a", cpu=1), commands.Origin()))
+    assert isinstance(ask, Demand)
+    free = int(score_nodes(state, FreeCapacity(state), ask, np.array([row]))[0])
     assert 100 * (1 - free / whole) == pytest.approx(expected, abs=0.01)

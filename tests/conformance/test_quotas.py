@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftalloc.core.model.commands import ApplyQuotas, Release
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.state.lending import NO_LIMIT, UNSET, Lending
 from raftalloc.core.state.quotas import ROOT
@@ -33,7 +33,7 @@ def team(name: str, parent: str = ROOT, **rules: dict[str, int]) -> QuotaNode:
     own, borrowing, lending = (
         vector(rules.get(n, {})) for n in ("nominal", "borrowing", "lending")
     )
-    return QuotaNode(name, parent, allowance=Allowance(own, borrowing, lending))
+    return QuotaNode(name, parent, allowance=QuotaSpec(own, borrowing, lending))
 
 
 def two_teams(a: Rules, b: Rules) -> Talk:
@@ -137,7 +137,7 @@ class Both:
         one = self.naive.nodes[row]
         one.nominal, one.borrowing, one.lending = rules
         maps = [{} if each is None else {1: each} for each in rules]
-        self.lending.rule(self.chain(row), *maps)
+        self.lending.configure(self.chain(row), *maps)
 
     def charge(self, row: int, amount: int) -> None:
         self.naive.nodes[row].own += amount
@@ -145,11 +145,11 @@ class Both:
 
     def move(self, row: int, parent: int) -> None:
         old = self.naive.parents[row]
-        self.lending.hang(row, self.chain(old), -1)
+        self.lending.add_subtree(row, self.chain(old), -1)
         self.naive.nodes[old].children.remove(row)
         self.naive.parents[row] = parent
         self.naive.nodes[parent].children.append(row)
-        self.lending.hang(row, self.chain(parent), +1)
+        self.lending.add_subtree(row, self.chain(parent), +1)
 
     def agree(self) -> None:
         for row in range(len(PARENTS)):

@@ -17,13 +17,13 @@ import pytest
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import MEDIUM, ApplyQuotas, SetQueue
 from raftalloc.core.model.events import Preempting
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.query import views
 from raftalloc.core.state.quotas import ROOT
 from tests.core.support.commands import Talk, allocate, node, there, vector
 
 FAIR = SetQueue(
-    reclaim=commands.FAIR, grace_ms=0, min_run_ms=0, order=commands.PRIORITY, per_hour=0
+    reclaim=commands.RECLAIM_FAIR, grace_ms=0, min_run_ms=0, order=commands.PRIORITY, per_hour=0
 )
 CORE = 1000
 Running = Mapping[str, tuple[int, ...]]
@@ -31,7 +31,7 @@ Running = Mapping[str, tuple[int, ...]]
 
 def team(name: str, cpu: int = 0, parent: str = ROOT, weight: int = 1000) -> QuotaNode:
     """Build a team with a nominal quota."""
-    return QuotaNode(name, parent, weight=weight, allowance=Allowance(vector({"cpu": cpu * CORE})))
+    return QuotaNode(name, parent, weight=weight, allowance=QuotaSpec(vector({"cpu": cpu * CORE})))
 
 
 class Cohort(Talk):
@@ -133,7 +133,9 @@ def test_kueue_no_eviction_cycle_above_nominal_quota():
 # -- YuniKorn --------------------------------------------------------------------------------------
 
 
-def settled(talk: Cohort, asks: dict[str, int], reclaim: int = commands.OWN) -> dict[str, int]:
+def settled(
+    talk: Cohort, asks: dict[str, int], reclaim: int = commands.RECLAIM_NOMINAL
+) -> dict[str, int]:
     """Submit single-core requests and return each team's usage once it is stable."""
     talk.ask(2500, SetQueue(reclaim=reclaim))
     for who, count in asks.items():
@@ -153,7 +155,7 @@ def test_yunikorn_down_to_what_is_owned_and_no_further():
 
 def test_yunikorn_and_shared_where_all_that_is_borrowed_is():
     talk = Cohort(team("a", 5), team("b", 5), running={"a": (1,) * 10, "b": (1,) * 2}, cpu=2)
-    assert settled(talk, {"b": 8}, commands.FAIR) == {"a": 6, "b": 6}
+    assert settled(talk, {"b": 8}, commands.RECLAIM_FAIR) == {"a": 6, "b": 6}
 
 
 def test_yunikorn_what_is_never_preempted_stays():
@@ -179,14 +181,14 @@ def test_yunikorn_a_quota_that_is_lowered_below_its_use_gives_the_difference_bac
     def team_of(cores: int) -> ApplyQuotas:
         limits = vector({"cpu": cores * CORE})
         return ApplyQuotas(
-            (QuotaNode("a", ROOT, limits=limits, allowance=Allowance(grace_ms=60_000)),)
+            (QuotaNode("a", ROOT, limits=limits, allowance=QuotaSpec(grace_ms=60_000)),)
         )
 
     def holds(cores: int) -> bool:
         return there(views.quota(talk.state, "a")).used == vector({"cpu": cores * CORE})
 
     talk = Talk()
-    queue = SetQueue(reclaim=commands.OWN, grace_ms=0, min_run_ms=0, per_hour=0)
+    queue = SetQueue(reclaim=commands.RECLAIM_NOMINAL, grace_ms=0, min_run_ms=0, per_hour=0)
     talk.ask(1000, queue, node("n1", cpu=100 * CORE), team_of(100))
     talk.ask(1000, allocate("a", cpu=10 * CORE, count=8))
     talk.ask(2000, team_of(50))

@@ -9,7 +9,7 @@ import pytest
 
 from raftalloc.core.codec.entries import decode_state, encode_state
 from raftalloc.core.machine import apply
-from raftalloc.core.model.commands import CRITICAL, Asked, Command, Entry, SetQueue
+from raftalloc.core.model.commands import CRITICAL, Command, CommandEnvelope, Entry, SetQueue
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.placement import timeline
 from raftalloc.core.scheduler import backfill, ordering
@@ -35,7 +35,7 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
         monkeypatch.setattr(module, name, counted)
 
     count(timeline, "row_at")
-    count(ordering.Standpoint, "is_behind")
+    count(ordering.QueueRank, "is_behind")
     count(ordering, "next_of")
     count(backfill, "earliest_start")
     return calls
@@ -43,7 +43,7 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
 def ask(state: State, at_ms: int, *commands: Command) -> int:
     """One entry; the status of its last command."""
-    entry = Entry(at_ms, "test", tuple(map(Asked, commands)))
+    entry = Entry(at_ms, "test", tuple(map(CommandEnvelope, commands)))
     return apply(state, entry, state.index + 1).outcomes[-1].status
 
 
@@ -58,7 +58,7 @@ def test_a_grant_past_a_queue_looks_at_the_lines_it_protects_and_at_its_own_row(
     ask(state, 1000, *runs, *[allocate("w", cpu=4000 + at % 64, **waits) for at in range(256)])
     for _ in range(2):
         ask(state, 1001, allocate("b", cpu=100, duration_ms=HOUR_MS))
-    assert len(state.promises.by_id) == DEPTH
+    assert len(state.planned_starts.by_id) == DEPTH
     for _ in range(8):
         counts.clear()
         assert ask(state, 1002, allocate("b", cpu=100, duration_ms=2 * HOUR_MS)) == GRANTED
@@ -75,7 +75,7 @@ def test_a_request_that_stands_before_all_that_waits_asks_only_after_the_first(
     ask(state, 1000, node("n1", cpu=8000), allocate("a", cpu=6000, duration_ms=HOUR_MS))
     ask(state, 1000, allocate("w", cpu=8000, wait_ms=HOUR_MS))
     ask(state, 1001, allocate("b", cpu=100, duration_ms=1000))
-    assert state.promises.by_id
+    assert state.planned_starts.by_id
     counts.clear()
     assert ask(state, 1002, allocate("b", cpu=100, priority=CRITICAL)) == GRANTED
     assert counts["is_behind"] <= 2
@@ -88,14 +88,16 @@ def test_a_start_that_was_looked_for_in_vain_is_not_looked_for_at_each_grant(cou
     runs = [allocate("a", cpu=6000, duration_ms=HOUR_MS + 1000 * at) for at in range(8)]
     ask(state, 1000, *runs, *[allocate("w", cpu=4001 + at, wait_ms=HOUR_MS) for at in range(40)])
     ask(state, 1001, allocate("b", cpu=10, duration_ms=1000))
-    given_up = [one for one in state.queue.requests.values() if one.look_ms]
-    assert (len(state.promises.by_id), len(given_up)) == (8, DEPTH - 8)
-    assert {one.look_ms for one in given_up} == {1001 + backfill.LOOK_EVERY_MS}
+    given_up = [one for one in state.queue.requests.values() if one.next_plan_ms]
+    assert (len(state.planned_starts.by_id), len(given_up)) == (8, DEPTH - 8)
+    assert {one.next_plan_ms for one in given_up} == {1001 + backfill.REPLAN_INTERVAL_MS}
     read_back = decode_state(encode_state(state)).queue.requests
-    assert [one.look_ms for one in read_back.values() if one.look_ms] == [1001 + 15_000] * 8
+    assert [one.next_plan_ms for one in read_back.values() if one.next_plan_ms] == [
+        1001 + 15_000
+    ] * 8
     counts.clear()
-    for at_ms in (1002, 5000, 1000 + backfill.LOOK_EVERY_MS):
+    for at_ms in (1002, 5000, 1000 + backfill.REPLAN_INTERVAL_MS):
         assert ask(state, at_ms, allocate("b", cpu=10, duration_ms=1000)) == GRANTED
     assert counts["earliest_start"] == 0
-    assert ask(state, 1001 + backfill.LOOK_EVERY_MS, allocate("b", cpu=10)) == GRANTED
+    assert ask(state, 1001 + backfill.REPLAN_INTERVAL_MS, allocate("b", cpu=10)) == GRANTED
     assert counts["earliest_start"] == DEPTH - 8

@@ -12,7 +12,7 @@ import pytest
 
 from raftalloc.core.codec import entries
 from raftalloc.core.machine import apply, fold
-from raftalloc.core.model.commands import Asked, Entry
+from raftalloc.core.model.commands import CommandEnvelope, Entry
 from raftalloc.core.state.root import State
 from tests.core.support import specimens
 from tests.core.support.choices import SeededDice
@@ -29,14 +29,14 @@ def walk():
     for _ in range(200):
         walk.step(dice)
     # Every command there is, whatever it is answered.
-    walk.batch += [Asked(one, origin) for one, origin in _origins()]
+    walk.batch += [CommandEnvelope(one, origin) for one, origin in _origins()]
     walk.now_ms += 1000
     walk.flush()
     return walk
 
 
 def _origins():
-    return [(asked.command, asked.origin) for asked in specimens.entry().asked]
+    return [(asked.command, asked.origin) for asked in specimens.entry().envelopes]
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +71,7 @@ def test_a_snapshot_and_the_tail_give_what_the_whole_log_gives(log):
         state = entries.decode_state(entries.encode_state(states[-1]))
         applied = apply(state, entries.decode_entry(packed), index)
         states.append(state)
-        folded.append(applied.happened)
+        folded.append(applied.events)
     for start in range(1, len(log), 37):
         follower = entries.decode_state(entries.encode_state(states[start]))
         for index in range(start + 1, len(log) + 1):
@@ -79,7 +79,7 @@ def test_a_snapshot_and_the_tail_give_what_the_whole_log_gives(log):
             if index < start + 20:
                 fold(follower, folded[index - 1], index=index, at_ms=entry.at_ms)
             else:
-                assert apply(follower, entry, index).happened == folded[index - 1]
+                assert apply(follower, entry, index).events == folded[index - 1]
         assert entries.encode_state(follower) == entries.encode_state(states[-1])
 
 

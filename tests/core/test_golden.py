@@ -15,8 +15,8 @@ import pytest
 from raftalloc.core.codec import entries
 from raftalloc.core.invariants import check
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.commands import Asked, Entry
-from raftalloc.core.model.events import Happened
+from raftalloc.core.model.commands import CommandEnvelope, Entry
+from raftalloc.core.model.events import EventRecord
 from tests.core.support import specimens
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -66,7 +66,10 @@ def test_the_golden_state_of_an_adjusted_quota_is_read():
     state = entries.decode_state((GOLDEN / "adjusted.bin").read_bytes())
     assert check(state) == []
     row = state.quotas.row("team")
-    assert (state.quotas.as_set(row).limits, state.quotas.limits_of(row)) == ({0: 4000}, {0: 5000})
+    assert (state.quotas.configured_values(row).limits, state.quotas.effective_limits(row)) == (
+        {0: 4000},
+        {0: 5000},
+    )
 
 
 @pytest.mark.parametrize("name", ["state-2", "adjusted-2"])
@@ -102,8 +105,8 @@ def test_no_field_of_a_specimen_is_at_its_default(name):
 
 def test_the_golden_state_has_something_in_every_table():
     state = specimens.state()
-    assert state.leases.rows
-    assert state.leases.ended
+    assert state.allocations.rows
+    assert state.allocations.tombstones
     assert {one.queued.gang for one in state.queue.requests.values()} == {True, False}
     assert {one.open for one in state.reservations.by_id.values()} == {True, False}
     assert state.sessions.sessions
@@ -136,24 +139,24 @@ def with_one_more_column(data: bytes, asked_at: int) -> bytes:
 
 @pytest.mark.parametrize("record", specimens.COMMANDS, ids=lambda one: type(one).__name__)
 def test_a_command_of_before_its_last_field_is_read_with_the_default(record):
-    whole = entries.encode_entry(Entry(1, "r1", (Asked(record),)))
+    whole = entries.encode_entry(Entry(1, "r1", (CommandEnvelope(record),)))
     fields = dataclasses.fields(record)
     if not fields:
         return
     if getattr(record, fields[-1].name) == fields[-1].default:
-        assert entries.decode_entry(whole).asked[0].command == record, "it left no trace"
+        assert entries.decode_entry(whole).envelopes[0].command == record, "it left no trace"
         return
     if fields[-1].default is dataclasses.MISSING:
         with pytest.raises(ValueError, match="missing and has no default"):
             entries.decode_entry(without_last_column(whole, 4))
         return
-    older = entries.decode_entry(without_last_column(whole, 4)).asked[0].command
+    older = entries.decode_entry(without_last_column(whole, 4)).envelopes[0].command
     assert older == dataclasses.replace(record, **{fields[-1].name: fields[-1].default})
 
 
 @pytest.mark.parametrize("record", specimens.EVENTS, ids=lambda one: type(one).__name__)
 def test_an_event_of_before_its_last_field_is_read_with_the_default(record):
-    whole = entries.encode_events((Happened(record, 0),))
+    whole = entries.encode_events((EventRecord(record, 0),))
     last = dataclasses.fields(record)[-1]
     if getattr(record, last.name) == last.default:
         assert entries.decode_events(whole)[0].event == record, "it left no trace"
@@ -168,7 +171,7 @@ def test_an_event_of_before_its_last_field_is_read_with_the_default(record):
 
 @pytest.mark.parametrize("record", specimens.COMMANDS, ids=lambda one: type(one).__name__)
 def test_a_command_with_a_field_of_a_newer_build_is_refused(record):
-    newer = entries.encode_entry(Entry(1, "r1", (Asked(record),)))
+    newer = entries.encode_entry(Entry(1, "r1", (CommandEnvelope(record),)))
     fields = dataclasses.fields(record)
     columns = len(next(iter(msgpack.unpackb(newer, strict_map_key=False)[4][1].values()))) - 1
     for _ in range(len(fields) + 1 - columns):
@@ -181,15 +184,17 @@ def test_a_field_that_is_not_used_leaves_no_trace():
     """So builds that do not know it write the same bytes, and their chains agree."""
     from dataclasses import make_dataclass
 
-    from raftalloc.core.encoding.fields import Strings
+    from raftalloc.core.encoding.fields import StringTableBuilder
     from raftalloc.core.encoding.layout import Layout
 
     old = make_dataclass("Old", [("number", int)], frozen=True)
     new = make_dataclass("New", [("number", int), ("more", int, 0)], frozen=True)
     one, other = Layout(old), Layout(new)
-    assert other.pack([new(1), new(2)], Strings()) == one.pack([old(1), old(2)], Strings())
-    assert len(other.pack([new(1), new(2, 5)], Strings())) == 2
-    assert other.unpack(one.pack([old(7)], Strings()), [], 1) == [new(7)]
+    assert other.pack([new(1), new(2)], StringTableBuilder()) == one.pack(
+        [old(1), old(2)], StringTableBuilder()
+    )
+    assert len(other.pack([new(1), new(2, 5)], StringTableBuilder())) == 2
+    assert other.unpack(one.pack([old(7)], StringTableBuilder()), [], 1) == [new(7)]
 
 
 def test_a_command_and_an_event_of_a_newer_build_are_refused():
@@ -211,6 +216,6 @@ def test_a_state_of_newer_rules_is_refused():
 
 
 def test_what_does_not_fit_int64_is_not_written():
-    entry = Entry(1, "r1", (Asked(commands.Cancel(1 << 63, "a")),))
+    entry = Entry(1, "r1", (CommandEnvelope(commands.Cancel(1 << 63, "a")),))
     with pytest.raises(OverflowError):
         entries.encode_entry(entry)

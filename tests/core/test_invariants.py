@@ -32,7 +32,7 @@ def test_a_sound_state_has_no_complaint(state):
 
 
 def tampered(name, state):
-    fleet, columns = state.fleet, state.leases.table.columns
+    fleet, columns = state.fleet, state.allocations.table.columns
     waiting = next(iter(state.queue.requests.values()))
     reservation = state.reservations.by_id[2]
     cpu = state.kinds.column("cpu")
@@ -82,18 +82,18 @@ def tampered(name, state):
         case "from row":
             columns["amounts"][0, 0] = 0
         case "rows that no id leads to":
-            state.leases.table.add()
+            state.allocations.table.add()
         case "another shape's line":
-            line = next(iter(state.queue.lines.by_shape.values()))
+            line = next(iter(state.queue.buckets.by_key.values()))
             line.requests = OrderedDict({4242: None})
         case "started in part":
             waiting.started = 1
         case "of 2 started":
             waiting.started = 2
         case "stands in the order as":
-            state.queue.lines.level[0] += 1
+            state.queue.buckets.level[0] += 1
         case "another agent type":
-            state.queue.lines.agent_type[0] = 0
+            state.queue.buckets.agent_type[0] = 0
         case "does not add up to":
             reservation.remaining["cpu"] += 1
         case "more cpu was drawn than booked":

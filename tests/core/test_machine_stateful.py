@@ -123,8 +123,8 @@ def explanations_agree(walk: Walk, dice) -> None:
     command = walk.allocate_command(dice)
     explained(walk, explain.explain(state, command), command)
     if waiting:
-        queued = waiting[dice.pick(sorted(waiting))].queued
-        told = explain.explain_waiting(state, queued.request_id)
+        queued = waiting[dice.choice(sorted(waiting))].queued
+        told = explain.explain_pending(state, queued.request_id)
         assert told is not None
         assert told.verdict != FITS_NOW
         explained(walk, told, queued)

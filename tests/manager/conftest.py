@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc import ResourceManager
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 
 @pytest.fixture(scope="session")
-def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalGroup]:
+def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Three real replicas on free ports of loopback, shared by the tests of this session."""
-    group = LocalGroup.create(tmp_path_factory.mktemp("group"), any_ports=True)
+    group = LocalCluster.create(tmp_path_factory.mktemp("group"), any_ports=True)
 
     async def ready() -> None:
         await group.wait_leader()
@@ -39,7 +39,7 @@ def make(request: pytest.FixtureRequest, tmp_path: Path) -> Make:
     """Makes managers of one and the same service: a data directory, or the group."""
     if request.param == "embedded":
         return lambda: ResourceManager(data_dir=str(tmp_path / "data"))
-    group: LocalGroup = request.getfixturevalue("group")
+    group: LocalCluster = request.getfixturevalue("group")
     return lambda: ResourceManager(endpoints=group.endpoints, tls=group.tls)
 
 

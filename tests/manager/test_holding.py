@@ -20,7 +20,7 @@ from tests.manager.fleet import START, asks, furnish
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
-    from raftalloc.cli.local_cluster import LocalGroup
+    from raftalloc.cli.local_cluster import LocalCluster
     from tests.conftest import Run
     from tests.manager.conftest import Make
 
@@ -185,7 +185,7 @@ def test_the_same_idempotency_key_is_the_same_grant(run: Run, make: Make) -> Non
 
 @pytest.mark.cluster
 def test_when_the_leader_is_killed_the_manager_goes_on_and_leases_with_it(
-    run: Run, group: LocalGroup
+    run: Run, group: LocalCluster
 ) -> None:
     async def scene() -> None:
         async with ResourceManager(endpoints=group.endpoints, tls=group.tls, timeout=20) as manager:
@@ -202,7 +202,7 @@ def test_when_the_leader_is_killed_the_manager_goes_on_and_leases_with_it(
             for allocation in (held, more):
                 await allocation.release()
             group.start(leader)
-            await group.wait_answering(leader)
+            await group.wait_responsive(leader)
         await group.close()
 
     run(scene(), timeout=90)

@@ -78,7 +78,7 @@ def test_a_long_list_of_quotas_is_made_beside_the_leader_and_is_the_same(
                 await manager.set_quota(name, {"cpu": 4})
             request = quotas_pb2.ListQuotasRequest(with_entitlements=True, with_agents=True)
             here = await manager.client.quotas.list_quotas(request)
-            monkeypatch.setattr(quotas, "NODES_HERE_MAX", 3)
+            monkeypatch.setattr(quotas, "INLINE_QUOTAS_MAX", 3)
             await manager.set_quota("d", {"cpu": 4})
             beside = await manager.client.quotas.list_quotas(request)
             assert [quota.agent_type for quota in beside.quotas][-2:] == ["c", "d"]

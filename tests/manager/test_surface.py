@@ -25,7 +25,7 @@ from tests.manager.fleet import START, asks, furnish
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.cli.local_cluster import LocalGroup
+    from raftalloc.cli.local_cluster import LocalCluster
     from tests.conftest import Run
     from tests.manager.conftest import Make
 
@@ -212,7 +212,7 @@ def test_where_nobody_answers_initialize_says_so(
 
 
 @pytest.mark.cluster
-def test_a_configuration_names_the_group(run: Run, group: LocalGroup) -> None:
+def test_a_configuration_names_the_group(run: Run, group: LocalCluster) -> None:
     async def scene() -> None:
         async with ResourceManager(config_path=group.config.path) as manager:
             assert list(manager.client.endpoints) == group.endpoints

@@ -26,7 +26,7 @@ from tests.waiting import PATIENCE_S, until
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from raftalloc.cli.local_cluster import LocalGroup
+    from raftalloc.cli.local_cluster import LocalCluster
     from tests.conftest import Run
     from tests.manager.conftest import Make
 
@@ -196,13 +196,13 @@ def test_a_release_that_comes_too_late_hears_why(run: Run, embedded: Make) -> No
 
 @pytest.mark.cluster
 def test_all_who_wait_share_one_stream_and_who_does_not_has_none(
-    run: Run, group: LocalGroup
+    run: Run, group: LocalCluster
 ) -> None:
     async def scene() -> None:
         manager = ResourceManager(endpoints=group.endpoints, tls=group.tls)
         async with manager, preempting(manager, grace=0):
             held = [await manager.allocate_resources(asks(f"a_{n}", cpu=1)) for n in range(4)]
-            sharing = manager.client.events._sharing
+            sharing = manager.client.events._multiplexer
             assert sharing is not None
             assert not sharing._streams
             waits = [each.wait_lost() for each in held] + [each.wait_preempting() for each in held]
@@ -211,7 +211,7 @@ def test_all_who_wait_share_one_stream_and_who_does_not_has_none(
             (stream,) = sharing._streams
             for each in waiting:
                 each.cancel()
-            await until(lambda: stream.is_over)
+            await until(lambda: stream.is_closed)
             for allocation in held:
                 await allocation.release()
 

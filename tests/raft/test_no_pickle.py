@@ -11,7 +11,7 @@ import pysyncobj.pickle
 import pytest
 
 import raftalloc
-from raftalloc.raft.transport.frames import HEAD_BYTES_MAX, Assembler, decode
+from raftalloc.raft.transport.frames import HEADER_BYTES_MAX, Assembler, decode
 from raftalloc.security.channel import PlainChannel
 from tests.raft.support.replicas import Group
 
@@ -90,7 +90,7 @@ def test_a_group_at_work_pickles_nothing_and_all_that_is_on_the_wire_is_frames(
     run(story())
     kinds = set()
     for pieces in captured.values():
-        assembler = Assembler(head_bytes_max=HEAD_BYTES_MAX, body_bytes_max=16 << 20)
+        assembler = Assembler(header_bytes_max=HEADER_BYTES_MAX, body_bytes_max=16 << 20)
         for piece in pieces:
             kinds |= {decode(head, body)["type"] for head, body in assembler.feed(piece)}
     assert {"hello", "append_entries", "next_node_idx", "request_vote", "response_vote"} <= kinds

@@ -230,7 +230,7 @@ def test_leadership_can_be_handed_to_a_chosen_replica(tmp_path: Path, run: Run):
         leader = await group.leader()
         await leader.propose(b"x")
         chosen = next(name for name in group.ids if name != leader.replica_id)
-        assert await leader.transfer(chosen) == chosen
+        assert await leader.transfer_leadership(chosen) == chosen
         assert (await group.leader()).replica_id == chosen
         await group.stop()
 
@@ -248,7 +248,7 @@ def test_followers_hear_that_a_long_entry_is_committed_before_the_leader_is_busy
         await group.start()
         leader = await group.leader()
         await leader.propose(b"x")
-        log: Any = leader._log
+        log: Any = leader._core
         transport = log._gate
         send = transport.send
 
@@ -257,7 +257,7 @@ def test_followers_hear_that_a_long_entry_is_committed_before_the_leader_is_busy
             send(node, message)
 
         def busy(replica_id: str, index: int, entry: bytes) -> None:
-            other: Any = group.replicas[replica_id]._log
+            other: Any = group.replicas[replica_id]._core
             if entry == long and replica_id != leader.replica_id:
                 patience.append(other._SyncObj__raftElectionDeadline - CLOCK.monotonic())
             elif entry == long:
@@ -276,7 +276,7 @@ def test_followers_hear_that_a_long_entry_is_committed_before_the_leader_is_busy
 
 async def _refused(replica: Replica, to_replica_id: str) -> str:
     with pytest.raises(InvalidRequest) as refusal:
-        await replica.transfer(to_replica_id)
+        await replica.transfer_leadership(to_replica_id)
     assert refusal.value.field == "to_replica_id"
     return str(refusal.value)
 

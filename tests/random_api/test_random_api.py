@@ -14,7 +14,7 @@ import pytest
 
 from raftalloc import Rejected, ResourceManager, ResourceRequest
 from raftalloc.api.v1 import admin_pb2, events_pb2
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from tests.random_api.operations import EXPECTED_EVENTS, OPERATIONS, World, set_up
 from tests.telemetry.test_metrics import values
 from tests.waiting import STALLED_S, until
@@ -150,7 +150,7 @@ def test_random_operations_keep_the_invariants(run, free_ports, tmp_path, seed):
     )
 
     async def scenario():
-        async with LocalGroup.configured(tmp_path, config) as cluster:
+        async with LocalCluster.from_config(tmp_path, config) as cluster:
             cluster.start()
             await cluster.wait_leader()
             try:

@@ -6,9 +6,9 @@ from typing import Any
 
 from raftalloc.analytics.tally import Tally
 from raftalloc.core.model.commands import CRITICAL
-from raftalloc.core.model.events import Granted, Happened, NodeRegistered, Refused
-from raftalloc.replay.chart import draw
-from raftalloc.replay.report import Facts, report_of
+from raftalloc.core.model.events import EventRecord, Granted, NodeRegistered, Refused
+from raftalloc.replay.chart import render_svg
+from raftalloc.replay.report import RunInfo, build_report
 
 NAMES = [
     "policy",
@@ -37,7 +37,7 @@ def facts(**changed):
         "wall_s": 0.5,
         "trace_s": 2.0,
     }
-    return Facts(**(known | changed))
+    return RunInfo(**(known | changed))
 
 
 def tally_with(*, devices):
@@ -48,20 +48,22 @@ def tally_with(*, devices):
     grant = Granted(
         1, 1, "a", "a", "w", "local", CRITICAL, demand, "n1", ("n1",), (), 1, 0, 0, 0, 0, 1500
     )
-    tally.add(0, [Happened(node, 0)])
-    tally.add(0, [Happened(grant, 0), Happened(Refused("UNSATISFIABLE", "", "cpu", ()), 1)], [1, 4])
+    tally.add(0, [EventRecord(node, 0)])
+    tally.add(
+        0, [EventRecord(grant, 0), EventRecord(Refused("UNSATISFIABLE", "", "cpu", ()), 1)], [1, 4]
+    )
     tally.add(2000, [])
     return tally
 
 
 def test_the_names_are_those_that_machines_read_and_come_first():
-    report = report_of(tally_with(devices=True), facts())
+    report = build_report(tally_with(devices=True), facts())
     assert list(report)[: len(NAMES)] == NAMES
     assert json.loads(json.dumps(report)) == report
 
 
 def test_the_figures_follow_from_the_events():
-    report = report_of(tally_with(devices=True), facts())
+    report = build_report(tally_with(devices=True), facts())
     assert (report["placed"], report["rejected"], report["waiting"]) == (1, {"UNSATISFIABLE": 4}, 5)
     assert report["waits_s"] == {"CRITICAL": {"p50": 1.5, "p90": 1.5, "p99": 1.5}}
     assert report["utilisation"] == {"cpu": 0.5, "gpu": 0.6667}
@@ -69,24 +71,24 @@ def test_the_figures_follow_from_the_events():
 
 
 def test_times_against_a_group_are_given_in_the_time_of_the_trace():
-    report = report_of(tally_with(devices=True), facts(speed=60.0))
+    report = build_report(tally_with(devices=True), facts(speed=60.0))
     assert report["waits_s"] == {"CRITICAL": {"p50": 90.0, "p90": 90.0, "p99": 90.0}}
     course: Any = report["utilisation_over_time"]
     assert course["step_s"] * len(course["kinds"]["cpu"]) == 120.0
 
 
 def test_without_devices_there_is_no_share_of_them():
-    report = report_of(tally_with(devices=False), facts(wall_s=0.0))
+    report = build_report(tally_with(devices=False), facts(wall_s=0.0))
     assert (report["gpu_allocated_percent"], report["allocations_per_s"]) == (None, 0.0)
 
 
 def test_a_replay_of_nothing_can_still_be_reported():
-    report = report_of(Tally(), facts(submitted=0, rows=0))
+    report = build_report(Tally(), facts(submitted=0, rows=0))
     assert (report["placed"], report["waits_s"], report["utilisation"]) == (0, {}, {})
 
 
 def test_the_picture_is_svg_with_a_line_for_each_kind():
-    picture = draw("<trace> & co", 60.0, {"cpu": [0.0, 0.5, 1.0], "gpu": [0.25, 1.5, -1.0]})
+    picture = render_svg("<trace> & co", 60.0, {"cpu": [0.0, 0.5, 1.0], "gpu": [0.25, 1.5, -1.0]})
     root = ET.fromstring(picture)
     lines = root.findall("{http://www.w3.org/2000/svg}polyline")
     texts = [text.text for text in root.iter("{http://www.w3.org/2000/svg}text")]
@@ -98,7 +100,7 @@ def test_the_picture_is_svg_with_a_line_for_each_kind():
 
 
 def test_the_picture_of_a_fleet_that_is_hardly_used_is_drawn_large():
-    picture = draw("idle", 86_400.0, {"cpu": [0.009] * 75 + [0.011] * 75})
+    picture = render_svg("idle", 86_400.0, {"cpu": [0.009] * 75 + [0.011] * 75})
     root = ET.fromstring(picture)
     texts = [text.text for text in root.iter("{http://www.w3.org/2000/svg}text")]
     assert {"0 %", "0.5 %", "2 %", "0 d", "20 d", "140 d"} <= set(texts)
@@ -109,4 +111,4 @@ def test_the_picture_of_a_fleet_that_is_hardly_used_is_drawn_large():
 
 
 def test_a_picture_of_nothing_is_still_a_picture():
-    assert ET.fromstring(draw("none", 0.0, {"cpu": []})).tag.endswith("svg")
+    assert ET.fromstring(render_svg("none", 0.0, {"cpu": []})).tag.endswith("svg")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.client.model.adjustments import adjustment_of, told
+from raftalloc.client.model.adjustments import format_adjustment, parse_adjustment
 from raftalloc.core.model.adjustments import MEASURE_NAMES, Adjustment, Reason
 from raftalloc.server.convert import quotas
 
@@ -18,13 +18,13 @@ def take_adjustments(settings: MutableMapping[str, str]) -> tuple[Adjustment, ..
     """`adjust.busy=waits>5m:limit+20%,for=10m`, taken out."""
     keys = [key for key in settings if key.startswith(_PREFIX)]
     names = [key.removeprefix(_PREFIX) for key in keys]
-    rules = [adjustment_of(name, settings.pop(_PREFIX + name), field=name) for name in names]
-    return quotas.adjustments("adjustments", rules)
+    rules = [parse_adjustment(name, settings.pop(_PREFIX + name), field=name) for name in names]
+    return quotas.parse_adjustments("adjustments", rules)
 
 
 def text_of(item: Adjustment | Reason) -> str:
     """A rule as it is written; what was measured as a word and a number."""
     if isinstance(item, Adjustment):
-        return f"{item.name}:{told(quotas.adjustment(item))}".replace(" ", "")
+        return f"{item.name}:{format_adjustment(quotas.adjustment_to_proto(item))}".replace(" ", "")
     kind = f".{item.kind}" if item.kind else ""
     return f"{MEASURE_NAMES[item.condition.measure]}{kind}:{item.measured}"

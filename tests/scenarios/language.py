@@ -41,22 +41,22 @@ from dataclasses import dataclass, field, fields
 from fractions import Fraction
 from hashlib import blake2b
 
-from raftalloc.client.model.budgets import budget_of
+from raftalloc.client.model.budgets import parse_budget
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.adjustments import TARGET_NAMES, Adjustment, Reason
 from raftalloc.core.model.calendars import PERIOD_NAMES
-from raftalloc.core.model.commands import Asked, Command, Constraint, MeasureNode, Origin
+from raftalloc.core.model.commands import Command, CommandEnvelope, Constraint, MeasureNode, Origin
 from raftalloc.core.model.events import Event
-from raftalloc.core.model.periods import name_of, text_of_time
-from raftalloc.core.model.placement_spec import NO_TERMS
-from raftalloc.core.model.quantities import Vector, is_kind, scale_of, text_of
+from raftalloc.core.model.periods import format_period, format_unit_seconds
+from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
+from raftalloc.core.model.quantities import Vector, format_quantity, is_valid_kind, unit_scale
 from raftalloc.core.model.quota_spec import (
-    NO_ALLOWANCE,
-    NO_COUNT,
+    NO_COUNT_LIMIT,
+    NO_QUOTA_SPEC,
     REFUSE,
-    Allowance,
     Budget,
     QuotaNode,
+    QuotaSpec,
 )
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, Outcome
 from raftalloc.core.model.rejections import describe
@@ -67,10 +67,12 @@ _STATUS_NAMES = {GRANTED: "GRANTED", QUEUED: "QUEUED", DONE: "DONE"}
 _OPERATORS = {name: number for number, name in commands.OPERATOR_NAMES.items()}
 _POLICIES = {name: number for number, name in commands.POLICY_NAMES.items()}
 _ORDERS = {name: number for number, name in commands.ORDER_NAMES.items()}
-_BACKFILLS = {name: n for n, name in commands.BACKFILL_NAMES.items()} | {"leave": commands.LEAVE}
-_PREEMPTIONS = {n: i for i, n in commands.PREEMPTION_NAMES.items()} | {"leave": commands.LEAVE}
-_RESETS = {name: n for n, name in PERIOD_NAMES.items()} | {"none": 0, "leave": commands.LEAVE}
-_RECLAIMS = {n: i for i, n in commands.RECLAIM_NAMES.items()} | {"leave": commands.LEAVE}
+_BACKFILLS = {name: n for n, name in commands.BACKFILL_NAMES.items()} | {
+    "leave": commands.UNCHANGED
+}
+_PREEMPTIONS = {n: i for i, n in commands.PREEMPTION_NAMES.items()} | {"leave": commands.UNCHANGED}
+_RESETS = {name: n for n, name in PERIOD_NAMES.items()} | {"none": 0, "leave": commands.UNCHANGED}
+_RECLAIMS = {n: i for i, n in commands.RECLAIM_NAMES.items()} | {"leave": commands.UNCHANGED}
 _PRIORITIES = {name.lower(): number for number, name in commands.PRIORITY_NAMES.items()}
 
 _NOT_TOLD = ("WeightsSet", "Sought")
@@ -91,8 +93,8 @@ _USUAL = {
     "priority": commands.MEDIUM,
     "count": 1,
     "weight": commands.WEIGHT_ONE,
-    "terms": NO_TERMS,
-    "allowance": NO_ALLOWANCE,
+    "terms": NO_PLACEMENT_SPEC,
+    "allowance": NO_QUOTA_SPEC,
 }
 """Values that are told only where they differ."""
 
@@ -131,13 +133,13 @@ class Line:
 
     def take_vector(self) -> Vector:
         """Everything that is called like a kind."""
-        kinds = sorted(key for key in self.settings if is_kind(key))
+        kinds = sorted(key for key in self.settings if is_valid_kind(key))
         return tuple((kind, amount_of(kind, self.settings.pop(kind))) for kind in kinds)
 
 
 def amount_of(kind: str, text: str) -> int:
     """Whole units as text -> canonical units, exactly."""
-    amount = Fraction(text) * scale_of(kind)
+    amount = Fraction(text) * unit_scale(kind)
     assert amount.denominator == 1, f"{text} of {kind} is no whole number of canonical units"
     return int(amount)
 
@@ -175,7 +177,7 @@ class Labels:
         return self.agents.get(label.partition("+")[0], label)
 
 
-def asked_by(line: Line, labels: Labels) -> Asked:
+def asked_by(line: Line, labels: Labels) -> CommandEnvelope:
     """The command of a line and its origin. Complains of what it does not know."""
     key = line.take("key")
     origin = Origin(
@@ -187,7 +189,7 @@ def asked_by(line: Line, labels: Labels) -> Asked:
     command = _command(line, labels)
     assert not line.settings, f"not understood: {line.settings} in {line.text!r}"
     assert not line.words, f"not understood: {line.words} in {line.text!r}"
-    return Asked(command, origin)
+    return CommandEnvelope(command, origin)
 
 
 def _command(line: Line, labels: Labels) -> Command:
@@ -259,17 +261,17 @@ def _set_queue(line: Line) -> Command:
     order = line.take("order")
     return commands.SetQueue(
         initial=line.name == "start",
-        order=_ORDERS[order] if order else commands.LEAVE,
-        ageing_ms=int(line.take("ageing", str(commands.LEAVE))),
+        order=_ORDERS[order] if order else commands.UNCHANGED,
+        ageing_ms=int(line.take("ageing", str(commands.UNCHANGED))),
         backfill=_BACKFILLS[line.take("backfill", "leave")],
-        depth=int(line.take("depth", str(commands.LEAVE))),
+        depth=int(line.take("depth", str(commands.UNCHANGED))),
         preemption=_PREEMPTIONS[line.take("preemption", "leave")],
-        grace_ms=int(line.take("grace", str(commands.LEAVE))),
-        min_run_ms=int(line.take("min_run", str(commands.LEAVE))),
-        per_hour=int(line.take("per_hour", str(commands.LEAVE))),
-        half_life_ms=int(line.take("half_life", str(commands.LEAVE))),
+        grace_ms=int(line.take("grace", str(commands.UNCHANGED))),
+        min_run_ms=int(line.take("min_run", str(commands.UNCHANGED))),
+        per_hour=int(line.take("per_hour", str(commands.UNCHANGED))),
+        half_life_ms=int(line.take("half_life", str(commands.UNCHANGED))),
         reset=_RESETS[line.take("reset", "leave")],
-        past_weight=int(line.take("past_weight", str(commands.LEAVE))),
+        past_weight=int(line.take("past_weight", str(commands.UNCHANGED))),
         reclaim=_RECLAIMS[line.take("reclaim", "leave")],
     )
 
@@ -279,13 +281,13 @@ def _ruled(line: Line) -> QuotaNode:
     own, borrowing, lending, each = (
         line.take_prefixed(prefix) for prefix in ("own.", "borrow.", "lend.", "each.")
     )
-    allowance = Allowance(
+    allowance = QuotaSpec(
         nominal=own,
         borrowing=borrowing,
         lending=lending,
         agent_limits=each,
-        allocations_max=int(line.take("allocations", str(NO_COUNT))),
-        agent_allocations_max=int(line.take("each_allocations", str(NO_COUNT))),
+        allocations_max=int(line.take("allocations", str(NO_COUNT_LIMIT))),
+        agent_allocations_max=int(line.take("each_allocations", str(NO_COUNT_LIMIT))),
         soft=line.take_word("soft"),
         refuse_unknown=line.take_word("refuse_unknown"),
         grace_ms=int(line.take("grace", "-1")),
@@ -303,7 +305,7 @@ def _budgets(line: Line) -> tuple[Budget, ...]:
     """`budget.cpu=10h/day,preempt`, as people write them."""
     prefix = "budget."
     kinds = [key.removeprefix(prefix) for key in sorted(line.settings) if key.startswith(prefix)]
-    said = [budget_of(kind, line.take(prefix + kind), field=kind) for kind in kinds]
+    said = [parse_budget(kind, line.take(prefix + kind), field=kind) for kind in kinds]
     return tuple(
         Budget(each.kind, each.amount_unit_s, each.period, each.length_ms, each.at_zero or REFUSE)
         for each in said
@@ -420,7 +422,7 @@ def _goes_without_saying(event: Event, name: str) -> bool:
 
 def _value(name: str, value: object) -> str:
     match name, value:
-        case _, Allowance():
+        case _, QuotaSpec():
             return _allowed(value)
         case "state", int(state):
             return events.NODE_STATE_NAMES[state]
@@ -450,17 +452,17 @@ def _item(item: object) -> str:
         case Adjustment() | Reason():
             return text_of_rule(item)
         case Budget(kind, amount, period, length_ms):
-            return f"{kind}:{text_of_time(kind, amount)}/{name_of(period, length_ms)}"
+            return f"{kind}:{format_unit_seconds(kind, amount)}/{format_period(period, length_ms)}"
         case Constraint(key, operator, values):
             return ":".join([key, commands.OPERATOR_NAMES[operator], "|".join(values)])
-        case (str(kind), int(amount)) if is_kind(kind):
-            return f"{kind}:{text_of(kind, amount)}"
+        case (str(kind), int(amount)) if is_valid_kind(kind):
+            return f"{kind}:{format_quantity(kind, amount)}"
         case (key, value):
             return f"{key}:{value}"
     return str(item)
 
 
-def _allowed(allowance: Allowance) -> str:
+def _allowed(allowance: QuotaSpec) -> str:
     """The rules that are not as usual."""
     told = [
         f"{item.name}:{_value(item.name, getattr(allowance, item.name))}"

@@ -14,8 +14,8 @@ from raftalloc.core.codec import entries
 from raftalloc.core.invariants import check
 from raftalloc.core.machine import apply, fold
 from raftalloc.core.model.commands import Entry
-from raftalloc.core.model.events import Granted, Happened
-from raftalloc.core.model.quantities import Vector, text_of
+from raftalloc.core.model.events import EventRecord, Granted
+from raftalloc.core.model.quantities import Vector, format_quantity
 from raftalloc.core.query import views
 from raftalloc.core.state.root import State
 from tests.scenarios.language import Labels, Line, answered, asked_by, parse_line, told
@@ -48,7 +48,7 @@ class Scenario:
         entry_bytes = entries.encode_entry(entry)
         assert entries.decode_entry(entry_bytes) == entry
         applied = apply(self.state, entry, self.index)
-        events_bytes = entries.encode_events(applied.happened)
+        events_bytes = entries.encode_events(applied.events)
         self.chain = entries.next_chain(self.chain, self.index, entry_bytes, events_bytes)
         for (verb, label), outcome in zip(labelled, applied.outcomes, strict=True):
             if verb in ("allocate", "reserve", "session") and outcome.subject:
@@ -56,12 +56,12 @@ class Scenario:
             if verb == "migrate" and outcome.subject:
                 self.labels.ids[f"{label}~"] = outcome.subject
                 self.labels.agents[f"{label}~"] = self.labels.agent_of(label)
-        self._check(applied.happened, at_ms)
-        lines_told = [told(happened.event) for happened in applied.happened]
+        self._check(applied.events, at_ms)
+        lines_told = [told(happened.event) for happened in applied.events]
         lines_told += [answered(outcome) for outcome in applied.outcomes]
         return [line for some in lines_told for line in some]
 
-    def _check(self, happened: Sequence[Happened], at_ms: int) -> None:
+    def _check(self, happened: Sequence[EventRecord], at_ms: int) -> None:
         for each in happened:
             if isinstance(each.event, Granted):
                 self.labels.tokens[each.event.allocation_id] = each.event.token
@@ -82,9 +82,9 @@ class Scenario:
             case ["quota", name]:
                 quota = views.quota(self.state, name)
                 assert quota is not None
-                return f"{name}: used {_text(quota.used)} of {_text(quota.limits_now)}"
+                return f"{name}: used {_text(quota.used)} of {_text(quota.effective_limits)}"
             case ["waiting"]:
-                waiting = views.waiting_requests(self.state)
+                waiting = views.pending_requests(self.state)
                 return "waiting: " + (
                     ", ".join(f"{w.request_id} (at {w.position})" for w in waiting) or "none"
                 )
@@ -97,7 +97,9 @@ class Scenario:
 
 
 def _text(vector: Vector) -> str:
-    return " ".join(f"{kind}={text_of(kind, amount)}" for kind, amount in vector) or "nothing"
+    return (
+        " ".join(f"{kind}={format_quantity(kind, amount)}" for kind, amount in vector) or "nothing"
+    )
 
 
 def steps_of(text: str) -> list[tuple[list[str], list[str], list[str]]]:

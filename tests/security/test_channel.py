@@ -9,9 +9,9 @@ import pytest
 
 from raftalloc.errors import ConfigError
 from raftalloc.security.channel import ChannelError, TlsChannel
-from raftalloc.security.contexts import Reloading, TlsContexts
+from raftalloc.security.contexts import PemReloader, TlsContexts
 from raftalloc.security.files import TlsFiles
-from raftalloc.security.names import Identity, identity_of
+from raftalloc.security.names import Identity, parse_identity
 from tests.certificates import Authority
 
 if TYPE_CHECKING:
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 
 def carry(sender: TlsChannel, receiver: TlsChannel, data: bytes = b"") -> bytes:
-    return b"".join(receiver.receive(memoryview(data or sender.take())))
+    return b"".join(receiver.receive(memoryview(data or sender.take_outgoing())))
 
 
 def shaken(client: TlsChannel, server: TlsChannel) -> None:
-    carry(client, server, client.begin())
+    carry(client, server, client.start_handshake())
     for _ in range(3):
         if client.is_open and server.is_open:
             return
@@ -33,8 +33,8 @@ def shaken(client: TlsChannel, server: TlsChannel) -> None:
 
 def test_both_sides_know_each_other_by_name_and_speak_tls_1_3(tmp_path: Path):
     authority = Authority(tmp_path, "g")
-    server = TlsContexts(authority.replica("n1")).channel(server=True)
-    client = TlsContexts(authority.client("alice")).channel(server=False)
+    server = TlsContexts(authority.replica("n1")).new_channel(server=True)
+    client = TlsContexts(authority.client("alice")).new_channel(server=False)
     shaken(client, server)
     assert client.identity == Identity("g", "replica", "n1")
     assert server.identity == Identity("g", "client", "alice")
@@ -45,9 +45,9 @@ def test_both_sides_know_each_other_by_name_and_speak_tls_1_3(tmp_path: Path):
 def test_bytes_come_out_as_they_went_in_whatever_the_pieces(tmp_path: Path, size: int):
     authority = Authority(tmp_path, "g")
     contexts = TlsContexts(authority.replica("n1"))
-    server, client = contexts.channel(server=True), contexts.channel(server=False)
+    server, client = contexts.new_channel(server=True), contexts.new_channel(server=False)
     shaken(client, server)
-    sealed = client.seal(b"x" * size)
+    sealed = client.encrypt(b"x" * size)
     half = len(sealed) // 2 + 1
     heard = carry(client, server, sealed[:half]) if sealed[:half] else b""
     heard += carry(client, server, sealed[half:]) if sealed[half:] else b""
@@ -56,9 +56,9 @@ def test_bytes_come_out_as_they_went_in_whatever_the_pieces(tmp_path: Path, size
 
 def test_a_byte_that_was_changed_under_way_ends_the_channel(tmp_path: Path):
     contexts = TlsContexts(Authority(tmp_path, "g").replica("n1"))
-    server, client = contexts.channel(server=True), contexts.channel(server=False)
+    server, client = contexts.new_channel(server=True), contexts.new_channel(server=False)
     shaken(client, server)
-    sealed = bytearray(client.seal(b"transfer 1"))
+    sealed = bytearray(client.encrypt(b"transfer 1"))
     sealed[-1] ^= 1
     with pytest.raises(ChannelError) as caught:
         carry(client, server, bytes(sealed))
@@ -67,9 +67,9 @@ def test_a_byte_that_was_changed_under_way_ends_the_channel(tmp_path: Path):
 
 def test_a_server_that_has_a_clients_certificate_is_not_believed(tmp_path: Path):
     authority = Authority(tmp_path, "g")
-    server = TlsContexts(authority.client("n1")).channel(server=True)
-    client = TlsContexts(authority.replica("n2")).channel(server=False)
-    carry(client, server, client.begin())
+    server = TlsContexts(authority.client("n1")).new_channel(server=True)
+    client = TlsContexts(authority.replica("n2")).new_channel(server=False)
+    carry(client, server, client.start_handshake())
     with pytest.raises(ChannelError) as caught:
         carry(server, client)
     assert caught.value.reason == "bad_certificate"
@@ -89,7 +89,7 @@ def test_a_server_that_has_a_clients_certificate_is_not_believed(tmp_path: Path)
     ],
 )
 def test_what_is_not_exactly_one_name_is_none(uris: list[str]):
-    assert identity_of(uris) is None
+    assert parse_identity(uris) is None
 
 
 def test_files_that_went_bad_are_complained_of_once_and_taken_up_when_they_are_good(
@@ -97,7 +97,7 @@ def test_files_that_went_bad_are_complained_of_once_and_taken_up_when_they_are_g
 ):
     authority = Authority(tmp_path, "g")
     files = authority.replica("n1")
-    reloading, contexts = Reloading(files), TlsContexts(files)
+    reloading, contexts = PemReloader(files), TlsContexts(files)
     before, key = reloading.pem, tmp_path / "n1-key.pem"
     whole = key.read_bytes()
     with caplog.at_level(logging.WARNING):
@@ -107,16 +107,16 @@ def test_files_that_went_bad_are_complained_of_once_and_taken_up_when_they_are_g
             if content is not None:
                 key.write_bytes(content)
             for _ in range(5):
-                assert not reloading.changed()
-                contexts.channel(server=True)
+                assert not reloading.reload()
+                contexts.new_channel(server=True)
             assert len(caplog.records) == 2, "one for each of the two that watch"
     assert reloading.pem == before
     key.write_bytes(whole)
-    assert not reloading.changed(), "the same again"
+    assert not reloading.reload(), "the same again"
     authority.reissue("n1")
-    assert reloading.changed()
+    assert reloading.reload()
     assert reloading.pem != before
-    assert not reloading.changed()
+    assert not reloading.reload()
 
 
 @pytest.mark.parametrize("missing", ["ca.pem", "n1.pem", "n1-key.pem"])
@@ -131,4 +131,4 @@ def test_a_file_that_is_no_pem_is_named(tmp_path: Path):
     files = Authority(tmp_path, "g").replica("n1")
     (tmp_path / "ca.pem").write_bytes(b"hello")
     with pytest.raises(ConfigError, match=r"ca.pem: is no PEM file"):
-        Reloading(TlsFiles(files.ca, files.certificate, files.key))
+        PemReloader(TlsFiles(files.ca, files.certificate, files.key))

@@ -17,7 +17,7 @@ from raftalloc.api.v1 import (
     types_pb2,
 )
 from raftalloc.errors import InvalidRequest
-from raftalloc.memory import uncollected
+from raftalloc.memory import gc_paused
 from tests.server.support.calls import allocate_request, ask, opened, register, rejected
 
 if TYPE_CHECKING:
@@ -179,7 +179,7 @@ def test_hostile_sizes_are_refused_at_little_cost(tmp_path: Path, run: Run):
         async with opened(tmp_path) as to:
             for name, request, field in hostile:
                 # What it costs: neither what others take of the machine, nor the garbage of other tests.
-                with uncollected():
+                with gc_paused():
                     started = time.thread_time()
                     with pytest.raises(InvalidRequest) as caught:
                         await ask(to, name, request)

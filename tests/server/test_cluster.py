@@ -28,7 +28,7 @@ from raftalloc.api.v1 import (
     types_pb2,
     usage_pb2,
 )
-from raftalloc.client.batching.columns import allocations_of
+from raftalloc.client.batching.columns import decode_allocations
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import load_config
@@ -80,7 +80,7 @@ class Group:
         """The others, once they know who leads."""
         leader = await self.leader()
         found = [member for member in self.members if member is not leader]
-        await until(lambda: not any(member.replica.ready() for member in found))
+        await until(lambda: not any(member.replica.not_ready_reason() for member in found))
         return found
 
 
@@ -111,7 +111,7 @@ async def group(path: Path, free_ports: Callable[[int], list[int]]) -> AsyncIter
                 directory=config.data_directory(replica.replica_id),
                 on_fatal=fatal.append,
             )
-            server = GrpcServer(running.backend, message_bytes=config.limits.message_bytes)
+            server = GrpcServer(running.dispatcher, message_bytes=config.limits.message_bytes)
             await server.start(replica.grpc)
             address = str(replica.grpc)
             member = Member(running, server, GrpcTransport(address), address)
@@ -219,7 +219,7 @@ def test_many_are_read_in_one_call_from_any_replica(
             await until(lambda: follower.replica.sample().log_index >= index)
             request = allocator_pb2.GetRequest(ids=ids)
             stale = await ask(follower.transport, "Allocator/Get", request, raftalloc_read="any")
-            assert [*allocations_of(stale.columns)] == [*reversed(granted)]
+            assert [*decode_allocations(stale.columns)] == [*reversed(granted)]
 
     run(scene())
 

@@ -35,11 +35,11 @@ def test_a_leader_whose_state_lost_a_bit_stands_back_for_good(
             async with Client([member.address for member in members.members]) as client:
                 for _ in range(60):
                     await client.allocator.allocate(allocate_request(resources={"cpu": 1}))
-                    if old.replica.health():
+                    if old.replica.unhealthy_reason():
                         break
                     await asyncio.sleep(0.1)
-                assert "differs from the others" in old.replica.health()
-                assert old.replica.ready() == old.replica.health()
+                assert "differs from the others" in old.replica.unhealthy_reason()
+                assert old.replica.not_ready_reason() == old.replica.unhealthy_reason()
                 assert old.replica.sample().divergence_index > 0
                 await until(lambda: any(member.replica.sample().is_leader for member in others))
                 assert not old.replica.sample().is_leader
@@ -49,7 +49,7 @@ def test_a_leader_whose_state_lost_a_bit_stands_back_for_good(
                 assert status.divergence
             with pytest.raises(Unavailable, match="ask another"):
                 await ask(old.transport, "Allocator/Allocate", allocate_request())
-            assert not any(member.replica.health() for member in others)
+            assert not any(member.replica.unhealthy_reason() for member in others)
 
     run(story(), timeout=60)
     assert len(list(tmp_path.rglob(DIVERGED))) == 1

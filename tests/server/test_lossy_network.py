@@ -56,7 +56,7 @@ class Account:
 async def granted(replica: RunningReplica) -> dict[str, list[int]]:
     """By workflow, every grant there ever was."""
     found: dict[str, list[int]] = {}
-    await replica._engine.stored(replica._engine.index)
+    await replica._engine.wait_stored(replica._engine.index)
     position = 1
     while blocks := await replica._engine._store.read(position, 256):
         for _, data in blocks:
@@ -87,7 +87,7 @@ def test_what_callers_are_told_over_links_that_break_is_what_the_log_says(
                     on_fatal=lambda _error: None,
                 )
                 opened.push_async_callback(running.close)
-                server = GrpcServer(running.backend, message_bytes=1 << 20)
+                server = GrpcServer(running.dispatcher, message_bytes=1 << 20)
                 await server.start(type(replica.grpc)("127.0.0.1", port))
                 opened.push_async_callback(server.stop, 0)
                 # All that calls this replica, the other replicas too, comes over the proxy.

@@ -9,18 +9,18 @@ from raftalloc import Client, RaftallocError
 from raftalloc.api.v1.fleet_pb2 import ListNodesRequest, RegisterNodeRequest
 from raftalloc.server.embedded import open_embedded
 from raftalloc.server.wiring.replica import STRICT_OBSERVERS, RunningReplica
-from raftalloc.service.peers.divergence import Digests
-from raftalloc.service.reads.estimates import Estimates
+from raftalloc.service.peers.divergence import DivergenceDetector
+from raftalloc.service.reads.estimates import LiveEstimator
 from raftalloc.service.reads.past_states import PastStates
-from raftalloc.service.watch.subscriptions import Audience
+from raftalloc.service.watch.subscriptions import SubscriptionIndex
 from raftalloc.telemetry.observers import ObserverGuard
 from tests.telemetry.test_metrics import values
 
 FAULTS = [
     ("metrics", Histogram, "observe"),
     ("metrics", RunningReplica, "sample"),
-    ("watch", Audience, "tell"),
-    ("estimates", Estimates, "_decided"),
+    ("watch", SubscriptionIndex, "tell"),
+    ("estimates", LiveEstimator, "_decided"),
 ]
 
 
@@ -69,7 +69,7 @@ def test_replica_survives_and_watchers_miss_nothing(
 
 @pytest.mark.parametrize(
     ("strict", "owner", "method"),
-    [(True, Audience, "tell"), (False, Digests, "_follow")],
+    [(True, SubscriptionIndex, "tell"), (False, DivergenceDetector, "_follow")],
     ids=["observer in tests", "divergence check in production"],
 )
 def test_error_stops_the_replica(run, tmp_path, monkeypatch, strict, owner, method):
@@ -104,8 +104,8 @@ def test_repeated_errors_are_all_counted_but_logged_at_powers_of_two(caplog):
 
 def test_query_worker_error_reaches_the_caller_and_is_counted(run, tmp_path, monkeypatch):
     monkeypatch.delenv(STRICT_OBSERVERS)
-    ask = PastStates.ask
-    monkeypatch.setattr(PastStates, "ask", lambda self, at, *_: ask(self, at, "injected"))
+    ask = PastStates.query
+    monkeypatch.setattr(PastStates, "query", lambda self, at, *_: ask(self, at, "injected"))
 
     async def scenario():
         async with connect(tmp_path) as (replica, client):

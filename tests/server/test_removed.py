@@ -48,8 +48,8 @@ def test_it_says_so_and_who_reads_or_watches_there_goes_elsewhere(
                     "Admin/RemoveReplica",
                     admin_pb2.RemoveReplicaRequest(replica_id=name),
                 )
-                await until(lambda: "was removed" in gone.replica.ready())
-                assert not gone.replica.health(), "it might be added again"
+                await until(lambda: "was removed" in gone.replica.not_ready_reason())
+                assert not gone.replica.unhealthy_reason(), "it might be added again"
                 status = await client.admin.status(endpoint=gone.address)
                 assert status.removed
                 assert not (await client.admin.status(endpoint=leader.address)).removed

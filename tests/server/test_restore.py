@@ -12,7 +12,7 @@ from raftalloc.core.codec import entries
 from raftalloc.core.state.root import State
 from raftalloc.errors import DataDirectoryError
 from raftalloc.server.restore import restore
-from raftalloc.storage.backups import FORMAT, BackupWriter, Head
+from raftalloc.storage.backups import FORMAT, BackupHeader, BackupWriter
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftalloc.config import Config
 
 STATE = entries.encode_state(State.genesis())
-HEAD = Head(FORMAT, "old", 0, entries.CHAIN_START.hex(), len(STATE), 1_000, "0.1")
+HEAD = BackupHeader(FORMAT, "old", 0, entries.CHAIN_START.hex(), len(STATE), 1_000, "0.1")
 GROUP = """
 [cluster]
 id = "new"
@@ -40,11 +40,11 @@ def config_in(path: Path) -> Config:
     return load_config(path / "cluster.toml")
 
 
-def backup_in(path: Path, head: Head, blocks: list[tuple[int, bytes]]) -> Path:
+def backup_in(path: Path, head: BackupHeader, blocks: list[tuple[int, bytes]]) -> Path:
     with BackupWriter(path / "backup") as writer:
-        writer.head(head)
-        writer.state(STATE)
-        writer.blocks(blocks)
+        writer.write_header(head)
+        writer.write_state(STATE)
+        writer.write_blocks(blocks)
     return path / "backup"
 
 
@@ -63,7 +63,7 @@ def block(index: int, chain: bytes) -> tuple[int, bytes]:
     ],
 )
 def test_a_backup_that_contradicts_itself_is_refused_and_makes_nothing(
-    tmp_path: Path, head: Head, blocks: list[tuple[int, bytes]], problem: str
+    tmp_path: Path, head: BackupHeader, blocks: list[tuple[int, bytes]], problem: str
 ):
     config = config_in(tmp_path)
     with pytest.raises(DataDirectoryError, match=problem):

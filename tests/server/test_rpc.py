@@ -7,14 +7,14 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 
 from raftalloc.api.v1 import options_pb2
 from raftalloc.server.embedded import open_embedded
-from raftalloc.server.rpc import SERVICES, Permission, Route, table
+from raftalloc.server.rpc import SERVICES, Permission, Route, build_rpc_table
 
 POLICY = {"route": "ROUTE_LOCAL", "permission": "PERMISSION_AUTHENTICATED", "audit": "AUDIT_ADMIN"}
 
 
 def build_rpcs():
     servicers = {service.name: Mock() for service in SERVICES.values()}
-    return {rpc.name: rpc for rpc in table(servicers).values()}
+    return {rpc.name: rpc for rpc in build_rpc_table(servicers).values()}
 
 
 def add_method(monkeypatch, policy):
@@ -65,7 +65,9 @@ def test_methods_with_idempotency_are_writes_on_the_leader():
 
 
 def test_read_routes_and_historical_reads_are_audited_as_reads():
-    reads = [rpc for rpc in build_rpcs().values() if rpc.route is Route.READ or rpc.is_dated]
+    reads = [
+        rpc for rpc in build_rpcs().values() if rpc.route is Route.READ or rpc.supports_history
+    ]
     assert {rpc.audit for rpc in reads} == {"read"}
 
 

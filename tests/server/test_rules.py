@@ -15,9 +15,9 @@ from raftalloc.core.state import root
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected, ReplicaFailed
 from raftalloc.server.servicers import admin
 from raftalloc.service.peers import gossip
-from raftalloc.storage.memory import MemoryStore
 from tests.server.test_cluster import group
 from tests.service.support.fakes import Replica, entry_of
+from tests.storage.memory_store import MemoryStore
 from tests.waiting import until
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def test_rules_are_raised_once_every_replica_has_said_that_it_knows_them(
                 await until(lambda: len(peers) == 2)
                 name = next(iter(peers))
                 told = peers[name]
-                peers[name] = gossip.Peer(told.version, 1)
+                peers[name] = gossip.PeerVersion(told.version, 1)
                 with pytest.raises(Rejected, match=f"not known to {name}") as refused:
                     await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=2))
                 assert refused.value.code == "RULES_UNKNOWN"

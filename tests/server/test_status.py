@@ -19,7 +19,7 @@ def subclasses(kind: type[Exception]) -> list[type[Exception]]:
 
 
 def trailing(error: Exception) -> dict[str, str | bytes]:
-    return dict(status.status_of(error).trailing)
+    return dict(status.error_to_status(error).trailing)
 
 
 def detail(error: Exception) -> types_pb2.Rejection:
@@ -32,8 +32,8 @@ def test_every_rejection_of_core_and_membership_has_a_status_and_no_other_code_h
     of_members = {value for name, value in vars(membership).items() if name == value}
     assert "CHANGE_UNDER_WAY" in of_members
     codes = {*rejections.CODES, *of_members, status.NO_OTHER_REPLICA}
-    assert set(status.OF_REJECTION) == codes
-    assert StatusCode.OK not in status.OF_REJECTION.values()
+    assert set(status.STATUS_BY_REJECTION) == codes
+    assert StatusCode.OK not in status.STATUS_BY_REJECTION.values()
 
 
 def test_every_exception_of_ours_has_the_status_that_its_tree_says():
@@ -44,7 +44,7 @@ def test_every_exception_of_ours_has_the_status_that_its_tree_says():
         if not own or kind in (errors.RaftallocError, errors.Rejected):
             continue
         line = next(line for line in documented.splitlines() if f" {kind.__name__} " in line)
-        code = next(code for known, code in status.OF_ERROR if issubclass(kind, known))
+        code = next(code for known, code in status.STATUS_BY_ERROR if issubclass(kind, known))
         expected = StatusCode.INTERNAL.name if "(no RPC)" in line else code.name
         assert code.name == expected, kind
         if "(no RPC)" not in line:
@@ -52,28 +52,30 @@ def test_every_exception_of_ours_has_the_status_that_its_tree_says():
 
 
 def test_the_general_does_not_hide_the_particular():
-    for position, (kind, _) in enumerate(status.OF_ERROR):
-        hidden = [each for each, _ in status.OF_ERROR[position + 1 :] if issubclass(each, kind)]
+    for position, (kind, _) in enumerate(status.STATUS_BY_ERROR):
+        hidden = [
+            each for each, _ in status.STATUS_BY_ERROR[position + 1 :] if issubclass(each, kind)
+        ]
         assert hidden == [], f"{kind.__name__} hides {hidden}"
 
 
 @pytest.mark.parametrize("code", rejections.CODES)
 def test_a_rejection_crosses_with_code_numbers_and_words(code: str):
     rejection = Rejection(code, "resources.cpu", "cpu", (("asked.cpu", 2000),))
-    error = status.rejected(rejection)
-    answer = status.status_of(error)
-    assert answer.code is status.OF_REJECTION[code]
+    error = status.rejection_to_error(rejection)
+    answer = status.error_to_status(error)
+    assert answer.code is status.STATUS_BY_REJECTION[code]
     assert answer.text == (
-        f"resources.cpu: {rejections.describe(rejection)}; {rejections.remedy_of(rejection)}"
+        f"resources.cpu: {rejections.describe(rejection)}; {rejections.suggest_remedy(rejection)}"
     )
-    assert detail(error) == status.rejection_message(rejection)
+    assert detail(error) == status.rejection_to_proto(rejection)
     assert detail(error).numbers["asked.cpu"] == 2000
     assert detail(error).remedy
 
 
 def test_an_invalid_request_crosses_with_field_and_remedy():
     error = errors.InvalidRequest("count", "-1 is out of bounds", "give 0 to 10000")
-    answer = status.status_of(error)
+    answer = status.error_to_status(error)
     assert answer.code is StatusCode.INVALID_ARGUMENT
     assert answer.text == "count: -1 is out of bounds; give 0 to 10000"
     assert detail(error).field == "count"
@@ -90,12 +92,12 @@ def test_not_done_and_perhaps_done_are_told_apart():
     assert trailing(errors.NoLeader("x"))[status.ERROR] == "NoLeader"
     assert trailing(errors.OutcomeUnknown("x"))[status.ERROR] == "OutcomeUnknown"
     assert trailing(TimeoutError())[status.ERROR] == "OutcomeUnknown"
-    assert status.status_of(TimeoutError()).code is StatusCode.DEADLINE_EXCEEDED
-    assert status.status_of(TimeoutError()).text
+    assert status.error_to_status(TimeoutError()).code is StatusCode.DEADLINE_EXCEEDED
+    assert status.error_to_status(TimeoutError()).text
 
 
 def test_a_bug_says_nothing_of_the_inside():
-    answer = status.status_of(KeyError("secret"))
+    answer = status.error_to_status(KeyError("secret"))
     assert answer.code is StatusCode.INTERNAL
     assert "secret" not in answer.text
     assert trailing(KeyError())[status.ERROR] == "ReplicaFailed"
@@ -103,4 +105,4 @@ def test_a_bug_says_nothing_of_the_inside():
 
 def test_what_the_leader_said_is_given_on_as_it_is():
     said = status.Status(StatusCode.ABORTED, "stale", (("raftalloc-leader", "x:1"),))
-    assert status.status_of(status.PassedOn(said)) is said
+    assert status.error_to_status(status.PassedOn(said)) is said

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.core import invariants
-from raftalloc.core.model.commands import Asked, Origin
+from raftalloc.core.model.commands import CommandEnvelope, Origin
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Unavailable
 from raftalloc.raft.config import Timing
 from raftalloc.raft.syncobj import Replica
@@ -16,7 +16,7 @@ from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
-from raftalloc.service.leader.proposer import Submitter
+from raftalloc.service.leader.proposer import Proposer
 from raftalloc.service.leader.ticker import Ticker
 from raftalloc.storage.directory import open_directory
 from raftalloc.storage.rocks import RocksStore
@@ -26,7 +26,7 @@ from tests.service.support.fakes import ask, node
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftalloc.service.leader.proposer import Answer
+    from raftalloc.service.leader.proposer import ProposalResult
     from tests.conftest import Run
 
 CLOCK = SystemClock()
@@ -70,17 +70,17 @@ class Member:
             rng=SystemRng(),
             apply=self.engine.apply,
             on_fatal=self.fatal.append,
-            stamp=self.clock.told_ms,
-            hear=self.clock.hear,
+            get_cluster_time=self.clock.published_ms,
+            on_cluster_time=self.clock.synchronize,
             timing=TIMING,
         )
-        self.submitter = Submitter(
+        self.submitter = Proposer(
             engine=self.engine, consensus=self.raft, clock=self.clock, replica_id=replica_id
         )
         self.ticker = Ticker(
             engine=self.engine,
             consensus=self.raft,
-            submitter=self.submitter,
+            proposer=self.submitter,
             clock=CLOCK,
             cluster_clock=self.clock,
             replica_id=replica_id,
@@ -122,11 +122,11 @@ class Group:
     async def leader(self) -> Member:
         while True:
             for member in self.members.values():
-                if member.ticker.has_lead:
+                if member.ticker.is_active_leader:
                     return member
             await CLOCK.sleep(0.005)
 
-    async def submit(self, *asked: Asked) -> Answer:
+    async def submit(self, *asked: CommandEnvelope) -> ProposalResult:
         """As a client does: the same again, until somebody answers."""
         while True:
             try:
@@ -145,8 +145,8 @@ class Group:
             await CLOCK.sleep(0.005)
 
 
-def keyed(number: int) -> Asked:
-    return Asked(ask(f"agent_{number}", cpu=1), Origin(key=f"{number:032x}"))
+def keyed(number: int) -> CommandEnvelope:
+    return CommandEnvelope(ask(f"agent_{number}", cpu=1), Origin(key=f"{number:032x}"))
 
 
 @pytest.mark.parametrize("size", [1, 3, 5])
@@ -154,7 +154,7 @@ def test_replicas_decide_the_same_and_come_back_as_they_were(tmp_path: Path, run
     async def story() -> None:
         group = Group(tmp_path, size)
         await group.start()
-        await group.submit(*(Asked(node(f"n{number}")) for number in range(5)))
+        await group.submit(*(CommandEnvelope(node(f"n{number}")) for number in range(5)))
         for number in range(45):
             await group.submit(keyed(number))
         before = await group.digests()
@@ -186,7 +186,7 @@ def test_nothing_acknowledged_is_lost_or_doubled_when_leaders_go_and_come_back(
     async def story() -> None:
         group = Group(tmp_path, 3)
         await group.start()
-        await group.submit(*(Asked(node(f"n{number}")) for number in range(5)))
+        await group.submit(*(CommandEnvelope(node(f"n{number}")) for number in range(5)))
         callers = [asyncio.create_task(caller(group, first)) for first in (0, 1000, 2000)]
         for _ in range(3):
             await CLOCK.sleep(0.2)
@@ -199,7 +199,7 @@ def test_nothing_acknowledged_is_lost_or_doubled_when_leaders_go_and_come_back(
         state = (await group.leader()).engine.state
         assert len(acknowledged) == 180
         assert len(set(acknowledged.values())) == 180
-        assert sorted(state.leases.rows) == sorted(acknowledged.values())
+        assert sorted(state.allocations.rows) == sorted(acknowledged.values())
         assert invariants.check(state) == []
         assert all(member.fatal == [] for member in group.members.values())
         await group.stop()
@@ -211,14 +211,14 @@ def test_leases_run_on_over_a_change_of_leaders(tmp_path: Path, run: Run):
     async def story() -> None:
         group = Group(tmp_path, 3)
         await group.start()
-        answer = await group.submit(Asked(node()), Asked(ask(lease_ttl_ms=400)))
+        answer = await group.submit(CommandEnvelope(node()), CommandEnvelope(ask(lease_ttl_ms=400)))
         allocation = answer.granted[1][0]
         first = await group.leader()
         await group.stop(first.replica_id)
         second = await group.leader()
-        row = second.engine.state.leases.row(allocation.allocation_id)
+        row = second.engine.state.allocations.row(allocation.allocation_id)
         assert row >= 0
-        given_back = second.engine.state.leases.get(row, "expires_ms") - allocation.expires_ms
+        given_back = second.engine.state.allocations.get(row, "expires_ms") - allocation.expires_ms
         assert 20 <= given_back <= 2_000, "about as long as nobody led"
         while second.engine.state.live_count():
             await CLOCK.sleep(0.01)
@@ -232,7 +232,7 @@ def test_an_event_store_of_another_life_is_noticed(tmp_path: Path, run: Run):
     async def story() -> None:
         group = Group(tmp_path, 1)
         await group.start()
-        await group.submit(Asked(node()))
+        await group.submit(CommandEnvelope(node()))
         for number in range(5):
             await group.submit(keyed(number))
         await group.stop()

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftalloc.errors import NoLeader
-from raftalloc.ports import Seat
-from raftalloc.raft.protocol.fast_election import Orphaned
+from raftalloc.ports import RaftMember
+from raftalloc.raft.protocol.fast_election import FastElectionMixin
 from raftalloc.raft.protocol.quorum import CANDIDATE, FOLLOWER, LEADER
 
 
@@ -22,10 +22,10 @@ A, B, C, D, E = (Peer(name) for name in "abcde")
 ENTRY = tuple[bytes, int, int]
 
 
-def seats_of(*ids: str, learners: tuple[str, ...] = ()) -> tuple[Seat, ...]:
+def seats_of(*ids: str, learners: tuple[str, ...] = ()) -> tuple[RaftMember, ...]:
     """A configuration of these."""
     return tuple(
-        Seat(name, "", "", "", is_voter=name not in learners, incarnation=b"")
+        RaftMember(name, "", "", "", is_voter=name not in learners, incarnation=b"")
         for name in (*ids, *learners)
     )
 
@@ -113,7 +113,7 @@ class _Base:
         return 0.5
 
 
-class Bench(Orphaned, _Base):
+class Bench(FastElectionMixin, _Base):
     """A replica of a group with `others`; `terms` of the entries of its log. seats: none before a group begins."""
 
     own_incarnation = b""
@@ -126,7 +126,7 @@ class Bench(Orphaned, _Base):
         term: int = 0,
         me: Peer = A,
         learners: tuple[str, ...] = (),
-        seats: tuple[Seat, ...] | None = None,
+        seats: tuple[RaftMember, ...] | None = None,
     ) -> None:
         super().__init__(terms, others, term or max(terms), me)
         if seats is None:
@@ -134,13 +134,13 @@ class Bench(Orphaned, _Base):
             seats = seats_of(*ids, learners=learners)
         if seats:
             self._configurations = [(0, seats)]
-            self.take_seats()
+            self.apply_configuration()
 
     @property
     def incarnation(self) -> bytes:
         return self.own_incarnation
 
-    def take_commands(self) -> None:
+    def flush_proposals(self) -> None:
         """Nobody proposes anything."""
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
@@ -152,8 +152,8 @@ class Bench(Orphaned, _Base):
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
         self.begin_round()
 
-    def node_of(self, seat: Seat) -> Peer:
-        return Peer(seat.replica_id)
+    def register_peer(self, member: RaftMember) -> Peer:
+        return Peer(member.replica_id)
 
     @property
     def terms(self) -> list[int]:
@@ -183,7 +183,7 @@ class Bench(Orphaned, _Base):
             },
         )
 
-    def why_no_lead(self) -> Exception:
+    def leadership_lost_error(self) -> Exception:
         return NoLeader("nobody")
 
     def answer(

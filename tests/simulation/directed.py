@@ -140,7 +140,7 @@ def nobody_stands_unasked() -> None:
     """A2: the term rises only once a majority would vote."""
     replica = Bench([0, 1])
     replica.time += 2.0
-    replica.ask_before_standing()
+    replica.maybe_start_pre_vote()
     assert {message["type"] for _, message in replica.sent} == {"pre_vote"}
     assert replica._SyncObj__raftElectionDeadline > replica.time, "not yet"
     granted = {"type": "pre_vote_answer", "term": 2, "granted": True, "current": 1}
@@ -174,7 +174,7 @@ def a_read_asks_a_majority() -> None:
     leader.read(lambda index, error: read.append((index, error)))
     leader.answer(B, 1, 3, success=True, number=1)
     leader.answer(C, 1, 3, success=True, number=1)
-    leader.send_for_readers()
+    leader.maybe_send_read_round()
     assert read == [], "those are answers to the round before"
     leader.answer(B, 1, 3, success=True, number=2)
     assert read == [], "two of five"
@@ -188,9 +188,9 @@ def a_deposed_leader_reads_nothing() -> None:
     leader.lead()
     read: list[tuple[int, Exception | None]] = []
     leader.read(lambda index, error: read.append((index, error)))
-    leader.send_for_readers()
+    leader.maybe_send_read_round()
     leader.answer(B, 2, 1, success=False, number=1)
-    leader.serve_readers()
+    leader.complete_reads()
     assert [type(error) for _, error in read] == [NoLeader]
 
 
@@ -199,16 +199,16 @@ def a_leader_alone_steps_down() -> None:
     leader = Bench([0, 1], term=1)
     leader.lead()
     leader.answer(B, 1, 3, success=True)
-    _steps_down_after(leader, leader._step_down_alone, 0.6)
+    _steps_down_after(leader, leader._check_quorum, 0.6)
 
 
 def a_leader_whose_disk_hangs_steps_down() -> None:
     """Its heartbeats would keep the others quiet, and nothing would be answered."""
     leader = Bench([0, 1], term=1)
     leader.lead()
-    leader._SyncObj__raftLog.mark = 1
-    leader._step_down_stuck()
-    _steps_down_after(leader, leader._step_down_stuck, 2.4)
+    leader._SyncObj__raftLog.change_sequence = 1
+    leader._check_disk_progress()
+    _steps_down_after(leader, leader._check_disk_progress, 2.4)
 
 
 def _steps_down_after(leader: Bench, step: Callable[[], None], seconds: float) -> None:
@@ -227,7 +227,7 @@ def an_older_terms_entry_is_committed_by_one_of_this_term() -> None:
     leader.lead()
     for follower in (B, C):
         leader.answer(follower, 4, 3, success=True)
-    leader._commit()
+    leader._advance_commit()
     committed = leader._SyncObj__raftCommitIndex
     # E led in term 3, and nobody else has what it appended then. B has to vote for it.
     voter = Bench([0, 2], others=(A, C, D, E), term=4, me=B)
@@ -240,7 +240,7 @@ def an_older_terms_entry_is_committed_by_one_of_this_term() -> None:
     leader._SyncObj__raftLog.add(b"4", 3, 4)
     for follower in (B, C):
         leader.answer(follower, 4, 4, success=True)
-    leader._commit()
+    leader._advance_commit()
     assert leader._SyncObj__raftCommitIndex == 3
 
 

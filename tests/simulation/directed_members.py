@@ -18,17 +18,19 @@ def the_next_change_waits_for_the_last() -> None:
     leader = Bench([0, 1], term=1)
     leader.lead()
     leader._SyncObj__raftCommitIndex = 2
-    leader.check_change()
-    index = leader.change_seats(membership.added(leader.seats, seats_of("d")[0]), None)
+    leader.check_no_pending_change()
+    index = leader.append_configuration(
+        membership.add_learner(leader.members, seats_of("d")[0]), None
+    )
     try:
-        leader.check_change()
+        leader.check_no_pending_change()
     except Rejected:
         refused = True
     else:
         refused = False
     assert refused, "the change before is not committed"
     leader._SyncObj__raftCommitIndex = index
-    leader.check_change()
+    leader.check_no_pending_change()
 
 
 def a_learner_has_no_vote() -> None:
@@ -46,10 +48,10 @@ def what_a_learner_has_commits_nothing() -> None:
     leader = Bench([0, 1, 1], others=(B, C), term=1, learners=("c",))
     leader.lead()
     leader.answer(C, 1, 4, success=True)
-    leader._commit()
+    leader._advance_commit()
     assert leader._SyncObj__raftCommitIndex == 1
     leader.answer(B, 1, 4, success=True)
-    leader._commit()
+    leader._advance_commit()
     assert leader._SyncObj__raftCommitIndex == 3
 
 
@@ -60,9 +62,9 @@ def the_lead_goes_to_a_voter_that_has_all() -> None:
     leader.answer(C, 1, 4, success=True)
     leader.answer(B, 1, 3, success=True)
     leader.sent.clear()
-    assert not leader.hand_over()
+    assert not leader.send_timeout_now()
     leader.answer(B, 1, 4, success=True)
-    leader.hand_over()
+    leader.send_timeout_now()
     assert [(node, message["type"]) for node, message in leader.sent] == [(B, "timeout_now")]
 
 
@@ -71,16 +73,16 @@ def a_leader_that_is_replaced_counts_again_once_that_is_committed() -> None:
     leader = Bench([0, 1], term=1)
     leader.lead()
     leader._SyncObj__raftCommitIndex = 2
-    index = leader.change_seats(membership.replaced(leader.seats, "a"), None)
+    index = leader.append_configuration(membership.replace_member(leader.members, "a"), None)
     leader.answer(B, 1, index + 1, success=True)
-    leader._commit()
+    leader._advance_commit()
     assert leader._SyncObj__raftCommitIndex == 2, "both that vote must have it"
-    leader.look_after_members()
-    assert not leader._is_voter_itself()
+    leader.reconcile_membership()
+    assert not leader._is_self_voter()
     leader.answer(C, 1, index + 1, success=True)
-    leader._commit()
-    leader.look_after_members()
-    assert leader._is_voter_itself()
+    leader._advance_commit()
+    leader.reconcile_membership()
+    assert leader._is_self_voter()
     assert leader._SyncObj__raftState == LEADER
 
 
@@ -88,28 +90,28 @@ def who_loses_its_vote_may_stand_until_that_is_committed() -> None:
     """Raft dissertation 4.2.2: B lacks the entry, and wins nothing. But A does not count itself."""
     leader = Bench([0, 1], others=(B,), term=1)
     leader._SyncObj__raftCommitIndex = 2
-    index = leader.change_seats(membership.removed(leader.seats, "a"), None)
-    assert leader._may_lead()
-    leader._stand()
+    index = leader.append_configuration(membership.remove_member(leader.members, "a"), None)
+    assert leader._can_campaign()
+    leader._campaign()
     assert leader._SyncObj__raftState == CANDIDATE
     leader.handle(B, {"type": "response_vote", "term": 2})
     assert leader._SyncObj__raftState == LEADER
     leader._SyncObj__raftCommitIndex = index
-    assert not leader._may_lead()
+    assert not leader._can_campaign()
 
 
 def a_configuration_counts_when_it_is_appended() -> None:
     """Raft 6: of four, three; or the three of before and the four of now could decide apart."""
     leader = Bench([0, 1], others=(B, C, D), term=1, learners=("d",))
     leader.lead()
-    leader.change_seats(membership.promoted(leader.seats, "d", b""), None)
+    leader.append_configuration(membership.promote_learner(leader.members, "d", b""), None)
     assert leader._voter_count() == 4
     assert not leader._is_majority(2)
     follower = Bench([0, 1], others=(B, C, D), term=1, learners=("d",))
     entry = (leader._SyncObj__raftLog[-1][0], 3, 1)
-    follower._take(2, [entry])
+    follower._append_new_entries(2, [entry])
     assert follower._voter_count() == 4
-    follower._cut_from(3)
+    follower._truncate_from(3)
     assert follower._voter_count() == 3, "undone with its entry"
 
 
@@ -133,7 +135,7 @@ def an_emptied_disk_confirms_nothing_until_it_is_given_the_seat() -> None:
     leader.answer(B, 1, 2, success=True, inc=NEW)
     assert leader._SyncObj__raftMatchIndex[B] == 3, "the seat is the old one's"
     leader._SyncObj__raftCommitIndex = 3
-    leader.change_seats(membership.replaced(leader.seats, "b"), None)
+    leader.append_configuration(membership.replace_member(leader.members, "b"), None)
     assert leader._SyncObj__raftMatchIndex[B] == 0
     assert not leader._is_voter(B)
     leader.answer(B, 1, 3, success=True, inc=NEW)
@@ -149,8 +151,8 @@ def nobody_votes_before_the_group_has_begun() -> None:
         fresh.handle(B, {"type": kind, "term": 1, "last_log_index": 9, "last_log_term": 1})
     assert [message.get("granted") for _, message in fresh.sent] == [False]
     fresh.time += 9
-    fresh.ask_before_standing()
-    fresh.take_turn()
+    fresh.maybe_start_pre_vote()
+    fresh.full_tick()
     assert fresh._SyncObj__raftState not in (CANDIDATE, LEADER)
 
 
@@ -195,7 +197,7 @@ def greet(replicas: dict[Peer, Bench], *, rounds: int = 6) -> None:
     for _ in range(rounds):
         for bench in replicas.values():
             bench.time += 1.0
-            bench.greet()
+            bench.send_greetings()
         for peer, bench in replicas.items():
             while bench.sent:
                 to, message = bench.sent.popleft()
@@ -210,26 +212,26 @@ def fresh_ones(*peers: Peer, group: tuple[Peer, ...] = (A, B, C)) -> dict[Peer, 
         others = tuple(other for other in group if other != peer)
         bench = Bench([0], others=others, term=0, seats=(), me=peer)
         bench.own_incarnation = peer.id.encode() * 16
-        bench.begin_with(seats_of(*(other.id for other in group)), is_known=False)
+        bench.init_membership(seats_of(*(other.id for other in group)), is_legacy_log=False)
         benches[peer] = bench
     return benches
 
 
 def founded(bench: Bench) -> dict[str, bytes]:
     """Whose seats there are in its group."""
-    return {seat.replica_id: seat.incarnation for seat in bench.seats}
+    return {seat.replica_id: seat.incarnation for seat in bench.members}
 
 
 def a_group_begins_when_all_are_there_and_empty() -> None:
     """And not with two of three, of which one may have been a member."""
     benches = fresh_ones(A, B)
     greet(benches)
-    assert not benches[A].seats
+    assert not benches[A].members
     benches |= fresh_ones(C)
     greet(benches)
     expected = {"a": b"a" * 16, "b": b"b" * 16, "c": b"c" * 16}
     assert [founded(bench) for bench in benches.values()] == [expected] * 3
-    assert benches[A]._may_lead()
+    assert benches[A]._can_campaign()
 
 
 def an_emptied_disk_begins_no_group() -> None:
@@ -239,8 +241,8 @@ def an_emptied_disk_begins_no_group() -> None:
     wiped = fresh_ones(B)
     wiped[B].own_incarnation = NEW
     greet(benches | wiped)
-    assert not wiped[B].seats
-    assert not wiped[B]._may_lead()
+    assert not wiped[B].members
+    assert not wiped[B]._can_campaign()
     assert founded(benches[A])["b"] == b"b" * 16
 
 
@@ -248,7 +250,7 @@ def no_two_groups_begin_where_a_disk_is_lost_half_way() -> None:
     """Each promises once: what B was when A promised, it must still be when C does."""
     benches = fresh_ones(A, B, C)
     for bench in benches.values():
-        bench.greet()
+        bench.send_greetings()
     a = benches[A]
     for peer in (B, C):
         hello = next(message for to, message in benches[peer].sent if to == A)
@@ -258,7 +260,7 @@ def no_two_groups_begin_where_a_disk_is_lost_half_way() -> None:
     wiped.own_incarnation = NEW
     benches[B] = wiped
     greet(benches)
-    assert not any(bench.seats for bench in benches.values()), "nothing was decided: begin anew"
+    assert not any(bench.members for bench in benches.values()), "nothing was decided: begin anew"
 
 
 def who_was_down_at_the_end_of_the_beginning_hears_of_it() -> None:
@@ -286,7 +288,7 @@ def who_was_down_since_its_promise_hears_of_it_from_a_compacted_log() -> None:
     wiped[B].own_incarnation = NEW
     greet({A: a, C: late, **wiped})
     assert founded(late) == founded(a)
-    assert not wiped[B].seats
+    assert not wiped[B].members
 
 
 def who_installs_a_snapshot_takes_the_group_from_there() -> None:
@@ -297,7 +299,7 @@ def who_installs_a_snapshot_takes_the_group_from_there() -> None:
     late._configurations.clear()
     late._SyncObj__raftLog.first_index = 9
     greet(benches)
-    assert not late.seats
+    assert not late.members
 
 
 ABOUT_MEMBERS = (

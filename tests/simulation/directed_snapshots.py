@@ -6,26 +6,26 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from raftalloc.ports import Image
+from raftalloc.ports import RaftSnapshot
 from raftalloc.raft import syncobj
 from raftalloc.raft.config import Timing
-from raftalloc.raft.node.interfaces import Beside
-from raftalloc.raft.protocol.interim_leader import Caretaking
+from raftalloc.raft.node.interfaces import NodeHooks
+from raftalloc.raft.protocol.interim_leader import InterimLeaderMixin
 from raftalloc.raft.protocol.quorum import FOLLOWER, LEADER
 from raftalloc.raft.protocol.replication import BATCH_BYTES, WINDOW_BYTES
-from raftalloc.raft.protocol.snapshot_send import Offer, Parcel
+from raftalloc.raft.protocol.snapshot_send import EncodedSnapshot, SnapshotTransfer
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.segments import Identity
 from raftalloc.service.fsm.engine import Engine
-from raftalloc.service.peers.divergence import Vouching
-from raftalloc.storage.memory import MemoryStore
+from raftalloc.service.peers.divergence import SnapshotVerifier
 from raftalloc.system import SystemClock
 from tests.simulation.bench import A, B, C, Peer, _Base, seats_of
 from tests.simulation.dice import Dice
 from tests.simulation.directed import SCHEDULES
 from tests.simulation.disk import SimulatedDisk
+from tests.storage.memory_store import MemoryStore
 
-_LOG: Any = syncobj._Log
+_LOG: Any = syncobj._SyncObjCore
 
 
 def journal_of(count: int, size: int = 1) -> Journal:
@@ -39,7 +39,7 @@ def journal_of(count: int, size: int = 1) -> Journal:
     return journal
 
 
-class SnapshotBench(Caretaking, _Base):
+class SnapshotBench(InterimLeaderMixin, _Base):
     """Replica a, whose log has `count` entries of term 1 on its disk, all of them committed and applied."""
 
     def __init__(self, count: int, size: int = 1) -> None:
@@ -56,7 +56,7 @@ class SnapshotBench(Caretaking, _Base):
         self._SyncObj__raftCommitIndex = self._SyncObj__raftLastApplied = count
         self._SyncObj__connectedNodes = {B, C}
         self._configurations = [(0, seats_of("a", "b", "c"))]
-        self.take_seats()
+        self.apply_configuration()
         self.conf.appendEntriesPeriod = 0.05
 
     def _spawn(self, work: Any) -> None:
@@ -67,10 +67,10 @@ class SnapshotBench(Caretaking, _Base):
     def now(self) -> float:
         return self.time
 
-    def why_no_lead(self) -> Exception:
+    def leadership_lost_error(self) -> Exception:
         raise AssertionError("nobody reads")
 
-    def take(self, leader: Peer, parcel: Parcel) -> dict[str, Any]:
+    def take(self, leader: Peer, parcel: EncodedSnapshot) -> dict[str, Any]:
         """The whole snapshot in one message; what is answered."""
         self.handle(
             leader,
@@ -98,11 +98,11 @@ class _Machine:
         self.story: list[str] = []
         self.may_keep = asyncio.Event()
 
-    async def keep(self, image: Image) -> None:
+    async def keep(self, image: RaftSnapshot) -> None:
         self.story.append(f"keeps {image.index}")
         await self.may_keep.wait()
 
-    def adopt(self, image: Image) -> None:
+    def adopt(self, image: RaftSnapshot) -> None:
         self.story.append(f"adopts {image.index}")
         self.index = image.index
 
@@ -119,10 +119,10 @@ class InstallingBench(SnapshotBench):
         self._is_held = False
         self._SyncObj__commandsWaitingCommit: dict[int, list[Any]] = {}
         self._journal: Journal = self._SyncObj__raftLog
-        self._journal.on_durable = self._wake_durable
+        self._journal.on_durable = self._wake_durable_waiters
         self.machine = self._owner.machine = _Machine(count)
         self._owner.clock = SimpleNamespace(monotonic=self.now)
-        self._owner.beside = Beside()
+        self._owner.hooks = NodeHooks()
 
     def _spawn(self, work: Any) -> None:
         self.installing = asyncio.get_running_loop().create_task(work)
@@ -130,7 +130,7 @@ class InstallingBench(SnapshotBench):
     def _deliver(self, index: int, command: bytes) -> None:
         self.machine.apply(index)
 
-    def _forget_callers(self, index: int) -> None:
+    def _fail_proposals_through(self, index: int) -> None:
         """There are none."""
 
     def append(self, leader: Peer, previous: int, count: int, commit: int) -> None:
@@ -176,12 +176,14 @@ def entries_behind_another_entry_go() -> None:
 def an_older_snapshot_is_not_taken() -> None:
     """S14: we have more."""
     follower = SnapshotBench(10)
-    parcel = Parcel.of(Image(8, 1, b"", b"manifest", b"state"))
+    parcel = EncodedSnapshot.encode(RaftSnapshot(8, 1, b"", b"manifest", b"state"))
     answer = follower.take(B, parcel)
     assert answer["taken"], "there is no need for it"
     assert answer["next_node_idx"] == 11
     assert not follower.installs
-    answer = follower.take(B, Parcel.of(Image(11, 1, b"", b"manifest", b"state")))
+    answer = follower.take(
+        B, EncodedSnapshot.encode(RaftSnapshot(11, 1, b"", b"manifest", b"state"))
+    )
     assert len(follower.installs) == 1
 
 
@@ -189,7 +191,7 @@ async def _install_a_snapshot() -> InstallingBench:
     """Its log goes beyond the snapshot; that all of it is committed it hears while the snapshot is made durable."""
     follower = InstallingBench(10)
     follower.append(B, previous=10, count=3, commit=10)
-    follower.take(B, Parcel.of(Image(12, 1, b"", b"manifest", b"state")))
+    follower.take(B, EncodedSnapshot.encode(RaftSnapshot(12, 1, b"", b"manifest", b"state")))
     await follower.turn()
     follower.append(B, previous=13, count=0, commit=13)
     await follower.turn()
@@ -209,8 +211,8 @@ def nothing_is_applied_while_a_snapshot_is_installed() -> None:
 def a_damaged_snapshot_is_asked_for_again() -> None:
     """S8: what came is not what was sent."""
     follower = SnapshotBench(10)
-    parcel = Parcel.of(Image(11, 1, b"", b"manifest", b"state"))
-    damaged = Parcel(parcel.index, parcel.term, parcel.content[:-1] + b"?", parcel.digest)
+    parcel = EncodedSnapshot.encode(RaftSnapshot(11, 1, b"", b"manifest", b"state"))
+    damaged = EncodedSnapshot(parcel.index, parcel.term, parcel.content[:-1] + b"?", parcel.digest)
     assert follower.take(B, damaged)["offset"] == 0
     assert not follower.installs
     assert follower.take(B, parcel)["offset"] == len(parcel.content)
@@ -220,9 +222,9 @@ def a_damaged_snapshot_is_asked_for_again() -> None:
 def who_has_no_state_does_not_stand() -> None:
     """S8: it could not apply what it leads."""
     replica = SnapshotBench(10)
-    replica._wants = 5
+    replica._needed_snapshot_index = 5
     replica.time += 10.0
-    replica.ask_before_standing()
+    replica.maybe_start_pre_vote()
     assert not replica.sent
     assert replica._SyncObj__raftElectionDeadline > replica.time
 
@@ -230,21 +232,21 @@ def who_has_no_state_does_not_stand() -> None:
 def the_longest_log_is_handed_on_without_a_state() -> None:
     """S8: nobody else can be elected. Found as seed 920311: two voters, one of which had lost its state."""
     replica = SnapshotBench(10)
-    replica._wants = 5
+    replica._needed_snapshot_index = 5
     asked = {"type": "pre_vote", "term": 2, "last_log_index": 9, "last_log_term": 1}
     replica.time += 10.0
     replica.handle(B, asked)
     assert replica.sent.pop()[1]["granted"] is False
     replica._SyncObj__raftElectionDeadline = 0
-    replica.ask_before_standing()
+    replica.maybe_start_pre_vote()
     assert {message["type"] for _, message in replica.sent} == {"pre_vote"}
 
     replica._SyncObj__raftState = LEADER
     replica._SyncObj__raftMatchIndex[B] = 9
-    replica.look_after_members()
+    replica.reconcile_membership()
     assert replica._SyncObj__raftState == LEADER
     replica._SyncObj__raftMatchIndex[B] = 10
-    replica.look_after_members()
+    replica.reconcile_membership()
     assert replica.sent[-1] == (B, {"type": "timeout_now", "term": 1})
     assert replica._SyncObj__raftState == FOLLOWER
 
@@ -253,12 +255,14 @@ def a_transfer_is_not_begun_anew_by_a_compaction() -> None:
     """A3: its snapshot stays, and the log behind it."""
     leader = SnapshotBench(100)
     leader._SyncObj__raftState = 2
-    parcel = Parcel.of(Image(50, 1, b"", b"manifest", b"state"))
-    leader._offers[B] = offer = Offer(1, 50, leader.time, parcel, parcel.index)
+    parcel = EncodedSnapshot.encode(RaftSnapshot(50, 1, b"", b"manifest", b"state"))
+    leader._snapshot_transfers[B] = offer = SnapshotTransfer(
+        1, 50, leader.time, parcel, parcel.index
+    )
     leader.compact(90)
     assert leader._SyncObj__raftLog.first_index == 51
-    assert leader._offers[B] is offer
-    leader._offers.clear()
+    assert leader._snapshot_transfers[B] is offer
+    leader._snapshot_transfers.clear()
     leader.compact(90)
     assert leader._SyncObj__raftLog.first_index == 91
 
@@ -272,15 +276,15 @@ def a_state_is_sent_once_it_is_vouched_for() -> None:
         want=lambda second: None,
     )
     leader = SnapshotBench(100)
-    vouching = Vouching(
-        digests=digests,
+    vouching = SnapshotVerifier(
+        detector=digests,
         engine=SimpleNamespace(state=SimpleNamespace(now_ms=0)),  # type: ignore[arg-type]  # all that it asks
         clock=SimpleNamespace(monotonic=leader.now),
     )
     leader._owner.machine = vouching
     leader._SyncObj__raftState = 2
-    parcel = Parcel.of(Image(50, 1, b"", b"manifest", b"state"))
-    leader._offers[B] = Offer(1, 50, leader.time, parcel, parcel.index)
+    parcel = EncodedSnapshot.encode(RaftSnapshot(50, 1, b"", b"manifest", b"state"))
+    leader._snapshot_transfers[B] = SnapshotTransfer(1, 50, leader.time, parcel, parcel.index)
     leader._send_snapshot(B)
     assert not leader.sent
     digests.is_verified = lambda index: index <= 60
@@ -295,7 +299,7 @@ def who_is_behind_gets_a_window() -> None:
         leader._SyncObj__raftLog.add(bytes(BATCH_BYTES // 2), index, 1)
     leader._SyncObj__raftState = 2
     leader._SyncObj__raftNextIndex = {B: 4, C: 44}
-    leader._flight_of(B).probing = False
+    leader._get_inflights(B).probing = False
     leader._SyncObj__sendAppendEntries()
     sent = sum(
         len(command)

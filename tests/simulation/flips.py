@@ -21,7 +21,7 @@ class Flipped:
 
 def flip(state: State, dice: Dice) -> str:
     """Turn one bit over; answers where."""
-    leases, sessions = state.leases, state.sessions.sessions
+    leases, sessions = state.allocations, state.sessions.sessions
     bit = 1 << dice.randrange(12)
     where = dice.choice(("token", "next_id", "lease", "session"))
     if where == "lease" and leases.rows:

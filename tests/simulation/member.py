@@ -7,23 +7,23 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.core.codec.entries import encode_entry
-from raftalloc.core.model.commands import Asked, Entry, Tick
-from raftalloc.ports import Seat
+from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
+from raftalloc.ports import RaftMember
 from raftalloc.raft.config import Timing
-from raftalloc.raft.membership import voters_of
-from raftalloc.raft.node.interfaces import Beside
+from raftalloc.raft.membership import voter_ids
+from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.syncobj import Replica
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
-from raftalloc.service.fsm.snapshotter import Pace
-from raftalloc.service.leader.proposer import BATCH_BYTES_MAX, Submitter
+from raftalloc.service.fsm.snapshotter import Pacing
+from raftalloc.service.leader.proposer import BATCH_BYTES_MAX, Proposer
 from raftalloc.service.leader.ticker import Ticker
-from raftalloc.service.peers.divergence import Digests, Vouching
-from raftalloc.service.peers.event_repair import Backfill
+from raftalloc.service.peers.divergence import DivergenceDetector, SnapshotVerifier
+from raftalloc.service.peers.event_repair import EventRepair
 from raftalloc.service.peers.gossip import Gossip
-from raftalloc.service.peers.skipped_entries import Skips
-from raftalloc.service.peers.snapshot_transfer import Images
-from raftalloc.storage.memory import MemoryStore
+from raftalloc.service.peers.skipped_entries import SkipCoordinator
+from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -41,7 +41,7 @@ DIRECTORY = "/raft"
 STORE_SECONDS = 0.004
 FLOOD = "flood"
 BACKLOG_BLOCKS = 6
-PACE = Pace(at_once_rows=150, turn_seconds=2e-5, pause_seconds=0.002)
+PACE = Pacing(inline_rows_max=150, slice_seconds=2e-5, pause_seconds=0.002)
 """So little that many a snapshot is written while entries are applied."""
 OWED_ENTRIES = 8
 """So little that a store which is slow for a moment holds up what is applied, and then what is sent."""
@@ -114,15 +114,15 @@ class WatchedReplica(Replica):
 
     on_turn: Callable[[], None] = staticmethod(lambda: None)
 
-    def _tick(self, was_away: bool) -> float:
-        seconds = super()._tick(was_away)
+    def _tick(self, was_stalled: bool) -> float:
+        seconds = super()._tick(was_stalled)
         self.on_turn()
         return seconds
 
     @property
     def log(self) -> Any:
         """pysyncobj's object, for the oracles; None before `start` and after `stop`."""
-        return self._log
+        return self._core
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +166,7 @@ class Life:
         """When each follower's answer of this term came last, in the world's time."""
         self.leads_since = 0.0
         self.gossip: Gossip | None = None
-        self.vouching: Vouching | None = None
+        self.vouching: SnapshotVerifier | None = None
         self._ground = ground
         self._content_entries = content_entries
         self._observers = observers
@@ -186,14 +186,14 @@ class Life:
         )
         self.raft = self._consensus(ids, mix)
         self.engine.on_durable = self.raft.compact
-        self.engine.on_jump(lambda: observers.jumped(self))
-        self._backfill = Backfill(
+        self.engine.on_snapshot_install(lambda: observers.jumped(self))
+        self._backfill = EventRepair(
             engine=self.engine,
             peers=self.raft,
             clock=ground.clock,
-            piece_bytes=8 * mix.chunk_bytes,
+            chunk_bytes=8 * mix.chunk_bytes,
         )
-        self.submitter = Submitter(
+        self.submitter = Proposer(
             engine=self.engine,
             consensus=self.raft,
             clock=self.cluster_clock,
@@ -203,11 +203,11 @@ class Life:
         self.ticker = Ticker(
             engine=self.engine,
             consensus=self.raft,
-            submitter=self.submitter,
+            proposer=self.submitter,
             clock=ground.clock,
             cluster_clock=self.cluster_clock,
             replica_id=replica_id,
-            is_wanted=lambda now_ms: (
+            needs_tick=lambda now_ms: (
                 self.vouching is not None and self.vouching.is_tick_due(now_ms)
             ),
         )
@@ -225,15 +225,15 @@ class Life:
             rng=ground.dice,
             apply=self._apply,
             on_fatal=self._fatal,
-            stamp=self.cluster_clock.told_ms,
-            hear=self.cluster_clock.hear,
-            beside=Beside(
-                say=lambda: b"" if self.gossip is None else self.gossip.say(),
-                listen=lambda peer, data: (
-                    None if self.gossip is None else self.gossip.hear(peer, data)
+            get_cluster_time=self.cluster_clock.published_ms,
+            on_cluster_time=self.cluster_clock.synchronize,
+            hooks=NodeHooks(
+                build_gossip=lambda: b"" if self.gossip is None else self.gossip.build_message(),
+                on_gossip=lambda peer, data: (
+                    None if self.gossip is None else self.gossip.receive(peer, data)
                 ),
                 skip=self.engine.skip,
-                may_apply=lambda _index: self.engine.has_room,
+                may_apply=lambda _index: self.engine.has_capacity,
             ),
             timing=replace(
                 TIMING,
@@ -241,13 +241,13 @@ class Life:
                 entry_bytes_max=mix.entry_bytes_max,
                 tail_entries=mix.tail_entries,
                 chunk_bytes=mix.chunk_bytes,
-                owed_entries=OWED_ENTRIES,
+                unapplied_entries_max=OWED_ENTRIES,
             ),
-            machine=Images(
+            machine=SnapshotTransfer(
                 engine=self.engine,
                 store=ground.store,
                 cluster_id=CLUSTER,
-                vouches=lambda index: self.vouching is not None and self.vouching.vouches(index),
+                can_send=lambda index: self.vouching is not None and self.vouching.can_send(index),
             ),
         )
 
@@ -256,19 +256,19 @@ class Life:
 
     async def open(self) -> None:
         await self.engine.recover()
-        digests = Digests(
+        digests = DivergenceDetector(
             engine=self.engine,
             clock=self.clock,
-            group_size=lambda: len(self.raft.members),
+            cluster_size=lambda: len(self.raft.members),
             on_diverged=lambda divergence: self._observers.diverged(self, divergence),
             content_entries=self._content_entries,
         )
-        digests.voters = lambda: voters_of(self.raft.members) - {self.replica_id}
-        self.vouching = Vouching(digests=digests, engine=self.engine, clock=self.clock)
-        skips = Skips(clock=self.clock, stopped_at=0)
+        digests.voters = lambda: voter_ids(self.raft.members) - {self.replica_id}
+        self.vouching = SnapshotVerifier(detector=digests, engine=self.engine, clock=self.clock)
+        skips = SkipCoordinator(clock=self.clock, stopped_at=0)
         skips.attach(self.raft)
         self.gossip = Gossip(digests=digests, skips=skips, version="simulated")
-        self.raft.on_lead = self.ticker.wake
+        self.raft.on_leader_ready = self.ticker.wake
         await self.raft.start()
         await self.ticker.start()
         self._backfill.start()
@@ -277,7 +277,7 @@ class Life:
     async def change(self, what: str, replica_id: str) -> None:
         """Ask for a change of the group."""
         if what == "add":
-            seat = Seat(replica_id, "", "", "", is_voter=False, incarnation=b"")
+            seat = RaftMember(replica_id, "", "", "", is_voter=False, incarnation=b"")
             await self.raft.add_member(seat)
         elif what == "remove":
             await self.raft.remove_member(replica_id)
@@ -287,7 +287,7 @@ class Life:
     async def flood(self, entries: int) -> None:
         """Propose so many entries at once, past the submitter, which proposes one after the other."""
         at_ms = self.cluster_clock.stamp(self.engine.state.now_ms)
-        entry = Entry(at_ms=at_ms, proposer=FLOOD, asked=(Asked(Tick()),))
+        entry = Entry(at_ms=at_ms, proposer=FLOOD, envelopes=(CommandEnvelope(Tick()),))
         await asyncio.gather(
             *(self.raft.propose(encode_entry(entry)) for _ in range(entries)),
             return_exceptions=True,

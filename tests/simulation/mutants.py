@@ -15,21 +15,21 @@ from pysyncobj import SyncObj
 from raftalloc.core import machine
 from raftalloc.core.state.sessions import Sessions
 from raftalloc.raft import syncobj
-from raftalloc.raft.protocol.conf_change import Seating
-from raftalloc.raft.protocol.durability_gate import Gate
-from raftalloc.raft.protocol.handlers import Handlers
-from raftalloc.raft.protocol.interim_leader import Caretaking
-from raftalloc.raft.protocol.quorum import LEADER, Quorum
-from raftalloc.raft.protocol.read_index import Reading
-from raftalloc.raft.protocol.replication import Sending
-from raftalloc.raft.protocol.snapshot_install import Installing
-from raftalloc.raft.protocol.snapshot_send import Offering
+from raftalloc.raft.protocol.conf_change import ConfChangeMixin
+from raftalloc.raft.protocol.durability_gate import DurabilityGate
+from raftalloc.raft.protocol.handlers import HandlersMixin
+from raftalloc.raft.protocol.interim_leader import InterimLeaderMixin
+from raftalloc.raft.protocol.quorum import LEADER, QuorumMixin
+from raftalloc.raft.protocol.read_index import ReadIndexMixin
+from raftalloc.raft.protocol.replication import ReplicationMixin
+from raftalloc.raft.protocol.snapshot_install import SnapshotInstallMixin
+from raftalloc.raft.protocol.snapshot_send import SnapshotSendMixin
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.peers import divergence
-from raftalloc.service.peers.divergence import Vouching
-from raftalloc.service.peers.snapshot_transfer import Images
+from raftalloc.service.peers.divergence import SnapshotVerifier
+from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
 from tests.simulation import faults
 from tests.simulation import mutants_snapshots as snapshots
 from tests.simulation.disk import SimulatedFile
@@ -37,7 +37,7 @@ from tests.simulation.disk import SimulatedFile
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_LOG: Any = syncobj._Log
+_LOG: Any = syncobj._SyncObjCore
 WIRE = (faults.LOSS, faults.SLOW, faults.ONE_WAY, faults.ISOLATE, faults.AIM)
 TAILS = (faults.FLOOD, faults.ISOLATE, faults.ONE_WAY, faults.SLOW, faults.KILL)
 CUTS = (faults.ISOLATE, faults.ONE_WAY, faults.RING, faults.PAUSE, faults.SLOW, faults.BREAK)
@@ -60,11 +60,11 @@ class Mutant:
 
 
 def _commit_all(self: Any, verified: int) -> int:
-    return int(self._last()[0])
+    return int(self._last_index_and_term()[0])
 
 
 def _cut_always(self: Any, previous: int, entries: Any) -> None:
-    if previous < self._last()[0]:
+    if previous < self._last_index_and_term()[0]:
         self._SyncObj__deleteEntriesFrom(previous + 1)
     for entry in entries:
         self._SyncObj__raftLog.add(*entry)
@@ -78,12 +78,12 @@ def _rewind(self: Any, node: Any, next_index: int, *, success: bool) -> None:
     """Behave like pysyncobj, except that a successful response can also rewind progress."""
     if success:
         self._SyncObj__raftMatchIndex[node] = next_index - 1
-    self._SyncObj__raftNextIndex[node] = min(next_index, self._last()[0] + 1)
+    self._SyncObj__raftNextIndex[node] = min(next_index, self._last_index_and_term()[0] + 1)
 
 
 def _no_cut(self: Any, previous: int, entries: Any) -> None:
     """Keep conflicting entries."""
-    last = self._last()[0]
+    last = self._last_index_and_term()[0]
     for entry in entries:
         if entry[1] > last:
             self._SyncObj__raftLog.add(*entry)
@@ -91,8 +91,8 @@ def _no_cut(self: Any, previous: int, entries: Any) -> None:
 
 def _count_votes(self: Any, node: Any) -> int:
     """Count duplicated votes."""
-    self._voters[1].add((node, self.now(), len(self._voters[1])))
-    return 1 + len({voter for voter in self._voters[1] if isinstance(voter, tuple)})
+    self._votes[1].add((node, self.now(), len(self._votes[1])))
+    return 1 + len({voter for voter in self._votes[1] if isinstance(voter, tuple)})
 
 
 def _vote_in_memory(self: Any, term: int, voted_for: Any) -> None:
@@ -109,7 +109,7 @@ def _stand_at_once(self: Any) -> None:
 def _commit_early(self: Any) -> None:
     """Commit the leader's whole log without a quorum."""
     if self._SyncObj__raftState == LEADER:
-        last = self._last()[0]
+        last = self._last_index_and_term()[0]
         if self._SyncObj__raftCommitIndex < last:
             self._SyncObj__raftCommitIndex = last
             self._SyncObj__raftLog.setRaftCommitIndex(last)
@@ -124,8 +124,8 @@ def _take_committed_seats(self: Any) -> None:
     self._configurations = every
 
 
-_TAKE_SEATS = Seating.take_seats
-_ASK = Handlers.ask_before_standing
+_TAKE_SEATS = ConfChangeMixin.apply_configuration
+_ASK = HandlersMixin.maybe_start_pre_vote
 
 
 def _wall_clock(self: Any, applied_ms: int) -> int:
@@ -139,42 +139,45 @@ MUTANTS = {
             "commit-unverified",
             "S1",
             "a follower commits entries not matched against the leader's log",
-            ((Handlers, "_committable", _commit_all),),
+            ((HandlersMixin, "_commit_limit", _commit_all),),
             TAILS,
         ),
         Mutant(
             "cut-always",
             "S2",
             "a follower truncates its log on every append",
-            ((Handlers, "_take", _cut_always),),
+            ((HandlersMixin, "_append_new_entries", _cut_always),),
             WIRE,
         ),
         Mutant(
             "never-cut",
             "S2",
             "a follower keeps conflicting entries",
-            ((Handlers, "_take", _no_cut),),
+            ((HandlersMixin, "_append_new_entries", _no_cut),),
             CUTS,
         ),
         Mutant(
             "answers-of-any-term",
             "S3",
             "responses from other terms are accepted",
-            ((Handlers, "_is_of_this_term", _any_term),),
+            ((HandlersMixin, "_check_response_term", _any_term),),
             WIRE,
         ),
         Mutant(
             "answers-rewind",
             "S3",
             "a stale response undoes replication progress",
-            ((Handlers, "_advance", _rewind), (Handlers, "_take", _cut_always)),
+            (
+                (HandlersMixin, "_update_progress", _rewind),
+                (HandlersMixin, "_append_new_entries", _cut_always),
+            ),
             WIRE,
         ),
         Mutant(
             "votes-counted",
             "S12",
             "a duplicated vote counts twice",
-            ((Handlers, "_votes_of", _count_votes),),
+            ((HandlersMixin, "_tally_votes", _count_votes),),
             (faults.LOSS, faults.AIM, faults.KILL, faults.ISOLATE),
         ),
         Mutant(
@@ -195,84 +198,90 @@ MUTANTS = {
             "no-gate",
             "S5",
             "votes and acknowledgements are sent before they are durable",
-            ((Gate, "send", lambda self, node, message: self._transport.send(node, message)),),
+            (
+                (
+                    DurabilityGate,
+                    "send",
+                    lambda self, node, message: self._transport.send(node, message),
+                ),
+            ),
             CUTS_OF_POWER,
         ),
         Mutant(
             "counts-itself",
             "S5",
             "a leader counts its own unsynced entries toward a quorum",
-            ((Quorum, "_own_match", lambda self: self._last()[0]),),
+            ((QuorumMixin, "_own_match", lambda self: self._last_index_and_term()[0]),),
             CUTS_OF_POWER,
         ),
         Mutant(
             "votes-twice",
             "Raft 5.2",
             "a replica votes more than once per term",
-            ((Handlers, "_is_vote_free", lambda self, node: True),),
+            ((HandlersMixin, "_can_vote_for", lambda self, node: True),),
             CUTS,
         ),
         Mutant(
             "votes-for-the-short",
             "Raft 5.4.1",
             "a replica votes for a candidate with an outdated log",
-            ((Handlers, "_has_all_of_ours", lambda self, message: True),),
+            ((HandlersMixin, "_is_candidate_up_to_date", lambda self, message: True),),
             KILLS,
         ),
         Mutant(
             "no-consistency-check",
             "Raft 5.3",
             "a follower skips the log consistency check",
-            ((Handlers, "_mismatch", lambda self, previous, term: 0),),
+            ((HandlersMixin, "_find_conflict", lambda self, previous, term: 0),),
             CUTS,
         ),
         Mutant(
             "commit-alone",
             "Raft 5.3",
             "a leader commits without a quorum",
-            ((Handlers, "ask_before_standing", _commit_early),),
+            ((HandlersMixin, "maybe_start_pre_vote", _commit_early),),
             KILLS,
         ),
         Mutant(
             "commits-old-terms",
             "Raft 5.4.2",
             "a leader commits an earlier term's entry by counting replicas",
-            ((Quorum, "_may_commit", lambda self, index: True),),
+            ((QuorumMixin, "_may_commit", lambda self, index: True),),
             (*CUTS, faults.KILL, faults.AIM),
         ),
         Mutant(
             "leads-without-disk",
             "A1",
             "a leader with a stalled disk does not step down",
-            ((Quorum, "_step_down_stuck", lambda self: None),),
+            ((QuorumMixin, "_check_disk_progress", lambda self: None),),
             (faults.SLOW_DISK, faults.ISOLATE),
         ),
         Mutant(
             "false-leader",
             "A1",
             "an isolated leader does not step down",
-            ((Quorum, "_step_down_alone", lambda self: None),),
+            ((QuorumMixin, "_check_quorum", lambda self: None),),
             (faults.ISOLATE, faults.RING),
         ),
         Mutant(
             "read-without-quorum",
             "Raft 8",
             "a leader serves reads without confirming its leadership",
-            ((Reading, "_confirmed_round", lambda self: self._round + 1),),
+            ((ReadIndexMixin, "_confirmed_round", lambda self: self._round + 1),),
             (faults.ISOLATE, faults.PAUSE, faults.RING, faults.DRIFT),
         ),
         Mutant(
             "no-pre-vote",
             "A2",
             "a rejoining replica deposes a healthy leader",
-            ((Handlers, "ask_before_standing", _stand_at_once),),
+            ((HandlersMixin, "maybe_start_pre_vote", _stand_at_once),),
             (faults.ISOLATE,),
         ),
         Mutant(
             "guests-disturb",
             "Raft 4.2.3",
             "a non-member deposes a healthy leader",
-            ((Handlers, "_disturbs", lambda self, node: False),),
+            ((HandlersMixin, "_is_disruptive", lambda self, node: False),),
             CHANGES,
         ),
         Mutant(
@@ -280,8 +289,8 @@ MUTANTS = {
             "S9",
             "a membership change starts before the previous one commits",
             (
-                (Seating, "_is_changing", lambda self, since: False),
-                (Seating, "check_quorum", lambda self, seats: None),
+                (ConfChangeMixin, "_is_uncommitted", lambda self, since: False),
+                (ConfChangeMixin, "check_majority_reachable", lambda self, seats: None),
             ),
             CHANGES,
         ),
@@ -289,21 +298,21 @@ MUTANTS = {
             "learner-votes",
             "Raft 4.2.1",
             "a learner's vote counts",
-            ((Handlers, "_votes_of", lambda self, node: 1 + len(self._voters[1])),),
+            ((HandlersMixin, "_tally_votes", lambda self, node: 1 + len(self._votes[1])),),
             CHANGES,
         ),
         Mutant(
             "learner-counts",
             "Raft 4.2.1",
             "a learner counts toward the commit quorum",
-            ((Quorum, "_counts_for_commit", lambda self, node: True),),
+            ((QuorumMixin, "_counts_for_commit", lambda self, node: True),),
             CHANGES,
         ),
         Mutant(
             "config-applied-on-commit-only",
             "Raft 4.1",
             "a configuration takes effect only when committed",
-            ((Seating, "take_seats", _take_committed_seats),),
+            ((ConfChangeMixin, "apply_configuration", _take_committed_seats),),
             CHANGES,
         ),
         Mutant(
@@ -311,8 +320,8 @@ MUTANTS = {
             "S4",
             "a replica votes after losing its disk",
             (
-                (Seating, "_has_seat", lambda self, node, incarnation: True),
-                (Seating, "_may_vote", lambda self: True),
+                (ConfChangeMixin, "_matches_incarnation", lambda self, node, incarnation: True),
+                (ConfChangeMixin, "_may_vote", lambda self: True),
             ),
             WIPES,
         ),
@@ -327,7 +336,7 @@ MUTANTS = {
             "older-snapshot-wins",
             "S14",
             "a stale snapshot replaces newer state",
-            ((Installing, "_lacks", lambda self, index: True),),
+            ((SnapshotInstallMixin, "_needs_snapshot", lambda self, index: True),),
             (faults.AWAY, faults.LOSS, faults.SLOW, faults.AIM),
         ),
         Mutant(
@@ -341,56 +350,74 @@ MUTANTS = {
             "install-unkept",
             "Raft 7",
             "a snapshot is installed without being persisted",
-            ((Images, "keep", snapshots.keep_in_memory),),
+            ((SnapshotTransfer, "persist_snapshot", snapshots.keep_in_memory),),
             SNAPSHOTS,
         ),
         Mutant(
             "apply-while-installing",
             "Raft 7",
             "entries are applied during snapshot installation",
-            ((Installing, "is_paused", property(lambda self: bool(self._wants))),),
+            (
+                (
+                    SnapshotInstallMixin,
+                    "is_paused",
+                    property(lambda self: bool(self._needed_snapshot_index)),
+                ),
+            ),
             (*SNAPSHOTS, faults.KILL_ALL, faults.ISOLATE),
         ),
         Mutant(
             "leads-without-state",
             "S8",
             "a replica without state campaigns",
-            ((Installing, "ask_before_standing", Offering.ask_before_standing),),
+            (
+                (
+                    SnapshotInstallMixin,
+                    "maybe_start_pre_vote",
+                    SnapshotSendMixin.maybe_start_pre_vote,
+                ),
+            ),
             (faults.WIPE, faults.KILL, faults.KILL_ALL),
         ),
         Mutant(
             "nobody-hands-on",
             "S8",
             "a replica with the longest log but no state never becomes interim leader",
-            ((Caretaking, "_may_stand_paused", lambda self: False),),
+            ((InterimLeaderMixin, "_can_campaign_while_paused", lambda self: False),),
             (faults.WIPE, faults.KILL_ALL, faults.AWAY),
         ),
         Mutant(
             "no-snapshots-sent",
             "Raft 7",
             "a follower behind the compacted log gets no snapshot",
-            ((Offering, "_send_snapshot", snapshots.keep_quiet),),
+            ((SnapshotSendMixin, "_send_snapshot", snapshots.keep_quiet),),
             (faults.AWAY, faults.KILL),
         ),
         Mutant(
             "transfer-begins-anew",
             "A3",
             "compaction restarts snapshot transfers",
-            ((Offering, "compact", snapshots.begin_transfers_anew),),
+            ((SnapshotSendMixin, "compact", snapshots.begin_transfers_anew),),
             (faults.AWAY, faults.SLOW),
         ),
         Mutant(
             "no-window",
             "A8",
             "replication has no flow control",
-            ((Sending, "_may_send", lambda self, flight: not (flight.probing and flight.probed)),),
+            (
+                (
+                    ReplicationMixin,
+                    "_may_send",
+                    lambda self, flight: not (flight.probing and flight.probe_sent),
+                ),
+            ),
             (faults.AWAY, faults.SLOW),
         ),
         Mutant(
             "no-idempotency",
             "exactly-once",
             "a retried command is applied again",
-            ((machine, "recall", lambda state, asked: None),),
+            ((machine, "lookup_outcome", lambda state, asked: None),),
             KILLS,
         ),
         Mutant(
@@ -404,21 +431,27 @@ MUTANTS = {
             "gap-not-given-back",
             "cluster time",
             "time without a leader counts toward session expiry",
-            ((Sessions, "give_back", lambda self, gap_ms, now_ms: None),),
+            ((Sessions, "extend_retention", lambda self, gap_ms, now_ms: None),),
             (faults.JUMP, faults.KILL),
         ),
         Mutant(
             "no-alarm",
             "divergence",
             "digests are not compared, so a bit flip goes undetected",
-            ((divergence, "judge", lambda own, others, needed: divergence.Judgement.AGREED),),
+            (
+                (
+                    divergence,
+                    "compare_digests",
+                    lambda own, others, needed: divergence.DigestVerdict.AGREED,
+                ),
+            ),
             (faults.FLIP, faults.SLOW),
         ),
         Mutant(
             "no-vouching",
             "divergence",
             "a leader sends a snapshot before a majority confirms its digest",
-            ((Vouching, "vouches", lambda self, index: True),),
+            ((SnapshotVerifier, "can_send", lambda self, index: True),),
             (faults.FLIP, faults.AWAY, faults.KILL, faults.ISOLATE, faults.SLOW),
         ),
         Mutant(
@@ -431,7 +464,7 @@ MUTANTS = {
                     "handle",
                     lambda self, *got: SyncObj._SyncObj__onMessageReceived(self, *got),
                 ),
-                (Handlers, "ask_before_standing", _stand_at_once),
+                (HandlersMixin, "maybe_start_pre_vote", _stand_at_once),
                 (_LOG, "_onTick", SyncObj._onTick),
             ),
             WIRE,

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftalloc.raft.protocol.snapshot_send import Offering
+from raftalloc.raft.protocol.snapshot_send import SnapshotSendMixin
 from raftalloc.service.fsm.engine import Engine
-from raftalloc.service.fsm.recovery import state_of
+from raftalloc.service.fsm.recovery import decode_snapshot
 
 if TYPE_CHECKING:
-    from raftalloc.ports import Image
+    from raftalloc.ports import RaftSnapshot
 
 _QUEUE = Engine._queue_snapshot
-_COMPACT = Offering.compact
+_COMPACT = SnapshotSendMixin.compact
 
 
 def clear_always(self: Any, index: int, term: int, members: bytes) -> None:
@@ -29,16 +29,16 @@ def compact_unsynced(self: Any) -> Any:
     return written
 
 
-async def keep_in_memory(self: Any, image: Image) -> None:
+async def keep_in_memory(self: Any, image: RaftSnapshot) -> None:
     """A snapshot of the leader is used, and not written."""
-    state, manifest = state_of(image.index, image.state, image.manifest, self._cluster_id)
-    await self._engine.stored(self._engine.index)
-    self._kept = state, bytes.fromhex(manifest.chain)
+    state, manifest = decode_snapshot(image.index, image.state, image.manifest, self._cluster_id)
+    await self._engine.wait_stored(self._engine.index)
+    self._staged = state, bytes.fromhex(manifest.chain)
 
 
 def begin_transfers_anew(self: Any, index: int) -> None:
     """A compaction takes nobody into account."""
-    self._offers.clear()
+    self._snapshot_transfers.clear()
     _COMPACT(self, index)
 
 

@@ -51,7 +51,9 @@ class SimNetwork(LocalNetwork):
         self.delivered = 0
         self._loop = loop
         self._context = contextvars.copy_context()
-        self._assembler = Assembler(head_bytes_max=FRAME_BYTES_MAX, body_bytes_max=FRAME_BYTES_MAX)
+        self._assembler = Assembler(
+            header_bytes_max=FRAME_BYTES_MAX, body_bytes_max=FRAME_BYTES_MAX
+        )
         self._dice = dice
         self._encoder = Encoder()
         self._cut_ways: set[tuple[str, str]] = set()
@@ -60,7 +62,7 @@ class SimNetwork(LocalNetwork):
         self._arrivals: dict[tuple[str, str], float] = {}
         self._held: dict[tuple[str, str], list[tuple[int, LocalTransport, bytes]]] = {}
 
-    def reaches(self, one: str, other: str) -> bool:
+    def is_reachable(self, one: str, other: str) -> bool:
         """Whether there is a link; a cut is not noticed, a broken link is."""
         return (
             one in self._transports
@@ -96,29 +98,29 @@ class SimNetwork(LocalNetwork):
     def break_link(self, one: str, other: str) -> None:
         """As a reset connection: what is under way is lost, both notice."""
         link = frozenset((one, other))
-        if not self.reaches(one, other):
+        if not self.is_reachable(one, other):
             return
         self._next_epoch(one, other)
         self._broken.add(link)
-        self.tell_lost(one, other)
-        self.tell_lost(other, one)
+        self.notify_connection_lost(one, other)
+        self.notify_connection_lost(other, one)
 
-    def tell_lost(self, here: str, there: str) -> None:
+    def notify_connection_lost(self, local_id: str, remote_id: str) -> None:
         """In its own time: what it makes of that depends on what time it has."""
-        clock = self.clocks[here]
+        clock = self.clocks[local_id]
         if CURRENT.get(None) is clock:
-            super().tell_lost(here, there)
+            super().notify_connection_lost(local_id, remote_id)
         else:
-            clock.context.run(super().tell_lost, here, there)
+            clock.context.run(super().notify_connection_lost, local_id, remote_id)
 
     def mend_link(self, one: str, other: str) -> None:
         """They connect again."""
         link = frozenset((one, other))
         if link in self._broken:
             self._broken.discard(link)
-            if self.reaches(one, other):
-                self._transports[one].connected(other)
-                self._transports[other].connected(one)
+            if self.is_reachable(one, other):
+                self._transports[one].notify_connected(other)
+                self._transports[other].notify_connected(one)
 
     def mend_all(self) -> None:
         """Every link there is, and every way."""
@@ -128,12 +130,12 @@ class SimNetwork(LocalNetwork):
 
     def send(self, sender: str, receiver: str, message: Any) -> bool:
         """In frames, as on the real wire, each of which may be lost or late: what arrives shares nothing with it."""
-        if not self.reaches(sender, receiver):
+        if not self.is_reachable(sender, receiver):
             return False
         self.on_sent(sender, receiver, message)
         target = self._transports[receiver]
         weather, dice = self.weather, self._dice
-        for data in self._encoder.frames(message):
+        for data in self._encoder.encode_message(message):
             copies = 1
             if not weather.is_stream:
                 lost, doubled = dice.happens(weather.loss), dice.happens(weather.double)
@@ -176,7 +178,7 @@ class SimNetwork(LocalNetwork):
         self.delivered += 1
         for head, body in self._assembler.feed(data):
             message = decode(head, body)
-            target.received(sender, message)
+            target.receive(sender, message)
             self.on_delivered(sender, receiver, message, data)
 
     def _next_epoch(self, one: str, other: str) -> None:

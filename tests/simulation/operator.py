@@ -15,7 +15,7 @@ from tests.simulation import faults
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import Seat
+    from raftalloc.ports import RaftMember
     from tests.simulation.dice import Dice
     from tests.simulation.member import Life
 
@@ -115,7 +115,7 @@ class Operator:
         there = {name: life for name, life in self._place.lives.items() if life.is_open}
         latest = max((life.engine.index for life in there.values()), default=0)
         return any(
-            life.engine.gaps.wanted is None and life.engine.index == latest
+            life.engine.gaps.next_to_repair is None and life.engine.index == latest
             for name, life in there.items()
             if name != replica_id
         )
@@ -123,7 +123,7 @@ class Operator:
     async def _incarnation(self, replica_id: str) -> bytes:
         found: list[bytes] = []
 
-        def look(seats: dict[str, Seat]) -> bool:
+        def look(seats: dict[str, RaftMember]) -> bool:
             found.append(seats[replica_id].incarnation)
             return True
 
@@ -131,14 +131,14 @@ class Operator:
         return found[-1]
 
     async def _until(
-        self, so: Callable[[dict[str, Seat]], bool], what: str, replica_id: str
+        self, so: Callable[[dict[str, RaftMember]], bool], what: str, replica_id: str
     ) -> None:
         """Ask until a leader that is sure of itself says that it is so, and has no change under way."""
         while True:
             for life in self._leaders():
                 is_sure = await self._try(life, life.read()) is not None
-                if is_sure and life.raft.members == life.raft.decided_members:
-                    seats = {seat.replica_id: seat for seat in life.raft.decided_members}
+                if is_sure and life.raft.members == life.raft.committed_members:
+                    seats = {seat.replica_id: seat for seat in life.raft.committed_members}
                     if so(seats):
                         return
                     if what:
@@ -161,5 +161,5 @@ class Operator:
         return task.result()
 
 
-def _votes(seats: dict[str, Seat], replica_id: str) -> bool:
+def _votes(seats: dict[str, RaftMember], replica_id: str) -> bool:
     return replica_id in seats and seats[replica_id].is_voter

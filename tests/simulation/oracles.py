@@ -33,15 +33,15 @@ from zlib import crc32
 from raftalloc.core import invariants
 from raftalloc.core.codec import entries
 from raftalloc.core.model.rejections import KEY_EXPIRED
-from raftalloc.raft.membership import MEMBERSHIP, decode, voters_of
+from raftalloc.raft.membership import MEMBERSHIP, decode, voter_ids
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftalloc.core.model.commands import Origin
     from raftalloc.core.model.records import Outcome
-    from raftalloc.service.fsm.engine import Decided, Engine
-    from raftalloc.service.leader.proposer import Answer
+    from raftalloc.service.fsm.engine import AppliedEntry, Engine
+    from raftalloc.service.leader.proposer import ProposalResult
     from tests.simulation.member import Life, SimStore
 
 DIGEST_ENTRIES = 100
@@ -102,7 +102,7 @@ class RaftOracle:
         journal = log._SyncObj__raftLog
         term, commit = log._SyncObj__raftCurrentTerm, log._SyncObj__raftCommitIndex
         # Whatever changes the log raises its mark; most turns change nothing of all this.
-        now = (journal.mark, term, commit, log._SyncObj__raftState)
+        now = (journal.change_sequence, term, commit, log._SyncObj__raftState)
         if now == seen.looked_at:
             return
         seen.looked_at = now
@@ -112,7 +112,7 @@ class RaftOracle:
             self._was_elected(life, term)
         if commit > seen.commit:
             self._commits(life, term, commit, seen)
-        seen.voters = voters_of(life.raft.members)
+        seen.voters = voter_ids(life.raft.members)
 
     def sent(self, life: Life, receiver: str, message: dict[str, Any]) -> None:
         """A vote is cast when it leaves, and must be on the disk; so must what is acknowledged."""
@@ -230,7 +230,7 @@ class RaftOracle:
         log = life.raft.log
         if not log.is_raft_leader:
             return
-        voters = voters_of(life.raft.members)
+        voters = voter_ids(life.raft.members)
         held = {node.id for node, match in log._SyncObj__raftMatchIndex.items() if match >= commit}
         if log._SyncObj__raftLog.durable_index >= commit:
             held.add(life.replica_id)
@@ -307,7 +307,7 @@ class LogOracle:
         if head == life.engine.index and chain != life.engine.chain:
             raise Violated("history", f"the events of {life.replica_id} do not lead to its state")
 
-    def decided(self, engine: Engine, decided: Decided) -> None:
+    def decided(self, engine: Engine, decided: AppliedEntry) -> None:
         """Of the first replica that decides an index: who was carried out, and whether the state is sound."""
         if decided.index <= self.last_index:
             return
@@ -315,7 +315,7 @@ class LogOracle:
         if decided.at_ms < self._at_ms:
             raise Violated("time", f"the group's clock goes back at index {decided.index}")
         self._at_ms = decided.at_ms
-        for asked, outcome in zip(decided.asked, decided.outcomes, strict=True):
+        for asked, outcome in zip(decided.commands, decided.outcomes, strict=True):
             origin = asked.origin
             if not origin.session and not origin.key:
                 continue
@@ -335,7 +335,7 @@ class LogOracle:
             if broken:
                 raise Violated("invariants", f"at index {decided.index}: {broken[0]}")
 
-    def answered(self, origin: Origin, answer: Answer, outcome: Outcome) -> None:
+    def answered(self, origin: Origin, answer: ProposalResult, outcome: Outcome) -> None:
         """A caller was told."""
         self.acknowledged.append((answer.index, origin, outcome))
         self.known_index = max(self.known_index, answer.index)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.raft.membership import voters_of
+from raftalloc.raft.membership import voter_ids
 from tests.simulation.member import TIMING
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def _leads(life: Life) -> bool:
 
 def _last_heard(life: Life, now: float) -> float:
     """When a majority of its group had answered it last, or it could not listen."""
-    voters = voters_of(life.raft.members)
+    voters = voter_ids(life.raft.members)
     heard = sorted(
         now if name == life.replica_id else life.heard_at.get(name, 0.0) for name in sorted(voters)
     )

@@ -6,17 +6,17 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol
 
-from raftalloc.core.model.adjustments import LIMIT, WAITS, Adjustment, Condition
+from raftalloc.core.model.adjustments import LIMIT, OLDEST_WAIT, Adjustment, Condition
 from raftalloc.core.model.commands import (
     CRITICAL,
     LOW,
     LOWER_PRIORITY,
     Allocate,
     ApplyQuotas,
-    Asked,
     Cancel,
     CancelReservation,
     Command,
+    CommandEnvelope,
     OpenSession,
     Origin,
     RegisterNode,
@@ -29,20 +29,20 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.placement_spec import (
     GANG_PACK,
     GANG_SPREAD,
-    NO_TERMS,
+    NO_PLACEMENT_SPEC,
     Affinity,
     Alternative,
+    PlacementSpec,
     Spread,
-    Terms,
 )
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED
 from raftalloc.core.model.rejections import KEY_EXPIRED
 from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavailable
 
 if TYPE_CHECKING:
     from raftalloc.core.model.records import Outcome
-    from raftalloc.service.leader.proposer import Answer
+    from raftalloc.service.leader.proposer import ProposalResult
     from tests.simulation.dice import Dice
     from tests.simulation.member import Life
 
@@ -54,11 +54,11 @@ GROWING = ApplyQuotas(
             "agent",
             "root",
             (("cpu", 2 * CPU_PER_NODE),),
-            allowance=Allowance(
+            allowance=QuotaSpec(
                 adjustments=(
                     Adjustment(
                         "busy",
-                        (Condition(WAITS, 300),),
+                        (Condition(OLDEST_WAIT, 300),),
                         LIMIT,
                         by=500,
                         share=True,
@@ -82,7 +82,7 @@ class Place(Protocol):
     async def sleep(self, seconds: float) -> None:
         """Wait, on the world's time."""
 
-    def answered(self, origin: Origin, answer: Answer, outcome: Outcome) -> None:
+    def answered(self, origin: Origin, answer: ProposalResult, outcome: Outcome) -> None:
         """A caller knows."""
 
     def known_index(self) -> int:
@@ -140,7 +140,7 @@ class Caller:
         """Until somebody answers; the same attempt every time."""
         while True:
             try:
-                answer = await self._attempt(Asked(command, origin))
+                answer = await self._attempt(CommandEnvelope(command, origin))
             except Overloaded:
                 self._place.count("overloaded")
             except OutcomeUnknown:
@@ -156,7 +156,7 @@ class Caller:
             self._target = self._dice.choice(self._place.ids)
             await self._place.sleep(self._dice.uniform(0.02, 0.2))
 
-    async def _attempt(self, asked: Asked) -> Answer:
+    async def _attempt(self, asked: CommandEnvelope) -> ProposalResult:
         await self._place.sleep(self._dice.uniform(0.0002, 0.002))
         life = self._place.lives.get(self._target)
         if life is None or not life.is_open:
@@ -166,7 +166,7 @@ class Caller:
             await asyncio.wait([submitted], timeout=ATTEMPT_SECONDS)
             # A process that is stopped answers nobody.
             if submitted.done() and not submitted.cancelled() and not life.clock.is_paused:
-                answer: Answer = submitted.result()
+                answer: ProposalResult = submitted.result()
                 return answer
         finally:
             if not submitted.done():
@@ -230,23 +230,23 @@ class Caller:
             lease_ttl_ms=dice.choice((0, 1_000, 5_000)),
             wait_ms=dice.choice((0, 1_000, 10_000)),
             requeue=dice.happens(0.3),
-            terms=self._terms(gang=gang) if dice.happens(0.3) else NO_TERMS,
+            terms=self._terms(gang=gang) if dice.happens(0.3) else NO_PLACEMENT_SPEC,
         )
 
-    def _terms(self, *, gang: bool) -> Terms:
+    def _terms(self, *, gang: bool) -> PlacementSpec:
         """One term or another: beside whom, on how many nodes, or what else will do."""
         dice = self._dice
         workflow = ("workflow", f"w{dice.randrange(4)}")
         sort = dice.randrange(4)
         if gang:
-            return Terms(gang_min=2, gang_layout=dice.choice((GANG_PACK, GANG_SPREAD)))
+            return PlacementSpec(gang_min=2, gang_layout=dice.choice((GANG_PACK, GANG_SPREAD)))
         if sort == 0:
-            return Terms(spread=(Spread("", workflow, 3),))
+            return PlacementSpec(spread=(Spread("", workflow, 3),))
         if sort == 1:
-            return Terms(affinity=(Affinity("", workflow, anti=True),))
+            return PlacementSpec(affinity=(Affinity("", workflow, anti=True),))
         if sort == 2:
-            return Terms(affinity=(Affinity("", workflow, soft=True),))
-        return Terms(alternatives=(Alternative((("cpu", 500),)),))
+            return PlacementSpec(affinity=(Affinity("", workflow, soft=True),))
+        return PlacementSpec(alternatives=(Alternative((("cpu", 500),)),))
 
     def _demand(self) -> tuple[tuple[str, int], ...]:
         dice = self._dice

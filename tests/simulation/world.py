@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftalloc.core.model.records import Outcome
-    from raftalloc.service.fsm.engine import Decided
-    from raftalloc.service.leader.proposer import Answer
+    from raftalloc.service.fsm.engine import AppliedEntry
+    from raftalloc.service.leader.proposer import ProposalResult
     from raftalloc.service.peers.divergence import Divergence
 
 FAULT_SECONDS = 30.0
@@ -210,7 +210,7 @@ class World:
             len(open_lives) == len(expected)
             and len({life.engine.index for life in open_lives}) == 1
             and len({life.raft.applied_index for life in open_lives}) == 1
-            and all(life.engine.gaps.wanted is None for life in open_lives)
+            and all(life.engine.gaps.next_to_repair is None for life in open_lives)
         )
 
     def _where(self, replica_id: str) -> str:
@@ -387,7 +387,7 @@ class World:
     def count(self, what: str) -> None:
         self.counts[what] += 1
 
-    def answered(self, origin: Origin, answer: Answer, outcome: Outcome) -> None:
+    def answered(self, origin: Origin, answer: ProposalResult, outcome: Outcome) -> None:
         if self.flipped.name and answer.index > self.flipped.index:
             return  # perhaps by the one that errs; that it does not for long is what is asked of it
         self._guard(self.log.answered, origin, answer, outcome)
@@ -441,7 +441,7 @@ class World:
         if life.replica_id != self.flipped.name:
             self._guard(self.log.jumped, life)
 
-    def _decided(self, life: Life, decided: Decided) -> None:
+    def _decided(self, life: Life, decided: AppliedEntry) -> None:
         self.counts["applied"] += 1
         if life.replica_id == self.flipped.name:
             return
@@ -486,7 +486,7 @@ class World:
 
 async def _transfer(life: Life) -> None:
     try:
-        await life.raft.transfer("")
+        await life.raft.transfer_leadership("")
     except RaftallocError:
         return  # nobody took over: that is an answer
 

@@ -8,35 +8,35 @@ from typing import Any
 import pytest
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.storage.backups import FORMAT, BackupWriter, Head, head_of, read_backup
+from raftalloc.storage.backups import FORMAT, BackupHeader, BackupWriter, parse_header, read_backup
 
-HEAD = Head(FORMAT, "group", 7, "ab" * 32, 10, 1_000, "0.1")
+HEAD = BackupHeader(FORMAT, "group", 7, "ab" * 32, 10, 1_000, "0.1")
 
 
 def written(path: Path) -> Path:
     with BackupWriter(path) as writer:
-        writer.head(HEAD)
-        writer.state(b"state")
-        writer.state(b"state")
-        writer.blocks([(3, b"three"), (7, b"seven")])
+        writer.write_header(HEAD)
+        writer.write_state(b"state")
+        writer.write_state(b"state")
+        writer.write_blocks([(3, b"three"), (7, b"seven")])
     return path
 
 
 def cut_short(path: Path) -> None:
     with BackupWriter(path) as writer:
-        writer.head(HEAD)
+        writer.write_header(HEAD)
         raise ZeroDivisionError
 
 
 def overtaken(path: Path) -> None:
     with BackupWriter(path) as writer:
-        writer.head(HEAD)
+        writer.write_header(HEAD)
         path.write_bytes(b"another's")
 
 
 def test_what_was_written_is_read_in_order(tmp_path: Path):
     found = list(read_backup(written(tmp_path / "b")))
-    assert head_of(found[0][1]) == HEAD
+    assert parse_header(found[0][1]) == HEAD
     assert found[1:] == [
         ("state", b"state"),
         ("state", b"state"),
@@ -97,7 +97,7 @@ def test_a_frame_that_was_taken_out_is_missed(tmp_path: Path):
 @pytest.mark.parametrize("content", [{}, {**dict.fromkeys(("a", "b"), 1)}, []])
 def test_a_head_of_something_else_is_refused(content: Any):
     with pytest.raises(DataDirectoryError, match="head of the backup"):
-        head_of(content)
+        parse_header(content)
 
 
 def test_a_file_that_is_not_there_is_named(tmp_path: Path):

@@ -81,7 +81,7 @@ def test_a_successor_waits_for_the_lock_of_one_that_is_ending(tmp_path: Path, ru
 def test_appending_waits_while_the_child_is_behind(
     tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(process, "BEHIND_BYTES_MAX", 1000)
+    monkeypatch.setattr(process, "PENDING_BYTES_MAX", 1000)
 
     async def story() -> None:
         store = await open_process_store(SystemSpawn(), str(tmp_path))

@@ -7,17 +7,17 @@ from pathlib import Path
 
 import numpy as np
 
-from raftalloc.core.encoding.blocks import Rows
-from raftalloc.core.encoding.results import EVENTS, Happenings
+from raftalloc.core.encoding.blocks import MixedRecords
+from raftalloc.core.encoding.results import EVENTS, EventColumns
 from raftalloc.core.model import events
 from raftalloc.core.model.adjustments import QuotaAdjusted
 from raftalloc.core.model.events import BudgetReached
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
 from raftalloc.core.model.records import KindUse
-from raftalloc.telemetry.metrics import Metrics, Sample
+from raftalloc.telemetry.metrics import GaugeSample, Metrics
 
 DOCS = Path(__file__).resolve().parents[2] / "docs" / "reference" / "metrics.md"
-SAMPLE = Sample(
+SAMPLE = GaugeSample(
     is_leader=True,
     has_leader=True,
     is_ready=False,
@@ -48,16 +48,16 @@ TYPES_IN_NAME = re.compile(r"_(counter|gauge|histogram|summary|untyped)(_|$)")
 def everything() -> Metrics:
     """Every metric with a value, so that every one is rendered."""
     metrics = Metrics(replica_id="n1", cluster_id="c", version="1")
-    metrics.observe(lambda: SAMPLE)
+    metrics.register_gauges(lambda: SAMPLE)
     metrics.rpc_started()
     metrics.rpc_done("Allocator/Allocate", "OK", 0.003)
     metrics.rpc_forwarded("Allocator/Allocate")
-    metrics.handshake_began()
-    metrics.invalid_request()
-    metrics.committed(0.01)
+    metrics.record_handshake()
+    metrics.record_invalid_request()
+    metrics.record_commit(0.01)
     for kind in ("refused", "lost", "dropped"):
-        metrics.link(kind, "malformed")
-    metrics.stored("append", 0.001)
+        metrics.record_transport_failure(kind, "malformed")
+    metrics.record_store_operation("append", 0.001)
     grant = events.Ended(1, "RELEASED", "a", "w", "n")
     happened: list[events.Event] = [
         events.Queued(1, 1, False, "a", "a", "", "p", 2, (), (), (), 0, 0, 1, 0, 9),
@@ -73,7 +73,7 @@ def everything() -> Metrics:
         BudgetReached("team", "cpu", 3, 0, 800, 10, 8, 0, 9),
         BudgetReached("team", "cpu", 3, 0, 1000, 10, 10, 0, 9),
     ]
-    metrics.decided(3, [events.Happened(event, 0) for event in happened])
+    metrics.record_entry(3, [events.EventRecord(event, 0) for event in happened])
     return metrics
 
 
@@ -112,7 +112,9 @@ def test_what_happened_is_counted():
 def test_budget_threshold_in_a_batch_is_counted():
     metrics = Metrics(replica_id="n1", cluster_id="c", version="1")
     reached = BudgetReached("team", "cpu", 3, 0, 800, 10, 8, 0, 9)
-    metrics.decided(1, Happenings(Rows.of(EVENTS, [reached]), np.zeros(1, np.int64)))
+    metrics.record_entry(
+        1, EventColumns(MixedRecords.from_records(EVENTS, [reached]), np.zeros(1, np.int64))
+    )
     found = values(metrics.render().decode())
     assert found['raftalloc_budgets_reached_total{thousandths="800"}'] == 1
 
@@ -121,11 +123,11 @@ def test_gauges_are_read_when_asked_for():
     metrics = Metrics(replica_id="n1", cluster_id="c", version="1")
     asked: list[int] = []
 
-    def sample() -> Sample:
+    def sample() -> GaugeSample:
         asked.append(1)
         return SAMPLE
 
-    metrics.observe(sample)
+    metrics.register_gauges(sample)
     assert asked == []
     found = values(metrics.render().decode())
     assert len(asked) == 1
@@ -142,7 +144,7 @@ def test_gauges_are_read_when_asked_for():
 
 def test_replicas_of_one_process_do_not_share_their_counts():
     one, other = (Metrics(replica_id=name, cluster_id="c", version="1") for name in ("n1", "n2"))
-    one.committed(1.0)
+    one.record_commit(1.0)
     assert values(other.render().decode())["raftalloc_commit_seconds_count"] == 0
 
 

@@ -8,7 +8,7 @@ import typer
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
-from raftalloc.cli.connection import Connection, connected
+from raftalloc.cli.connection import Connection, cluster_command
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
@@ -19,7 +19,7 @@ app = typer.Typer(
 
 
 @app.command("transfer")
-@connected
+@cluster_command
 def transfer(
     connection: Connection,
     to: Annotated[
@@ -31,31 +31,31 @@ def transfer(
 ) -> None:
     """Transfer leadership to another replica."""
     request = admin_pb2.TransferLeadershipRequest(to_replica_id=to)
-    answer = connection.ask(lambda client: client.admin.transfer_leadership(request))
-    connection.show(answer, lambda: output.say(f"{answer.leader_id} is the leader"))
+    response = connection.call(lambda client: client.admin.transfer_leadership(request))
+    connection.show(response, lambda: output.print_line(f"{response.leader_id} is the leader"))
 
 
 @app.command("snapshot")
-@connected
+@cluster_command
 def snapshot(connection: Connection) -> None:
     """Write a state snapshot now.
 
     Runs on the leader, unless --endpoint names a single replica.
     """
 
-    async def ask(client: Client) -> admin_pb2.SnapshotResponse:
+    async def call(client: Client) -> admin_pb2.SnapshotResponse:
         if len(client.endpoints) == 1:
             return await client.admin.snapshot(endpoint=client.endpoints[0])
         status = await client.admin.status()
         return await client.admin.snapshot(endpoint=status.leader_address)
 
-    answer = connection.ask(ask)
-    words = f"snapshot of index {answer.index}: {answer.bytes} bytes in {answer.path}"
-    connection.show(answer, lambda: output.say(words))
+    response = connection.call(call)
+    message = f"snapshot of index {response.index}: {response.bytes} bytes in {response.path}"
+    connection.show(response, lambda: output.print_line(message))
 
 
 @app.command("raise-rules")
-@connected
+@cluster_command
 def raise_rules(
     connection: Connection,
     version: Annotated[
@@ -67,6 +67,6 @@ def raise_rules(
     Upgrade every replica first. This cannot be undone.
     """
     request = admin_pb2.RaiseRulesRequest(version=version)
-    answer = connection.ask(lambda client: client.admin.raise_rules(request))
-    words = f"the cluster uses rules version {answer.rules_version}"
-    connection.show(answer, lambda: output.say(words, note=f"index {answer.index}"))
+    response = connection.call(lambda client: client.admin.raise_rules(request))
+    message = f"the cluster uses rules version {response.rules_version}"
+    connection.show(response, lambda: output.print_line(message, note=f"index {response.index}"))

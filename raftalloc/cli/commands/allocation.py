@@ -10,11 +10,11 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.connection import Connection, connected
+from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.request_options import DEFAULT_AGENT
 from raftalloc.client.batching.columns import ROWS_MAX
-from raftalloc.client.handles.acquire import release_message
-from raftalloc.client.handles.allocation import check_end
+from raftalloc.client.handles.acquire import build_release_request
+from raftalloc.client.handles.allocation import check_extendable
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 
 if TYPE_CHECKING:
@@ -34,15 +34,15 @@ Token = Annotated[
 Agent = Annotated[str, typer.Option(help="ID of the owning agent. Default: the current owner.")]
 LIST_ROWS = 100
 
-UNASKED_MAX: Final = 10
+CONFIRM_THRESHOLD: Final = 10
 """Releasing more allocations than this requires confirmation."""
-_TOGETHER: Final = 10_000
+_LOOKUP_BATCH_SIZE: Final = 10_000
 """Maximum number of IDs in one `get_many` call."""
-_OVER: Final = ("ALREADY_ENDED", "LEASE_EXPIRED")
+_ENDED_CODES: Final = ("ALREADY_ENDED", "LEASE_EXPIRED")
 
 
 @dataclass(slots=True)
-class Released:
+class ReleaseSummary:
     """Outcomes of a bulk release, by allocation ID.
 
     `replacements` holds the still-live replacements of allocations released during a migration.
@@ -50,30 +50,30 @@ class Released:
 
     index: int = 0
     released: list[int] = field(default_factory=list)
-    over: list[int] = field(default_factory=list)
+    already_ended: list[int] = field(default_factory=list)
     replacements: list[int] = field(default_factory=list)
     failed: dict[int, RaftallocError] = field(default_factory=dict)
 
     def add(
-        self, allocation_id: int, answer: allocator_pb2.ReleaseResponse | RaftallocError
+        self, allocation_id: int, response: allocator_pb2.ReleaseResponse | RaftallocError
     ) -> None:
         """Record the outcome of one release."""
-        if isinstance(answer, Rejected) and answer.code in _OVER:
-            self.over.append(allocation_id)
-        elif isinstance(answer, RaftallocError):
-            self.failed[allocation_id] = answer
+        if isinstance(response, Rejected) and response.code in _ENDED_CODES:
+            self.already_ended.append(allocation_id)
+        elif isinstance(response, RaftallocError):
+            self.failed[allocation_id] = response
         else:
-            self.index = max(self.index, answer.index)
+            self.index = max(self.index, response.index)
             self.released.append(allocation_id)
-            if answer.replacement_id:
-                self.replacements.append(answer.replacement_id)
+            if response.replacement_id:
+                self.replacements.append(response.replacement_id)
 
-    def plain(self) -> output.Plain:
+    def to_json(self) -> output.JsonValue:
         """Return the `--json` output."""
         return {
             "index": self.index,
             "released": self.released,
-            "over": self.over,
+            "over": self.already_ended,
             "replacements": self.replacements,
             "failed": [
                 {"id": number, **output.error_record(error)}
@@ -82,7 +82,7 @@ class Released:
         }
 
 
-@connected
+@cluster_command
 def release(
     connection: Connection,
     ids: Annotated[
@@ -114,7 +114,7 @@ def release(
     yes: Annotated[
         bool,
         typer.Option(
-            "--yes", help=f"Skip the confirmation for more than {UNASKED_MAX} allocations."
+            "--yes", help=f"Skip the confirmation for more than {CONFIRM_THRESHOLD} allocations."
         ),
     ] = False,
 ) -> None:
@@ -123,42 +123,46 @@ def release(
     An allocation must match every filter passed (--request, --agent, --workflow).
     Pending requests stay in the queue; use `allocation cancel` for those.
     """
-    named = list(dict.fromkeys(ids or ()))
-    if named and (request_id or workflow):
+    unique_ids = list(dict.fromkeys(ids or ()))
+    if unique_ids and (request_id or workflow):
         raise InvalidRequest(
             "ID", "cannot be combined with --request or --workflow", "pass either IDs or filters"
         )
-    if not (named or request_id or agent or workflow):
+    if not (unique_ids or request_id or agent or workflow):
         remedy = "pass IDs, --request, --agent or --workflow"
         raise InvalidRequest("ID", "is missing", remedy)
-    if token is not None and len(named) != 1:
+    if token is not None and len(unique_ids) != 1:
         raise InvalidRequest(
             "token", "applies to a single allocation", "pass exactly one ID, or omit --token"
         )
-    wanted = allocator_pb2.ListRequest(
+    query = allocator_pb2.ListRequest(
         request_id=request_id,
         agent_id=agent,
         workflow_id=workflow,
         state=types_pb2.Allocation.STATE_LIVE,
     )
-    requests = connection.ask(
-        lambda client: _named(client, named, agent, token) if named else _found(client, wanted)
+    requests = connection.call(
+        lambda client: (
+            _releases_by_id(client, unique_ids, agent, token)
+            if unique_ids
+            else _releases_by_filter(client, query)
+        )
     )
-    if not yes and len(requests) > UNASKED_MAX:
+    if not yes and len(requests) > CONFIRM_THRESHOLD:
         typer.confirm(f"Release {len(requests):,} allocations?", err=True, abort=True)
-    done = connection.ask(lambda client: _release(client, requests))
-    errors = list(done.failed.values())
+    summary = connection.call(lambda client: _release_in_batches(client, requests))
+    errors = list(summary.failed.values())
     if len(requests) == 1 and errors:
         raise errors[0]
     if connection.as_json:
-        output.show_json(done.plain())
+        output.show_json(summary.to_json())
     else:
-        _say(done)
+        _print_summary(summary)
     if errors:
-        raise typer.Exit(int(output.exit_of(errors[0])))
+        raise typer.Exit(int(output.exit_code_for(errors[0])))
 
 
-async def _named(
+async def _releases_by_id(
     client: Client, ids: Sequence[int], agent: str, token: int | None
 ) -> list[allocator_pb2.ReleaseRequest]:
     """Build release requests, looking up the holder and token unless both were passed.
@@ -173,52 +177,56 @@ async def _named(
     ]
     if agent and token is not None:
         return requests
-    for begin in range(0, len(ids), _TOGETHER):
-        found = await client.allocator.get_many(ids[begin : begin + _TOGETHER])
-        for request, known in zip(requests[begin:], found, strict=False):
-            if known is None:
+    for begin in range(0, len(ids), _LOOKUP_BATCH_SIZE):
+        found = await client.allocator.get_many(ids[begin : begin + _LOOKUP_BATCH_SIZE])
+        for request, existing in zip(requests[begin:], found, strict=False):
+            if existing is None:
                 continue
-            if known.state == types_pb2.Allocation.STATE_WAITING:
-                remedy = f"cancel it: raftalloc allocation cancel {known.id}"
+            if existing.state == types_pb2.Allocation.STATE_WAITING:
+                remedy = f"cancel it: raftalloc allocation cancel {existing.id}"
                 raise InvalidRequest(
-                    "ID", f"{known.id} is a pending request and holds no resources", remedy
+                    "ID", f"{existing.id} is a pending request and holds no resources", remedy
                 )
-            request.agent_id = agent or known.agent_id
-            request.fencing_token = known.fencing_token if token is None else token
+            request.agent_id = agent or existing.agent_id
+            request.fencing_token = existing.fencing_token if token is None else token
     return requests
 
 
-async def _found(
-    client: Client, wanted: allocator_pb2.ListRequest
+async def _releases_by_filter(
+    client: Client, query: allocator_pb2.ListRequest
 ) -> list[allocator_pb2.ReleaseRequest]:
     """Build a release request for every matching allocation."""
-    return [release_message(each) async for each in client.allocator.list_all(wanted)]
+    return [build_release_request(each) async for each in client.allocator.list_all(query)]
 
 
-async def _release(client: Client, requests: Sequence[allocator_pb2.ReleaseRequest]) -> Released:
+async def _release_in_batches(
+    client: Client, requests: Sequence[allocator_pb2.ReleaseRequest]
+) -> ReleaseSummary:
     """Release in bounded batches to avoid delaying other clients."""
-    done = Released()
+    summary = ReleaseSummary()
     for begin in range(0, len(requests), ROWS_MAX):
-        some = requests[begin : begin + ROWS_MAX]
-        for request, answer in zip(some, await client.allocator.release_many(some), strict=True):
-            done.add(request.allocation_id, answer)
-    return done
+        batch = requests[begin : begin + ROWS_MAX]
+        for request, response in zip(
+            batch, await client.allocator.release_many(batch), strict=True
+        ):
+            summary.add(request.allocation_id, response)
+    return summary
 
 
-def _say(done: Released) -> None:
+def _print_summary(summary: ReleaseSummary) -> None:
     """Print the totals and the first failure."""
-    words = [f"{len(done.released):,} released"]
-    if done.over:
-        words.append(f"{len(done.over):,} already ended")
-    if done.failed:
-        words.append(f"{len(done.failed):,} failed")
-    output.say(", ".join(words), note=f"index {done.index}" if done.index else "")
-    if done.replacements:
-        listed = " ".join(str(each) for each in done.replacements)
-        output.say(f"migration replacements still live: {listed}")
-    if done.failed:
-        number, error = next(iter(done.failed.items()))
-        output.say(f"first failure, allocation {number}:", error=True)
+    message = [f"{len(summary.released):,} released"]
+    if summary.already_ended:
+        message.append(f"{len(summary.already_ended):,} already ended")
+    if summary.failed:
+        message.append(f"{len(summary.failed):,} failed")
+    output.print_line(", ".join(message), note=f"index {summary.index}" if summary.index else "")
+    if summary.replacements:
+        replacement_ids = " ".join(str(each) for each in summary.replacements)
+        output.print_line(f"migration replacements still live: {replacement_ids}")
+    if summary.failed:
+        number, error = next(iter(summary.failed.items()))
+        output.print_line(f"first failure, allocation {number}:", error=True)
         output.show_error(error, as_json=False)
 
 
@@ -238,7 +246,7 @@ class State(StrEnum):
 
 
 @app.command("list")
-@connected
+@cluster_command
 def list_allocations(
     connection: Connection,
     agent: Annotated[str, typer.Option("--agent", "-a", help="Filter by agent ID.")] = "",
@@ -268,37 +276,37 @@ def list_allocations(
 def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit: int) -> None:
     """Fetch and print up to `limit` allocations (0 for all)."""
 
-    async def ask(client: Client) -> allocator_pb2.ListResponse:
-        answer = allocator_pb2.ListResponse()
+    async def call(client: Client) -> allocator_pb2.ListResponse:
+        response = allocator_pb2.ListResponse()
         async for allocation in client.allocator.list_all(request):
-            if limit and len(answer.allocations) == limit:
-                answer.next_page_after = answer.allocations[-1].id
+            if limit and len(response.allocations) == limit:
+                response.next_page_after = response.allocations[-1].id
                 break
-            answer.allocations.append(allocation)
-        return answer
+            response.allocations.append(allocation)
+        return response
 
-    answer = connection.ask(ask)
+    response = connection.call(call)
 
-    def draw() -> None:
-        output.console().print(table_of(answer.allocations))
-        if answer.next_page_after:
-            output.say("", note=f"showing the first {limit}; --limit 0 lists all")
+    def print_text() -> None:
+        output.console().print(allocation_table(response.allocations))
+        if response.next_page_after:
+            output.print_line("", note=f"showing the first {limit}; --limit 0 lists all")
 
-    connection.show(answer, draw)
+    connection.show(response, print_text)
 
 
 @app.command("show")
-@connected
+@cluster_command
 def show_allocation(connection: Connection, allocation_id: AllocationId) -> None:
     """Show a live or ended allocation, or a pending request."""
-    answer = connection.ask(
+    response = connection.call(
         lambda client: client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
     )
-    connection.show(answer, lambda: draw_allocation(answer.allocation))
+    connection.show(response, lambda: print_allocation(response.allocation))
 
 
 @app.command("renew")
-@connected
+@cluster_command
 def renew(
     connection: Connection,
     allocation_id: AllocationId,
@@ -310,27 +318,27 @@ def renew(
     ] = None,
 ) -> None:
     """Renew an allocation's lease and optionally extend its run time."""
-    extension_ms = arguments.duration(extend, field="extend")
+    extension_ms = arguments.parse_duration(extend, field="extend")
 
-    async def ask(client: Client) -> allocator_pb2.RenewResponse:
+    async def call(client: Client) -> allocator_pb2.RenewResponse:
         if extension_ms:
-            known = await client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
-            check_end(known.allocation, field="--extend")
-        holder, given = await _holder(client, allocation_id, token, agent)
+            existing = await client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
+            check_extendable(existing.allocation, field="--extend")
+        holder, fencing_token = await _resolve_holder(client, allocation_id, token, agent)
         request = allocator_pb2.RenewRequest(
             allocation_id=allocation_id,
-            fencing_token=given,
+            fencing_token=fencing_token,
             agent_id=holder,
             extension_ms=extension_ms,
         )
         return await client.allocator.renew(request)
 
-    answer = connection.ask(ask)
-    connection.show(answer, lambda: draw_allocation(answer.allocation))
+    response = connection.call(call)
+    connection.show(response, lambda: print_allocation(response.allocation))
 
 
 @app.command("resize")
-@connected
+@cluster_command
 def resize(
     connection: Connection,
     allocation_id: AllocationId,
@@ -345,24 +353,27 @@ def resize(
     agent: Agent = "",
 ) -> None:
     """Resize a live allocation in place."""
-    wanted = arguments.resources(resources)
+    demand = arguments.parse_resources(resources)
 
-    async def ask(client: Client) -> allocator_pb2.ResizeResponse:
-        holder, given = await _holder(client, allocation_id, token, agent)
+    async def call(client: Client) -> allocator_pb2.ResizeResponse:
+        holder, fencing_token = await _resolve_holder(client, allocation_id, token, agent)
         request = allocator_pb2.ResizeRequest(
-            allocation_id=allocation_id, fencing_token=given, agent_id=holder, resources=wanted
+            allocation_id=allocation_id,
+            fencing_token=fencing_token,
+            agent_id=holder,
+            resources=demand,
         )
         return await client.allocator.resize(request)
 
-    answer = connection.ask(ask)
-    connection.show(answer, lambda: draw_allocation(answer.allocation))
+    response = connection.call(call)
+    connection.show(response, lambda: print_allocation(response.allocation))
 
 
 app.command("release")(release)
 
 
 @app.command("cancel")
-@connected
+@cluster_command
 def cancel(
     connection: Connection,
     request_id: Annotated[int, typer.Argument(metavar="REQUEST", min=1, help="Request ID.")],
@@ -370,7 +381,7 @@ def cancel(
 ) -> None:
     """Cancel a pending request, keeping any allocations already granted."""
 
-    async def ask(client: Client) -> allocator_pb2.CancelResponse:
+    async def call(client: Client) -> allocator_pb2.CancelResponse:
         holder = agent
         if not holder:
             found = await client.allocator.get(allocator_pb2.GetRequest(id=request_id))
@@ -378,12 +389,12 @@ def cancel(
         request = allocator_pb2.CancelRequest(request_id=request_id, agent_id=holder)
         return await client.allocator.cancel(request)
 
-    answer = connection.ask(ask)
-    words = f"request {request_id}: {answer.cancelled_count} cancelled"
-    connection.show(answer, lambda: output.say(words))
+    response = connection.call(call)
+    message = f"request {request_id}: {response.cancelled_count} cancelled"
+    connection.show(response, lambda: output.print_line(message))
 
 
-async def _holder(
+async def _resolve_holder(
     client: Client, allocation_id: int, token: int | None, agent: str
 ) -> tuple[str, int]:
     """Return the agent ID and fencing token, looking up whichever was not passed."""
@@ -394,19 +405,21 @@ async def _holder(
     return agent or allocation.agent_id, allocation.fencing_token if token is None else token
 
 
-def table_of(allocations: Iterable[types_pb2.Allocation]) -> Table:
+def allocation_table(allocations: Iterable[types_pb2.Allocation]) -> Table:
     """Build a table with one row per allocation or pending request."""
     rows = (
         (
             str(allocation.id),
-            state_of(allocation),
+            format_state(allocation),
             allocation.agent_id,
             allocation.workflow_id or "-",
-            priority_of(allocation),
-            output.amounts(allocation.resources),
-            where(allocation),
+            format_priority(allocation),
+            output.format_amounts(allocation.resources),
+            format_placement(allocation),
             str(allocation.fencing_token or "-"),
-            output.moment(allocation.expires_ms or allocation.ends_ms or allocation.deadline_ms),
+            output.format_time(
+                allocation.expires_ms or allocation.ends_ms or allocation.deadline_ms
+            ),
         )
         for allocation in allocations
     )
@@ -424,29 +437,29 @@ def table_of(allocations: Iterable[types_pb2.Allocation]) -> Table:
     return output.table("", columns, rows)
 
 
-def draw_allocation(allocation: types_pb2.Allocation) -> None:
+def print_allocation(allocation: types_pb2.Allocation) -> None:
     """Print the details of one allocation, omitting empty fields."""
     kind = "request" if allocation.state == types_pb2.Allocation.STATE_WAITING else "allocation"
     rows = [
         (kind, str(allocation.id)),
-        ("state", state_of(allocation)),
+        ("state", format_state(allocation)),
         ("agent", f"{allocation.agent_id} (type {allocation.agent_type})"),
         ("workflow", allocation.workflow_id),
-        ("priority", priority_of(allocation)),
-        ("resources", output.amounts(allocation.resources)),
-        ("where", where(allocation)),
+        ("priority", format_priority(allocation)),
+        ("resources", output.format_amounts(allocation.resources)),
+        ("where", format_placement(allocation)),
         ("devices", " ".join(str(number) for number in allocation.devices)),
         ("fencing token", str(allocation.fencing_token or "")),
-        ("waiting since", output.moment(allocation.queued_ms)),
+        ("waiting since", output.format_time(allocation.queued_ms)),
         ("members waiting", str(allocation.waiting_count or "")),
-        ("wait deadline", output.moment(allocation.deadline_ms)),
-        ("granted", output.moment(allocation.granted_ms)),
-        ("lease until", output.moment(allocation.expires_ms)),
-        ("ends", output.moment(allocation.ends_ms)),
-        ("ended", output.moment(allocation.ended_ms)),
+        ("wait deadline", output.format_time(allocation.deadline_ms)),
+        ("granted", output.format_time(allocation.granted_ms)),
+        ("lease until", output.format_time(allocation.expires_ms)),
+        ("ends", output.format_time(allocation.ends_ms)),
+        ("ended", output.format_time(allocation.ended_ms)),
         ("reservation", str(allocation.reservation_id or "")),
         ("migrates to", str(allocation.replacement_id or "")),
-        ("migration ends", output.moment(allocation.migrate_ms)),
+        ("migration ends", output.format_time(allocation.migrate_ms)),
         ("replaces", str(allocation.replaces_id or "")),
         ("index", str(allocation.index or "")),
     ]
@@ -454,7 +467,7 @@ def draw_allocation(allocation: types_pb2.Allocation) -> None:
     output.console().print(output.table("", ("", ""), shown))
 
 
-def state_of(allocation: types_pb2.Allocation) -> str:
+def format_state(allocation: types_pb2.Allocation) -> str:
     """Format the state with its queue position or end reason: `WAITING 3`, `ENDED RELEASED`."""
     name = output.enum_name(types_pb2.Allocation.State.Name(allocation.state))
     if allocation.state == types_pb2.Allocation.STATE_WAITING:
@@ -464,12 +477,12 @@ def state_of(allocation: types_pb2.Allocation) -> str:
     return name
 
 
-def priority_of(allocation: types_pb2.Allocation) -> str:
+def format_priority(allocation: types_pb2.Allocation) -> str:
     """Return the priority name, such as `HIGH`."""
     return output.enum_name(types_pb2.Priority.Name(allocation.priority))
 
 
-def where(allocation: types_pb2.Allocation) -> str:
+def format_placement(allocation: types_pb2.Allocation) -> str:
     """Format the node and providers that supply an allocation."""
     providers = sorted(set(allocation.suppliers.values()) - {allocation.node_id})
     return " + ".join([name for name in (allocation.node_id, *providers) if name]) or "-"

@@ -14,19 +14,19 @@ from raftalloc.api.v1 import (
     reservations_pb2,
     usage_pb2,
 )
-from raftalloc.cli.at_option import IndexOption, Moment, TimeOption
+from raftalloc.cli.at_option import AtOptions, IndexOption, TimeOption
 from raftalloc.cli.commands import allocation, node, reservation, usage
 from raftalloc.cli.commands.allocation import LIST_ROWS, State
-from raftalloc.cli.commands.queue import PAGE
+from raftalloc.cli.commands.queue import PAGE_SIZE
 from raftalloc.cli.commands.queue import show_list as show_queue
 from raftalloc.cli.commands.quota import main
-from raftalloc.cli.connection import Connection, connected
+from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.errors import InvalidRequest
 
 app = typer.Typer(no_args_is_help=True, help="Show the cluster state at a past log index or time.")
 
-Dated = TypeVar(
-    "Dated",
+HistoricalRequest = TypeVar(
+    "HistoricalRequest",
     allocator_pb2.ListRequest,
     fleet_pb2.ListNodesRequest,
     queue_pb2.ListQueueRequest,
@@ -44,15 +44,15 @@ Workflow = Annotated[str, typer.Option(help="Filter by workflow ID.")]
 @app.callback()
 def which(context: typer.Context, index: IndexOption = 0, time: TimeOption = "") -> None:
     """Accept --index and --time before the subcommand as well as after it."""
-    context.obj = Moment(index, time)
+    context.obj = AtOptions(index, time)
 
 
 @app.command("allocations")
-@connected
+@cluster_command
 def allocations(
     connection: Connection,
     context: typer.Context,
-    moment: Moment,
+    moment: AtOptions,
     agent: Agent = "",
     agent_type: AgentType = "",
     workflow: Workflow = "",
@@ -70,84 +70,88 @@ def allocations(
         node_id=node_id,
         state=state.message,
     )
-    allocation.show_list(connection, _dated(connection, context, moment, request), limit)
+    allocation.show_list(connection, _apply_at_options(connection, context, moment, request), limit)
 
 
 @app.command("queue")
-@connected
+@cluster_command
 def queue(
     connection: Connection,
     context: typer.Context,
-    moment: Moment,
-    limit: Annotated[int, typer.Option(min=1, max=1000, help="Maximum number of rows.")] = PAGE,
+    moment: AtOptions,
+    limit: Annotated[
+        int, typer.Option(min=1, max=1000, help="Maximum number of rows.")
+    ] = PAGE_SIZE,
     after: Annotated[int, typer.Option(min=0, help="Start after this queue position.")] = 0,
 ) -> None:
     """List the pending requests at that point, in scheduling order."""
     request = queue_pb2.ListQueueRequest(page_size=limit, page_after=after)
-    show_queue(connection, _dated(connection, context, moment, request))
+    show_queue(connection, _apply_at_options(connection, context, moment, request))
 
 
 @app.command("nodes")
-@connected
+@cluster_command
 def nodes(
     connection: Connection,
     context: typer.Context,
-    moment: Moment,
+    moment: AtOptions,
     providers: Annotated[bool, typer.Option("--providers", help="List only providers.")] = False,
     limit: Limit = node.LIST_ROWS,
 ) -> None:
     """List the nodes and providers at that point, with usage and capacity."""
     request = fleet_pb2.ListNodesRequest(providers_only=providers)
-    node.show_list(connection, _dated(connection, context, moment, request), limit)
+    node.show_list(connection, _apply_at_options(connection, context, moment, request), limit)
 
 
 @app.command("quotas")
-@connected
+@cluster_command
 def quotas(
     connection: Connection,
     context: typer.Context,
-    moment: Moment,
+    moment: AtOptions,
     everything: Annotated[
         bool, typer.Option("--all", help="Include agent types that had no explicit quota.")
     ] = False,
 ) -> None:
     """List the quotas at that point, with their usage."""
     request = quotas_pb2.ListQuotasRequest(with_implicit=everything)
-    main.show_list(connection, _dated(connection, context, moment, request))
+    main.show_list(connection, _apply_at_options(connection, context, moment, request))
 
 
 @app.command("reservations")
-@connected
+@cluster_command
 def reservations(
-    connection: Connection, context: typer.Context, moment: Moment, workflow: Workflow = ""
+    connection: Connection, context: typer.Context, moment: AtOptions, workflow: Workflow = ""
 ) -> None:
     """List the reservations that were booked or open at that point."""
     request = reservations_pb2.ListReservationsRequest(workflow_id=workflow)
-    reservation.show_list(connection, _dated(connection, context, moment, request))
+    reservation.show_list(connection, _apply_at_options(connection, context, moment, request))
 
 
 @app.command("utilization")
-@connected
-def utilization(connection: Connection, context: typer.Context, moment: Moment) -> None:
+@cluster_command
+def utilization(connection: Connection, context: typer.Context, moment: AtOptions) -> None:
     """Show fleet usage and capacity at that point."""
-    request = _dated(connection, context, moment, usage_pb2.UtilizationRequest())
+    request = _apply_at_options(connection, context, moment, usage_pb2.UtilizationRequest())
     usage.show_usage(connection, request)
 
 
-def _dated(connection: Connection, context: typer.Context, moment: Moment, request: Dated) -> Dated:
+def _apply_at_options(
+    connection: Connection, context: typer.Context, moment: AtOptions, request: HistoricalRequest
+) -> HistoricalRequest:
     """Set the request's index or time from the options before or after the subcommand.
 
     Raises:
         InvalidRequest: The options appear in both places, or in neither.
     """
-    before = context.find_object(Moment) or Moment()
-    if before.is_given and moment.is_given:
+    before = context.find_object(AtOptions) or AtOptions()
+    if before.is_set and moment.is_set:
         field = "time" if moment.time else "index"
         problem = "an index or time is specified both before and after the subcommand"
         raise InvalidRequest(field, problem, "specify it once")
-    named = moment if moment.is_given else before
-    if not named.is_given:
+    selected = moment if moment.is_set else before
+    if not selected.is_set:
         remedy = "pass --index N, --time 2026-12-01T09:00:00Z or --time -2h"
         raise InvalidRequest("index or time", "is required", remedy)
-    request.at_index, request.at_time_ms = named.resolved(connection)
+    request.at_index, request.at_time_ms = selected.resolve(connection)
     return request

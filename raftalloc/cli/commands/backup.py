@@ -11,12 +11,12 @@ import typer
 
 from raftalloc.api.v1 import admin_pb2, events_pb2
 from raftalloc.cli import output
-from raftalloc.cli.connection import Connection, connected, guarded, open_client
-from raftalloc.cli.progress import Patience
+from raftalloc.cli.connection import Connection, cluster_command, local_command, open_client
+from raftalloc.cli.progress import ProgressBar
 from raftalloc.config import load_config
 from raftalloc.errors import Unavailable
 from raftalloc.server.restore import restore as make
-from raftalloc.storage.backups import FORMAT, BackupWriter, Head
+from raftalloc.storage.backups import FORMAT, BackupHeader, BackupWriter
 from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 PAGE_BLOCKS = 1000
 
 
-@connected
+@cluster_command
 def backup(
     connection: Connection,
     file: Annotated[
@@ -34,41 +34,43 @@ def backup(
 ) -> None:
     """Back up the state and events of a running cluster to a file."""
 
-    async def ask(client: Client) -> admin_pb2.StatusResponse:
+    async def call(client: Client) -> admin_pb2.StatusResponse:
         return await client.admin.status()
 
-    async def whole(_client: Client) -> dict[str, output.Plain]:
+    async def back_up_leader(_client: Client) -> dict[str, output.JsonValue]:
         async with open_client((leader,), connection.timeout) as client:
-            return await _write(client, file)
+            return await _write_backup(client, file)
 
-    leader = connection.ask(ask).leader_address
+    leader = connection.call(call).leader_address
     if not leader:
         raise Unavailable("the cluster has no leader; try again")
-    record = {**connection.ask(whole), "bytes": file.stat().st_size}
+    record = {**connection.call(back_up_leader), "bytes": file.stat().st_size}
     if connection.as_json:
         output.show_json(record)
     else:
-        output.say(
+        output.print_line(
             f"{file}: backup of cluster {record['cluster_id']} at index {record['index']}",
             note=f"{record['blocks']} entries with their events, {record['bytes']} bytes",
         )
 
 
-async def _write(client: Client, file: Path) -> dict[str, output.Plain]:
+async def _write_backup(client: Client, file: Path) -> dict[str, output.JsonValue]:
     status = await client.admin.status()
     at_index = status.digest_index
     blocks = 0
-    with Patience() as patience, BackupWriter(file) as writer:
+    with ProgressBar() as progress, BackupWriter(file) as writer:
         index = await _write_state(client, writer, status, at_index)
         position = 0
         while position <= index:
             request = events_pb2.ReadBlocksRequest(from_index=position, page_size=PAGE_BLOCKS)
             page = await client.events.read_blocks(request)
-            found = [(each.index, each.block) for each in page.blocks if each.index <= index]
-            writer.blocks(found)
-            blocks += len(found)
+            page_blocks = [
+                (block.index, block.block) for block in page.blocks if block.index <= index
+            ]
+            writer.write_blocks(page_blocks)
+            blocks += len(page_blocks)
             position = page.next_index
-            patience.show("events", min(position, index), index, "")
+            progress.show("events", min(position, index), index, "")
     return {
         "file": str(file),
         "cluster_id": status.cluster_id,
@@ -83,7 +85,7 @@ async def _write_state(
     """Write the backup header and state snapshot, and return the snapshot's log index."""
     part = await client.admin.read_state(admin_pb2.ReadStateRequest(at_index=at_index))
     index, total = part.index, part.total_bytes
-    head = Head(
+    head = BackupHeader(
         format=FORMAT,
         cluster_id=status.cluster_id,
         index=index,
@@ -92,10 +94,10 @@ async def _write_state(
         made_ms=SystemClock().wall_ms(),
         version=version("raftalloc"),
     )
-    writer.head(head)
+    writer.write_header(head)
     written = 0
     while True:
-        writer.state(part.part)
+        writer.write_state(part.part)
         written += len(part.part)
         if written >= total:
             return index
@@ -103,7 +105,7 @@ async def _write_state(
         part = await client.admin.read_state(request)
 
 
-@guarded
+@local_command
 def restore(
     as_json: bool,
     file: Annotated[
@@ -120,18 +122,18 @@ def restore(
     its replica.
     """
     loaded = load_config(config)
-    with Patience() as patience:
+    with ProgressBar() as progress:
         steps = len(loaded.replicas) + 1
         step = iter(range(steps))
-        found = make(
+        result = make(
             file,
             loaded,
-            lambda what: patience.show("restoring", next(step), steps, what),
+            lambda stage: progress.show("restoring", next(step), steps, stage),
         )
     if as_json:
-        output.show_json(dataclasses.asdict(found))
+        output.show_json(dataclasses.asdict(result))
         return
-    output.say(
-        f"restored cluster {found.cluster_id}: {', '.join(found.directories)}",
-        note=f"from cluster {found.from_cluster_id} at index {found.index}, content digest {found.content_digest}",
+    output.print_line(
+        f"restored cluster {result.cluster_id}: {', '.join(result.directories)}",
+        note=f"from cluster {result.from_cluster_id} at index {result.index}, content digest {result.content_digest}",
     )

@@ -9,17 +9,23 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftalloc.cli import output
-from raftalloc.cli.connection import guarded
-from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalGroup
+from raftalloc.cli.connection import local_command
+from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalCluster
 from raftalloc.config import load_config
 from raftalloc.errors import ConfigError
-from raftalloc.security.authority import CA_DAYS, DAY_SECONDS, END_DAYS, Authority, Issued
-from raftalloc.security.names import is_name
+from raftalloc.security.authority import (
+    CA_DAYS,
+    DAY_SECONDS,
+    LEAF_DAYS,
+    CertificateAuthority,
+    IssueResult,
+)
+from raftalloc.security.names import is_valid_name
 from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
     from raftalloc.config import Config
-    from raftalloc.security.certificates import Described
+    from raftalloc.security.certificates import CertificateInfo
 
 DAYS_MAX: Final = 36_500
 app = typer.Typer(no_args_is_help=True, help="Manage the cluster's CA and TLS certificates.")
@@ -45,7 +51,7 @@ Days = Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="Validity
 
 
 @app.command("init")
-@guarded
+@local_command
 def init(
     as_json: bool,
     config: ConfigFile = None,
@@ -60,25 +66,28 @@ def init(
     ] = False,
 ) -> None:
     """Create a certificate authority (CA) for the cluster if none exists."""
-    found = _config(config)
-    authority = _issuing(found, directory)
+    cluster_config = _find_config(config)
+    authority = _issuing_authority(cluster_config, directory)
     issued = [authority.init(days=days, force=force)]
-    forgotten = authority.forget_old() if forget_old else 0
+    forgotten = authority.remove_old_cas() if forget_old else 0
     if as_json:
         output.show_json(
             {
-                "certificates": [_plain(each, found.cluster_id) for each in issued],
+                "certificates": [
+                    _issued_to_json(certificate, cluster_config.cluster_id)
+                    for certificate in issued
+                ],
                 "forgotten": forgotten,
             }
         )
         return
-    _say(issued, found.cluster_id)
+    _print_issued(issued, cluster_config.cluster_id)
     if forgotten:
-        output.say(f"no longer trusted: {forgotten} older CA{'s' if forgotten > 1 else ''}")
+        output.print_line(f"no longer trusted: {forgotten} older CA{'s' if forgotten > 1 else ''}")
 
 
 @app.command("issue")
-@guarded
+@local_command
 def issue(
     as_json: bool,
     config: ConfigFile = None,
@@ -97,7 +106,7 @@ def issue(
             help="Issue a client certificate for this principal; repeatable.",
         ),
     ] = None,
-    days: Days = END_DAYS,
+    days: Days = LEAF_DAYS,
     force: Annotated[bool, typer.Option("--force", help="Replace existing certificates.")] = False,
 ) -> None:
     """Issue replica and client certificates.
@@ -106,53 +115,69 @@ def issue(
     are replaced only with --force. Exits with 1 if an existing certificate is
     stale.
     """
-    found = _config(config)
-    authority = _issuing(found, directory)
-    addresses = found.tls_addresses()
+    cluster_config = _find_config(config)
+    authority = _issuing_authority(cluster_config, directory)
+    addresses = cluster_config.tls_addresses()
     for name in replica or ():
-        found.replica(name)
+        cluster_config.replica(name)
     for name in client or ():
-        if not is_name(name):
+        if not is_valid_name(name):
             raise ConfigError(
                 f"--client {name!r}: is not a valid name; use up to 64 letters, digits, '.', '-' and '_'"
             )
     if replica or client:
         issued = [
-            *(authority.replica(r, addresses[r], days=days, force=force) for r in replica or ()),
-            *(authority.client(name, days=days, force=force) for name in client or ()),
+            *(
+                authority.issue_replica(r, addresses[r], days=days, force=force)
+                for r in replica or ()
+            ),
+            *(authority.issue_client(name, days=days, force=force) for name in client or ()),
         ]
     else:
-        issued = authority.everybody(addresses, days=days, force=force)
+        issued = authority.issue_all(addresses, days=days, force=force)
     if as_json:
-        output.show_json({"certificates": [_plain(each, found.cluster_id) for each in issued]})
+        output.show_json(
+            {
+                "certificates": [
+                    _issued_to_json(certificate, cluster_config.cluster_id)
+                    for certificate in issued
+                ]
+            }
+        )
     else:
-        _say(issued, found.cluster_id)
-    if any(each.what == "stale" for each in issued):
-        raise typer.Exit(int(output.Exit.NO))
+        _print_issued(issued, cluster_config.cluster_id)
+    if any(certificate.status == "stale" for certificate in issued):
+        raise typer.Exit(int(output.Exit.FAILURE))
 
 
 @app.command("show")
-@guarded
+@local_command
 def show(as_json: bool, config: ConfigFile = None, directory: Directory = None) -> None:
     """List certificates with their subjects and expiry dates."""
     now_s = _now_s()
-    authority = _authority(_config(config), directory)
-    found = authority.show()
+    authority = _authority(_find_config(config), directory)
+    certificates = authority.list_certificates()
     if as_json:
-        output.show_json({"certificates": [_described(path, each) for path, each in found]})
+        output.show_json(
+            {
+                "certificates": [
+                    _certificate_to_json(path, certificate) for path, certificate in certificates
+                ]
+            }
+        )
         return
-    if not found:
-        output.say(f"no certificates in {authority.directory}", note="raftalloc certs init")
+    if not certificates:
+        output.print_line(f"no certificates in {authority.directory}", note="raftalloc certs init")
         return
     rows = [
         (
             Path(path).name,
-            "CA" if each.is_ca else _whose(each),
-            " ".join(each.addresses),
-            _day(each.until_s),
-            _left(each.until_s - now_s),
+            "CA" if certificate.is_ca else _format_subject(certificate),
+            " ".join(certificate.addresses),
+            _format_date(certificate.not_after_s),
+            _format_remaining(certificate.not_after_s - now_s),
         )
-        for path, each in found
+        for path, certificate in certificates
     ]
     output.console().print(
         output.table(
@@ -161,86 +186,91 @@ def show(as_json: bool, config: ConfigFile = None, directory: Directory = None) 
     )
 
 
-def _config(given: Path | None) -> Config:
+def _find_config(explicit_path: Path | None) -> Config:
     """Load the configuration from an explicit path or the first default that exists.
 
     The defaults are the cluster running in ./local, ./cluster.toml and ./local/group.toml.
     """
-    if given is None and (group := LocalGroup.find(Path(DEFAULT_DIRECTORY))) is not None:
-        return group.config
-    usual = (Path("cluster.toml"), Path(DEFAULT_DIRECTORY) / "group.toml")
-    path = given or next((each for each in usual if each.exists()), usual[0])
+    if (
+        explicit_path is None
+        and (cluster := LocalCluster.find(Path(DEFAULT_DIRECTORY))) is not None
+    ):
+        return cluster.config
+    defaults = (Path("cluster.toml"), Path(DEFAULT_DIRECTORY) / "group.toml")
+    path = explicit_path or next(
+        (candidate for candidate in defaults if candidate.exists()), defaults[0]
+    )
     return load_config(path)
 
 
-def _issuing(config: Config, directory: Path | None) -> Authority:
+def _issuing_authority(config: Config, directory: Path | None) -> CertificateAuthority:
     """Open the CA for issuing certificates.
 
     Raises:
         ConfigError: A running local cluster with a different ID uses the same directory.
     """
     authority = _authority(config, directory)
-    group = LocalGroup.find(Path(DEFAULT_DIRECTORY))
-    if group is None or not group.running() or group.config.cluster_id == config.cluster_id:
+    cluster = LocalCluster.find(Path(DEFAULT_DIRECTORY))
+    if cluster is None or not cluster.running() or cluster.config.cluster_id == config.cluster_id:
         return authority
-    if authority.directory.resolve() == Path(group.config.tls.directory).resolve():
+    if authority.directory.resolve() == Path(cluster.config.tls.directory).resolve():
         raise ConfigError(
-            f"{authority.directory}: holds the certificates of running cluster {group.config.cluster_id},"
+            f"{authority.directory}: holds the certificates of running cluster {cluster.config.cluster_id},"
             f" but {config.path} is for cluster {config.cluster_id}; omit --config or use another --directory"
         )
     return authority
 
 
-def _authority(config: Config, directory: Path | None) -> Authority:
-    return Authority(directory or config.tls.directory, config.cluster_id, _now_s())
+def _authority(config: Config, directory: Path | None) -> CertificateAuthority:
+    return CertificateAuthority(directory or config.tls.directory, config.cluster_id, _now_s())
 
 
 def _now_s() -> int:
     return SystemClock().wall_ms() // 1000
 
 
-def _plain(issued: Issued, cluster_id: str) -> output.Plain:
-    made: dict[str, output.Plain] = {
+def _issued_to_json(issued: IssueResult, cluster_id: str) -> output.JsonValue:
+    record: dict[str, output.JsonValue] = {
         "cluster_id": cluster_id,
         "path": issued.path,
-        "what": issued.what,
-        "until": _day(issued.until_s),
+        "what": issued.status,
+        "until": _format_date(issued.not_after_s),
     }
-    return {**made, "why": issued.why} if issued.why else made
+    return {**record, "why": issued.stale_reason} if issued.stale_reason else record
 
 
-def _described(path: str, each: Described) -> output.Plain:
+def _certificate_to_json(path: str, certificate: CertificateInfo) -> output.JsonValue:
     return {
         "path": path,
-        "is_ca": each.is_ca,
-        "role": each.identity.role if each.identity else "",
-        "name": each.identity.name if each.identity else "",
-        "cluster_id": each.identity.cluster_id if each.identity else "",
-        "addresses": list(each.addresses),
-        "from": _day(each.from_s),
-        "until": _day(each.until_s),
-        "serial": each.serial,
-        "sha256": each.fingerprint,
+        "is_ca": certificate.is_ca,
+        "role": certificate.identity.role if certificate.identity else "",
+        "name": certificate.identity.name if certificate.identity else "",
+        "cluster_id": certificate.identity.cluster_id if certificate.identity else "",
+        "addresses": list(certificate.addresses),
+        "from": _format_date(certificate.not_before_s),
+        "until": _format_date(certificate.not_after_s),
+        "serial": certificate.serial,
+        "sha256": certificate.fingerprint,
     }
 
 
-def _say(issued: list[Issued], cluster_id: str) -> None:
-    for each in issued:
-        note = f"cluster {cluster_id}, valid until {_day(each.until_s)}"
-        if each.what == "stale":
-            note = f"{each.why}; use --force to replace it"
-        output.say(f"{each.what}  {each.path}", note=note)
+def _print_issued(issued: list[IssueResult], cluster_id: str) -> None:
+    for certificate in issued:
+        note = f"cluster {cluster_id}, valid until {_format_date(certificate.not_after_s)}"
+        if certificate.status == "stale":
+            note = f"{certificate.stale_reason}; use --force to replace it"
+        output.print_line(f"{certificate.status}  {certificate.path}", note=note)
 
 
-def _whose(each: Described) -> str:
-    if each.identity is None:
-        return each.subject
-    return f"{each.identity.role} {each.identity.name} of {each.identity.cluster_id}"
+def _format_subject(certificate: CertificateInfo) -> str:
+    if certificate.identity is None:
+        return certificate.subject
+    return f"{certificate.identity.role} {certificate.identity.name} of {certificate.identity.cluster_id}"
 
 
-def _day(seconds: int) -> str:
+def _format_date(seconds: int) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _left(seconds: int) -> str:
+def _format_remaining(seconds: int) -> str:
     return f"{seconds // DAY_SECONDS} days" if seconds > 0 else "expired"

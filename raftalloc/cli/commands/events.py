@@ -10,8 +10,8 @@ import typer
 
 from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.connection import Connection, connected, group_now_ms
-from raftalloc.client.model.adjustments import change_told, reasons_told
+from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
+from raftalloc.client.model.adjustments import format_change, format_reasons
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ Workflow = Annotated[str, typer.Option("--workflow", "-w", help="Filter by workf
 Subject = Annotated[
     int, typer.Option(metavar="ID", help="Filter by allocation, request or reservation ID.")
 ]
-Everything = Annotated[
+IncludeAll = Annotated[
     bool,
     typer.Option(
         "--all",
@@ -74,7 +74,7 @@ PAGE_ENTRIES = 500
 
 
 @app.command("tail")
-@connected
+@cluster_command
 def tail(
     connection: Connection,
     start: Index = 0,
@@ -85,67 +85,69 @@ def tail(
     agent: Agent = "",
     workflow: Workflow = "",
     subject: Subject = 0,
-    everything: Everything = False,
+    everything: IncludeAll = False,
 ) -> None:
     """Show recent events, then follow new ones until Ctrl-C.
 
     With --json, prints one event per line.
     """
-    filtered = _filter(types, agent, workflow, subject)
-    hidden = _hidden(types, everything=everything)
+    event_filter = _build_filter(types, agent, workflow, subject)
+    hidden = _hidden_types(types, everything=everything)
 
     async def follow(client: Client) -> None:
         index = start
         if not start:
-            latest, index = await _latest(client, lines, filtered, hidden)
+            latest, index = await _read_latest(client, lines, event_filter, hidden)
             for event in latest:
                 show_event(event, as_json=connection.as_json)
-        request = events_pb2.WatchRequest(from_index=index, filter=filtered)
+        request = events_pb2.WatchRequest(from_index=index, filter=event_filter)
         async with contextlib.aclosing(client.events.watch(request)) as responses:
             async for response in responses:
                 for event in response.events:
                     if event.type not in hidden:
                         show_event(event, as_json=connection.as_json)
 
-    connection.ask(follow)
+    connection.call(follow)
 
 
-async def _latest(
-    client: Client, count: int, filtered: events_pb2.EventFilter, hidden: Collection[str]
+async def _read_latest(
+    client: Client, count: int, event_filter: events_pb2.EventFilter, hidden: Collection[str]
 ) -> tuple[list[events_pb2.Event], int]:
     """Return up to `count` recent events, oldest first, and the index to resume from."""
     status = await client.admin.status()
-    near = events_pb2.ReadRequest(from_index=max(status.stored_index, 1), page_size=1)
+    probe = events_pb2.ReadRequest(from_index=max(status.stored_index, 1), page_size=1)
     # Get the bounds from the replica that will also serve the pages.
-    bounds = await client.events.read(near)
+    bounds = await client.events.read(probe)
     head = bounds.head_index
     lowest = max(bounds.lowest_index, head + 1 - TAIL_BACK_ENTRIES, 1)
-    found: list[events_pb2.Event] = []
+    events: list[events_pb2.Event] = []
     begin = head + 1
-    while len(found) < count and begin > lowest:
+    while len(events) < count and begin > lowest:
         end, begin = begin, max(begin - PAGE_ENTRIES, lowest)
-        between = await _between(client, begin, end, filtered)
-        found = [event for event in between if event.type not in hidden] + found
-    return found[max(len(found) - count, 0) :], head + 1
+        between = await _read_range(client, begin, end, event_filter)
+        events = [event for event in between if event.type not in hidden] + events
+    return events[max(len(events) - count, 0) :], head + 1
 
 
-async def _between(
-    client: Client, begin: int, end: int, filtered: events_pb2.EventFilter
+async def _read_range(
+    client: Client, begin: int, end: int, event_filter: events_pb2.EventFilter
 ) -> list[events_pb2.Event]:
     """Return the events of the log entries in `[begin, end)`."""
-    found: list[events_pb2.Event] = []
+    events: list[events_pb2.Event] = []
     while begin < end:
-        request = events_pb2.ReadRequest(from_index=begin, page_size=end - begin, filter=filtered)
-        answer = await client.events.read(request)
-        found += answer.events
-        if answer.next_index <= begin:
+        request = events_pb2.ReadRequest(
+            from_index=begin, page_size=end - begin, filter=event_filter
+        )
+        response = await client.events.read(request)
+        events += response.events
+        if response.next_index <= begin:
             break
-        begin = answer.next_index
-    return [event for event in found if event.index < end]
+        begin = response.next_index
+    return [event for event in events if event.index < end]
 
 
 @app.command("read")
-@connected
+@cluster_command
 def read(
     connection: Connection,
     start: Index = 0,
@@ -156,32 +158,34 @@ def read(
     agent: Agent = "",
     workflow: Workflow = "",
     subject: Subject = 0,
-    everything: Everything = False,
+    everything: IncludeAll = False,
 ) -> None:
     """Print past events, oldest first.
 
     With --json, prints one event per line.
     """
-    filtered = _filter(types, agent, workflow, subject)
-    hidden = _hidden(types, everything=everything)
+    event_filter = _build_filter(types, agent, workflow, subject)
+    hidden = _hidden_types(types, everything=everything)
 
     async def read_all(client: Client) -> None:
         index, shown = start or await _lowest_index(client), 0
         while True:
-            page = events_pb2.ReadRequest(from_index=index, page_size=PAGE_ENTRIES, filter=filtered)
-            answer = await client.events.read(page)
-            for event in answer.events:
+            page = events_pb2.ReadRequest(
+                from_index=index, page_size=PAGE_ENTRIES, filter=event_filter
+            )
+            response = await client.events.read(page)
+            for event in response.events:
                 if event.type in hidden:
                     continue
                 show_event(event, as_json=connection.as_json)
                 shown += 1
                 if shown == limit:
                     return
-            if answer.next_index > answer.head_index or answer.next_index <= index:
+            if response.next_index > response.head_index or response.next_index <= index:
                 return
-            index = answer.next_index
+            index = response.next_index
 
-    connection.ask(read_all)
+    connection.call(read_all)
 
 
 async def _lowest_index(client: Client) -> int:
@@ -190,7 +194,7 @@ async def _lowest_index(client: Client) -> int:
 
 
 @app.command("history")
-@connected
+@cluster_command
 def history(
     connection: Connection,
     agent: Agent = "",
@@ -212,37 +216,37 @@ def history(
             "agent", "an agent or workflow is required", "pass --agent or --workflow"
         )
 
-    async def ask(client: Client) -> events_pb2.HistoryResponse:
+    async def call(client: Client) -> events_pb2.HistoryResponse:
         request = events_pb2.HistoryRequest(agent_id=agent, workflow_id=workflow)
         if since:
-            now_ms = await group_now_ms(client)
-            request.from_ms = arguments.past(since, field="since", now_ms=now_ms)
-        answer = events_pb2.HistoryResponse()
+            now_ms = await cluster_now_ms(client)
+            request.from_ms = arguments.parse_past_time(since, field="since", now_ms=now_ms)
+        response = events_pb2.HistoryResponse()
         async for row in client.events.history_all(request):
-            if limit and len(answer.rows) == limit:
-                answer.next_page_before = answer.rows[-1].index
+            if limit and len(response.rows) == limit:
+                response.next_page_before = response.rows[-1].index
                 break
-            answer.rows.append(row)
-        return answer
+            response.rows.append(row)
+        return response
 
-    answer = connection.ask(ask)
-    connection.show(answer, lambda: _draw_history(answer, limit))
+    response = connection.call(call)
+    connection.show(response, lambda: _print_history(response, limit))
 
 
-def _draw_history(answer: events_pb2.HistoryResponse, limit: int) -> None:
+def _print_history(response: events_pb2.HistoryResponse, limit: int) -> None:
     rows = (
         (
             str(row.allocation_id),
             row.agent_id,
             row.workflow_id or "-",
-            output.amounts(row.resources),
+            output.format_amounts(row.resources),
             row.node_id or "-",
-            output.span(row.waited_ms),
-            output.moment(row.granted_ms),
-            output.span(row.ended_ms - row.granted_ms) if row.ended_ms else "live",
+            output.format_duration(row.waited_ms),
+            output.format_time(row.granted_ms),
+            output.format_duration(row.ended_ms - row.granted_ms) if row.ended_ms else "live",
             row.end_reason or "-",
         )
-        for row in answer.rows
+        for row in response.rows
     )
     columns = (
         "ID#",
@@ -256,77 +260,80 @@ def _draw_history(answer: events_pb2.HistoryResponse, limit: int) -> None:
         "END REASON",
     )
     output.console().print(output.table("", columns, rows))
-    if answer.next_page_before:
-        output.say("", note=f"showing the newest {limit}; --limit 0 lists all")
+    if response.next_page_before:
+        output.print_line("", note=f"showing the newest {limit}; --limit 0 lists all")
 
 
 def show_event(event: events_pb2.Event, *, as_json: bool) -> None:
     """Print an event on one line. JSON output expands `detail_json` into a `detail` object."""
     if as_json:
-        line = output.plain(event)
+        line = output.message_to_json(event)
         line["detail"] = json.loads(event.detail_json)
         del line["detail_json"]
         output.show_json(line, line=True)
         return
-    about = " ".join(
+    summary = " ".join(
         part
         for part in (
             str(event.subject or ""),
             event.agent_id,
             event.workflow_id,
             event.node_id,
-            details(event),
+            format_details(event),
         )
         if part
     )
-    place = f"{event.index}/{event.sequence}"
-    output.say(
-        f"{output.moment(event.at_ms)} {place:>10} {event.type:<16} {about}",
+    position = f"{event.index}/{event.sequence}"
+    output.print_line(
+        f"{output.format_time(event.at_ms)} {position:>10} {event.type:<16} {summary}",
         note=EVENT_LABELS.get(event.type, ""),
     )
 
 
-def details(event: events_pb2.Event) -> str:
+def format_details(event: events_pb2.Event) -> str:
     """Summarize the type-specific fields of an event."""
     detail = json.loads(event.detail_json)
     amounts = detail.get("demand") or detail.get("capacity") or detail.get("limits") or {}
-    words = [str(detail[name]) for name in ("quota", "name") if detail.get(name)]
-    words += [output.amounts(amounts)] if amounts else []
+    parts = [str(detail[name]) for name in ("quota", "name") if detail.get(name)]
+    parts += [output.format_amounts(amounts)] if amounts else []
     if detail.get("shares"):
-        words.append(output.shares(detail["shares"]))
+        parts.append(output.format_shares(detail["shares"]))
     if detail.get("retry_ms"):
-        words.append(f"retry at {output.moment(detail['retry_ms'])}")
-    words += _of_quota(event.type, detail)
-    words += [str(detail[name]) for name in ("reason", "code", "replica_id") if detail.get(name)]
+        parts.append(f"retry at {output.format_time(detail['retry_ms'])}")
+    parts += _quota_details(event.type, detail)
+    parts += [str(detail[name]) for name in ("reason", "code", "replica_id") if detail.get(name)]
     if event.type == "NodeStateChanged":
-        words.append(output.enum_name(fleet_pb2.Node.State.Name(detail["state"])))
-    return " ".join(words)
+        parts.append(output.enum_name(fleet_pb2.Node.State.Name(detail["state"])))
+    return " ".join(parts)
 
 
-def _of_quota(name: str, detail: Mapping[str, Any]) -> list[str]:
+def _quota_details(name: str, detail: Mapping[str, Any]) -> list[str]:
     """Describe a quota overrun, burst or adjustment. Return an empty list for other events."""
     if name == "QuotaOverrun":
         deadline_ms = detail["deadline_ms"]
-        when = output.moment(deadline_ms)
+        when = output.format_time(deadline_ms)
         return [f"over quota, preemption starts at {when}" if deadline_ms else "ended"]
     if name == "QuotaBurst":
         until_ms = detail["until_ms"]
-        is_over = "burst time exhausted" if detail["spent"] else "ended"
-        return [f"until {output.moment(until_ms)}" if until_ms else is_over]
+        end_text = "burst time exhausted" if detail["spent"] else "ended"
+        return [f"until {output.format_time(until_ms)}" if until_ms else end_text]
     if name in ("QuotaAdjusted", "AdjustmentEnded"):
-        why = reasons_told(detail)
-        words = [f"{detail['rule']}:", change_told(detail), f"({why})" if why else ""]
+        reasons = format_reasons(detail)
+        parts = [f"{detail['rule']}:", format_change(detail), f"({reasons})" if reasons else ""]
         until_ms = detail.get("until_ms")
-        return [*filter(None, words), *([f"until {output.moment(until_ms)}"] if until_ms else [])]
+        return [
+            *filter(None, parts),
+            *([f"until {output.format_time(until_ms)}"] if until_ms else []),
+        ]
     return []
 
 
-def _hidden(types: list[str] | None, *, everything: bool) -> Collection[str]:
+def _hidden_types(types: list[str] | None, *, everything: bool) -> Collection[str]:
     """Return the event types to hide. An explicit `--type` or `--all` hides none."""
     return () if everything or types else BOOKKEEPING
 
 
-def _filter(
+def _build_filter(
     types: list[str] | None, agent: str, workflow: str, subject: int
 ) -> events_pb2.EventFilter:
     return events_pb2.EventFilter(

@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftalloc.cli import output
-from raftalloc.cli.connection import guarded
+from raftalloc.cli.connection import local_command
 from raftalloc.errors import DataDirectoryError, InvalidRequest
-from raftalloc.raft.offline import check_unused, log_directory, overview, skip_entry
-from raftalloc.storage.directory import stopped_at
+from raftalloc.raft.offline import check_unused, find_log_directory, inspect_log, skip_entry
+from raftalloc.storage.directory import read_stopped_index
 from raftalloc.system import SystemClock, SystemDisk, SystemRng
 
 if TYPE_CHECKING:
-    from raftalloc.raft.offline import Overview, Shown
+    from raftalloc.raft.offline import LogSummary, RecordView
 
 app = typer.Typer(no_args_is_help=True, help="Inspect or repair the Raft log of a stopped replica.")
 
@@ -28,55 +28,55 @@ Directory = Annotated[
 
 
 @dataclasses.dataclass(slots=True)
-class _Wanted:
+class _RecordFilter:
     """Filter for `count` entries (0 for all) from index `start`. With neither, every record matches."""
 
     start: int
     count: int
-    is_found: bool = False
+    has_matched: bool = False
 
-    def takes(self, record: Shown) -> bool:
+    def matches(self, record: RecordView) -> bool:
         """Return whether to show a record. Both a truncated entry and its replacement match."""
         if not self.start and not self.count:
             return True
         if record.kind == "truncate":
-            return self.is_found and self._is_below_end(record.a + 1)
+            return self.has_matched and self._is_below_end(record.a + 1)
         if record.kind not in ("entry", "skip"):
             return False
         self.start = self.start or record.a
-        is_wanted = record.a >= self.start and self._is_below_end(record.a)
-        self.is_found = self.is_found or is_wanted
-        return is_wanted
+        in_range = record.a >= self.start and self._is_below_end(record.a)
+        self.has_matched = self.has_matched or in_range
+        return in_range
 
     def _is_below_end(self, index: int) -> bool:
         return not self.count or index < self.start + self.count
 
 
 @app.command("verify")
-@guarded
+@local_command
 def verify(as_json: bool, directory: Directory) -> None:
     """Verify every checksum in the log.
 
     Exits with 1 if the log is corrupt.
     """
-    path = log_directory(str(directory))
+    path = find_log_directory(str(directory))
     check_unused(path)
     try:
-        found = overview(path)
+        summary = inspect_log(path)
     except DataDirectoryError as error:
         if as_json:
             output.show_json({"ok": False, "problem": str(error)})
         else:
-            output.say(str(error), error=True)
-        raise typer.Exit(int(output.Exit.NO)) from error
+            output.print_line(str(error), error=True)
+        raise typer.Exit(int(output.Exit.FAILURE)) from error
     if as_json:
-        output.show_json({"ok": True, **dataclasses.asdict(found)})
+        output.show_json({"ok": True, **dataclasses.asdict(summary)})
     else:
-        _say(found)
+        _print_overview(summary)
 
 
 @app.command("dump")
-@guarded
+@local_command
 def dump(
     as_json: bool,
     directory: Directory,
@@ -92,27 +92,27 @@ def dump(
     With --from or --limit, shows only entries and their truncate and skip
     records. With --json, prints one record per line, with the payload in hex.
     """
-    wanted = _Wanted(start, limit)
+    record_filter = _RecordFilter(start, limit)
 
-    def show(record: Shown) -> None:
-        if not wanted.takes(record):
+    def show(record: RecordView) -> None:
+        if not record_filter.matches(record):
             return
         if as_json:
-            output.show_json(_json_of(record), line=True)
+            output.show_json(_record_to_json(record), line=True)
         else:
-            output.say(_line_of(record), note=f"batch {record.batch}")
+            output.print_line(_format_record(record), note=f"batch {record.batch}")
 
-    found = overview(log_directory(str(directory)), show)
-    if start and not wanted.is_found:
-        output.say(
-            f"no entries at or after index {start}: the log holds {found.first_index}..{found.last_index}",
+    summary = inspect_log(find_log_directory(str(directory)), show)
+    if start and not record_filter.has_matched:
+        output.print_line(
+            f"no entries at or after index {start}: the log holds {summary.first_index}..{summary.last_index}",
             error=True,
         )
-        raise typer.Exit(int(output.Exit.NO))
+        raise typer.Exit(int(output.Exit.FAILURE))
 
 
 @app.command("skip")
-@guarded
+@local_command
 def skip(
     as_json: bool,
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="The replica's data directory.")],
@@ -134,77 +134,79 @@ def skip(
     it with the same INDEX on a majority; the rest learn of the skip from their
     peers. The entry's commands are discarded.
     """
-    path = log_directory(str(directory))
+    path = find_log_directory(str(directory))
     check_unused(path)
-    stopped = stopped_at(SystemDisk(), str(Path(path).parent))
+    stopped = read_stopped_index(SystemDisk(), str(Path(path).parent))
     if stopped != index and not force:
-        said = f"it stopped at {stopped}" if stopped else "no failed entry is recorded"
+        detail = f"it stopped at {stopped}" if stopped else "no failed entry is recorded"
         raise InvalidRequest(
             "INDEX",
-            f"this replica did not stop at {index}: {said}",
+            f"this replica did not stop at {index}: {detail}",
             "use --force to skip it anyway",
         )
     entry = skip_entry(
         path, index, at_ms=SystemClock().wall_ms(), reason=reason, token=SystemRng().token
     )
-    record: dict[str, output.Plain] = {
+    record: dict[str, output.JsonValue] = {
         "index": index,
         "reason": reason,
-        "skipped": _summary_of(entry),
+        "skipped": _summarize_entry(entry),
     }
     if as_json:
         output.show_json(record)
     else:
-        output.say(
-            f"entry {index} will be skipped: {_summary_of(entry)}",
+        output.print_line(
+            f"entry {index} will be skipped: {_summarize_entry(entry)}",
             note="repeat on a majority of the replicas, then start them",
         )
 
 
-def _say(found: Overview) -> None:
-    vote = "no vote" if found.vote is None else f"vote for {found.vote}"
-    entries = f"entries {found.first_index}..{found.last_index}"
-    if found.last_index < found.first_index:
-        entries = f"no entries, the next is {found.first_index}"
-    batches = f"{found.batches} batch" + ("" if found.batches == 1 else "es")
-    segments = output.counted(found.segments, "segment")
-    output.say(
-        f"replica {found.replica_id} of {found.cluster_id}: {entries}, "
-        f"term {found.term}, {vote}, committed at least up to {found.commit_index}",
+def _print_overview(summary: LogSummary) -> None:
+    vote = "no vote" if summary.vote is None else f"vote for {summary.vote}"
+    entries = f"entries {summary.first_index}..{summary.last_index}"
+    if summary.last_index < summary.first_index:
+        entries = f"no entries, the next is {summary.first_index}"
+    batches = f"{summary.batches} batch" + ("" if summary.batches == 1 else "es")
+    segments = output.pluralize(summary.segments, "segment")
+    output.print_line(
+        f"replica {summary.replica_id} of {summary.cluster_id}: {entries}, "
+        f"term {summary.term}, {vote}, committed at least up to {summary.commit_index}",
         note=f"{batches} in {segments}, all checksums valid",
     )
-    if found.unfinished_bytes:
-        output.say(
-            f"incomplete write of up to {found.unfinished_bytes} bytes at the end; the next start truncates it"
+    if summary.unfinished_bytes:
+        output.print_line(
+            f"incomplete write of up to {summary.unfinished_bytes} bytes at the end; the next start truncates it"
         )
 
 
-def _line_of(record: Shown) -> str:
+def _format_record(record: RecordView) -> str:
     if record.kind == "entry":
-        return f"entry {record.a} term {record.b}: {_summary_of(record)}"
+        return f"entry {record.a} term {record.b}: {_summarize_entry(record)}"
     if record.kind == "vote":
         vote = record.payload[1:].decode() if record.payload else "none"
         return f"term {record.a}, vote for {vote}"
     if record.kind == "truncate":
         return f"entries above {record.a} truncated: conflict with the leader's log"
     if record.kind == "skip":
-        return f"entry {record.a} skipped at {output.moment(record.b)}: {record.payload.decode()}"
+        return (
+            f"entry {record.a} skipped at {output.format_time(record.b)}: {record.payload.decode()}"
+        )
     if record.kind == "base":
         return f"entries below {record.a} are in a snapshot (previous term: {record.b})"
     return f"{record.kind} {record.a}"
 
 
-def _summary_of(record: Shown) -> str:
+def _summarize_entry(record: RecordView) -> str:
     if record.entry is None:
         return "Raft internal"
-    asked = _asked_of(record.entry)
+    counts = _count_commands(record.entry)
     names = (
-        " ".join(f"{name}*{count}" for name, count in asked.items()) if asked else "not decodable"
+        " ".join(f"{name}*{count}" for name, count in counts.items()) if counts else "not decodable"
     )
     return f"{names} ({len(record.entry)} bytes)"
 
 
-def _asked_of(entry: bytes) -> dict[str, int] | None:
+def _count_commands(entry: bytes) -> dict[str, int] | None:
     """Count an entry's commands by name. Return None if this version cannot decode it."""
     # Deferred: the core is slow to import, and `verify` does not need it.
     from raftalloc.core.codec.entries import decode_entry
@@ -213,11 +215,11 @@ def _asked_of(entry: bytes) -> dict[str, int] | None:
         decoded = decode_entry(entry)
     except ValueError:
         return None
-    return dict(Counter(type(asked.command).__name__ for asked in decoded.asked))
+    return dict(Counter(type(envelope.command).__name__ for envelope in decoded.envelopes))
 
 
-def _json_of(record: Shown) -> dict[str, output.Plain]:
-    asked = None if record.entry is None else _asked_of(record.entry)
+def _record_to_json(record: RecordView) -> dict[str, output.JsonValue]:
+    counts = None if record.entry is None else _count_commands(record.entry)
     return {
         "segment": record.segment,
         "offset": record.offset,
@@ -225,6 +227,6 @@ def _json_of(record: Shown) -> dict[str, output.Plain]:
         "kind": record.kind,
         "a": record.a,
         "b": record.b,
-        "asked": asked,
+        "asked": counts,
         "payload": record.payload.hex(),
     }

@@ -9,21 +9,21 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, types_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands.allocation import AllocationId, table_of
-from raftalloc.cli.connection import Connection, connected
+from raftalloc.cli.commands.allocation import AllocationId, allocation_table
+from raftalloc.cli.connection import Connection, cluster_command
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.client.client import Client
 
-DEADLINE: Final = "5m"
-LOOK_S: Final = 2.0
+DEFAULT_DEADLINE: Final = "5m"
+POLL_SECONDS: Final = 2.0
 """Interval at which `node drain --follow` polls and retries."""
 MOVES_SHOWN: Final = 10
 
 
-@connected
+@cluster_command
 def migrate(
     connection: Connection,
     allocation_id: AllocationId,
@@ -34,7 +34,7 @@ def migrate(
     deadline: Annotated[
         str,
         typer.Option(metavar="DURATION", help="Time the holder has to move; 0 for no limit."),
-    ] = DEADLINE,
+    ] = DEFAULT_DEADLINE,
 ) -> None:
     """Move a live allocation to another node.
 
@@ -44,60 +44,64 @@ def migrate(
     request = allocator_pb2.MigrateRequest(
         allocation_id=allocation_id,
         to_node_id=to,
-        grace_ms=arguments.duration(deadline, field="deadline"),
+        grace_ms=arguments.parse_duration(deadline, field="deadline"),
     )
-    answer = connection.ask(lambda client: client.allocator.migrate(request))
+    response = connection.call(lambda client: client.allocator.migrate(request))
 
-    def draw() -> None:
-        output.console().print(table_of((answer.allocation, answer.replacement)))
-        until = output.moment(answer.allocation.migrate_ms)
-        note = f"ends {until}" if answer.allocation.migrate_ms else "ends when released"
-        output.say(f"{allocation_id} is migrating to {answer.replacement.id}", note=note)
+    def print_text() -> None:
+        output.console().print(allocation_table((response.allocation, response.replacement)))
+        until = output.format_time(response.allocation.migrate_ms)
+        note = f"ends {until}" if response.allocation.migrate_ms else "ends when released"
+        output.print_line(f"{allocation_id} is migrating to {response.replacement.id}", note=note)
 
-    connection.show(answer, draw)
+    connection.show(response, print_text)
 
 
-async def moves_from(client: Client, node_id: str) -> list[types_pb2.Allocation]:
+async def list_migrations(client: Client, node_id: str) -> list[types_pb2.Allocation]:
     """Return up to `MOVES_SHOWN` allocations that are migrating off a node."""
-    found: list[types_pb2.Allocation] = []
-    async for each in client.allocator.list_all(allocator_pb2.ListRequest(node_id=node_id)):
-        if each.replacement_id:
-            found.append(each)
-        if len(found) == MOVES_SHOWN:
+    migrating: list[types_pb2.Allocation] = []
+    async for allocation in client.allocator.list_all(allocator_pb2.ListRequest(node_id=node_id)):
+        if allocation.replacement_id:
+            migrating.append(allocation)
+        if len(migrating) == MOVES_SHOWN:
             break
-    return found
+    return migrating
 
 
-def draw_moves(moves: Sequence[types_pb2.Allocation], count: int) -> None:
+def print_migrations(moves: Sequence[types_pb2.Allocation], count: int) -> None:
     """Print the migrations that outlast a cancelled drain, and how to abort each."""
-    output.say(f"{output.counted(count, 'migration')} still in progress:")
-    for each in moves:
-        end = f", and ends {output.moment(each.migrate_ms)}" if each.migrate_ms else ""
-        words = f"{each.id} is migrating to {each.replacement_id}{end}"
-        note = f"to keep {each.id}: `raftalloc allocation release {each.replacement_id}`"
-        output.say(words, note=note)
+    output.print_line(f"{output.pluralize(count, 'migration')} still in progress:")
+    for allocation in moves:
+        end = (
+            f", and ends {output.format_time(allocation.migrate_ms)}"
+            if allocation.migrate_ms
+            else ""
+        )
+        message = f"{allocation.id} is migrating to {allocation.replacement_id}{end}"
+        note = (
+            f"to keep {allocation.id}: `raftalloc allocation release {allocation.replacement_id}`"
+        )
+        output.print_line(message, note=note)
 
 
 async def follow_drain(
-    client: Client, request: fleet_pb2.DrainRequest, answer: fleet_pb2.NodeChangeResponse
+    client: Client, request: fleet_pb2.DrainRequest, response: fleet_pb2.NodeChangeResponse
 ) -> fleet_pb2.NodeChangeResponse:
     """Retry a drain until the node is empty or no longer draining, and return the last response.
 
     Progress goes to stderr whenever it changes. Other clients may drain the node concurrently.
     """
-    told = (-1, -1)
-    asked = fleet_pb2.ListNodesRequest(node_id=request.node_id)
-    while answer.moving_count or answer.staying_count:
-        if told != (answer.moving_count, answer.staying_count):
-            told = (answer.moving_count, answer.staying_count)
-            words = (
-                f"{request.node_id}: {told[0]} migrating, {told[1]} waiting for capacity elsewhere"
-            )
-            output.say(words, error=True)
-        await asyncio.sleep(LOOK_S)
-        node = (await client.fleet.list_nodes(asked)).nodes[0]
+    last_counts = (-1, -1)
+    node_query = fleet_pb2.ListNodesRequest(node_id=request.node_id)
+    while response.moving_count or response.staying_count:
+        if last_counts != (response.moving_count, response.staying_count):
+            last_counts = (response.moving_count, response.staying_count)
+            message = f"{request.node_id}: {last_counts[0]} migrating, {last_counts[1]} waiting for capacity elsewhere"
+            output.print_line(message, error=True)
+        await asyncio.sleep(POLL_SECONDS)
+        node = (await client.fleet.list_nodes(node_query)).nodes[0]
         if node.state != fleet_pb2.Node.STATE_DRAINING:
-            answer.moving_count, answer.staying_count = 0, node.allocations_count
+            response.moving_count, response.staying_count = 0, node.allocations_count
             break
-        answer = await client.fleet.drain(request)
-    return answer
+        response = await client.fleet.drain(request)
+    return response

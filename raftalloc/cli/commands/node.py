@@ -8,9 +8,9 @@ import typer
 
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands.migrate import draw_moves, follow_drain, moves_from
-from raftalloc.cli.connection import Connection, connected, group_now_ms
-from raftalloc.core.model.quantities import GPU, scale_of, text_of, unit_of
+from raftalloc.cli.commands.migrate import follow_drain, list_migrations, print_migrations
+from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
+from raftalloc.core.model.quantities import GPU, display_unit, format_quantity, unit_scale
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
@@ -28,11 +28,11 @@ LIST_ROWS = 200
 
 NONE: Final = ["none"]
 """Option value that clears GPUs, attributes or taints."""
-_TABLES: Final = ("attributes", "taints", "soft_taints")
+_MAP_FIELDS: Final = ("attributes", "taints", "soft_taints")
 
 
 @app.command("list")
-@connected
+@cluster_command
 def list_nodes(
     connection: Connection,
     providers: Annotated[bool, typer.Option("--providers", help="List only providers.")] = False,
@@ -47,47 +47,47 @@ def list_nodes(
 def show_list(connection: Connection, request: fleet_pb2.ListNodesRequest, limit: int) -> None:
     """Fetch and print up to `limit` nodes (0 for all)."""
 
-    async def ask(client: Client) -> fleet_pb2.ListNodesResponse:
-        answer = fleet_pb2.ListNodesResponse()
+    async def call(client: Client) -> fleet_pb2.ListNodesResponse:
+        response = fleet_pb2.ListNodesResponse()
         async for node in client.fleet.list_all_nodes(request):
-            if limit and len(answer.nodes) == limit:
-                answer.next_page_after = answer.nodes[-1].node_id
+            if limit and len(response.nodes) == limit:
+                response.next_page_after = response.nodes[-1].node_id
                 break
-            answer.nodes.append(node)
-        return answer
+            response.nodes.append(node)
+        return response
 
-    answer = connection.ask(ask)
+    response = connection.call(call)
 
-    def draw() -> None:
-        output.console().print(_table(answer.nodes))
-        if answer.next_page_after:
-            output.say("", note=f"showing the first {limit}; --limit 0 lists all")
+    def print_text() -> None:
+        output.console().print(_node_table(response.nodes))
+        if response.next_page_after:
+            output.print_line("", note=f"showing the first {limit}; --limit 0 lists all")
 
-    connection.show(answer, draw)
+    connection.show(response, print_text)
 
 
 @app.command("show")
-@connected
+@cluster_command
 def show_node(connection: Connection, node_id: NodeId) -> None:
     """Show the resources, devices and attributes of a node or provider."""
 
-    async def ask(client: Client) -> fleet_pb2.Node:
-        answer = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=node_id))
-        if not answer.nodes:
+    async def call(client: Client) -> fleet_pb2.Node:
+        response = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=node_id))
+        if not response.nodes:
             raise Rejected(
                 "UNKNOWN_NODE",
                 f"node or provider {node_id} not found",
                 field="node_id",
                 remedy="see `raftalloc node list`",
             )
-        return answer.nodes[0]
+        return response.nodes[0]
 
-    node = connection.ask(ask)
-    connection.show(node, lambda: _draw_node(node))
+    node = connection.call(call)
+    connection.show(node, lambda: _print_node(node))
 
 
 @app.command("register")
-@connected
+@cluster_command
 def register(
     connection: Connection,
     node_id: NodeId,
@@ -146,28 +146,35 @@ def register(
     to 0 to remove it. Pass `none` to --gpu, --attribute, --taint or --soft-taint
     to clear that setting.
     """
-    said = {"devices": device, "attributes": attribute, "taints": taint, "soft_taints": soft_taint}
-    named = [name for name, words in said.items() if words]
-    words = {name: said[name] or [] for name in named if said[name] != NONE}
-    devices = arguments.devices(words.get("devices", []))
+    option_values = {
+        "devices": device,
+        "attributes": attribute,
+        "taints": taint,
+        "soft_taints": soft_taint,
+    }
+    explicit_fields = [name for name, words in option_values.items() if words]
+    words = {
+        name: option_values[name] or [] for name in explicit_fields if option_values[name] != NONE
+    }
+    devices = arguments.parse_devices(words.get("devices", []))
     request = fleet_pb2.RegisterNodeRequest(
         node_id=node_id,
         provider=provider,
-        capacity=capacity_of(capacity or [], devices),
+        capacity=parse_capacity(capacity or [], devices),
         devices=devices,
         static=static is not False,
-        attributes=arguments.attributes(words.get("attributes", [])),
-        taints=arguments.attributes(words.get("taints", [])),
-        soft_taints=arguments.attributes(words.get("soft_taints", [])),
+        attributes=arguments.parse_attributes(words.get("attributes", [])),
+        taints=arguments.parse_attributes(words.get("taints", [])),
+        soft_taints=arguments.parse_attributes(words.get("soft_taints", [])),
     )
     if static is not None:
-        named.append("static")
-    answer = connection.ask(lambda client: merge_and_register(client, request, named))
-    connection.show(answer, lambda: _draw_node(answer.node))
+        explicit_fields.append("static")
+    response = connection.call(lambda client: merge_and_register(client, request, explicit_fields))
+    connection.show(response, lambda: _print_node(response.node))
 
 
 @app.command("heartbeat")
-@connected
+@cluster_command
 def heartbeat(
     connection: Connection,
     node_ids: Annotated[list[str], typer.Argument(metavar="NODE", help="Node IDs.")],
@@ -184,7 +191,7 @@ def heartbeat(
     """
     measure = measure or []
     measured = [
-        fleet_pb2.NodeUse(node_id=node_ids[0], shares=arguments.percents(measure))
+        fleet_pb2.NodeUse(node_id=node_ids[0], shares=arguments.parse_percentages(measure))
         for _ in measure[:1]
     ]
     if measured and len(node_ids) != 1:
@@ -192,30 +199,30 @@ def heartbeat(
             "measure", "applies to a single node", "pass one node, or omit --measure"
         )
     request = fleet_pb2.HeartbeatRequest(node_ids=node_ids, measured=measured)
-    answer = connection.ask(lambda client: client.fleet.heartbeat(request))
+    response = connection.call(lambda client: client.fleet.heartbeat(request))
 
-    def draw() -> None:
-        known = len(node_ids) - len(answer.unknown_node_ids)
-        output.say(f"{output.counted(known, 'heartbeat')} accepted")
-        for unknown in answer.unknown_node_ids:
-            output.say(f"{unknown} is unknown", note="register it again")
+    def print_text() -> None:
+        accepted = len(node_ids) - len(response.unknown_node_ids)
+        output.print_line(f"{output.pluralize(accepted, 'heartbeat')} accepted")
+        for unknown in response.unknown_node_ids:
+            output.print_line(f"{unknown} is unknown", note="register it again")
 
-    connection.show(answer, draw)
-    if answer.unknown_node_ids:
-        raise typer.Exit(int(output.Exit.NO))
+    connection.show(response, print_text)
+    if response.unknown_node_ids:
+        raise typer.Exit(int(output.Exit.FAILURE))
 
 
 @app.command("cordon")
-@connected
+@cluster_command
 def cordon(connection: Connection, node_id: NodeId) -> None:
     """Mark a node unschedulable, keeping its current allocations."""
     request = fleet_pb2.CordonRequest(node_id=node_id)
-    answer = connection.ask(lambda client: client.fleet.cordon(request))
-    connection.show(answer, lambda: _changed(f"{node_id} is cordoned", answer))
+    response = connection.call(lambda client: client.fleet.cordon(request))
+    connection.show(response, lambda: _print_change(f"{node_id} is cordoned", response))
 
 
 @app.command("uncordon")
-@connected
+@cluster_command
 def uncordon(connection: Connection, node_id: NodeId) -> None:
     """Mark a node schedulable again.
 
@@ -223,23 +230,23 @@ def uncordon(connection: Connection, node_id: NodeId) -> None:
     """
     moves: list[types_pb2.Allocation] = []
 
-    async def ask(client: Client) -> fleet_pb2.NodeChangeResponse:
-        answer = await client.fleet.uncordon(fleet_pb2.UncordonRequest(node_id=node_id))
-        if answer.moving_count:
-            moves.extend(await moves_from(client, node_id))
-        return answer
+    async def call(client: Client) -> fleet_pb2.NodeChangeResponse:
+        response = await client.fleet.uncordon(fleet_pb2.UncordonRequest(node_id=node_id))
+        if response.moving_count:
+            moves.extend(await list_migrations(client, node_id))
+        return response
 
-    def draw() -> None:
-        _changed(f"{node_id} is ready", answer)
+    def print_text() -> None:
+        _print_change(f"{node_id} is ready", response)
         if moves:
-            draw_moves(moves, answer.moving_count)
+            print_migrations(moves, response.moving_count)
 
-    answer = connection.ask(ask)
-    connection.show(answer, draw)
+    response = connection.call(call)
+    connection.show(response, print_text)
 
 
 @app.command("drain")
-@connected
+@cluster_command
 def drain(
     connection: Connection,
     node_id: NodeId,
@@ -269,22 +276,24 @@ def drain(
     capacity.
     """
 
-    async def ask(client: Client) -> fleet_pb2.NodeChangeResponse:
+    async def call(client: Client) -> fleet_pb2.NodeChangeResponse:
         request = fleet_pb2.DrainRequest(node_id=node_id, in_place=in_place)
         if deadline is not None:
-            now_ms = await group_now_ms(client)
-            request.deadline_ms = arguments.deadline(deadline, field="deadline", now_ms=now_ms)
-        answer = await client.fleet.drain(request)
-        return await follow_drain(client, request, answer) if follow else answer
+            now_ms = await cluster_now_ms(client)
+            request.deadline_ms = arguments.parse_deadline(
+                deadline, field="deadline", now_ms=now_ms
+            )
+        response = await client.fleet.drain(request)
+        return await follow_drain(client, request, response) if follow else response
 
-    answer = connection.ask(ask)
-    counts = f"{answer.moving_count} migrating, {answer.staying_count} remaining"
-    words = f"{node_id} is {'drained' if follow else 'draining'}: {counts}"
-    connection.show(answer, lambda: _changed(words, answer))
+    response = connection.call(call)
+    counts = f"{response.moving_count} migrating, {response.staying_count} remaining"
+    message = f"{node_id} is {'drained' if follow else 'draining'}: {counts}"
+    connection.show(response, lambda: _print_change(message, response))
 
 
 @app.command("remove")
-@connected
+@cluster_command
 def remove(
     connection: Connection,
     node_id: NodeId,
@@ -294,15 +303,15 @@ def remove(
 ) -> None:
     """Remove a node or provider, which must be empty unless --force is passed."""
     request = fleet_pb2.RemoveNodeRequest(node_id=node_id, force=force)
-    answer = connection.ask(lambda client: client.fleet.remove_node(request))
-    connection.show(answer, lambda: _changed(f"{node_id} is removed", answer))
+    response = connection.call(lambda client: client.fleet.remove_node(request))
+    connection.show(response, lambda: _print_change(f"{node_id} is removed", response))
 
 
-def _changed(words: str, answer: fleet_pb2.NodeChangeResponse) -> None:
-    output.say(words, note=f"index {answer.index}")
+def _print_change(message: str, response: fleet_pb2.NodeChangeResponse) -> None:
+    output.print_line(message, note=f"index {response.index}")
 
 
-def _table(nodes: Iterable[fleet_pb2.Node]) -> Table:
+def _node_table(nodes: Iterable[fleet_pb2.Node]) -> Table:
     nodes = list(nodes)
     measured = any(node.measured for node in nodes)
     rows = (
@@ -311,52 +320,52 @@ def _table(nodes: Iterable[fleet_pb2.Node]) -> Table:
             "provider" if node.provider else "node",
             output.enum_name(fleet_pb2.Node.State.Name(node.state)),
             str(node.allocations_count),
-            _shares(node),
-            *((output.shares(node.measured),) if measured else ()),
+            _format_usage(node),
+            *((output.format_shares(node.measured),) if measured else ()),
             " ".join(sorted({device.model for device in node.devices})),
         )
         for node in nodes
     )
     columns = ("NODE", "TYPE", "STATE", "LIVE#", "USED/CAPACITY")
-    more = ("MEASURED", "GPUS") if measured else ("GPUS",)
-    return output.table("", (*columns, *more), rows)
+    extra_columns = ("MEASURED", "GPUS") if measured else ("GPUS",)
+    return output.table("", (*columns, *extra_columns), rows)
 
 
-def _shares(node: fleet_pb2.Node) -> str:
+def _format_usage(node: fleet_pb2.Node) -> str:
     return " ".join(
-        f"{kind}={text_of(kind, node.used.get(kind, 0))}/{text_of(kind, capacity)}"
+        f"{kind}={format_quantity(kind, node.used.get(kind, 0))}/{format_quantity(kind, capacity)}"
         for kind, capacity in sorted(node.capacity.items())
     )
 
 
-def measured_share(node: fleet_pb2.Node, kind: str) -> str:
+def format_measured(node: fleet_pb2.Node, kind: str) -> str:
     """Format the node's reported utilization, which includes load outside any allocation."""
     return f"{node.measured[kind] / 10:g} %" if kind in node.measured else "-"
 
 
-def _draw_node(node: fleet_pb2.Node) -> None:
+def _print_node(node: fleet_pb2.Node) -> None:
     out = output.console()
     state = output.enum_name(fleet_pb2.Node.State.Name(node.state))
-    sort = "provider" if node.provider else "node"
-    output.say(f"{node.node_id}: {sort}, {state}" + (", static" if node.static else ""))
+    node_type = "provider" if node.provider else "node"
+    output.print_line(f"{node.node_id}: {node_type}, {state}" + (", static" if node.static else ""))
     if node.drain_deadline_ms:
-        output.say(f"drain deadline: {output.moment(node.drain_deadline_ms)}")
-    output.say(f"{node.allocations_count} allocations live")
+        output.print_line(f"drain deadline: {output.format_time(node.drain_deadline_ms)}")
+    output.print_line(f"{node.allocations_count} allocations live")
     rows = [
         (
             kind,
-            text_of(kind, node.used.get(kind, 0)),
-            text_of(kind, node.reserved.get(kind, 0)),
-            text_of(kind, capacity),
-            unit_of(kind),
-            *((measured_share(node, kind),) if node.measured else ()),
+            format_quantity(kind, node.used.get(kind, 0)),
+            format_quantity(kind, node.reserved.get(kind, 0)),
+            format_quantity(kind, capacity),
+            display_unit(kind),
+            *((format_measured(node, kind),) if node.measured else ()),
         )
         for kind, capacity in sorted(node.capacity.items())
     ]
     columns = ("KIND", "USED#", "RESERVED#", "CAPACITY#", "UNIT")
     out.print(output.table("", (*columns, "MEASURED#") if node.measured else columns, rows))
     if node.measured:
-        output.say(f"measurements valid until {output.moment(node.measured_until_ms)}")
+        output.print_line(f"measurements valid until {output.format_time(node.measured_until_ms)}")
     if node.devices:
         devices = [
             (str(number), device.model, f"{device.used / 10:g} %")
@@ -364,40 +373,40 @@ def _draw_node(node: fleet_pb2.Node) -> None:
         ]
         out.print(output.table("", ("DEVICE#", "MODEL", "USED#"), devices))
     for key, value in sorted(node.attributes.items()):
-        output.say(f"{key}={value}")
-    for which, taints in (("taint", node.taints), ("soft taint", node.soft_taints)):
+        output.print_line(f"{key}={value}")
+    for label, taints in (("taint", node.taints), ("soft taint", node.soft_taints)):
         for key, value in sorted(taints.items()):
-            output.say(f"{which} {key}={value}")
+            output.print_line(f"{label} {key}={value}")
 
 
-def capacity_of(words: Sequence[str], devices: Sequence[str]) -> dict[str, int]:
+def parse_capacity(words: Sequence[str], devices: Sequence[str]) -> dict[str, int]:
     """Parse `cpu=16 memory=64` into canonical units.
 
     Raises:
         InvalidRequest: An amount is invalid, or `gpu=` does not match `devices`.
     """
-    found = arguments.resources(words, field="capacity", zero=True) if words else {}
-    gpus = found.get(GPU)
-    if gpus is not None and not (devices and gpus == len(devices) * scale_of(GPU)):
-        count = max(1, gpus // scale_of(GPU))
+    capacity = arguments.parse_resources(words, field="capacity", allow_zero=True) if words else {}
+    gpus = capacity.get(GPU)
+    if gpus is not None and not (devices and gpus == len(devices) * unit_scale(GPU)):
+        count = max(1, gpus // unit_scale(GPU))
         remedy = f"replace gpu= with a model and count, e.g. --gpu A100:{count}"
         raise InvalidRequest("gpu", "GPUs must be registered by model", remedy)
-    return found
+    return capacity
 
 
 async def merge_and_register(
-    client: Client, request: fleet_pb2.RegisterNodeRequest, named: Collection[str]
+    client: Client, request: fleet_pb2.RegisterNodeRequest, explicit_fields: Collection[str]
 ) -> fleet_pb2.RegisterNodeResponse:
     """Register a node. An existing node keeps the request fields not in `explicit_fields`."""
-    known = await _known(client, request.node_id)
-    if known is not None and request.provider and not known.provider:
+    existing = await _find_node(client, request.node_id)
+    if existing is not None and request.provider and not existing.provider:
         raise InvalidRequest(
             "node_id",
-            f"{known.node_id} is already registered as a node",
+            f"{existing.node_id} is already registered as a node",
             "choose another ID for the provider",
         )
-    if known is not None:
-        _keep(request, known, named)
+    if existing is not None:
+        _merge_existing(request, existing, explicit_fields)
     elif not (request.capacity or request.devices):
         problem, remedy = (
             "a new node needs at least one resource",
@@ -407,33 +416,35 @@ async def merge_and_register(
     try:
         return await client.fleet.register_node(request)
     except Rejected as error:
-        if error.code != "WRONG_SCOPE" or known is not None:
+        if error.code != "WRONG_SCOPE" or existing is not None:
             raise
         remedy = f"{'omit' if request.provider else 'add'} --provider: {error.remedy}"
         raise Rejected(error.code, error.message, field=error.field, remedy=remedy) from error
 
 
-async def _known(client: Client, node_id: str) -> fleet_pb2.Node | None:
+async def _find_node(client: Client, node_id: str) -> fleet_pb2.Node | None:
     try:
-        listed = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=node_id))
+        response = await client.fleet.list_nodes(fleet_pb2.ListNodesRequest(node_id=node_id))
     except Rejected as error:
         if error.code != "UNKNOWN_NODE":
             raise
         return None
-    return listed.nodes[0]
+    return response.nodes[0]
 
 
-def _keep(
-    request: fleet_pb2.RegisterNodeRequest, known: fleet_pb2.Node, named: Collection[str]
+def _merge_existing(
+    request: fleet_pb2.RegisterNodeRequest,
+    existing: fleet_pb2.Node,
+    explicit_fields: Collection[str],
 ) -> None:
-    request.provider = request.provider or known.provider
-    for kind, amount in known.capacity.items():
+    request.provider = request.provider or existing.provider
+    for kind, amount in existing.capacity.items():
         if kind != GPU and kind not in request.capacity:
             request.capacity[kind] = amount
-    if "devices" not in named:
-        request.devices.extend(device.model for device in known.devices)
-    for name in _TABLES:
-        if name not in named:
-            getattr(request, name).update(getattr(known, name))
-    if "static" not in named:
-        request.static = known.static
+    if "devices" not in explicit_fields:
+        request.devices.extend(device.model for device in existing.devices)
+    for name in _MAP_FIELDS:
+        if name not in explicit_fields:
+            getattr(request, name).update(getattr(existing, name))
+    if "static" not in explicit_fields:
+        request.static = existing.static

@@ -10,20 +10,20 @@ import typer
 from raftalloc.cli import arguments, output
 from raftalloc.cli.arguments import Policy
 from raftalloc.cli.commands.queue import Backfill, Order, Preemption, Reclaim
-from raftalloc.cli.connection import Connection, connected, group_now_ms, open_client
-from raftalloc.cli.progress import Patience
-from raftalloc.core.model.commands import LEAVE, SetQueue
+from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, open_client
+from raftalloc.cli.progress import ProgressBar
+from raftalloc.core.model.commands import UNCHANGED, SetQueue
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftalloc.replay.counterfactual.runner import Change
+    from raftalloc.replay.counterfactual.runner import Overrides
 
 app = typer.Typer(no_args_is_help=True, help="Compare scheduling policies on past requests.")
 
 
 @app.command("evaluate")
-@connected
+@cluster_command
 def evaluate(
     connection: Connection,
     policy: Annotated[
@@ -68,36 +68,36 @@ def evaluate(
     reproduces the log byte for byte, and exits with 1 if it does not.
     """
     # Deferred: numpy and the core are slow to import.
-    from raftalloc.replay.counterfactual.runner import Change
+    from raftalloc.replay.counterfactual.runner import Overrides
 
-    change = Change(
+    change = Overrides(
         policy=int(policy.message) if policy else 0,
         queue=SetQueue(
-            order=int(queue_policy.message) if queue_policy else LEAVE,
-            ageing_ms=arguments.duration(ageing, field="ageing") if ageing else LEAVE,
-            backfill=int(backfill.message) if backfill else LEAVE,
-            preemption=int(preemption.message) if preemption else LEAVE,
-            reclaim=int(reclaim.message) if reclaim else LEAVE,
+            order=int(queue_policy.message) if queue_policy else UNCHANGED,
+            ageing_ms=arguments.parse_duration(ageing, field="ageing") if ageing else UNCHANGED,
+            backfill=int(backfill.message) if backfill else UNCHANGED,
+            preemption=int(preemption.message) if preemption else UNCHANGED,
+            reclaim=int(reclaim.message) if reclaim else UNCHANGED,
         ),
     )
-    with Patience() as patience:
-        patience.on_stop = stop
-        report = asyncio.run(evaluated(connection, change, directory, since, patience))
+    with ProgressBar() as progress_bar:
+        progress_bar.on_stop = abort_evaluation
+        report = asyncio.run(run_evaluation(connection, change, directory, since, progress_bar))
     if connection.as_json:
         output.show_json(report)
     else:
-        _draw(report)
-    if change == Change() and not report["same"]:
-        raise typer.Exit(int(output.Exit.NO))
+        _print_comparison(report)
+    if change == Overrides() and not report["same"]:
+        raise typer.Exit(int(output.Exit.FAILURE))
 
 
-def stop() -> None:
+def abort_evaluation() -> None:
     """Abort the evaluation on the first Ctrl-C."""
     raise KeyboardInterrupt
 
 
-async def evaluated(
-    connection: Connection, change: Change, directory: str, since: str, patience: Patience
+async def run_evaluation(
+    connection: Connection, change: Overrides, directory: str, since: str, progress_bar: ProgressBar
 ) -> dict[str, Any]:
     """Return the baseline and counterfactual statistics from a data directory or the cluster.
 
@@ -106,100 +106,127 @@ async def evaluated(
         InvalidRequest: An argument is invalid.
     """
     from raftalloc.replay.counterfactual.runner import evaluate as compared
-    from raftalloc.replay.counterfactual.source import DirectoryHistory, GroupHistory
+    from raftalloc.replay.counterfactual.source import ClusterSource, DirectorySource
 
     def progress(index: int, at_ms: int) -> None:
-        patience.show("evaluating", index, index, output.moment(at_ms))
+        progress_bar.show("evaluating", index, index, output.format_time(at_ms))
 
     if directory:
-        history = DirectoryHistory(directory)
+        history = DirectorySource(directory)
         try:
-            index, time_ms = _moment(since, await history.end_ms())
+            index, time_ms = _parse_since(since, await history.end_ms())
             return await compared(history, change, index=index, time_ms=time_ms, progress=progress)
         finally:
             await history.close()
     async with open_client(connection.endpoints, connection.timeout) as client:
-        index, time_ms = _moment(since, await group_now_ms(client))
-        group = GroupHistory(client)
-        return await compared(group, change, index=index, time_ms=time_ms, progress=progress)
+        index, time_ms = _parse_since(since, await cluster_now_ms(client))
+        cluster_history = ClusterSource(client)
+        return await compared(
+            cluster_history, change, index=index, time_ms=time_ms, progress=progress
+        )
 
 
-def _moment(since: str, now_ms: int) -> tuple[int, int]:
+def _parse_since(since: str, now_ms: int) -> tuple[int, int]:
     """Parse `--since` into `(index, time_ms)`. Durations count back from `now_ms`."""
     if not since or since.isdecimal():
         return int(since or "0"), 0
-    return 0, arguments.past(since, field="since", now_ms=now_ms)
+    return 0, arguments.parse_past_time(since, field="since", now_ms=now_ms)
 
 
-def _draw(report: Mapping[str, Any]) -> None:
-    span = output.span(report["to_ms"] - report["from_ms"])
-    output.say(
+def _print_comparison(report: Mapping[str, Any]) -> None:
+    span = output.format_duration(report["to_ms"] - report["from_ms"])
+    output.print_line(
         f"indices {report['from_index']} to {report['to_index']}, {span},"
-        f" {output.counted(report['arrivals'], 'request')}"
+        f" {output.pluralize(report['arrivals'], 'request')}"
     )
     if report["same"]:
-        output.say("the replay matches the log byte for byte", note=report["chain"][:16])
+        output.print_line("the replay matches the log byte for byte", note=report["chain"][:16])
     else:
-        output.say(f"the replay diverges at index {report['diverged_at']}")
-    lived, other = report["lived"], report["other"]
+        output.print_line(f"the replay diverges at index {report['diverged_at']}")
+    baseline, counterfactual = report["lived"], report["other"]
     rows = [
         ("placement", "as requested", report["policy"]),
         ("queue", "as recorded", report["queue_policy"]),
-        *((name, str(lived[name]), str(other[name])) for name in _COUNTS),
-        *((name, _counts(lived[name]), _counts(other[name])) for name in _REASONS),
-        *(_waits(priority, lived, other) for priority in _both(lived, other, "waits_s")),
+        *((name, str(baseline[name]), str(counterfactual[name])) for name in _COUNTS),
+        *(
+            (name, _format_counts(baseline[name]), _format_counts(counterfactual[name]))
+            for name in _REASONS
+        ),
+        *(
+            _wait_row(priority, baseline, counterfactual)
+            for priority in _union_keys(baseline, counterfactual, "waits_s")
+        ),
         *(
             (
                 f"used {kind}",
-                percent(lived["utilisation"], kind),
-                percent(other["utilisation"], kind),
+                format_percent(baseline["utilisation"], kind),
+                format_percent(counterfactual["utilisation"], kind),
             )
-            for kind in _both(lived, other, "utilisation")
+            for kind in _union_keys(baseline, counterfactual, "utilisation")
         ),
-        ("Jain's index", f"{lived['fairness']['jain']:.3f}", f"{other['fairness']['jain']:.3f}"),
-        *_shares(lived["fairness"]["dominant_share"], other["fairness"]["dominant_share"]),
+        (
+            "Jain's index",
+            f"{baseline['fairness']['jain']:.3f}",
+            f"{counterfactual['fairness']['jain']:.3f}",
+        ),
+        *_share_rows(
+            baseline["fairness"]["dominant_share"], counterfactual["fairness"]["dominant_share"]
+        ),
     ]
     output.console().print(output.table("", ("", "BASELINE#", "SIMULATED#"), rows))
     for assumption in report["assumptions"]:
-        output.say("", note=f"assumed: {assumption}")
+        output.print_line("", note=f"assumed: {assumption}")
 
 
 _COUNTS = ("granted", "waiting", "live", "preempted")
 _REASONS = ("refused", "withdrawn", "ended")
 
 
-def _both(lived: Mapping[str, Any], other: Mapping[str, Any], name: str) -> list[str]:
+def _union_keys(
+    baseline: Mapping[str, Any], counterfactual: Mapping[str, Any], name: str
+) -> list[str]:
     """Return the ordered union of the keys under `name` in both runs."""
-    return list(dict.fromkeys([*lived[name], *other[name]]))
+    return list(dict.fromkeys([*baseline[name], *counterfactual[name]]))
 
 
-def _waits(
-    priority: str, lived: Mapping[str, Any], other: Mapping[str, Any]
+def _wait_row(
+    priority: str, baseline: Mapping[str, Any], counterfactual: Mapping[str, Any]
 ) -> tuple[str, str, str]:
     name = f"waits {priority} mean / p50 / p99"
-    return name, seconds(lived["waits_s"].get(priority)), seconds(other["waits_s"].get(priority))
+    return (
+        name,
+        format_waits(baseline["waits_s"].get(priority)),
+        format_waits(counterfactual["waits_s"].get(priority)),
+    )
 
 
-def seconds(waits: Mapping[str, float] | None) -> str:
+def format_waits(waits: Mapping[str, float] | None) -> str:
     """Format wait times as `mean / p50 / p99`."""
     if waits is None:
         return "-"
     return " / ".join(
-        output.span(round(waits[name] * 1000)) if waits[name] else "0s"
+        output.format_duration(round(waits[name] * 1000)) if waits[name] else "0s"
         for name in ("mean", "p50", "p99")
     )
 
 
-def _shares(lived: Mapping[str, float], other: Mapping[str, float]) -> list[tuple[str, str, str]]:
-    names = dict.fromkeys([*lived, *other])
-    ranked = sorted(names, key=lambda name: -max(lived.get(name, 0), other.get(name, 0)))[:10]
-    return [(f"share of {name}", percent(lived, name), percent(other, name)) for name in ranked]
+def _share_rows(
+    baseline: Mapping[str, float], counterfactual: Mapping[str, float]
+) -> list[tuple[str, str, str]]:
+    names = dict.fromkeys([*baseline, *counterfactual])
+    ranked = sorted(
+        names, key=lambda name: -max(baseline.get(name, 0), counterfactual.get(name, 0))
+    )[:10]
+    return [
+        (f"share of {name}", format_percent(baseline, name), format_percent(counterfactual, name))
+        for name in ranked
+    ]
 
 
-def percent(shares: Mapping[str, float], name: str) -> str:
+def format_percent(shares: Mapping[str, float], name: str) -> str:
     """Format a share as a percentage, or a dash if it is missing."""
     return f"{shares[name]:.2%}" if name in shares else "-"
 
 
-def _counts(counts: Mapping[str, int]) -> str:
+def _format_counts(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count} {reason}" for reason, count in counts.items()) or "none"

@@ -10,12 +10,12 @@ import typer
 
 from raftalloc.api.v1 import queue_pb2, types_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.connection import Connection, connected
-from raftalloc.client.model.queue import weight_of
+from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.client.model.queue import parse_weight
 
 app = typer.Typer(no_args_is_help=True, help="List pending requests and configure scheduling.")
 
-PAGE: int = 50
+PAGE_SIZE: int = 50
 
 
 class Order(StrEnum):
@@ -87,11 +87,11 @@ class Reclaim(StrEnum):
 
 
 @app.command("show")
-@connected
+@cluster_command
 def show_queue(connection: Connection) -> None:
     """Show the queue settings and the number of pending requests."""
-    answer = connection.ask(lambda client: client.queue.get_queue())
-    connection.show(answer, lambda: _draw(answer.settings, answer.waiting_count))
+    response = connection.call(lambda client: client.queue.get_queue())
+    connection.show(response, lambda: _print_settings(response.settings, response.waiting_count))
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +159,7 @@ class QueueOptions:
         ),
     ] = ""
 
-    def request(self) -> queue_pb2.SetQueueRequest:
+    def to_request(self) -> queue_pb2.SetQueueRequest:
         """Build a request with only the options that were passed."""
         request = queue_pb2.SetQueueRequest(
             backfill_depth=self.backfill_depth, preemptions_per_hour=self.preemptions_per_hour
@@ -167,7 +167,7 @@ class QueueOptions:
         if self.reset is not None:
             request.reset = self.reset.message
         if self.past_weight:
-            request.past_weight = weight_of(self.past_weight, field="past_weight")
+            request.past_weight = parse_weight(self.past_weight, field="past_weight")
         if self.order is not None:
             request.order = self.order.message
         if self.backfill is not None:
@@ -183,23 +183,25 @@ class QueueOptions:
             ("half_life", self.half_life),
         ):
             if text:
-                setattr(request, f"{field}_ms", arguments.duration(text, field=field))
+                setattr(request, f"{field}_ms", arguments.parse_duration(text, field=field))
         return request
 
 
 @app.command("set")
-@connected
+@cluster_command
 def set_queue(connection: Connection, options: QueueOptions) -> None:
     """Change the queue settings, keeping those you omit."""
-    answer = connection.ask(lambda client: client.queue.set_queue(options.request()))
-    connection.show(answer, lambda: _draw(answer.settings))
+    response = connection.call(lambda client: client.queue.set_queue(options.to_request()))
+    connection.show(response, lambda: _print_settings(response.settings))
 
 
 @app.command("list")
-@connected
+@cluster_command
 def list_queue(
     connection: Connection,
-    limit: Annotated[int, typer.Option(min=1, max=1000, help="Maximum number of rows.")] = PAGE,
+    limit: Annotated[
+        int, typer.Option(min=1, max=1000, help="Maximum number of rows.")
+    ] = PAGE_SIZE,
     after: Annotated[int, typer.Option(min=0, help="Start after this queue position.")] = 0,
 ) -> None:
     """List pending requests in scheduling order, with priority and share."""
@@ -208,37 +210,47 @@ def list_queue(
 
 def show_list(connection: Connection, request: queue_pb2.ListQueueRequest) -> None:
     """Fetch and print one page of the queue."""
-    answer = connection.ask(lambda client: client.queue.list_queue(request))
-    connection.show(answer, lambda: _draw_rows(answer, request.page_after))
+    response = connection.call(lambda client: client.queue.list_queue(request))
+    connection.show(response, lambda: _print_pending(response, request.page_after))
 
 
-def _draw(settings: queue_pb2.QueueSettings, waiting: int | None = None) -> None:
+def _print_settings(settings: queue_pb2.QueueSettings, waiting: int | None = None) -> None:
     order = output.enum_name(queue_pb2.QueueSettings.Order.Name(settings.order)).lower()
-    output.say(f"order {order}" + ("" if waiting is None else f", {waiting} waiting"))
+    output.print_line(f"order {order}" + ("" if waiting is None else f", {waiting} waiting"))
     if settings.ageing_ms:
-        output.say(
-            f"pending requests gain one priority class every {output.span(settings.ageing_ms)}"
+        output.print_line(
+            f"pending requests gain one priority class every {output.format_duration(settings.ageing_ms)}"
         )
     else:
-        output.say("ageing is off: pending requests may starve")
-    _draw_past(settings)
+        output.print_line("ageing is off: pending requests may starve")
+    _print_history_settings(settings)
     backfill = output.enum_name(queue_pb2.QueueSettings.Backfill.Name(settings.backfill)).lower()
-    deep = settings.backfill == queue_pb2.QueueSettings.BACKFILL_CONSERVATIVE
-    output.say(f"backfill {backfill}" + (f", depth {settings.backfill_depth}" if deep else ""))
-    whom = [text for is_on, text in _whom(settings) if is_on]
-    if not whom:
-        output.say("preemption is off")
-        return
-    for text in whom:
-        output.say(text)
-    ran = f"minimum run time {output.span(settings.min_run_ms)}, " if settings.min_run_ms else ""
-    grace = (
-        f"grace period {output.span(settings.grace_ms)}" if settings.grace_ms else "no grace period"
+    is_conservative = settings.backfill == queue_pb2.QueueSettings.BACKFILL_CONSERVATIVE
+    output.print_line(
+        f"backfill {backfill}" + (f", depth {settings.backfill_depth}" if is_conservative else "")
     )
-    output.say(f"victims: {ran}{grace}, {_most(settings)} per agent type per hour")
+    modes = [text for is_on, text in _preemption_modes(settings) if is_on]
+    if not modes:
+        output.print_line("preemption is off")
+        return
+    for text in modes:
+        output.print_line(text)
+    min_run = (
+        f"minimum run time {output.format_duration(settings.min_run_ms)}, "
+        if settings.min_run_ms
+        else ""
+    )
+    grace = (
+        f"grace period {output.format_duration(settings.grace_ms)}"
+        if settings.grace_ms
+        else "no grace period"
+    )
+    output.print_line(
+        f"victims: {min_run}{grace}, {_format_preemption_limit(settings)} per agent type per hour"
+    )
 
 
-def _whom(settings: queue_pb2.QueueSettings) -> tuple[tuple[bool, str], ...]:
+def _preemption_modes(settings: queue_pb2.QueueSettings) -> tuple[tuple[bool, str], ...]:
     """Return `(enabled, description)` for each form of preemption."""
     kind = queue_pb2.QueueSettings
     reclaims = settings.reclaim in (kind.RECLAIM_OWN, kind.RECLAIM_FAIR)
@@ -249,30 +261,30 @@ def _whom(settings: queue_pb2.QueueSettings) -> tuple[tuple[bool, str], ...]:
     )
 
 
-def _draw_past(settings: queue_pb2.QueueSettings) -> None:
+def _print_history_settings(settings: queue_pb2.QueueSettings) -> None:
     """Print the historical usage settings, if enabled."""
     if settings.half_life_ms:
-        fades = f"has a half-life of {output.span(settings.half_life_ms)}"
+        decay = f"has a half-life of {output.format_duration(settings.half_life_ms)}"
     elif settings.reset > queue_pb2.QueueSettings.RESET_NONE:
         reset = output.enum_name(queue_pb2.QueueSettings.Reset.Name(settings.reset)).lower()
-        fades = f"resets {reset}"
+        decay = f"resets {reset}"
     else:
         return
     weight = settings.past_weight / 1000
-    beside = f", with fair-share weight {weight:g} relative to current usage" if weight else ""
-    output.say(f"historical usage {fades}{beside}")
+    weight_text = f", with fair-share weight {weight:g} relative to current usage" if weight else ""
+    output.print_line(f"historical usage {decay}{weight_text}")
 
 
-def _most(settings: queue_pb2.QueueSettings) -> str:
-    most = settings.preemptions_per_hour
-    return f"at most {most}" if most else "unlimited"
+def _format_preemption_limit(settings: queue_pb2.QueueSettings) -> str:
+    limit = settings.preemptions_per_hour
+    return f"at most {limit}" if limit else "unlimited"
 
 
-def _draw_rows(answer: queue_pb2.ListQueueResponse, after: int) -> None:
-    if not answer.rows:
+def _print_pending(response: queue_pb2.ListQueueResponse, after: int) -> None:
+    if not response.rows:
         where = f"after position {after}" if after else "in the queue"
-        output.say(
-            f"no pending requests {where}", note=f"index {answer.index}" if answer.index else ""
+        output.print_line(
+            f"no pending requests {where}", note=f"index {response.index}" if response.index else ""
         )
         return
     rows = (
@@ -284,11 +296,11 @@ def _draw_rows(answer: queue_pb2.ListQueueResponse, after: int) -> None:
             output.enum_name(types_pb2.Priority.Name(row.request.priority)),
             "overdue" if row.standing > types_pb2.PRIORITY_CRITICAL else str(row.standing),
             f"{row.share_millionths / 10_000:.1f}%",
-            _start(row),
-            _estimate(row.request.estimate),
-            output.amounts(row.request.resources),
+            _format_planned_start(row),
+            _format_estimate(row.request.estimate),
+            output.format_amounts(row.request.resources),
         )
-        for row in answer.rows
+        for row in response.rows
     )
     columns = (
         "POS#",
@@ -303,19 +315,19 @@ def _draw_rows(answer: queue_pb2.ListQueueResponse, after: int) -> None:
         "RESOURCES",
     )
     output.console().print(output.table("", columns, rows))
-    if answer.assumptions:
-        output.say("estimates assume: " + "; ".join(answer.assumptions))
+    if response.assumptions:
+        output.print_line("estimates assume: " + "; ".join(response.assumptions))
 
 
-def _estimate(estimate: types_pb2.StartEstimate) -> str:
+def _format_estimate(estimate: types_pb2.StartEstimate) -> str:
     """Format the estimated start time, or the reason it is unknown."""
     if estimate.start_ms:
-        return output.moment(estimate.start_ms)
+        return output.format_time(estimate.start_ms)
     return estimate.unknown.lower().replace("_", " ") or "-"
 
 
-def _start(row: queue_pb2.ListQueueResponse.Row) -> str:
+def _format_planned_start(row: queue_pb2.ListQueueResponse.Row) -> str:
     """Format the planned start time, or a dash if there is none."""
     if not row.promised_start_ms:
         return "-"
-    return output.moment(row.promised_start_ms) + (" (preempting)" if row.claim else "")
+    return output.format_time(row.promised_start_ms) + (" (preempting)" if row.claim else "")

@@ -8,54 +8,54 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftalloc.cli import arguments, output
-from raftalloc.cli.commands.migrate import DEADLINE
-from raftalloc.cli.connection import Connection, connected
-from raftalloc.client.handles.rebalance import MOVES_MAX, Applied, Plan, apply, plan
+from raftalloc.cli.commands.migrate import DEFAULT_DEADLINE
+from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.client.handles.rebalance import MOVES_MAX, MoveResult, Plan, apply, plan
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
-MOVES: Final = 10
-_TEN_THOUSAND: Final = 10_000
+DEFAULT_MAX_MOVES: Final = 10
+_MILLIONTHS_PER_PERCENT: Final = 10_000
 
 
-@connected
+@cluster_command
 def rebalance(
     connection: Connection,
     max_moves: Annotated[
         int, typer.Option(min=1, max=MOVES_MAX, help="Maximum number of migrations to propose.")
-    ] = MOVES,
+    ] = DEFAULT_MAX_MOVES,
     carry_out: Annotated[
         bool, typer.Option("--apply", help="Start the proposed migrations.")
     ] = False,
     deadline: Annotated[
         str, typer.Option(metavar="DURATION", help="Time holders have to move, with --apply.")
-    ] = DEADLINE,
+    ] = DEFAULT_DEADLINE,
 ) -> None:
     """Propose migrations that even out node utilization.
 
     Shows how much each migration reduces the imbalance. Changes nothing without
     --apply.
     """
-    grace_ms = arguments.duration(deadline, field="deadline")
+    grace_ms = arguments.parse_duration(deadline, field="deadline")
 
-    async def ask(client: Client) -> tuple[Plan, list[Applied]]:
+    async def call(client: Client) -> tuple[Plan, list[MoveResult]]:
         proposed = await plan(client, max_moves=max_moves)
-        done = await apply(client, proposed.moves, grace_ms=grace_ms) if carry_out else []
-        return proposed, done
+        results = await apply(client, proposed.moves, grace_ms=grace_ms) if carry_out else []
+        return proposed, results
 
-    proposed, done = connection.ask(ask)
+    proposed, results = connection.call(call)
     if connection.as_json:
-        applied = [asdict(each) for each in done] if carry_out else None
+        applied = [asdict(result) for result in results] if carry_out else None
         output.show_json({**asdict(proposed), "applied": applied})
         return
-    _draw(proposed, done)
+    _print_plan(proposed, results)
 
 
-def _draw(proposed: Plan, done: list[Applied]) -> None:
-    became = {
-        each.move.allocation_id: each.refused or f"migrating to {each.replacement_id}"
-        for each in done
+def _print_plan(proposed: Plan, results: list[MoveResult]) -> None:
+    outcomes = {
+        result.move.allocation_id: result.refused or f"migrating to {result.replacement_id}"
+        for result in results
     }
     rows = [
         (
@@ -63,19 +63,20 @@ def _draw(proposed: Plan, done: list[Applied]) -> None:
             move.agent_id,
             move.from_node,
             move.to_node,
-            f"{move.gain / _TEN_THOUSAND:.2f}",
-            output.amounts(move.resources),
-            became.get(move.allocation_id, ""),
+            f"{move.gain / _MILLIONTHS_PER_PERCENT:.2f}",
+            output.format_amounts(move.resources),
+            outcomes.get(move.allocation_id, ""),
         )
         for move in proposed.moves
     ]
     columns = ("ID#", "AGENT", "FROM", "TO", "GAIN#", "RESOURCES", "APPLIED")
     if rows:
         output.console().print(output.table("", columns, rows))
-    before, after = proposed.before / _TEN_THOUSAND, proposed.after / _TEN_THOUSAND
-    words = (
-        f"{output.counted(len(rows), 'move')}: imbalance {before:.2f} % before, {after:.2f} % after"
+    before, after = (
+        proposed.before / _MILLIONTHS_PER_PERCENT,
+        proposed.after / _MILLIONTHS_PER_PERCENT,
     )
+    message = f"{output.pluralize(len(rows), 'move')}: imbalance {before:.2f} % before, {after:.2f} % after"
     if not rows:
-        words = f"no move would improve the balance: imbalance {before:.2f} %"
-    output.say(words, note=f"at index {proposed.index}")
+        message = f"no move would improve the balance: imbalance {before:.2f} %"
+    output.print_line(message, note=f"at index {proposed.index}")

@@ -18,10 +18,10 @@ import typer
 from raftalloc.cli import output
 from raftalloc.cli.arguments import Policy
 from raftalloc.cli.commands.queue import Backfill, Order, Preemption
-from raftalloc.cli.connection import Connection, connected
-from raftalloc.cli.output import Exit, span
-from raftalloc.cli.progress import Patience
-from raftalloc.config import tls_of_client
+from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.output import Exit, format_duration
+from raftalloc.cli.progress import ProgressBar
+from raftalloc.config import find_client_tls
 from raftalloc.core.model.commands import (
     BALANCED,
     BEST_FIT,
@@ -29,17 +29,17 @@ from raftalloc.core.model.commands import (
     FGD,
     FIRST_FIT,
     LEAST_WASTE,
-    LEAVE,
     POLICY_NAMES,
+    UNCHANGED,
     SetQueue,
 )
 from raftalloc.errors import InvalidRequest, RaftallocError
-from raftalloc.replay.chart import draw
+from raftalloc.replay.chart import render_svg
 from raftalloc.replay.live import pacing
 from raftalloc.replay.live.connection import Connection as GroupConnection
-from raftalloc.replay.live.runner import GroupReplay, fitting_speed
+from raftalloc.replay.live.runner import ClusterReplay, default_speed
 from raftalloc.replay.offline.comparison import wasted_minutes
-from raftalloc.replay.report import report_of
+from raftalloc.replay.report import build_report
 from raftalloc.replay.traces import sampling
 from raftalloc.replay.traces.fleet import read_fleet
 from raftalloc.replay.traces.tasks import read_trace
@@ -57,13 +57,13 @@ if TYPE_CHECKING:
 CALL_SECONDS_MIN: Final = 60.0
 """Minimum call timeout, long enough to ride out elections and restarts."""
 
-LEFT_SHOWN: Final = 10
+LEFTOVER_NODES_SHOWN: Final = 10
 """Maximum number of leftover nodes listed on stderr."""
 
-_BLOCKS: Final = " ▁▂▃▄▅▆▇█"
-_COLUMNS: Final = 48
+_SPARKLINE_CHARS: Final = " ▁▂▃▄▅▆▇█"
+_SPARKLINE_WIDTH: Final = 48
 
-POLICIES = (FIRST_FIT, BEST_FIT, BALANCED, FGD, LEAST_WASTE)
+BENCHMARK_POLICIES = (FIRST_FIT, BEST_FIT, BALANCED, FGD, LEAST_WASTE)
 
 
 class Protocol(StrEnum):
@@ -72,7 +72,7 @@ class Protocol(StrEnum):
     FGD = "fgd"
 
 
-class VictimsFate(StrEnum):
+class PreemptAction(StrEnum):
     """Handling of a preempted task."""
 
     ASK = "ask"
@@ -112,7 +112,7 @@ class ReplayOptions:
         Preemption | None, typer.Option(help="Preemption mode (simulation only).")
     ] = None
     on_preempt: Annotated[
-        VictimsFate | None,
+        PreemptAction | None,
         typer.Option(
             help="Resubmit (ask), requeue or end preempted tasks (simulation only). Default: ask."
         ),
@@ -173,7 +173,7 @@ class ReplayOptions:
     ] = None
 
 
-@connected
+@cluster_command
 def replay(
     connection: Connection,
     trace: Annotated[
@@ -186,15 +186,15 @@ def replay(
     Press Ctrl-C once to stop and print a partial report, or twice to exit
     immediately.
     """
-    _check(options)
-    fleet = sampling.every(read_fleet(options.nodes), options.nodes_every)
-    tasks = _tasks(trace, options, fleet)
+    _validate_options(options)
+    fleet = sampling.sample_every(read_fleet(options.nodes), options.nodes_every)
+    tasks = _load_tasks(trace, options, fleet)
     if options.protocol is not None:
         run_protocol(connection, fleet, tasks, seeds=options.seeds)
         return
     if options.table:
-        base = base_of(int(options.policy.message), _queue(options))
-        sample = _sample(trace, options, tasks, fleet)
+        base = baseline_variant(int(options.policy.message), _queue_settings(options))
+        sample = _describe_sample(trace, options, tasks, fleet)
         run_table(connection, fleet, tasks, base, gangs=options.gangs, sample=sample)
         return
     workload = make_workload(
@@ -202,32 +202,32 @@ def replay(
         policy=int(options.policy.message),
         gangs=options.gangs,
         members_max=COUNT_MAX if options.embedded else pacing.MEMBERS_MAX,
-        requeue=options.on_preempt is VictimsFate.REQUEUE,
+        requeue=options.on_preempt is PreemptAction.REQUEUE,
     )
     if not workload.submissions:
         raise InvalidRequest(
             trace, "contains no requests", "include at least one row with a demand"
         )
     failure: RaftallocError | None = None
-    with Patience() as patience:
+    with ProgressBar() as progress_bar:
         if options.embedded:
-            report = _embedded(fleet, workload, options, patience)
+            report = _run_embedded(fleet, workload, options, progress_bar)
         else:
-            report, failure = _against_group(connection, fleet, workload, options, patience)
+            report, failure = _run_on_cluster(connection, fleet, workload, options, progress_bar)
     report["gangs"] = options.gangs
-    report["sample"] = _sample(trace, options, tasks, fleet)
+    report["sample"] = _describe_sample(trace, options, tasks, fleet)
     if options.picture is not None:
-        course = report["utilisation_over_time"]
-        picture = draw(
+        series = report["utilisation_over_time"]
+        svg = render_svg(
             f"{Path(trace).name}: utilization",
-            course["step_s"],
-            course["kinds"],
+            series["step_s"],
+            series["kinds"],
         )
-        options.picture.write_text(picture, encoding="utf-8")
-    _show(connection, report, failure)
+        options.picture.write_text(svg, encoding="utf-8")
+    _report_and_exit(connection, report, failure)
 
 
-def _check(options: ReplayOptions) -> None:
+def _validate_options(options: ReplayOptions) -> None:
     """Raise `InvalidRequest` for invalid option combinations."""
     if options.embedded and (options.speed is not None or options.keep):
         name = "keep" if options.keep else "speed"
@@ -257,24 +257,24 @@ def _check(options: ReplayOptions) -> None:
         )
 
 
-def _tasks(trace: str, options: ReplayOptions, fleet: list[NodeSpec]) -> list[Task]:
+def _load_tasks(trace: str, options: ReplayOptions, fleet: list[NodeSpec]) -> list[Task]:
     """Read the trace, then apply sampling and load scaling."""
     tasks = list(read_trace(trace, limit=options.limit))
     if options.every > 1:
-        tasks = sampling.every(sampling.in_time(tasks), options.every)
-    return tasks if options.load is None else sampling.at_load(tasks, fleet, options.load)
+        tasks = sampling.sample_every(sampling.sort_by_submit_time(tasks), options.every)
+    return tasks if options.load is None else sampling.scale_to_load(tasks, fleet, options.load)
 
 
-def _queue(options: ReplayOptions) -> SetQueue:
+def _queue_settings(options: ReplayOptions) -> SetQueue:
     """Build the queue settings, leaving omitted options unchanged."""
     return SetQueue(
-        order=int(options.order.message) if options.order else LEAVE,
-        backfill=int(options.backfill.message) if options.backfill else LEAVE,
-        preemption=int(options.preemption.message) if options.preemption else LEAVE,
+        order=int(options.order.message) if options.order else UNCHANGED,
+        backfill=int(options.backfill.message) if options.backfill else UNCHANGED,
+        preemption=int(options.preemption.message) if options.preemption else UNCHANGED,
     )
 
 
-def _sample(
+def _describe_sample(
     trace: str, options: ReplayOptions, tasks: list[Task], fleet: list[NodeSpec]
 ) -> dict[str, Any]:
     """Describe the sampled trace and fleet for the report."""
@@ -285,108 +285,114 @@ def _sample(
         "every": options.every,
         "nodes": len(fleet),
         "nodes_every": options.nodes_every,
-        "load_percent": round(100 * sampling.load_of(tasks, fleet), 1),
+        "load_percent": round(100 * sampling.offered_load(tasks, fleet), 1),
     }
 
 
-def _embedded(
-    fleet: list[NodeSpec], workload: Workload, options: ReplayOptions, patience: Patience
+def _run_embedded(
+    fleet: list[NodeSpec], workload: Workload, options: ReplayOptions, progress_bar: ProgressBar
 ) -> dict[str, Any]:
     # Deferred: numpy and the core are slow to import.
-    from raftalloc.replay.offline.runner import EmbeddedReplay
+    from raftalloc.replay.offline.runner import OfflineReplay
 
-    fate = (options.on_preempt or VictimsFate.ASK).value
-    run = EmbeddedReplay(
+    action = (options.on_preempt or PreemptAction.ASK).value
+    run = OfflineReplay(
         fleet,
         workload,
-        queue=_queue(options),
+        queue=_queue_settings(options),
         keep_blocks=options.verify,
-        on_preempt=cast("OnPreempt", fate),
+        on_preempt=cast("OnPreempt", action),
     )
 
     def progress(submitted: int, at_ms: int) -> None:
-        note = f"at {output.span(at_ms)} of the trace"
-        patience.show("replaying", submitted, workload.members, note)
+        note = f"at {output.format_duration(at_ms)} of the trace"
+        progress_bar.show("replaying", submitted, workload.members, note)
 
-    finished = run.run(progress, lambda: patience.stopped)
-    return report_of(run.tally, run.facts(policy=str(options.policy), finished=finished))
+    finished = run.run(progress, lambda: progress_bar.stopped)
+    return build_report(run.tally, run.run_info(policy=str(options.policy), finished=finished))
 
 
-def _against_group(
+def _run_on_cluster(
     connection: Connection,
     fleet: list[NodeSpec],
     workload: Workload,
     options: ReplayOptions,
-    patience: Patience,
+    progress_bar: ProgressBar,
 ) -> tuple[dict[str, Any], RaftallocError | None]:
     """Replay against a cluster. Return the report and the error that stopped it, if any."""
 
-    async def replaying() -> tuple[dict[str, Any], RaftallocError | None]:
+    async def run_replay() -> tuple[dict[str, Any], RaftallocError | None]:
         stop = asyncio.Event()
         loop = asyncio.get_running_loop()
-        patience.on_stop = lambda: loop.call_soon_threadsafe(stop.set)
+        progress_bar.on_stop = lambda: loop.call_soon_threadsafe(stop.set)
         timeout = max(connection.timeout, CALL_SECONDS_MIN)
-        tls = tls_of_client(connection.endpoints)
-        async with GroupConnection(connection.endpoints, tls=tls, timeout=timeout) as group:
-            speed = options.speed or fitting_speed(workload)
-            run = GroupReplay(group, fleet, workload, speed=speed, keep=options.keep)
+        tls = find_client_tls(connection.endpoints)
+        async with GroupConnection(connection.endpoints, tls=tls, timeout=timeout) as cluster:
+            speed = options.speed or default_speed(workload)
+            run = ClusterReplay(cluster, fleet, workload, speed=speed, keep=options.keep)
             finished, failure = False, None
             try:
-                finished = await run.run(patience.show, stop)
+                finished = await run.run(progress_bar.show, stop)
             except RaftallocError as error:
-                if isinstance(error, InvalidRequest) and not run.began:
+                if isinstance(error, InvalidRequest) and not run.started:
                     raise  # Nothing has run, so there is no report.
                 failure = error
-            facts = run.facts(policy=str(options.policy), finished=finished)
-            return report_of(run.audit.tally, facts), failure
+            facts = run.run_info(policy=str(options.policy), finished=finished)
+            return build_report(run.verifier.tally, facts), failure
 
-    return asyncio.run(replaying())
+    return asyncio.run(run_replay())
 
 
-def _show(connection: Connection, report: dict[str, Any], failure: RaftallocError | None) -> None:
+def _report_and_exit(
+    connection: Connection, report: dict[str, Any], failure: RaftallocError | None
+) -> None:
     """Print the report and exit with a non-zero code if the replay failed."""
     if failure is not None:
         report["error"] = output.error_record(failure)
     if connection.as_json:
         output.show_json(report)
     else:
-        draw_report(report)
+        print_report(report)
         if failure is not None:
             output.show_error(failure, as_json=False)
-    _show_left(report.get("nodes_left", {}), failure)
+    _print_leftover_nodes(report.get("nodes_left", {}), failure)
     if failure is not None:
-        raise typer.Exit(int(output.exit_of(failure)))
+        raise typer.Exit(int(output.exit_code_for(failure)))
     if report["interrupted"]:
         raise typer.Exit(int(Exit.INTERRUPTED))
     if report["lost"] or report.get("duplicated") or report.get("violations"):
-        raise typer.Exit(int(Exit.NO))
+        raise typer.Exit(int(Exit.FAILURE))
 
 
-def _show_left(commands: dict[str, str], failure: RaftallocError | None) -> None:
+def _print_leftover_nodes(commands: dict[str, str], failure: RaftallocError | None) -> None:
     """Print, on stderr, the commands that remove the replay's leftover nodes."""
     if not commands:
         return
-    nodes = output.counted(len(commands), "node")
-    why = "cordoned, in use by other clients" if failure is None else "cleanup did not run"
-    output.say(f"{nodes} left behind by the replay ({why}). To clean up, run:", error=True)
-    for command in list(commands.values())[:LEFT_SHOWN]:
-        output.say(f"  {command}", error=True)
-    if len(commands) > LEFT_SHOWN:
-        output.say("", note=f"showing the first {LEFT_SHOWN}; --json reports all", error=True)
+    nodes = output.pluralize(len(commands), "node")
+    reason = "cordoned, in use by other clients" if failure is None else "cleanup did not run"
+    output.print_line(
+        f"{nodes} left behind by the replay ({reason}). To clean up, run:", error=True
+    )
+    for command in list(commands.values())[:LEFTOVER_NODES_SHOWN]:
+        output.print_line(f"  {command}", error=True)
+    if len(commands) > LEFTOVER_NODES_SHOWN:
+        output.print_line(
+            "", note=f"showing the first {LEFTOVER_NODES_SHOWN}; --json reports all", error=True
+        )
 
 
-def draw_report(report: Mapping[str, Any]) -> None:
+def print_report(report: Mapping[str, Any]) -> None:
     """Print the summary, wait time and utilization tables."""
     console = output.console()
-    console.print(output.table("replay", ("", ""), _figures(report)), "")
+    console.print(output.table("replay", ("", ""), _summary_rows(report)), "")
     waits = [
-        (priority, *(_seconds(wait[name]) for name in ("p50", "p90", "p99")))
+        (priority, *(_format_seconds(wait[name]) for name in ("p50", "p90", "p99")))
         for priority, wait in report["waits_s"].items()
     ]
     console.print(output.table("waits", ("priority", "p50#", "p90#", "p99#"), waits), "")
-    course = report["utilisation_over_time"]["kinds"]
+    series = report["utilisation_over_time"]["kinds"]
     kinds = [
-        (kind, f"{mean:.1%}", f"{report['utilisation_peak'][kind]:.1%}", drawn_line(course[kind]))
+        (kind, f"{mean:.1%}", f"{report['utilisation_peak'][kind]:.1%}", sparkline(series[kind]))
         for kind, mean in report["utilisation"].items()
     ]
     console.print(
@@ -394,21 +400,24 @@ def draw_report(report: Mapping[str, Any]) -> None:
     )
 
 
-def _figures(report: Mapping[str, Any]) -> list[tuple[str, str]]:
+def _summary_rows(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     rows = [
         ("mode", f"{report['mode']}, {report['policy']}" + (", gangs" * report["gangs"])),
         ("submitted", f"{report['submitted']:,} tasks in {report['rows']:,} rows"),
         ("placed", f"{report['placed']:,}"),
-        ("rejected", _by_reason(report["rejected"])),
-        ("skipped", _by_reason(report["skipped"])),
+        ("rejected", _format_counts(report["rejected"])),
+        ("skipped", _format_counts(report["skipped"])),
         ("still waiting", f"{report['waiting']:,}"),
         ("preempted", f"{report['preempted']:,}"),
         ("lost", f"{report['lost']:,}"),
-        ("replayed", _seconds(report["trace_s"]) + f" in {_seconds(report['wall_s'])}"),
+        (
+            "replayed",
+            _format_seconds(report["trace_s"]) + f" in {_format_seconds(report['wall_s'])}",
+        ),
         ("allocations/s", f"{report['allocations_per_s']:,.0f}"),
     ]
     if report.get("wasted_ms"):
-        rows.append(("wasted minutes", by_kind(wasted_minutes(report))))
+        rows.append(("wasted minutes", format_minutes(wasted_minutes(report))))
     if report["gpu_allocated_percent"] is not None:
         rows.append(("GPUs allocated", f"{report['gpu_allocated_percent']:.2f} % at peak"))
     if report["mode"] == "group":
@@ -421,28 +430,28 @@ def _figures(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     return rows
 
 
-def by_kind(minutes: Mapping[str, float]) -> str:
+def format_minutes(minutes: Mapping[str, float]) -> str:
     """Format unit-minutes per resource kind."""
     return ", ".join(f"{kind} {spent:,.0f}" for kind, spent in minutes.items())
 
 
-def _by_reason(counts: Mapping[str, int]) -> str:
+def _format_counts(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count:,} {reason}" for reason, count in counts.items()) or "none"
 
 
-def _seconds(seconds: float) -> str:
-    return span(round(seconds * 1000)) if seconds else "0s"
+def _format_seconds(seconds: float) -> str:
+    return format_duration(round(seconds * 1000)) if seconds else "0s"
 
 
-def drawn_line(shares: Sequence[float]) -> str:
+def sparkline(shares: Sequence[float]) -> str:
     """Draw a series as a sparkline. Each character is a bucket mean, scaled to the largest."""
     if not shares:
         return ""
-    width = min(_COLUMNS, len(shares))
+    width = min(_SPARKLINE_WIDTH, len(shares))
     cuts = [len(shares) * column // width for column in range(width + 1)]
     means = [sum(shares[first:end]) / (end - first) for first, end in pairwise(cuts)]
     top = max(means)
-    return "".join(_BLOCKS[round(8 * mean / top)] for mean in means) if top > 0 else ""
+    return "".join(_SPARKLINE_CHARS[round(8 * mean / top)] for mean in means) if top > 0 else ""
 
 
 def run_table(
@@ -458,52 +467,52 @@ def run_table(
 
     After Ctrl-C, only completed runs are printed.
     """
-    from raftalloc.replay.offline.comparison import row_of, variants
-    from raftalloc.replay.offline.runner import EmbeddedReplay
-    from raftalloc.replay.report import report_of
+    from raftalloc.replay.offline.comparison import build_row, variants
+    from raftalloc.replay.offline.runner import OfflineReplay
+    from raftalloc.replay.report import build_report
     from raftalloc.replay.traces.workload import make_workload
 
     rows: list[dict[str, Any]] = []
-    many = list(variants(len({task.priority for task in tasks}), base=base))
-    with Patience() as patience:
-        for number, variant in enumerate(many, 1):
+    all_variants = list(variants(len({task.priority for task in tasks}), base=base))
+    with ProgressBar() as progress_bar:
+        for number, variant in enumerate(all_variants, 1):
             workload = make_workload(tasks, policy=variant.policy, gangs=gangs)
-            run = EmbeddedReplay(fleet, workload, queue=variant.queue())
-            note = f"{number} of {len(many)}: {', '.join(variant.settings().values())}"
+            run = OfflineReplay(fleet, workload, queue=variant.queue_command())
+            note = f"{number} of {len(all_variants)}: {', '.join(variant.settings().values())}"
             total = workload.members
 
             def progress(submitted: int, _at_ms: int, total: int = total, note: str = note) -> None:
-                patience.show("replaying", submitted, total, note)
+                progress_bar.show("replaying", submitted, total, note)
 
-            if not run.run(progress, lambda: patience.stopped):
+            if not run.run(progress, lambda: progress_bar.stopped):
                 break
-            facts = run.facts(policy=variant.settings()["policy"], finished=True)
-            rows.append(row_of(variant, report_of(run.tally, facts)))
-    report = {**sample, "rows": rows, "interrupted": len(rows) < len(many)}
+            facts = run.run_info(policy=variant.settings()["policy"], finished=True)
+            rows.append(build_row(variant, build_report(run.tally, facts)))
+    report = {**sample, "rows": rows, "interrupted": len(rows) < len(all_variants)}
     if connection.as_json:
         output.show_json(report)
     else:
-        _draw(report)
+        _print_comparison(report)
     if report["interrupted"]:
         raise typer.Exit(int(Exit.INTERRUPTED))
 
 
-def base_of(policy: int, queue: SetQueue) -> Variant:
+def baseline_variant(policy: int, queue: SetQueue) -> Variant:
     """Build the baseline variant, using a new cluster's defaults for omitted settings."""
-    from raftalloc.core.model.commands import LEAVE
+    from raftalloc.core.model.commands import UNCHANGED
     from raftalloc.replay.offline.comparison import Variant
 
-    usual = Variant(policy)
+    defaults = Variant(policy)
     return Variant(
         policy,
-        queue.order if queue.order != LEAVE else usual.order,
-        queue.backfill if queue.backfill != LEAVE else usual.backfill,
-        queue.preemption if queue.preemption != LEAVE else usual.preemption,
+        queue.order if queue.order != UNCHANGED else defaults.order,
+        queue.backfill if queue.backfill != UNCHANGED else defaults.backfill,
+        queue.preemption if queue.preemption != UNCHANGED else defaults.preemption,
     )
 
 
-def _draw(report: Mapping[str, Any]) -> None:
-    from raftalloc.replay.offline.comparison import changed
+def _print_comparison(report: Mapping[str, Any]) -> None:
+    from raftalloc.replay.offline.comparison import describe_difference
 
     rows = report["rows"]
     if not rows:
@@ -518,27 +527,27 @@ def _draw(report: Mapping[str, Any]) -> None:
         "WASTED MINUTES#",
         "WAITING#",
     )
-    shown = [
+    table_rows = [
         (
-            changed(row, rows[0]) if number else changed(row, row),
-            *(_waits(row["waits_s"].get(name)) for name in priorities),
+            describe_difference(row, rows[0]) if number else describe_difference(row, row),
+            *(_format_waits(row["waits_s"].get(name)) for name in priorities),
             *(f"{row['utilisation'][kind]:.1%}" for kind in kinds),
             f"{row['preempted_per_grant']:.4f}" if row["preempted"] else "-",
-            by_kind(row["wasted_minutes"]) or "-",
+            format_minutes(row["wasted_minutes"]) or "-",
             f"{row['waiting']:,}",
         )
         for number, row in enumerate(rows)
     ]
-    said = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in report.items()
+    title = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in report.items()
                      if name not in ("rows", "interrupted"))  # fmt: skip
-    output.console().print(output.table(said, columns, shown))
+    output.console().print(output.table(title, columns, table_rows))
 
 
-def _waits(waits: Mapping[str, float] | None) -> str:
+def _format_waits(waits: Mapping[str, float] | None) -> str:
     if waits is None:
         return "-"
     return " / ".join(
-        output.span(round(waits[name] * 1000)) if waits[name] else "0s"
+        output.format_duration(round(waits[name] * 1000)) if waits[name] else "0s"
         for name in ("p50", "p90", "p99")
     )
 
@@ -547,22 +556,22 @@ def run_protocol(
     connection: Connection, fleet: list[NodeSpec], tasks: Sequence[Task], *, seeds: int
 ) -> None:
     """Run the FGD benchmark for each policy with seeds 1 to `seeds`, and print the results."""
-    from raftalloc.replay.offline.fgd_benchmark import PUBLISHED, packing, row_of
+    from raftalloc.replay.offline.fgd_benchmark import PUBLISHED, run_packing, summarize_runs
 
     rows: list[dict[str, Any]] = []
-    with Patience() as patience:
-        for policy in POLICIES:
+    with ProgressBar() as progress_bar:
+        for policy in BENCHMARK_POLICIES:
             runs = []
             for seed in range(1, seeds + 1):
-                if patience.stopped:
+                if progress_bar.stopped:
                     raise typer.Exit(int(Exit.INTERRUPTED))
                 note = f"{POLICY_NAMES[policy]}, seed {seed}"
 
                 def progress(done: int, total: int, note: str = note) -> None:
-                    patience.show("packing", done, total, note)
+                    progress_bar.show("packing", done, total, note)
 
-                runs.append(packing(fleet, tasks, policy, seed, progress=progress))
-            rows.append(row_of(runs))
+                runs.append(run_packing(fleet, tasks, policy, seed, progress=progress))
+            rows.append(summarize_runs(runs))
     published: list[dict[str, Any]] = [
         {"policy": name, "percent": percent} for name, percent in PUBLISHED
     ]
@@ -575,8 +584,8 @@ def run_protocol(
     if connection.as_json:
         output.show_json(report)
         return
-    shown = [("published", name, f"{percent:.2f}", "", "") for name, percent in PUBLISHED]
-    shown += [
+    table_rows = [("published", name, f"{percent:.2f}", "", "") for name, percent in PUBLISHED]
+    table_rows += [
         (
             "here",
             str(row["policy"]),
@@ -588,4 +597,4 @@ def run_protocol(
     ]
     title = f"GPUs allocated, percent; {seeds} seeds"
     columns = ("", "policy", "mean#", "min#", "max#")
-    output.console().print(output.table(title, columns, shown))
+    output.console().print(output.table(title, columns, table_rows))

@@ -9,15 +9,17 @@ import typer
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
-from raftalloc.cli.connection import Connection, connected
+from raftalloc.cli.connection import Connection, cluster_command
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 app = typer.Typer(no_args_is_help=True, help="List, add, remove and replace replicas.")
 
-LOOK_SECONDS: Final = 0.2
-Id = Annotated[str, typer.Argument(metavar="REPLICA", help="Replica ID, as in cluster.toml.")]
+POLL_SECONDS: Final = 0.2
+ReplicaId = Annotated[
+    str, typer.Argument(metavar="REPLICA", help="Replica ID, as in cluster.toml.")
+]
 Wait = Annotated[
     float,
     typer.Option(
@@ -29,18 +31,18 @@ Wait = Annotated[
 
 
 @app.command("list")
-@connected
+@cluster_command
 def list_(connection: Connection) -> None:
     """List replicas with their roles and replication progress."""
-    answer = connection.ask(lambda client: client.admin.list_replicas())
-    connection.show(answer, lambda: _table(answer))
+    response = connection.call(lambda client: client.admin.list_replicas())
+    connection.show(response, lambda: _print_members(response))
 
 
 @app.command("add")
-@connected
+@cluster_command
 def add(
     connection: Connection,
-    replica_id: Id,
+    replica_id: ReplicaId,
     raft: Annotated[str, typer.Option("--raft", help="Raft address, as host:port.")],
     grpc: Annotated[str, typer.Option("--grpc", help="gRPC API address, as host:port.")],
     http: Annotated[str, typer.Option("--http", help="HTTP address, as host:port.")],
@@ -53,86 +55,92 @@ def add(
     request = admin_pb2.AddReplicaRequest(
         replica_id=replica_id, raft_address=raft, address=grpc, http_address=http
     )
-    answer = connection.ask(lambda client: client.admin.add_replica(request))
-    _learned(connection, replica_id, answer.index, wait)
+    response = connection.call(lambda client: client.admin.add_replica(request))
+    _wait_for_promotion(connection, replica_id, response.index, wait)
 
 
 @app.command("remove")
-@connected
-def remove(connection: Connection, replica_id: Id) -> None:
+@cluster_command
+def remove(connection: Connection, replica_id: ReplicaId) -> None:
     """Remove a replica from the cluster.
 
     Stop its process afterwards. A removed leader transfers leadership.
     """
     request = admin_pb2.RemoveReplicaRequest(replica_id=replica_id)
-    answer = connection.ask(lambda client: client.admin.remove_replica(request))
-    words = f"{replica_id} is removed from the cluster; stop its process"
-    connection.show(answer, lambda: output.say(words, note=f"index {answer.index}"))
+    response = connection.call(lambda client: client.admin.remove_replica(request))
+    message = f"{replica_id} is removed from the cluster; stop its process"
+    connection.show(response, lambda: output.print_line(message, note=f"index {response.index}"))
 
 
 @app.command("replace")
-@connected
-def replace(connection: Connection, replica_id: Id, wait: Wait = 60.0) -> None:
+@cluster_command
+def replace(connection: Connection, replica_id: ReplicaId, wait: Wait = 60.0) -> None:
     """Let a follower that lost its data rejoin.
 
     Start the follower with an empty data directory. It becomes a voter again once
     it has caught up. The leader cannot be replaced.
     """
     request = admin_pb2.ReplaceReplicaRequest(replica_id=replica_id)
-    answer = connection.ask(lambda client: client.admin.replace_replica(request))
-    _learned(connection, replica_id, answer.index, wait)
+    response = connection.call(lambda client: client.admin.replace_replica(request))
+    _wait_for_promotion(connection, replica_id, response.index, wait)
 
 
-def _learned(connection: Connection, replica_id: str, index: int, wait: float) -> None:
+def _wait_for_promotion(connection: Connection, replica_id: str, index: int, wait: float) -> None:
     """Wait up to `wait` seconds for a learner to become a voter, then print its progress."""
 
     async def watch(client: Client) -> admin_pb2.ListReplicasResponse:
-        left = wait
+        remaining_s = wait
         while True:
-            answer = await client.admin.list_replicas()
-            if left <= 0 or any(m.replica_id == replica_id and m.voter for m in answer.members):
-                return answer
-            if left == wait:
-                words = f"{replica_id} is a learner until it has caught up"
-                output.say(words, note=f"waiting up to {wait:g} s", error=True)
-            left -= LOOK_SECONDS
-            await asyncio.sleep(LOOK_SECONDS)
+            response = await client.admin.list_replicas()
+            if remaining_s <= 0 or any(
+                m.replica_id == replica_id and m.voter for m in response.members
+            ):
+                return response
+            if remaining_s == wait:
+                message = f"{replica_id} is a learner until it has caught up"
+                output.print_line(message, note=f"waiting up to {wait:g} s", error=True)
+            remaining_s -= POLL_SECONDS
+            await asyncio.sleep(POLL_SECONDS)
 
-    answer = connection.ask(watch)
-    connection.show(answer, lambda: _say(answer, replica_id, index))
+    response = connection.call(watch)
+    connection.show(response, lambda: _print_promotion(response, replica_id, index))
 
 
-def _say(answer: admin_pb2.ListReplicasResponse, replica_id: str, index: int) -> None:
-    member = next((each for each in answer.members if each.replica_id == replica_id), None)
+def _print_promotion(response: admin_pb2.ListReplicasResponse, replica_id: str, index: int) -> None:
+    member = next(
+        (replica for replica in response.members if replica.replica_id == replica_id), None
+    )
     if member is not None and member.voter:
-        output.say(f"{replica_id} has caught up and is a voter", note=f"index {index}")
+        output.print_line(f"{replica_id} has caught up and is a voter", note=f"index {index}")
         return
-    at = 0 if member is None else member.match_index
-    words = f"{replica_id} is a learner at index {at} of {answer.last_index}; it votes once it has caught up"
-    output.say(words, note=f"index {index}")
+    match_index = 0 if member is None else member.match_index
+    message = f"{replica_id} is a learner at index {match_index} of {response.last_index}; it votes once caught up"
+    output.print_line(message, note=f"index {index}")
 
 
-def _table(answer: admin_pb2.ListReplicasResponse) -> None:
+def _print_members(response: admin_pb2.ListReplicasResponse) -> None:
     rows = (
         (
-            each.replica_id,
-            _role(each),
-            each.address,
-            each.raft_address,
-            f"{each.match_index} of {answer.last_index}",
-            "-" if each.leader else f"{each.heard_ms} ms ago",
+            replica.replica_id,
+            _format_role(replica),
+            replica.address,
+            replica.raft_address,
+            f"{replica.match_index} of {response.last_index}",
+            "-" if replica.leader else f"{replica.heard_ms} ms ago",
         )
-        for each in answer.members
+        for replica in response.members
     )
     columns = ("REPLICA", "ROLE", "API", "RAFT", "INDEX", "LAST CONTACT")
     output.console().print(output.table("", columns, rows))
-    for each in answer.members:
-        if each.stranger:
-            story = f"{each.replica_id} runs from an unrecognized data directory and does not count towards the quorum"
-            output.say(story, note=f"raftalloc replica replace {each.replica_id}", error=True)
+    for replica in response.members:
+        if replica.stranger:
+            warning = f"{replica.replica_id} has an unrecognized data directory and does not count towards the quorum"
+            output.print_line(
+                warning, note=f"raftalloc replica replace {replica.replica_id}", error=True
+            )
 
 
-def _role(member: admin_pb2.Member) -> str:
+def _format_role(member: admin_pb2.Member) -> str:
     role = "voter" if member.voter else "learner"
     if member.leader:
         role = "leader" if member.voter else "leader, non-voter"

@@ -8,7 +8,7 @@ import typer
 
 from raftalloc.api.v1 import reservations_pb2, types_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.connection import Connection, connected, group_now_ms
+from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -19,13 +19,13 @@ if TYPE_CHECKING:
 
 app = typer.Typer(no_args_is_help=True, help="Reserve capacity for a future time window.")
 
-SOON_MS: Final = 1000
+MIN_LEAD_TIME_MS: Final = 1000
 """Minimum lead time, so that a start of `now` is not in the past when the cluster decides."""
 ReservationId = Annotated[int, typer.Argument(metavar="ID", min=1, help="Reservation ID.")]
 
 
 @app.command("list")
-@connected
+@cluster_command
 def list_reservations(
     connection: Connection,
     workflow: Annotated[str, typer.Option(help="Filter by workflow ID.")] = "",
@@ -36,21 +36,23 @@ def list_reservations(
 
 def show_list(connection: Connection, request: reservations_pb2.ListReservationsRequest) -> None:
     """Fetch and print the reservations."""
-    answer = connection.ask(lambda client: client.reservations.list(request))
-    connection.show(answer, lambda: output.console().print(_table(answer.reservations)))
+    response = connection.call(lambda client: client.reservations.list(request))
+    connection.show(
+        response, lambda: output.console().print(_reservation_table(response.reservations))
+    )
 
 
 @app.command("show")
-@connected
+@cluster_command
 def show_reservation(connection: Connection, reservation_id: ReservationId) -> None:
     """Show the details of a reservation."""
     request = reservations_pb2.GetReservationRequest(id=reservation_id)
-    answer = connection.ask(lambda client: client.reservations.get(request))
-    connection.show(answer, lambda: _draw(answer.reservation))
+    response = connection.call(lambda client: client.reservations.get(request))
+    connection.show(response, lambda: _print_reservation(response.reservation))
 
 
 @app.command("create")
-@connected
+@cluster_command
 def create(
     connection: Connection,
     workflow: Annotated[
@@ -99,68 +101,70 @@ def create(
         agent_id=agent,
         agent_type=agent_type,
         priority=priority.message,
-        resources=arguments.resources(resources),
+        resources=arguments.parse_resources(resources),
         gpu_models=gpu_model or [],
-        constraints=arguments.constraints(constraint or []),
-        duration_ms=arguments.duration(duration, field="duration"),
+        constraints=arguments.parse_constraints(constraint or []),
+        duration_ms=arguments.parse_duration(duration, field="duration"),
     )
 
-    async def ask(client: Client) -> reservations_pb2.ReserveResponse:
-        now_ms = await group_now_ms(client)
-        start_ms = arguments.deadline(start, field="start", now_ms=now_ms)
-        begins_now = now_ms <= start_ms < now_ms + SOON_MS
-        request.start_ms = now_ms + SOON_MS if begins_now else start_ms
+    async def call(client: Client) -> reservations_pb2.ReserveResponse:
+        now_ms = await cluster_now_ms(client)
+        start_ms = arguments.parse_deadline(start, field="start", now_ms=now_ms)
+        begins_now = now_ms <= start_ms < now_ms + MIN_LEAD_TIME_MS
+        request.start_ms = now_ms + MIN_LEAD_TIME_MS if begins_now else start_ms
         return await client.reservations.reserve(request)
 
-    answer = connection.ask(ask)
-    connection.show(answer, lambda: _draw(answer.reservation))
+    response = connection.call(call)
+    connection.show(response, lambda: _print_reservation(response.reservation))
 
 
 @app.command("cancel")
-@connected
+@cluster_command
 def cancel(connection: Connection, reservation_id: ReservationId) -> None:
     """Cancel a reservation and end the allocations made from it."""
     request = reservations_pb2.CancelReservationRequest(id=reservation_id)
-    answer = connection.ask(lambda client: client.reservations.cancel(request))
-    note = f"index {answer.index}"
-    connection.show(answer, lambda: output.say(f"{reservation_id} is cancelled", note=note))
+    response = connection.call(lambda client: client.reservations.cancel(request))
+    note = f"index {response.index}"
+    connection.show(
+        response, lambda: output.print_line(f"{reservation_id} is cancelled", note=note)
+    )
 
 
-def _state(reservation: reservations_pb2.Reservation) -> str:
+def _format_state(reservation: reservations_pb2.Reservation) -> str:
     return output.enum_name(reservations_pb2.Reservation.State.Name(reservation.state))
 
 
-def _table(reservations: Iterable[reservations_pb2.Reservation]) -> Table:
+def _reservation_table(reservations: Iterable[reservations_pb2.Reservation]) -> Table:
     rows = (
         (
-            str(each.id),
-            _state(each),
-            each.workflow_id,
-            output.amounts(each.resources),
-            each.node_id or "-",
-            output.moment(each.start_ms),
-            output.span(each.end_ms - each.start_ms),
+            str(reservation.id),
+            _format_state(reservation),
+            reservation.workflow_id,
+            output.format_amounts(reservation.resources),
+            reservation.node_id or "-",
+            output.format_time(reservation.start_ms),
+            output.format_duration(reservation.end_ms - reservation.start_ms),
         )
-        for each in reservations
+        for reservation in reservations
     )
     columns = ("ID#", "STATE", "WORKFLOW", "RESOURCES", "NODE", "START", "DURATION")
     return output.table("", columns, rows)
 
 
-def _draw(reservation: reservations_pb2.Reservation) -> None:
+def _print_reservation(reservation: reservations_pb2.Reservation) -> None:
     priority = output.enum_name(types_pb2.Priority.Name(reservation.priority))
     rows = [
         ("reservation", str(reservation.id)),
-        ("state", f"{_state(reservation)} {reservation.end_reason}".strip()),
+        ("state", f"{_format_state(reservation)} {reservation.end_reason}".strip()),
         ("workflow", reservation.workflow_id),
         ("agent", reservation.agent_id),
         ("charged to", reservation.agent_type),
         ("priority", priority),
-        ("resources", output.amounts(reservation.resources)),
-        ("remaining", output.amounts(reservation.remaining)),
+        ("resources", output.format_amounts(reservation.resources)),
+        ("remaining", output.format_amounts(reservation.remaining)),
         ("node", reservation.node_id),
-        ("start", output.moment(reservation.start_ms)),
-        ("end", output.moment(reservation.end_ms)),
+        ("start", output.format_time(reservation.start_ms)),
+        ("end", output.format_time(reservation.end_ms)),
         ("index", str(reservation.index or "")),
     ]
     output.console().print(output.table("", ("", ""), [row for row in rows if row[1]]))

@@ -10,8 +10,8 @@ import typer
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
-from raftalloc.cli.connection import Connection, connected
-from raftalloc.cli.local_cluster import leader_of, members_of
+from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.local_cluster import find_leader, member_ids
 from raftalloc.cli.output import Exit
 from raftalloc.client.rpc.transport import Untrusted, WrongName
 from raftalloc.errors import (
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
 
-ASK_SECONDS = 2.0
+STATUS_TIMEOUT_SECONDS = 2.0
 """A replica that does not respond within this time is reported as down."""
 
 Statuses = dict[str, admin_pb2.StatusResponse | RaftallocError]
@@ -53,18 +53,18 @@ class Health:
     up: int
     total: int
     learners: tuple[str, ...]
-    differing: bool
-    unsound: str
+    diverged: bool
+    violation: str
 
     @property
-    def exit(self) -> Exit:
+    def exit_code(self) -> Exit:
         """The exit code. Down replicas are not a failure while there is a leader."""
         if not self.leader:
             return Exit.UNAVAILABLE
-        return Exit.NO if self.differing or self.unsound else Exit.OK
+        return Exit.FAILURE if self.diverged or self.violation else Exit.OK
 
 
-@connected
+@cluster_command
 def status(
     connection: Connection,
     digest: Annotated[
@@ -81,69 +81,73 @@ def status(
     or --digest finds an invariant violation. Removed replicas that are still
     running are listed but not counted.
     """
-    statuses = connection.ask(lambda client: ask_all(client, with_digest=digest))
-    found = health(statuses)
+    statuses = connection.call(lambda client: fetch_statuses(client, with_digest=digest))
+    summary = assess_health(statuses)
     if connection.as_json:
         output.show_json(
             {
-                "leader": found.leader,
-                "replicas_up": found.up,
-                "replicas_total": found.total,
-                "learners": found.learners,
-                "digests_differ": found.differing,
+                "leader": summary.leader,
+                "replicas_up": summary.up,
+                "replicas_total": summary.total,
+                "learners": summary.learners,
+                "digests_differ": summary.diverged,
                 "replicas": {
-                    endpoint: {"error": output.error_record(answer)}
-                    if isinstance(answer, RaftallocError)
-                    else output.plain(answer)
-                    for endpoint, answer in statuses.items()
+                    endpoint: {"error": output.error_record(response)}
+                    if isinstance(response, RaftallocError)
+                    else output.message_to_json(response)
+                    for endpoint, response in statuses.items()
                 },
             }
         )
     else:
-        _draw(statuses, found)
-    if found.exit is not Exit.OK:
-        raise typer.Exit(int(found.exit))
+        _print_status(statuses, summary)
+    if summary.exit_code is not Exit.OK:
+        raise typer.Exit(int(summary.exit_code))
 
 
-async def ask_all(client: Client, *, with_digest: bool = False) -> Statuses:
+async def fetch_statuses(client: Client, *, with_digest: bool = False) -> Statuses:
     """Query all endpoints concurrently, then any other replicas they report."""
     known = list(client.endpoints)
-    statuses = await _ask(client, known, with_digest=with_digest)
-    answers = _answers(statuses)
-    here = {answer.replica_id for answer in answers}
-    named = {
+    statuses = await _query_endpoints(client, known, with_digest=with_digest)
+    responses = _successful_responses(statuses)
+    responded = {response.replica_id for response in responses}
+    reported = {
         replica.address
-        for answer in answers
-        for replica in answer.replicas
-        if replica.replica_id not in here
+        for response in responses
+        for replica in response.replicas
+        if replica.replica_id not in responded
     }
-    more = sorted(named - set(known))
-    if more:
-        statuses |= await _ask(client, more, with_digest=with_digest)
+    discovered = sorted(reported - set(known))
+    if discovered:
+        statuses |= await _query_endpoints(client, discovered, with_digest=with_digest)
     return statuses
 
 
-async def _ask(client: Client, endpoints: list[str], *, with_digest: bool) -> Statuses:
-    async def one(endpoint: str) -> admin_pb2.StatusResponse | RaftallocError:
+async def _query_endpoints(client: Client, endpoints: list[str], *, with_digest: bool) -> Statuses:
+    async def query(endpoint: str) -> admin_pb2.StatusResponse | RaftallocError:
         request = admin_pb2.StatusRequest(with_digest=with_digest)
         try:
-            return await client.admin.status(request, endpoint=endpoint, timeout=ASK_SECONDS)
+            return await client.admin.status(
+                request, endpoint=endpoint, timeout=STATUS_TIMEOUT_SECONDS
+            )
         except RaftallocError as error:
             return error
 
-    answers = await asyncio.gather(*(one(endpoint) for endpoint in endpoints))
-    return dict(zip(endpoints, answers, strict=True))
+    responses = await asyncio.gather(*(query(endpoint) for endpoint in endpoints))
+    return dict(zip(endpoints, responses, strict=True))
 
 
-def _answers(
+def _successful_responses(
     statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError],
 ) -> list[admin_pb2.StatusResponse]:
     return [each for each in statuses.values() if not isinstance(each, RaftallocError)]
 
 
-def _latest(answers: Sequence[admin_pb2.StatusResponse]) -> admin_pb2.StatusResponse | None:
+def _latest_status(
+    responses: Sequence[admin_pb2.StatusResponse],
+) -> admin_pb2.StatusResponse | None:
     """Return the newest status, preferring members: a removed replica's view is stale."""
-    return max(answers, key=lambda each: (not each.removed, each.applied_index), default=None)
+    return max(responses, key=lambda each: (not each.removed, each.applied_index), default=None)
 
 
 def _learners(latest: admin_pb2.StatusResponse | None) -> tuple[str, ...]:
@@ -151,47 +155,57 @@ def _learners(latest: admin_pb2.StatusResponse | None) -> tuple[str, ...]:
     return tuple(sorted(each.replica_id for each in replicas if each.learner))
 
 
-def health(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) -> Health:
+def assess_health(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) -> Health:
     """Summarize the replica statuses."""
-    answers = _answers(statuses)
-    latest = _latest(answers)
-    members = members_of(latest) if latest is not None and latest.replicas else set()
-    up = {each.replica_id for each in answers if not each.removed} & members
+    responses = _successful_responses(statuses)
+    latest = _latest_status(responses)
+    members = member_ids(latest) if latest is not None and latest.replicas else set()
+    up = {each.replica_id for each in responses if not each.removed} & members
     digests: dict[int, set[tuple[str, str]]] = {}
-    for answer in answers:
-        if answer.content_digest:
-            digest = (answer.chain_digest, answer.content_digest)
-            digests.setdefault(answer.digest_index, set()).add(digest)
-    unsound = [each.invariants for each in answers if each.invariants not in ("", "ok")]
+    for response in responses:
+        if response.content_digest:
+            digest = (response.chain_digest, response.content_digest)
+            digests.setdefault(response.digest_index, set()).add(digest)
+    violations = [each.invariants for each in responses if each.invariants not in ("", "ok")]
     return Health(
-        leader=leader_of(statuses),
-        up=len(up) if members else len(answers),
+        leader=find_leader(statuses),
+        up=len(up) if members else len(responses),
         total=len(members) or len(statuses),
         learners=_learners(latest),
-        differing=any(len(each) > 1 for each in digests.values())
-        or any(each.divergence or each.differing for each in answers),
-        unsound=unsound[0] if unsound else "",
+        diverged=any(len(each) > 1 for each in digests.values())
+        or any(each.divergence or each.differing for each in responses),
+        violation=violations[0] if violations else "",
     )
 
 
 def replicas_table(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocError]) -> Table:
     """Build a table with one row per replica."""
-    learners = _learners(_latest(_answers(statuses)))
+    learners = _learners(_latest_status(_successful_responses(statuses)))
     rows = [
-        (endpoint, "-", "up" if _is_up(answer) else "down", "", "", "", "", "", _why(answer))
-        if isinstance(answer, RaftallocError)
+        (
+            endpoint,
+            "-",
+            "up" if _is_up(response) else "down",
+            "",
+            "",
+            "",
+            "",
+            "",
+            _describe_error(response),
+        )
+        if isinstance(response, RaftallocError)
         else (
             endpoint,
-            answer.replica_id,
-            _role(answer, learners),
-            str(answer.term),
-            str(answer.applied_index),
-            "-" if answer.removed else str(answer.commit_index - answer.applied_index),
-            str(answer.snapshot_index or "-"),
-            output.span(answer.uptime_ms),
-            _follows(answer),
+            response.replica_id,
+            _format_role(response, learners),
+            str(response.term),
+            str(response.applied_index),
+            "-" if response.removed else str(response.commit_index - response.applied_index),
+            str(response.snapshot_index or "-"),
+            output.format_duration(response.uptime_ms),
+            _status_note(response),
         )
-        for endpoint, answer in statuses.items()
+        for endpoint, response in statuses.items()
     ]
     columns = (
         "ENDPOINT",
@@ -207,22 +221,22 @@ def replicas_table(statuses: Mapping[str, admin_pb2.StatusResponse | RaftallocEr
     return output.table("", columns, rows)
 
 
-def _role(answer: admin_pb2.StatusResponse, learners: Sequence[str]) -> str:
-    if answer.removed:
+def _format_role(response: admin_pb2.StatusResponse, learners: Sequence[str]) -> str:
+    if response.removed:
         return "removed"
-    return f"{answer.role}, non-voter" if answer.replica_id in learners else answer.role
+    return f"{response.role}, non-voter" if response.replica_id in learners else response.role
 
 
-def _follows(answer: admin_pb2.StatusResponse) -> str:
-    if answer.divergence:
+def _status_note(response: admin_pb2.StatusResponse) -> str:
+    if response.divergence:
         return "DIVERGED"
-    if answer.removed:
+    if response.removed:
         return "stop it"
-    if answer.without_seat:
+    if response.without_seat:
         return "NOT A MEMBER"
-    if not answer.leader_id:
+    if not response.leader_id:
         return "no leader"
-    return "" if answer.leader_id == answer.replica_id else f"follows {answer.leader_id}"
+    return "" if response.leader_id == response.replica_id else f"follows {response.leader_id}"
 
 
 def _is_up(error: RaftallocError) -> bool:
@@ -230,7 +244,7 @@ def _is_up(error: RaftallocError) -> bool:
     return isinstance(error, (Untrusted, WrongName, Unauthenticated, Forbidden))
 
 
-def _why(error: RaftallocError) -> str:
+def _describe_error(error: RaftallocError) -> str:
     """Shorten gRPC's verbose connection errors, but keep actionable TLS details."""
     text = str(error)
     if _is_up(error):
@@ -241,54 +255,56 @@ def _why(error: RaftallocError) -> str:
     return "not responding" if isinstance(error, Unavailable | OutcomeUnknown) else text
 
 
-def _draw(statuses: Statuses, found: Health) -> None:
+def _print_status(statuses: Statuses, summary: Health) -> None:
     output.console().print(replicas_table(statuses))
-    answers = _answers(statuses)
-    latest = _latest(answers)
+    responses = _successful_responses(statuses)
+    latest = _latest_status(responses)
     if latest is not None:
-        output.say(
-            f"cluster {latest.cluster_id}: {found.up} of {found.total} replicas up,"
-            f" {output.counted(latest.nodes_total, 'node')}, {latest.allocations_live} live,"
+        output.print_line(
+            f"cluster {latest.cluster_id}: {summary.up} of {summary.total} replicas up,"
+            f" {output.pluralize(latest.nodes_total, 'node')}, {latest.allocations_live} live,"
             f" {latest.requests_waiting} waiting,"
-            f" {output.counted(latest.grants_total, 'grant')} so far",
-            note=f"clock {output.moment(latest.clock_ms)}",
+            f" {output.pluralize(latest.grants_total, 'grant')} so far",
+            note=f"clock {output.format_time(latest.clock_ms)}",
         )
     refusing = [
         each for each in statuses.values() if isinstance(each, RaftallocError) and _is_up(each)
     ]
-    if not found.leader and refusing:
-        output.say(
+    if not summary.leader and refusing:
+        output.print_line(
             "no leader is known",
             note="authentication or authorization failed with some replicas",
             error=True,
         )
-    elif not found.leader:
-        output.say("no leader", note="more than half of the replicas must be up", error=True)
-    if found.learners:
-        voters = found.total - len(found.learners)
-        story = (
-            f"learners: {', '.join(found.learners)};"
+    elif not summary.leader:
+        output.print_line("no leader", note="more than half of the replicas must be up", error=True)
+    if summary.learners:
+        voters = summary.total - len(summary.learners)
+        warning = (
+            f"learners: {', '.join(summary.learners)};"
             f" a quorum is {voters // 2 + 1} of {voters} voters"
         )
-        output.say(story, note="`raftalloc replica list` shows their progress", error=True)
-    if found.differing:
-        output.say("replicas have DIVERGED: their digests differ at the same index", error=True)
-    for answer in answers:
-        if answer.divergence:
-            story = f"{answer.replica_id} has stopped serving: {answer.divergence}"
-            output.say(story, note="see docs/troubleshooting.md to rebuild it", error=True)
-        if answer.removed:
-            story = f"{answer.replica_id} was removed from the cluster; stop its process"
-            output.say(story, error=True)
-        elif answer.without_seat:
-            story = f"{answer.replica_id} is not a member: the cluster does not recognize its data directory"
-            note = f"if it lost its disk: raftalloc replica replace {answer.replica_id}"
-            output.say(story, note=note, error=True)
-    if found.unsound:
-        output.say(f"invariant violated: {found.unsound}", error=True)
-    for answer in answers:
-        if answer.content_digest:
-            digest = f"{answer.chain_digest[:16]} {answer.content_digest[:16]}"
-            output.say(
-                f"{answer.replica_id} at {answer.digest_index}: {digest}, invariants {answer.invariants}"
+        output.print_line(warning, note="`raftalloc replica list` shows their progress", error=True)
+    if summary.diverged:
+        output.print_line(
+            "replicas have DIVERGED: their digests differ at the same index", error=True
+        )
+    for response in responses:
+        if response.divergence:
+            warning = f"{response.replica_id} has stopped serving: {response.divergence}"
+            output.print_line(warning, note="see docs/troubleshooting.md to rebuild it", error=True)
+        if response.removed:
+            warning = f"{response.replica_id} was removed from the cluster; stop its process"
+            output.print_line(warning, error=True)
+        elif response.without_seat:
+            warning = f"{response.replica_id} is not a member: the cluster does not recognize its data directory"
+            note = f"if it lost its disk: raftalloc replica replace {response.replica_id}"
+            output.print_line(warning, note=note, error=True)
+    if summary.violation:
+        output.print_line(f"invariant violated: {summary.violation}", error=True)
+    for response in responses:
+        if response.content_digest:
+            digest = f"{response.chain_digest[:16]} {response.content_digest[:16]}"
+            output.print_line(
+                f"{response.replica_id} at {response.digest_index}: {digest}, invariants {response.invariants}"
             )

@@ -11,17 +11,17 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.cli import output
-from raftalloc.cli.commands.allocation import table_of
-from raftalloc.cli.connection import Connection, connected
+from raftalloc.cli.commands.allocation import allocation_table
+from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.output import Exit
-from raftalloc.cli.request_options import RequestOptions, request_of
+from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 
-@connected
+@cluster_command
 def submit(
     connection: Connection,
     resources: Annotated[
@@ -55,41 +55,41 @@ def submit(
     """
     if follow and not options.wait:
         raise InvalidRequest("follow", "requires --wait", "add --wait DURATION")
-    request = request_of(resources, options)
+    request = build_request(resources, options)
     if key:
         request.idempotency.key = key
 
-    async def ask(client: Client) -> allocator_pb2.AllocateResponse:
-        answer = await client.allocator.allocate(request)
-        queued = queued_of(answer)
+    async def call(client: Client) -> allocator_pb2.AllocateResponse:
+        result = await client.allocator.allocate(request)
+        queued = queued_part(result)
         if follow and queued is not None:
             if not connection.as_json:
-                _draw_queued(queued, error=True)
+                _print_queued(queued, error=True)
             try:
-                return await _followed(client, request, answer, queued)
+                return await _follow_request(client, request, result, queued)
             except (asyncio.CancelledError, KeyboardInterrupt):
-                connection.show(answer, lambda: _say_left(queued))
+                connection.show(result, lambda: _warn_still_queued(queued))
                 raise
-        return answer
+        return result
 
-    answer = connection.ask(ask)
-    if answer.WhichOneof("outcome") == "rejected":
-        raise refusal(answer.rejected)
-    connection.show(answer, lambda: _draw(answer))
-    if queued_of(answer) is not None:
+    result = connection.call(call)
+    if result.WhichOneof("outcome") == "rejected":
+        raise rejection_error(result.rejected)
+    connection.show(result, lambda: _print_result(result))
+    if queued_part(result) is not None:
         raise typer.Exit(int(Exit.QUEUED))
 
 
-def queued_of(answer: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued | None:
+def queued_part(result: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued | None:
     """Return the queued part of a response, if any."""
-    if answer.WhichOneof("outcome") == "queued":
-        return answer.queued
-    if answer.granted.HasField("queued"):
-        return answer.granted.queued
+    if result.WhichOneof("outcome") == "queued":
+        return result.queued
+    if result.granted.HasField("queued"):
+        return result.granted.queued
     return None
 
 
-def refusal(rejection: types_pb2.Rejection) -> Rejected:
+def rejection_error(rejection: types_pb2.Rejection) -> Rejected:
     """Convert a `Rejection` message to an exception."""
     return Rejected(
         rejection.code,
@@ -100,10 +100,10 @@ def refusal(rejection: types_pb2.Rejection) -> Rejected:
     )
 
 
-async def _followed(
+async def _follow_request(
     client: Client,
     request: allocator_pb2.AllocateRequest,
-    answer: allocator_pb2.AllocateResponse,
+    result: allocator_pb2.AllocateResponse,
     queued: allocator_pb2.Queued,
 ) -> allocator_pb2.AllocateResponse:
     """Watch events until no part of the request is pending, then return its grants.
@@ -111,14 +111,14 @@ async def _followed(
     Raises:
         Rejected: The request was withdrawn before anything was granted.
     """
-    granted = [allocation.id for allocation in answer.granted.allocations]
+    granted = [allocation.id for allocation in result.granted.allocations]
     withdrawn = ""
     waiting = queued.waiting_count
-    watched = events_pb2.WatchRequest(
-        from_index=answer.index,
+    watch_request = events_pb2.WatchRequest(
+        from_index=result.index,
         filter=events_pb2.EventFilter(types=["Granted", "Withdrawn"], agent_id=request.agent_id),
     )
-    async with contextlib.aclosing(client.events.watch(watched)) as responses:
+    async with contextlib.aclosing(client.events.watch(watch_request)) as responses:
         async for response in responses:
             for event in response.events:
                 detail = json.loads(event.detail_json)
@@ -132,58 +132,58 @@ async def _followed(
             if waiting <= 0:
                 break
     if not granted:
-        raise _withdrawal(queued, withdrawn)
-    return await _granted(client, granted, answer.index)
+        raise _withdrawal_error(queued, withdrawn)
+    return await _fetch_grants(client, granted, result.index)
 
 
-def _withdrawal(queued: allocator_pb2.Queued, reason: str) -> Rejected:
-    why = f"; blocked by: {queued.why.message}" if queued.why.message else ""
+def _withdrawal_error(queued: allocator_pb2.Queued, reason: str) -> Rejected:
+    blocker = f"; blocked by: {queued.why.message}" if queued.why.message else ""
     return Rejected(
         reason,
-        f"request {queued.request_id} was withdrawn ({reason}){why}",
+        f"request {queued.request_id} was withdrawn ({reason}){blocker}",
         remedy=queued.why.remedy or "use a longer --wait",
         numbers=queued.why.numbers,
     )
 
 
-async def _granted(
+async def _fetch_grants(
     client: Client, allocation_ids: list[int], index: int
 ) -> allocator_pb2.AllocateResponse:
-    answer = allocator_pb2.AllocateResponse(index=index)
+    result = allocator_pb2.AllocateResponse(index=index)
     for allocation_id in allocation_ids:
-        found = await client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
-        answer.granted.allocations.append(found.allocation)
-    return answer
+        response = await client.allocator.get(allocator_pb2.GetRequest(id=allocation_id))
+        result.granted.allocations.append(response.allocation)
+    return result
 
 
-def _draw(answer: allocator_pb2.AllocateResponse) -> None:
-    if answer.granted.allocations:
-        output.console().print(table_of(answer.granted.allocations))
-        first = answer.granted.allocations[0]
+def _print_result(result: allocator_pb2.AllocateResponse) -> None:
+    if result.granted.allocations:
+        output.console().print(allocation_table(result.granted.allocations))
+        first = result.granted.allocations[0]
         if not (first.expires_ms or first.ends_ms):
-            output.say("", note="no lease and no duration: held until it is released")
-    queued = queued_of(answer)
+            output.print_line("", note="no lease and no duration: held until it is released")
+    queued = queued_part(result)
     if queued is not None:
-        _draw_queued(queued)
-    if answer.replayed:
-        output.say("", note="result of an earlier request with this key")
+        _print_queued(queued)
+    if result.replayed:
+        output.print_line("", note="result of an earlier request with this key")
 
 
-def _say_left(queued: allocator_pb2.Queued) -> None:
+def _warn_still_queued(queued: allocator_pb2.Queued) -> None:
     """Warn on stderr that the request is still queued after Ctrl-C."""
-    output.say(
-        f"request {queued.request_id} stays in the queue until {output.moment(queued.deadline_ms)};"
+    output.print_line(
+        f"request {queued.request_id} stays in the queue until {output.format_time(queued.deadline_ms)};"
         f" to cancel it: raftalloc allocation cancel {queued.request_id}",
         error=True,
     )
 
 
-def _draw_queued(queued: allocator_pb2.Queued, *, error: bool = False) -> None:
+def _print_queued(queued: allocator_pb2.Queued, *, error: bool = False) -> None:
     """Print the queue position. Set `error` to keep stdout free for the final result."""
     count = f"{queued.waiting_count} members of " if queued.waiting_count > 1 else ""
-    output.say(
+    output.print_line(
         f"{count}request {queued.request_id} queued at position {queued.position},"
-        f" until {output.moment(queued.deadline_ms)}",
+        f" until {output.format_time(queued.deadline_ms)}",
         note=queued.why.message,
         error=error,
     )

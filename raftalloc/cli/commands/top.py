@@ -13,11 +13,17 @@ from rich.text import Text
 
 from raftalloc.api.v1 import allocator_pb2, quotas_pb2, usage_pb2
 from raftalloc.cli import output
-from raftalloc.cli.commands.allocation import State, table_of
+from raftalloc.cli.commands.allocation import State, allocation_table
 from raftalloc.cli.commands.quota.main import quota_table
-from raftalloc.cli.commands.status import ASK_SECONDS, Statuses, ask_all, health, replicas_table
-from raftalloc.cli.commands.usage import summary, usage_table
-from raftalloc.cli.connection import Connection, connected
+from raftalloc.cli.commands.status import (
+    STATUS_TIMEOUT_SECONDS,
+    Statuses,
+    assess_health,
+    fetch_statuses,
+    replicas_table,
+)
+from raftalloc.cli.commands.usage import format_summary, usage_table
+from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.errors import RaftallocError, Unavailable
 
 if TYPE_CHECKING:
@@ -41,11 +47,13 @@ class View:
 
     def grants(self) -> int:
         """Return the total number of grants since the cluster was created."""
-        answers = [each for each in self.statuses.values() if not isinstance(each, RaftallocError)]
-        return max((answer.grants_total for answer in answers), default=0)
+        responses = [
+            each for each in self.statuses.values() if not isinstance(each, RaftallocError)
+        ]
+        return max((response.grants_total for response in responses), default=0)
 
 
-@connected
+@cluster_command
 def top(
     connection: Connection,
     interval: Annotated[
@@ -59,18 +67,20 @@ def top(
     Runs until Ctrl-C. With --json, prints one line per refresh.
     """
     if once or connection.as_json:
-        connection.ask(lambda client: _printed(client, connection, interval, once=once))
+        connection.call(lambda client: _print_views(client, connection, interval, once=once))
     else:
-        connection.ask(lambda client: _live(client, interval))
+        connection.call(lambda client: _run_dashboard(client, interval))
 
 
-async def _printed(client: Client, connection: Connection, interval: float, *, once: bool) -> None:
+async def _print_views(
+    client: Client, connection: Connection, interval: float, *, once: bool
+) -> None:
     while True:
-        view = await _look(client)
+        view = await _fetch_view(client)
         if connection.as_json:
-            output.show_json(_plain(view), line=True)
+            output.show_json(_to_json(view), line=True)
         else:
-            output.console().print(_drawn(view, 0.0))
+            output.console().print(_render(view, 0.0))
         if once and view.problem:
             raise Unavailable(view.problem)
         if once:
@@ -78,63 +88,63 @@ async def _printed(client: Client, connection: Connection, interval: float, *, o
         await asyncio.sleep(interval)
 
 
-async def _live(client: Client, interval: float) -> None:
+async def _run_dashboard(client: Client, interval: float) -> None:
     loop = asyncio.get_running_loop()
-    view, looked = await _look(client), loop.time()
+    view, fetched_at = await _fetch_view(client), loop.time()
     screen = output.console()
     with Live(
-        _drawn(view, 0.0), console=screen, screen=screen.is_terminal, auto_refresh=False
+        _render(view, 0.0), console=screen, screen=screen.is_terminal, auto_refresh=False
     ) as live:
         while True:
             await asyncio.sleep(interval)
-            before, earlier = view.grants(), looked
-            view, looked = await _look(client), loop.time()
-            rate = (view.grants() - before) / (looked - earlier)
-            live.update(_drawn(view, max(rate, 0.0)), refresh=True)
+            previous_grants, previous_at = view.grants(), fetched_at
+            view, fetched_at = await _fetch_view(client), loop.time()
+            rate = (view.grants() - previous_grants) / (fetched_at - previous_at)
+            live.update(_render(view, max(rate, 0.0)), refresh=True)
 
 
-async def _look(client: Client) -> View:
+async def _fetch_view(client: Client) -> View:
     """Fetch the statuses, then usage, pending requests and quotas concurrently."""
-    statuses = await ask_all(client)
-    everything = quotas_pb2.ListQuotasRequest(with_implicit=True)
+    statuses = await fetch_statuses(client)
+    all_quotas = quotas_pb2.ListQuotasRequest(with_implicit=True)
     waiting = allocator_pb2.ListRequest(state=State.WAITING.message, page_size=WAITING_ROWS)
     try:
-        usage, listed, quotas = await asyncio.gather(
-            client.usage.utilization(stale=True, timeout=ASK_SECONDS),
-            client.allocator.list(waiting, stale=True, timeout=ASK_SECONDS),
-            client.quotas.list_quotas(everything, stale=True, timeout=ASK_SECONDS),
+        usage, pending, quotas = await asyncio.gather(
+            client.usage.utilization(stale=True, timeout=STATUS_TIMEOUT_SECONDS),
+            client.allocator.list(waiting, stale=True, timeout=STATUS_TIMEOUT_SECONDS),
+            client.quotas.list_quotas(all_quotas, stale=True, timeout=STATUS_TIMEOUT_SECONDS),
         )
     except RaftallocError as error:
         return View(statuses, problem=str(error))
-    return View(statuses, usage, listed, quotas)
+    return View(statuses, usage, pending, quotas)
 
 
-def _plain(view: View) -> dict[str, output.Plain]:
-    found = health(view.statuses)
+def _to_json(view: View) -> dict[str, output.JsonValue]:
+    cluster_health = assess_health(view.statuses)
     return {
-        "leader": found.leader,
-        "replicas_up": found.up,
-        "replicas_total": found.total,
+        "leader": cluster_health.leader,
+        "replicas_up": cluster_health.up,
+        "replicas_total": cluster_health.total,
         "problem": view.problem,
-        "usage": output.plain(view.usage) if view.usage else None,
-        "waiting": output.plain(view.waiting) if view.waiting else None,
-        "quotas": output.plain(view.quotas) if view.quotas else None,
+        "usage": output.message_to_json(view.usage) if view.usage else None,
+        "waiting": output.message_to_json(view.waiting) if view.waiting else None,
+        "quotas": output.message_to_json(view.quotas) if view.quotas else None,
     }
 
 
-def _drawn(view: View, grants_per_s: float) -> RenderableType:
-    found = health(view.statuses)
-    leader = f"leader {found.leader}" if found.leader else "NO LEADER"
-    head = f"{leader}, {found.up} of {found.total} replicas up, {grants_per_s:.0f} grants/s"
+def _render(view: View, grants_per_s: float) -> RenderableType:
+    cluster_health = assess_health(view.statuses)
+    leader = f"leader {cluster_health.leader}" if cluster_health.leader else "NO LEADER"
+    head = f"{leader}, {cluster_health.up} of {cluster_health.total} replicas up, {grants_per_s:.0f} grants/s"
     parts: list[RenderableType] = [Text(head, style="bold"), replicas_table(view.statuses)]
     if view.problem:
         parts.append(Text(view.problem, style="red"))
     if view.usage is not None:
-        parts += [Text(), usage_table(view.usage), Text(summary(view.usage))]
+        parts += [Text(), usage_table(view.usage), Text(format_summary(view.usage))]
     if view.waiting is not None and view.waiting.allocations:
         parts += [
             Text("\nPending requests, oldest first", style="bold"),
-            table_of(view.waiting.allocations),
+            allocation_table(view.waiting.allocations),
         ]
     if view.quotas is not None and view.quotas.quotas:
         busy = [quota for quota in view.quotas.quotas if quota.allocations_count]

@@ -12,9 +12,9 @@ from rich.live import Live
 
 from raftalloc.cli import output
 from raftalloc.cli.commands.status import replicas_table
-from raftalloc.cli.connection import guarded
-from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, GroupError, LocalGroup, leader_of
-from raftalloc.cli.signals import ending
+from raftalloc.cli.connection import local_command
+from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, GroupError, LocalCluster, find_leader
+from raftalloc.cli.signals import shutdown_event
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from raftalloc.cli.commands.status import Statuses
 
-REPLICAS = 3
-LOOK_SECONDS = 1.0
+DEFAULT_REPLICAS = 3
+POLL_SECONDS = 1.0
 
 Directory = Annotated[
     Path,
@@ -36,12 +36,12 @@ Directory = Annotated[
 ]
 
 
-@guarded
+@local_command
 def up(
     as_json: bool,
     replicas: Annotated[
         int, typer.Option("--replicas", "-n", help="Number of replicas: 1, 3 or 5.")
-    ] = REPLICAS,
+    ] = DEFAULT_REPLICAS,
     config: Annotated[
         Path | None,
         typer.Option(
@@ -66,163 +66,167 @@ def up(
     Shows its status until Ctrl-C stops it. With --detach, starts only the
     replicas that are not already running, so it is safe to repeat.
     """
-    group = _group(directory, config, replicas, any_ports=any_ports)
-    running = group.running()
+    cluster = _find_or_create_cluster(directory, config, replicas, any_ports=any_ports)
+    running = cluster.running()
     if running and not detach:
         raise GroupError(
             f"already running in {directory}: {', '.join(running)}; run `raftalloc down`, or add --detach"
         )
     asyncio.run(
-        _detached(group, as_json=as_json) if detach else _foreground(group, as_json=as_json)
+        _run_detached(cluster, as_json=as_json)
+        if detach
+        else _run_foreground(cluster, as_json=as_json)
     )
 
 
-@guarded
+@local_command
 def down(as_json: bool, directory: Directory = Path(DEFAULT_DIRECTORY)) -> None:
     """Stop the local cluster, keeping its data."""
-    group = LocalGroup.find(directory)
-    running = group.running() if group else []
-    killed = asyncio.run(group.stop()) if group else []
+    cluster = LocalCluster.find(directory)
+    running = cluster.running() if cluster else []
+    killed = asyncio.run(cluster.stop()) if cluster else []
     if as_json:
         output.show_json({"ended": running, "killed": killed})
     elif running:
-        output.say(f"stopped {', '.join(running)}", note=_killed(killed))
+        output.print_line(f"stopped {', '.join(running)}", note=_killed_note(killed))
     else:
-        output.say(f"no replicas are running in {directory}")
+        output.print_line(f"no replicas are running in {directory}")
 
 
-def _group(directory: Path, config: Path | None, replicas: int, *, any_ports: bool) -> LocalGroup:
+def _find_or_create_cluster(
+    directory: Path, config: Path | None, replicas: int, *, any_ports: bool
+) -> LocalCluster:
     """Return the running cluster, else the one in `config`, else the directory's or a new one."""
-    found = LocalGroup.find(directory)
-    if found is not None and found.running():
-        if config is not None and config.resolve() != Path(found.config.path).resolve():
+    existing = LocalCluster.find(directory)
+    if existing is not None and existing.running():
+        if config is not None and config.resolve() != Path(existing.config.path).resolve():
             raise GroupError(
-                f"{directory} is running with {found.config.path}; run `raftalloc down` first"
+                f"{directory} is running with {existing.config.path}; run `raftalloc down` first"
             )
-        return found
+        return existing
     if config is not None:
-        return LocalGroup.configured(directory, config)
+        return LocalCluster.from_config(directory, config)
     if not (directory / "group.toml").exists():
-        return LocalGroup.create(directory, replicas=replicas, any_ports=any_ports)
-    group = LocalGroup.configured(directory, directory / "group.toml")
-    if any_ports and group.is_fresh:
-        return LocalGroup.create(directory, replicas=replicas, any_ports=True)
-    if len(group.replica_ids) != replicas:
+        return LocalCluster.create(directory, replicas=replicas, any_ports=any_ports)
+    cluster = LocalCluster.from_config(directory, directory / "group.toml")
+    if any_ports and cluster.is_fresh:
+        return LocalCluster.create(directory, replicas=replicas, any_ports=True)
+    if len(cluster.replica_ids) != replicas:
         raise GroupError(
-            f"{directory} holds a cluster of size {len(group.replica_ids)}, not {replicas};"
+            f"{directory} holds a cluster of size {len(cluster.replica_ids)}, not {replicas};"
             " use another --directory"
         )
-    return group
+    return cluster
 
 
-async def _detached(group: LocalGroup, *, as_json: bool) -> None:
-    started = group.start()
-    _say_started(started)
+async def _run_detached(cluster: LocalCluster, *, as_json: bool) -> None:
+    started = cluster.start()
+    _print_starting(started)
     try:
-        leader = await _ready(group)
+        leader = await _wait_ready(cluster)
     except (RaftallocError, asyncio.CancelledError):
         # Do not leave a partly started cluster holding the ports.
         for replica_id in started:
-            await group.kill(replica_id)
-        await group.close()
+            await cluster.kill(replica_id)
+        await cluster.close()
         raise
-    _announce(group, leader, as_json=as_json)
-    await group.close()
+    _announce(cluster, leader, as_json=as_json)
+    await cluster.close()
 
 
-async def _foreground(group: LocalGroup, *, as_json: bool) -> None:
-    with ending() as ended:
-        async with group:
-            _say_started(group.start())
-            ready = asyncio.create_task(_ready(group))
-            stop = asyncio.create_task(ended.wait())
+async def _run_foreground(cluster: LocalCluster, *, as_json: bool) -> None:
+    with shutdown_event() as shutdown:
+        async with cluster:
+            _print_starting(cluster.start())
+            ready = asyncio.create_task(_wait_ready(cluster))
+            stop = asyncio.create_task(shutdown.wait())
             await asyncio.wait((ready, stop), return_when=asyncio.FIRST_COMPLETED)
             if not stop.done():
                 stop.cancel()
-                _announce(group, ready.result(), as_json=as_json)
-                await _watch(group, ended, silent=as_json)
+                _announce(cluster, ready.result(), as_json=as_json)
+                await _watch(cluster, shutdown, silent=as_json)
             ready.cancel()
             await asyncio.wait((ready, stop))
             if not as_json:
-                output.say("stopping the replicas", error=True)
+                output.print_line("stopping the replicas", error=True)
 
 
-def _say_started(replica_ids: list[str]) -> None:
+def _print_starting(replica_ids: list[str]) -> None:
     """Print to stderr, because stdout is reserved for the result, which may be JSON."""
     if replica_ids:
-        output.say("", note=f"starting {', '.join(replica_ids)} ...", error=True)
+        output.print_line("", note=f"starting {', '.join(replica_ids)} ...", error=True)
 
 
-async def _ready(group: LocalGroup) -> str:
+async def _wait_ready(cluster: LocalCluster) -> str:
     """Wait until every replica responds and a leader is elected. Return the leader's ID."""
-    await group.wait_answering()
-    return await group.wait_leader()
+    await cluster.wait_responsive()
+    return await cluster.wait_leader()
 
 
-async def _watch(group: LocalGroup, ended: asyncio.Event, *, silent: bool) -> None:
+async def _watch(cluster: LocalCluster, shutdown: asyncio.Event, *, silent: bool) -> None:
     """Show status until shutdown: a live table on a terminal, otherwise a line per change."""
     screen = output.console()
     live = Live(console=screen, auto_refresh=False) if screen.is_terminal and not silent else None
-    before = ""
+    previous = ""
     with live or nullcontext():
-        while not ended.is_set():
-            statuses = by_endpoint(group, await group.statuses())
-            leader = leader_of(statuses) or "none"
-            now = f"leader: {leader}, {len(group.running())} of {len(group.replica_ids)} replicas running"
+        while not shutdown.is_set():
+            statuses = by_endpoint(cluster, await cluster.statuses())
+            leader = find_leader(statuses) or "none"
+            current = f"leader: {leader}, {len(cluster.running())} of {len(cluster.replica_ids)} replicas running"
             if live is not None:
-                live.update(_drawn(statuses), refresh=True)
-            elif now != before and not silent:
-                output.say(now)
-            before = now
-            await _pause(ended)
+                live.update(_status_table(statuses), refresh=True)
+            elif current != previous and not silent:
+                output.print_line(current)
+            previous = current
+            await _pause(shutdown)
 
 
-async def _pause(ended: asyncio.Event) -> None:
+async def _pause(shutdown: asyncio.Event) -> None:
     try:
-        async with asyncio.timeout(LOOK_SECONDS):
-            await ended.wait()
+        async with asyncio.timeout(POLL_SECONDS):
+            await shutdown.wait()
     except TimeoutError:
         return
 
 
-def by_endpoint(group: LocalGroup, statuses: Statuses) -> Statuses:
+def by_endpoint(cluster: LocalCluster, statuses: Statuses) -> Statuses:
     """Re-key the statuses from replica ID to endpoint."""
-    return {group.endpoint(name): answer for name, answer in statuses.items()}
+    return {cluster.endpoint(name): status for name, status in statuses.items()}
 
 
-def _drawn(statuses: Statuses) -> Table:
-    drawn = replicas_table(statuses)
-    drawn.caption = "Press Ctrl-C to stop the cluster"
-    drawn.caption_justify = "left"
-    return drawn
+def _status_table(statuses: Statuses) -> Table:
+    table = replicas_table(statuses)
+    table.caption = "Press Ctrl-C to stop the cluster"
+    table.caption_justify = "left"
+    return table
 
 
-def _announce(group: LocalGroup, leader: str, *, as_json: bool) -> None:
+def _announce(cluster: LocalCluster, leader: str, *, as_json: bool) -> None:
     if as_json:
-        record: output.Plain = {
+        record: output.JsonValue = {
             "leader": leader,
-            "endpoints": group.endpoints,
-            "directory": str(group.directory),
-            "config": group.config.path,
+            "endpoints": cluster.endpoints,
+            "directory": str(cluster.directory),
+            "config": cluster.config.path,
             "replicas": {
                 name: {
-                    "pid": group.pid(name),
-                    "endpoint": group.endpoint(name),
-                    "http": str(group.config.replica(name).http),
-                    "log": str(group.log(name)),
+                    "pid": cluster.pid(name),
+                    "endpoint": cluster.endpoint(name),
+                    "http": str(cluster.config.replica(name).http),
+                    "log": str(cluster.log(name)),
                 }
-                for name in group.replica_ids
+                for name in cluster.replica_ids
             },
         }
         output.show_json(record)
         return
-    for name in group.replica_ids:
+    for name in cluster.replica_ids:
         mark = "leader" if name == leader else ""
-        http = group.config.replica(name).http
-        output.say(
-            f"{name}  {group.endpoint(name)}  pid {group.pid(name)}  metrics http://{http}/metrics {mark}"
+        http = cluster.config.replica(name).http
+        output.print_line(
+            f"{name}  {cluster.endpoint(name)}  pid {cluster.pid(name)}  metrics http://{http}/metrics {mark}"
         )
 
 
-def _killed(replica_ids: list[str]) -> str:
+def _killed_note(replica_ids: list[str]) -> str:
     return f"killed after the shutdown timeout: {', '.join(replica_ids)}" if replica_ids else ""

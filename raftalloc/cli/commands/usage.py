@@ -16,11 +16,11 @@ from typer.core import TyperGroup
 
 from raftalloc.api.v1 import quotas_pb2, usage_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.at_option import Moment
+from raftalloc.cli.at_option import AtOptions
 from raftalloc.cli.commands.quota import tables
-from raftalloc.cli.connection import Connection, connected, group_now_ms
-from raftalloc.client.model.usage import UsageReport, rate_messages, report_message
-from raftalloc.core.model.quantities import text_of, unit_of
+from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
+from raftalloc.client.model.usage import UsageReport, build_report_request, parse_rates
+from raftalloc.core.model.quantities import display_unit, format_quantity
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 
 TIMEOUT_SECONDS: Final = 90.0
 """The query worker may scan the log for up to a minute."""
-NOBODY: Final = "-"
+EMPTY_CELL: Final = "-"
 CSV_COLUMNS: Final = ("group", "account", "kind", "node_class", "unit_ms", "hours", "unit")
 
 
-class By(StrEnum):
+class GroupBy(StrEnum):
     """Field by which report rows are grouped."""
 
     TEAM = "team"
@@ -56,10 +56,10 @@ class Billing(StrEnum):
     MAX_GPU = "max_gpu"
 
 
-@connected
+@cluster_command
 def report(
     connection: Connection,
-    by: Annotated[By, typer.Option(help="Group rows by this field.")] = By.TEAM,
+    by: Annotated[GroupBy, typer.Option(help="Group rows by this field.")] = GroupBy.TEAM,
     since: Annotated[
         str,
         typer.Option(
@@ -97,27 +97,31 @@ def report(
     """
     if as_csv and connection.as_json:
         raise InvalidRequest("csv", "cannot be combined with --json", "pass only one of them")
-    now_ms = connection.ask(group_now_ms)
-    request = report_message(
+    now_ms = connection.call(cluster_now_ms)
+    request = build_report_request(
         by.value,
-        arguments.past(since, field="since", now_ms=now_ms),
-        arguments.past(until, field="until", now_ms=now_ms) if until not in ("", "now") else None,
+        arguments.parse_past_time(since, field="since", now_ms=now_ms),
+        arguments.parse_past_time(until, field="until", now_ms=now_ms)
+        if until not in ("", "now")
+        else None,
         level=level,
         billing=billing.value,
     )
     if rates is not None:
         request.rates.extend(read_rates(rates))
-    answer = connection.ask(lambda client: client.usage.report(request, timeout=TIMEOUT_SECONDS))
+    response = connection.call(lambda client: client.usage.report(request, timeout=TIMEOUT_SECONDS))
     if as_csv:
-        _write_csv(UsageReport.of(by.value, answer))
+        _write_csv(UsageReport.of(by.value, response))
     else:
-        connection.show(answer, lambda: _draw(UsageReport.of(by.value, answer)))
+        connection.show(response, lambda: _print_report(UsageReport.of(by.value, response)))
 
 
 def read_rates(path: Path) -> list[ledger_pb2.Rate]:
     """Read a rates file. Raise `InvalidRequest`, naming the key, if it is invalid."""
     try:
-        given: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"), parse_float=Decimal)
+        document: dict[str, Any] = tomllib.loads(
+            path.read_text(encoding="utf-8"), parse_float=Decimal
+        )
     except OSError as error:
         problem = f"{path} cannot be read: {error.strerror}"
         raise InvalidRequest("rates", problem, "pass a readable file") from error
@@ -125,26 +129,26 @@ def read_rates(path: Path) -> list[ledger_pb2.Rate]:
         raise InvalidRequest(
             "rates", f"{path} is not valid TOML: {error}", "see docs/guides/history.md"
         ) from error
-    if not isinstance(given.get("rates"), dict) or len(given) > 1:
+    if not isinstance(document.get("rates"), dict) or len(document) > 1:
         raise InvalidRequest(
             "rates",
             f"{path} must contain a [rates] table and nothing else",
             "put all prices under [rates]",
         )
-    return rate_messages(given["rates"])
+    return parse_rates(document["rates"])
 
 
-def _draw(report: UsageReport) -> None:
+def _print_report(report: UsageReport) -> None:
     """Print usage by group, account and kind, followed by the costs."""
     rows = [
         (
-            line.group or NOBODY,
+            line.group or EMPTY_CELL,
             line.account,
             line.kind,
-            line.node_class or NOBODY,
-            _hours(line.hours),
+            line.node_class or EMPTY_CELL,
+            _format_hours(line.hours),
             line.unit,
-            _percent(line.hours, report.capacity[line.kind]),
+            _format_percent(line.hours, report.capacity[line.kind]),
         )
         for line in report.lines
     ]
@@ -152,7 +156,7 @@ def _draw(report: UsageReport) -> None:
     output.console().print(output.table("", columns, rows))
     if report.costs:
         costs = [
-            (group or NOBODY, account, f"{cost:f}")
+            (group or EMPTY_CELL, account, f"{cost:f}")
             for (group, account), cost in report.costs.items()
         ]
         output.console().print(output.table("", (report.by.upper(), "ACCOUNT", "COST#"), costs))
@@ -160,8 +164,10 @@ def _draw(report: UsageReport) -> None:
         f"{bound:%Y-%m-%d %H:%M:%S}Z" if bound else "-" for bound in (report.since, report.until)
     )
     for kind, hours in report.overdrawn.items():
-        output.say(f"{kind}: {_hours(hours)} unit-hours were used above a reduced capacity")
-    output.say(
+        output.print_line(
+            f"{kind}: {_format_hours(hours)} unit-hours were used above a reduced capacity"
+        )
+    output.print_line(
         f"Period: {period}. All capacity is accounted for.", note=f"up to index {report.index}"
     )
 
@@ -173,31 +179,31 @@ def _write_csv(report: UsageReport) -> None:
     for line in report.lines:
         writer.writerow(
             (
-                _cell(line.group),
+                _escape_cell(line.group),
                 line.account,
                 line.kind,
-                _cell(line.node_class),
+                _escape_cell(line.node_class),
                 line.unit_ms,
-                _hours(line.hours),
+                _format_hours(line.hours),
                 line.unit,
             )
         )
     for (group, account), cost in report.costs.items():
-        writer.writerow((_cell(group), account, "cost", "", "", f"{cost:f}", ""))
+        writer.writerow((_escape_cell(group), account, "cost", "", "", f"{cost:f}", ""))
 
 
-def _cell(text: str) -> str:
+def _escape_cell(text: str) -> str:
     """Escape a name that a spreadsheet would evaluate as a formula (CSV injection)."""
     return f"'{text}" if text.startswith(("=", "+", "-", "@", "\t")) else text
 
 
-def _hours(hours: Fraction) -> str:
+def _format_hours(hours: Fraction) -> str:
     """Format with up to six decimals, rounding half up."""
     millionths = (2 * hours.numerator * 1_000_000 + hours.denominator) // (2 * hours.denominator)
     return f"{millionths // 1_000_000}.{millionths % 1_000_000:06d}".rstrip("0").rstrip(".")
 
 
-def _percent(part: Fraction, whole: Fraction) -> str:
+def _format_percent(part: Fraction, whole: Fraction) -> str:
     return f"{float(100 * part / whole):.2f} %" if whole else "-"
 
 
@@ -206,8 +212,8 @@ class UsageGroup(TyperGroup):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Insert `of` unless the first argument is a subcommand or a help option."""
-        verb = args[0] if args else ""
-        if verb not in self.commands and verb not in ctx.help_option_names:
+        first = args[0] if args else ""
+        if first not in self.commands and first not in ctx.help_option_names:
             args = ["of", *args]
         return super().parse_args(ctx, args)
 
@@ -221,10 +227,10 @@ app.command("report")(report)
 
 
 @app.command("of")
-@connected
+@cluster_command
 def usage(
     connection: Connection,
-    moment: Moment,
+    moment: AtOptions,
     quota: Annotated[
         str, typer.Argument(metavar="QUOTA", help="Quota name. Default: the whole fleet.")
     ] = "",
@@ -236,7 +242,7 @@ def usage(
 
     This is the default subcommand, so `of` can be omitted.
     """
-    at_index, at_time_ms = moment.resolved(connection)
+    at_index, at_time_ms = moment.resolve(connection)
     if not quota:
         if agents:
             raise InvalidRequest("agents", "requires a quota", "pass a quota name, such as root")
@@ -264,57 +270,57 @@ def usage(
 
 def show_quota_usage(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> None:
     """Fetch and print the usage of a quota subtree."""
-    answer = connection.ask(lambda client: client.quotas.list_quotas(request))
+    response = connection.call(lambda client: client.quotas.list_quotas(request))
 
-    def draw() -> None:
-        output.console().print(tables.table(answer.quotas, answer.agents))
-        tables.show(answer.quotas)
-        if answer.agents_left_out:
-            output.say(f"{answer.agents_left_out} more agents not shown")
+    def print_text() -> None:
+        output.console().print(tables.tree_table(response.quotas, response.agents))
+        tables.print_budgets(response.quotas)
+        if response.agents_left_out:
+            output.print_line(f"{response.agents_left_out} more agents not shown")
 
-    connection.show(answer, draw)
+    connection.show(response, print_text)
 
 
 def show_usage(connection: Connection, request: usage_pb2.UtilizationRequest) -> None:
     """Fetch and print fleet utilization."""
-    answer = connection.ask(lambda client: client.usage.utilization(request))
+    response = connection.call(lambda client: client.usage.utilization(request))
 
-    def draw() -> None:
-        output.console().print(usage_table(answer))
-        output.say(summary(answer))
+    def print_text() -> None:
+        output.console().print(usage_table(response))
+        output.print_line(format_summary(response))
 
-    connection.show(answer, draw)
+    connection.show(response, print_text)
 
 
-def usage_table(answer: usage_pb2.UtilizationResponse) -> Table:
+def usage_table(response: usage_pb2.UtilizationResponse) -> Table:
     """Build a table with one row and utilization bar per resource kind."""
-    measured = any(kind.measured_capacity for kind in answer.kinds)
+    measured = any(kind.measured_capacity for kind in response.kinds)
     rows = [
         (
             kind.kind,
-            bar(kind.used, kind.reserved, kind.capacity),
+            usage_bar(kind.used, kind.reserved, kind.capacity),
             f"{100 * kind.used / kind.capacity:.1f} %" if kind.capacity else "-",
-            text_of(kind.kind, kind.used),
-            text_of(kind.kind, kind.reserved),
-            text_of(kind.kind, kind.available),
-            text_of(kind.kind, kind.capacity),
-            unit_of(kind.kind),
-            *((_measured(kind),) if measured else ()),
+            format_quantity(kind.kind, kind.used),
+            format_quantity(kind.kind, kind.reserved),
+            format_quantity(kind.kind, kind.available),
+            format_quantity(kind.kind, kind.capacity),
+            display_unit(kind.kind),
+            *((_format_measured(kind),) if measured else ()),
         )
-        for kind in answer.kinds
+        for kind in response.kinds
     ]
     columns = ("KIND", "", "SHARE#", "USED#", "RESERVED#", "AVAILABLE#", "CAPACITY#", "UNIT")
     return output.table("", (*columns, "MEASURED#") if measured else columns, rows)
 
 
-def _measured(kind: usage_pb2.KindUtilization) -> str:
+def _format_measured(kind: usage_pb2.KindUtilization) -> str:
     """Format the utilization of the nodes that report it, including load outside allocations."""
     if not kind.measured_capacity:
         return "-"
     return f"{100 * kind.measured / kind.measured_capacity:.1f} %"
 
 
-def bar(used: int, reserved: int, capacity: int, width: int = 24) -> str:
+def usage_bar(used: int, reserved: int, capacity: int, width: int = 24) -> str:
     """Draw used, reserved and free capacity as `████▒▒····`, rounding non-zero amounts up."""
     if capacity <= 0:
         return ""
@@ -323,9 +329,9 @@ def bar(used: int, reserved: int, capacity: int, width: int = 24) -> str:
     return "█" * filled + "▒" * held + "·" * (width - filled - held)
 
 
-def summary(answer: usage_pb2.UtilizationResponse) -> str:
+def format_summary(response: usage_pb2.UtilizationResponse) -> str:
     """Format the allocation, request, node and provider counts."""
     return (
-        f"{answer.active_allocations} live, {answer.waiting_requests} waiting,"
-        f" {answer.nodes_ready} of {answer.nodes_total} nodes ready, {answer.providers_total} providers"
+        f"{response.active_allocations} live, {response.waiting_requests} waiting,"
+        f" {response.nodes_ready} of {response.nodes_total} nodes ready, {response.providers_total} providers"
     )

@@ -11,9 +11,9 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.cli import output
-from raftalloc.cli.commands.allocation import table_of
+from raftalloc.cli.commands.allocation import allocation_table
 from raftalloc.cli.commands.events import show_event
-from raftalloc.cli.connection import Connection, connected
+from raftalloc.cli.connection import Connection, cluster_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -31,7 +31,7 @@ class Until(StrEnum):
     ENDED = "ended"
 
 
-@connected
+@cluster_command
 def watch(
     connection: Connection,
     ids: Annotated[
@@ -52,52 +52,52 @@ def watch(
         status = await client.admin.status()
         # Fix the watch index before reading the current state, so that no event is missed.
         request = events_pb2.WatchRequest(from_index=status.applied_index + 1)
-        found = [
-            (await client.allocator.get(allocator_pb2.GetRequest(id=each))).allocation
-            for each in ids
+        allocations = [
+            (await client.allocator.get(allocator_pb2.GetRequest(id=watched_id))).allocation
+            for watched_id in ids
         ]
         if not connection.as_json:
-            output.console().print(table_of(found))
-        pending = Pending(found, until)
-        if pending.left:
+            output.console().print(allocation_table(allocations))
+        tracker = WatchTracker(allocations, until)
+        if tracker.remaining:
             async with contextlib.aclosing(client.events.watch(request)) as responses:
                 async for response in responses:
                     for event in response.events:
-                        if pending.concerns(event):
+                        if tracker.observe(event):
                             show_event(event, as_json=connection.as_json)
-                    if not pending.left:
+                    if not tracker.remaining:
                         break
-        return pending.came
+        return tracker.succeeded
 
-    if not connection.ask(follow):
-        raise typer.Exit(int(output.Exit.NO))
+    if not connection.call(follow):
+        raise typer.Exit(int(output.Exit.FAILURE))
 
 
-class Pending:
+class WatchTracker:
     """Tracker of the IDs that have not reached the target state.
 
     `succeeded` becomes False once any ID can no longer reach it.
     """
 
-    def __init__(self, found: Iterable[types_pb2.Allocation], until: Until) -> None:
+    def __init__(self, allocations: Iterable[types_pb2.Allocation], until: Until) -> None:
         self._until = until
         self._requests: dict[int, int] = {}
         self._live: set[int] = set()
-        self.came = True
-        for allocation in found:
+        self.succeeded = True
+        for allocation in allocations:
             if allocation.state == _WAITING:
                 self._requests[allocation.id] = allocation.waiting_count
             elif allocation.state == _ENDED:
-                self.came &= until is Until.ENDED
+                self.succeeded &= until is Until.ENDED
             elif until is Until.ENDED:
                 self._live.add(allocation.id)
 
     @property
-    def left(self) -> int:
+    def remaining(self) -> int:
         """The number of IDs still being watched."""
         return len(self._requests) + len(self._live)
 
-    def concerns(self, event: events_pb2.Event) -> bool:
+    def observe(self, event: events_pb2.Event) -> bool:
         """Apply an event and return whether it concerns a watched ID."""
         detail = json.loads(event.detail_json)
         request_id, allocation_id = detail.get("request_id"), detail.get("allocation_id")
@@ -107,7 +107,7 @@ class Pending:
                 return True
             case "Withdrawn" if request_id in self._requests:
                 del self._requests[request_id]
-                self.came = False
+                self.succeeded = False
                 return True
             case "Ended" if allocation_id in self._live:
                 self._live.discard(allocation_id)

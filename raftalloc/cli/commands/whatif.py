@@ -22,20 +22,20 @@ from typer.main import get_command
 
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, reservations_pb2, simulation_pb2, usage_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.at_option import Moment
-from raftalloc.cli.commands.events import EVENT_LABELS, details
-from raftalloc.cli.commands.explain import draw_blockers
-from raftalloc.cli.commands.node import capacity_of
+from raftalloc.cli.at_option import AtOptions
+from raftalloc.cli.commands.events import EVENT_LABELS, format_details
+from raftalloc.cli.commands.explain import print_blockers
+from raftalloc.cli.commands.node import parse_capacity
 from raftalloc.cli.commands.queue import QueueOptions
 from raftalloc.cli.commands.quota import options
-from raftalloc.cli.commands.quota.options import RuleOptions
-from raftalloc.cli.connection import Connection, connected, group_now_ms
-from raftalloc.cli.option_groups import disguised, gathered, wanted_by
-from raftalloc.cli.registry import plainly
-from raftalloc.cli.request_options import RequestOptions, request_of
+from raftalloc.cli.commands.quota.options import QuotaOptions
+from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
+from raftalloc.cli.option_groups import command_parameters, group_arguments, with_flat_signature
+from raftalloc.cli.registry import strip_error_prefix
+from raftalloc.cli.request_options import RequestOptions, build_request
 from raftalloc.client.model import quotas
-from raftalloc.client.model.adjustments import adjustment_of
-from raftalloc.core.model.quantities import text_of, unit_of
+from raftalloc.client.model.adjustments import parse_adjustment
+from raftalloc.core.model.quantities import display_unit, format_quantity
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -43,17 +43,17 @@ if TYPE_CHECKING:
 
 TIMEOUT_SECONDS = 60.0
 EVENTS_SHOWN = 12
-_UNTOLD: Final = (
+_HIDDEN_EVENTS: Final = (
     *("Answered", "Refused", "Queued", "Sought", "Unpromised"),
     *("WeightsSet", "WorkloadSet", "SessionOpened", "SessionsExpired"),
 )
 """Event types that repeat a step's outcome or are only bookkeeping."""
 
 
-@connected
+@cluster_command
 def what_if(
     connection: Connection,
-    moment: Moment,
+    moment: AtOptions,
     typed: Annotated[
         list[str] | None,
         typer.Argument(
@@ -82,21 +82,21 @@ def what_if(
     clock.
     """
     lines = list(typed or [])
-    if len(lines) > 1 and lines[0] in VERBS:
+    if len(lines) > 1 and lines[0] in STEP_NAMES:
         remedy = f'put each step in quotes: "{" ".join(lines)}"'
         raise InvalidRequest("STEP", f"{lines[0]} has no arguments", remedy)
     if file:
-        lines += _lines(file)
-    asked = parse(lines, now_ms=_now_ms(connection, lines))
-    at_index, at_time_ms = moment.resolved(connection)
-    request = simulation_pb2.WhatIfRequest(steps=asked, at_index=at_index, at_time_ms=at_time_ms)
+        lines += _read_lines(file)
+    steps = parse_steps(lines, now_ms=_now_ms(connection, lines))
+    at_index, at_time_ms = moment.resolve(connection)
+    request = simulation_pb2.WhatIfRequest(steps=steps, at_index=at_index, at_time_ms=at_time_ms)
     timeout = max(connection.timeout, TIMEOUT_SECONDS)
-    answer = connection.ask(lambda client: client.simulation.what_if(request, timeout=timeout))
+    response = connection.call(lambda client: client.simulation.what_if(request, timeout=timeout))
     shown = [line.strip() for line in lines if line.partition("#")[0].strip()]
-    connection.show(answer, lambda: _draw(shown, answer))
+    connection.show(response, lambda: _print_simulation(shown, response))
 
 
-def _lines(file: str) -> list[str]:
+def _read_lines(file: str) -> list[str]:
     """Read lines from a file, or from stdin for `-`."""
     if file == "-":
         return sys.stdin.read().splitlines()
@@ -108,24 +108,24 @@ def _lines(file: str) -> list[str]:
 
 def _now_ms(connection: Connection, lines: Sequence[str]) -> int:
     """Return the cluster time, or 0 without a call if no step needs it."""
-    named = any(option in line for line in lines for option in ("--start", "--deadline"))
-    return connection.ask(group_now_ms) if named else 0
+    needs_clock = any(option in line for line in lines for option in ("--start", "--deadline"))
+    return connection.call(cluster_now_ms) if needs_clock else 0
 
 
-def _draw(lines: Sequence[str], answer: simulation_pb2.WhatIfResponse) -> None:
-    began = output.moment(answer.at_ms)
-    output.say(
-        f"simulating on the state at index {answer.index}",
-        note=f"{began}; the cluster is not changed",
+def _print_simulation(lines: Sequence[str], response: simulation_pb2.WhatIfResponse) -> None:
+    start_time = output.format_time(response.at_ms)
+    output.print_line(
+        f"simulating on the state at index {response.index}",
+        note=f"{start_time}; the cluster is not changed",
     )
-    for number, (line, outcome) in enumerate(zip(lines, answer.outcomes, strict=True), 1):
-        output.say(f"{number}. {line}")
-        output.say(f"   {words_of(outcome)}")
-        _draw_events(outcome)
+    for number, (line, outcome) in enumerate(zip(lines, response.outcomes, strict=True), 1):
+        output.print_line(f"{number}. {line}")
+        output.print_line(f"   {describe_outcome(outcome)}")
+        _print_events(outcome)
         if outcome.HasField("why"):
-            draw_blockers(outcome.why)
-    _draw_usage(answer.before, answer.after)
-    if answer.queue:
+            print_blockers(outcome.why)
+    _print_usage(response.before, response.after)
+    if response.queue:
         rows = [
             (
                 str(change.request_id),
@@ -133,21 +133,21 @@ def _draw(lines: Sequence[str], answer: simulation_pb2.WhatIfResponse) -> None:
                 str(change.position_before or "-"),
                 str(change.position_after or "-"),
             )
-            for change in answer.queue
+            for change in response.queue
         ]
         output.console().print(output.table("", ("REQUEST#", "AGENT", "POSITION#", "AFTER#"), rows))
 
 
-def words_of(outcome: simulation_pb2.WhatIfOutcome) -> str:
+def describe_outcome(outcome: simulation_pb2.WhatIfOutcome) -> str:
     """Summarize a step's outcome in one line."""
     if outcome.HasField("rejected"):
         return f"rejected: {outcome.rejected.message}"
     if not outcome.HasField("allocated"):
-        return f"done, at {output.moment(outcome.at_ms)}"
-    return _allocated(outcome.allocated)
+        return f"done, at {output.format_time(outcome.at_ms)}"
+    return _describe_allocation(outcome.allocated)
 
 
-def _allocated(response: allocator_pb2.AllocateResponse) -> str:
+def _describe_allocation(response: allocator_pb2.AllocateResponse) -> str:
     if response.HasField("rejected"):
         return f"rejected: {response.rejected.message}"
     if response.HasField("queued"):
@@ -155,54 +155,58 @@ def _allocated(response: allocator_pb2.AllocateResponse) -> str:
         why = f": {queued.why.message}" if queued.why.message else ""
         return f"request {queued.request_id} queued at position {queued.position}{why}"
     granted = response.granted
-    where = sorted({each.node_id for each in granted.allocations if each.node_id})
-    ids = [each.id for each in granted.allocations]
+    node_ids = sorted(
+        {allocation.node_id for allocation in granted.allocations if allocation.node_id}
+    )
+    ids = [allocation.id for allocation in granted.allocations]
     name = str(ids[0]) if len(ids) == 1 else f"{ids[0]} to {ids[-1]}"
     waiting = f", {granted.queued.waiting_count} waiting" if granted.HasField("queued") else ""
-    return f"granted {name}" + (f" on {', '.join(where)}" if where else "") + waiting
+    return f"granted {name}" + (f" on {', '.join(node_ids)}" if node_ids else "") + waiting
 
 
-def _draw_events(outcome: simulation_pb2.WhatIfOutcome) -> None:
+def _print_events(outcome: simulation_pb2.WhatIfOutcome) -> None:
     """Print a step's side effects, omitting events that its outcome already covers."""
-    others = [
+    side_effects = [
         event
         for event in outcome.events
-        if event.type not in _UNTOLD
+        if event.type not in _HIDDEN_EVENTS
         and not (outcome.HasField("allocated") and event.type == "Granted")
     ]
-    for event in others[:EVENTS_SHOWN]:
-        about = event.agent_id or event.node_id or details(event)
+    for event in side_effects[:EVENTS_SHOWN]:
+        summary = event.agent_id or event.node_id or format_details(event)
         subject = f" {event.subject}" if event.subject else ""
-        note = ", ".join(filter(None, (EVENT_LABELS.get(event.type), output.moment(event.at_ms))))
-        output.say(f"   {event.type}{subject} {about}", note=note)
-    hidden = max(0, len(others) - EVENTS_SHOWN) + outcome.events_count - len(outcome.events)
+        note = ", ".join(
+            filter(None, (EVENT_LABELS.get(event.type), output.format_time(event.at_ms)))
+        )
+        output.print_line(f"   {event.type}{subject} {summary}", note=note)
+    hidden = max(0, len(side_effects) - EVENTS_SHOWN) + outcome.events_count - len(outcome.events)
     if hidden:
-        output.say("", note=f"   and {hidden} more events")
+        output.print_line("", note=f"   and {hidden} more events")
 
 
-def _draw_usage(
+def _print_usage(
     before: usage_pb2.UtilizationResponse, after: usage_pb2.UtilizationResponse
 ) -> None:
     """Print the usage of each resource kind before and after the steps."""
     old = {kind.kind: kind for kind in before.kinds}
     rows = []
     for kind in after.kinds:
-        was = old.get(kind.kind, usage_pb2.KindUtilization())
-        change = kind.used - was.used
+        previous = old.get(kind.kind, usage_pb2.KindUtilization())
+        change = kind.used - previous.used
         sign = "+" if change > 0 else ""
         rows.append(
             (
                 kind.kind,
-                text_of(kind.kind, was.used),
-                text_of(kind.kind, kind.used),
-                f"{sign}{text_of(kind.kind, change)}" if change else "",
-                text_of(kind.kind, kind.capacity),
-                unit_of(kind.kind),
+                format_quantity(kind.kind, previous.used),
+                format_quantity(kind.kind, kind.used),
+                f"{sign}{format_quantity(kind.kind, change)}" if change else "",
+                format_quantity(kind.kind, kind.capacity),
+                display_unit(kind.kind),
             )
         )
     columns = ("KIND", "USED#", "AFTER#", "CHANGE#", "CAPACITY#", "UNIT")
     output.console().print(output.table("", columns, rows))
-    output.say(
+    output.print_line(
         f"{before.active_allocations} -> {after.active_allocations} live,"
         f" {before.waiting_requests} -> {after.waiting_requests} waiting,"
         f" {before.nodes_ready} -> {after.nodes_ready} nodes ready"
@@ -210,15 +214,15 @@ def _draw_usage(
 
 
 Step = simulation_pb2.WhatIfStep
-Words = Annotated[list[str], typer.Argument(metavar="KIND=AMOUNT")]
+Resources = Annotated[list[str], typer.Argument(metavar="KIND=AMOUNT")]
 NodeId = Annotated[str, typer.Argument(metavar="NODE")]
-Number = Annotated[int, typer.Argument(metavar="ID", min=1)]
+TargetId = Annotated[int, typer.Argument(metavar="ID", min=1)]
 Deadline = Annotated[str, typer.Option(metavar="TIME")]
 
 _app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
 
 
-def parse(lines: Iterable[str], *, now_ms: int) -> list[Step]:
+def parse_steps(lines: Iterable[str], *, now_ms: int) -> list[Step]:
     """Parse one step per line, ignoring blank lines and comments.
 
     Raises:
@@ -234,11 +238,11 @@ def parse(lines: Iterable[str], *, now_ms: int) -> list[Step]:
                 f"step {number}", f"{line!r}: {error}", "close the quote"
             ) from None
         if words:
-            steps.append(_step_of(number, words))
+            steps.append(_parse_step(number, words))
     return steps
 
 
-def _step_of(number: int, words: list[str]) -> Step:
+def _parse_step(number: int, words: list[str]) -> Step:
     try:
         step = get_command(_app).main(words, prog_name="step", standalone_mode=False)
     except InvalidRequest as error:
@@ -246,31 +250,33 @@ def _step_of(number: int, words: list[str]) -> Step:
         raise InvalidRequest(field, error.problem, error.remedy) from error
     except Exception as error:
         # Click's exception types are internal to Typer, so detect them by `format_message`.
-        plainly(error)
+        strip_error_prefix(error)
         problem = getattr(error, "format_message", None)
         if problem is None:
             raise
-        known = ", ".join(VERBS)
-        raise InvalidRequest(f"step {number}", str(problem()), f"valid steps: {known}") from None
+        valid_steps = ", ".join(STEP_NAMES)
+        raise InvalidRequest(
+            f"step {number}", str(problem()), f"valid steps: {valid_steps}"
+        ) from None
     if not isinstance(step, Step):  # The step was `--help`.
         raise InvalidRequest(
-            f"step {number}", "--help is not a step", f"valid steps: {', '.join(VERBS)}"
+            f"step {number}", "--help is not a step", f"valid steps: {', '.join(STEP_NAMES)}"
         )
     return step
 
 
-def _verb(name: str) -> Callable[[Callable[..., Step]], Callable[..., Step]]:
+def _register_step(name: str) -> Callable[[Callable[..., Step]], Callable[..., Step]]:
     """Register a step parser under `name`, expanding its option groups."""
 
-    def add(make: Callable[..., Step]) -> Callable[..., Step]:
-        wanted = wanted_by(make)
+    def add(build: Callable[..., Step]) -> Callable[..., Step]:
+        parameters = command_parameters(build)
 
-        def run(**given: Any) -> Step:
-            return make(**gathered(wanted, given))
+        def run(**values: Any) -> Step:
+            return build(**group_arguments(parameters, values))
 
         # Steps return a value.
-        _app.command(name)(disguised(run, make, wanted, []))  # type: ignore[arg-type]
-        return make
+        _app.command(name)(with_flat_signature(run, build, parameters, []))  # type: ignore[arg-type]
+        return build
 
     return add
 
@@ -279,59 +285,59 @@ _clock: dict[str, int] = {"now_ms": 0}
 """Reference time for relative timestamps such as `+10m`."""
 
 
-@_verb("submit")
-def submit(resources: Words, options: RequestOptions) -> Step:
+@_register_step("submit")
+def submit(resources: Resources, options: RequestOptions) -> Step:
     """Request resources."""
-    return Step(allocate=request_of(resources, options))
+    return Step(allocate=build_request(resources, options))
 
 
-@_verb("renew")
-def renew(allocation_id: Number, extend: Annotated[str, typer.Option()] = "0") -> Step:
+@_register_step("renew")
+def renew(allocation_id: TargetId, extend: Annotated[str, typer.Option()] = "0") -> Step:
     """Renew a lease and optionally extend the run time."""
-    extension_ms = arguments.duration(extend, field="extend")
+    extension_ms = arguments.parse_duration(extend, field="extend")
     request = allocator_pb2.RenewRequest(allocation_id=allocation_id, extension_ms=extension_ms)
     return Step(renew=request)
 
 
-@_verb("resize")
-def resize(allocation_id: Number, resources: Words) -> Step:
+@_register_step("resize")
+def resize(allocation_id: TargetId, resources: Resources) -> Step:
     """Resize an allocation to the given resources."""
     request = allocator_pb2.ResizeRequest(
-        allocation_id=allocation_id, resources=arguments.resources(resources)
+        allocation_id=allocation_id, resources=arguments.parse_resources(resources)
     )
     return Step(resize=request)
 
 
-@_verb("migrate")
+@_register_step("migrate")
 def migrate(
-    allocation_id: Number,
+    allocation_id: TargetId,
     to: Annotated[str, typer.Option(metavar="NODE")] = "",
     deadline: Annotated[str, typer.Option(metavar="DURATION")] = "5m",
 ) -> Step:
     """Migrate an allocation, ending the original by the deadline."""
-    grace_ms = arguments.duration(deadline, field="deadline")
+    grace_ms = arguments.parse_duration(deadline, field="deadline")
     request = allocator_pb2.MigrateRequest(
         allocation_id=allocation_id, to_node_id=to, grace_ms=grace_ms
     )
     return Step(migrate=request)
 
 
-@_verb("release")
-def release(allocation_id: Number) -> Step:
+@_register_step("release")
+def release(allocation_id: TargetId) -> Step:
     """Release an allocation."""
     return Step(release=allocator_pb2.ReleaseRequest(allocation_id=allocation_id))
 
 
-@_verb("cancel")
-def cancel(request_id: Number) -> Step:
+@_register_step("cancel")
+def cancel(request_id: TargetId) -> Step:
     """Cancel a pending request."""
     return Step(cancel=allocator_pb2.CancelRequest(request_id=request_id))
 
 
-@_verb("reserve")
+@_register_step("reserve")
 def reserve(
     workflow: Annotated[str, typer.Argument(metavar="WORKFLOW")],
-    resources: Words,
+    resources: Resources,
     start: Annotated[str, typer.Option(metavar="TIME")],
     duration: Annotated[str, typer.Option(metavar="DURATION")],
     agent_type: Annotated[str, typer.Option("--type")] = "",
@@ -340,14 +346,14 @@ def reserve(
     request = reservations_pb2.ReserveRequest(
         workflow_id=workflow,
         agent_type=agent_type,
-        resources=arguments.resources(resources),
-        start_ms=arguments.moment(start, field="start", now_ms=_clock["now_ms"]),
-        duration_ms=arguments.duration(duration, field="duration"),
+        resources=arguments.parse_resources(resources),
+        start_ms=arguments.parse_time(start, field="start", now_ms=_clock["now_ms"]),
+        duration_ms=arguments.parse_duration(duration, field="duration"),
     )
     return Step(reserve=request)
 
 
-@_verb("register")
+@_register_step("register")
 def register(
     node_id: NodeId,
     capacity: Annotated[list[str] | None, typer.Argument(metavar="KIND=AMOUNT")] = None,
@@ -356,31 +362,31 @@ def register(
     provider: Annotated[bool, typer.Option("--provider")] = False,
 ) -> Step:
     """Register a node or provider, or replace its resources."""
-    devices = arguments.devices(gpu or [])
+    devices = arguments.parse_devices(gpu or [])
     request = fleet_pb2.RegisterNodeRequest(
         node_id=node_id,
         provider=provider,
-        capacity=capacity_of(capacity or [], devices),
+        capacity=parse_capacity(capacity or [], devices),
         devices=devices,
-        attributes=arguments.attributes(attribute or []),
+        attributes=arguments.parse_attributes(attribute or []),
         static=True,
     )
     return Step(register_node=request)
 
 
-@_verb("cordon")
+@_register_step("cordon")
 def cordon(node_id: NodeId) -> Step:
     """Mark a node unschedulable."""
     return Step(cordon=fleet_pb2.CordonRequest(node_id=node_id))
 
 
-@_verb("uncordon")
+@_register_step("uncordon")
 def uncordon(node_id: NodeId) -> Step:
     """Mark a node schedulable."""
     return Step(uncordon=fleet_pb2.UncordonRequest(node_id=node_id))
 
 
-@_verb("drain")
+@_register_step("drain")
 def drain(
     node_id: NodeId,
     deadline: Deadline = "",
@@ -390,76 +396,78 @@ def drain(
     request = fleet_pb2.DrainRequest(node_id=node_id, in_place=in_place)
     if deadline:
         now_ms = _clock["now_ms"]
-        request.deadline_ms = arguments.deadline(deadline, field="deadline", now_ms=now_ms)
+        request.deadline_ms = arguments.parse_deadline(deadline, field="deadline", now_ms=now_ms)
     return Step(drain=request)
 
 
-@_verb("remove")
+@_register_step("remove")
 def remove(node_id: NodeId, force: Annotated[bool, typer.Option("--force")] = False) -> Step:
     """Remove a node. With --force, end its allocations."""
     return Step(remove_node=fleet_pb2.RemoveNodeRequest(node_id=node_id, force=force))
 
 
-@_verb("lose")
+@_register_step("lose")
 def lose(node_id: NodeId) -> Step:
     """Mark a node as lost."""
     return Step(lose_node=node_id)
 
 
-@_verb("return")
+@_register_step("return")
 def come_back(node_id: NodeId) -> Step:
     """Bring a lost node back."""
     return Step(return_node=node_id)
 
 
-@_verb("measure")
+@_register_step("measure")
 def measure(
     node_id: NodeId,
     shares: Annotated[list[str] | None, typer.Argument(metavar="KIND=PERCENT")] = None,
 ) -> Step:
     """Set a node's measured utilization, as in `measure n1 cpu=80`. Omit values to clear it."""
-    request = fleet_pb2.MeasureNodeRequest(node_id=node_id, shares=arguments.percents(shares or []))
+    request = fleet_pb2.MeasureNodeRequest(
+        node_id=node_id, shares=arguments.parse_percentages(shares or [])
+    )
     return Step(measure_node=request)
 
 
-@_verb("quota")
+@_register_step("quota")
 def quota(
     agent_type: Annotated[str, typer.Argument(metavar="TYPE")],
-    rules: RuleOptions,
+    rules: QuotaOptions,
     limits: Annotated[list[str] | None, typer.Argument(metavar="KIND=AMOUNT")] = None,
     parent: Annotated[str, typer.Option()] = "",
     weight: Annotated[str, typer.Option()] = "",
 ) -> Step:
     """Replace the given settings of a quota, keeping the others."""
-    given = options.given(rules, limits, parent, weight)
-    node = quotas.node_of(agent_type, given, at="")
-    names = map(quotas.api_name, given)
+    values = options.collect_settings(rules, limits, parent, weight)
+    node = quotas.parse_quota_node(agent_type, values, path="")
+    names = map(quotas.api_name, values)
     return Step(change_quota=simulation_pb2.ChangeQuotaStep(node=node, given=names))
 
 
-@_verb("rule")
+@_register_step("rule")
 def rule(
     agent_type: Annotated[str, typer.Argument(metavar="QUOTA")],
     text: Annotated[str, typer.Argument(metavar="RULE")],
     name: Annotated[str, typer.Option()] = "tried",
 ) -> Step:
     """Add an adjustment rule, as in `rule risk 'waits>5m: limit+20%, for=10m'`."""
-    adjustment = adjustment_of(name, text, field="RULE")
+    adjustment = parse_adjustment(name, text, field="RULE")
     return Step(
         adjust_quota=simulation_pb2.AdjustQuotaStep(agent_type=agent_type, adjustment=adjustment)
     )
 
 
-@_verb("queue")
+@_register_step("queue")
 def queue(options: QueueOptions) -> Step:
     """Change the queue settings, keeping those omitted."""
-    return Step(set_queue=options.request())
+    return Step(set_queue=options.to_request())
 
 
-@_verb("advance")
+@_register_step("advance")
 def advance(length: Annotated[str, typer.Argument(metavar="DURATION")]) -> Step:
     """Advance the clock."""
-    return Step(advance_ms=arguments.duration(length, field="length"))
+    return Step(advance_ms=arguments.parse_duration(length, field="length"))
 
 
-VERBS: Final = tuple(str(command.name) for command in _app.registered_commands)
+STEP_NAMES: Final = tuple(str(command.name) for command in _app.registered_commands)

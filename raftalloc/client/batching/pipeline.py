@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client.batching.columns import ROWS_MAX, fits, pack, unpack
-from raftalloc.client.rpc.retry import is_expired
-from raftalloc.client.rpc.streams import Patience, closing
+from raftalloc.client.batching.columns import ROWS_MAX, is_batchable, pack, unpack
+from raftalloc.client.rpc.retry import is_session_expired
+from raftalloc.client.rpc.streams import StreamRetry, closing
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Unavailable
 
 if TYPE_CHECKING:
@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from typing import Any
 
     from raftalloc.client.rpc.retry import Caller
-    from raftalloc.client.rpc.sessions import Stamp
+    from raftalloc.client.rpc.sessions import SequenceRange
 
 MESSAGES_MAX: Final = 4
 """Pipeline depth: one message each being built, transmitted, synced and applied."""
-UNDER_WAY_MAX: Final = MESSAGES_MAX * ROWS_MAX
+REQUESTS_IN_FLIGHT_MAX: Final = MESSAGES_MAX * ROWS_MAX
 """Maximum requests read ahead of their responses. Fits in one idempotency session's window."""
 _COLUMNS: Final = allocator_pb2.AllocateRequest.DESCRIPTOR.fields_by_name["columns"]
-_UNKNOWN: Final = f"field {_COLUMNS.number}"
+_UNKNOWN_COLUMNS_FIELD: Final = f"field {_COLUMNS.number}"
 """The unknown field reported by older replicas that lack columnar streaming."""
 
 
@@ -39,8 +39,8 @@ _UNKNOWN: Final = f"field {_COLUMNS.number}"
 class _Message:
     """A stream message. `requests` holds the originals if each needs its own response."""
 
-    sent: allocator_pb2.AllocateRequest
-    stamps: list[Stamp]
+    payload: allocator_pb2.AllocateRequest
+    sequence_ranges: list[SequenceRange]
     requests: Sequence[allocator_pb2.AllocateRequest] = ()
 
 
@@ -56,24 +56,24 @@ async def allocate_stream(
     An error for one request is raised in place of its response and ends the stream. Raises
     `OutcomeUnknown` if unacknowledged requests may have been applied.
     """
-    under_way, taken = _UnderWay(caller), _Taken()
-    pumps = (_pack(taken, under_way), taken.fill(requests))
+    in_flight, buffer = _InFlight(caller), _RequestBuffer()
+    producers = (_pack_requests(buffer, in_flight), buffer.fill(requests))
     async with contextlib.aclosing(
-        _converse(caller, method, under_way, pumps, timeout)
-    ) as conversation:
-        async for message, answer, address in conversation:
-            if not message.sent.HasField("columns"):
-                taken.room.release()
-                yield answer
+        _run_stream(caller, method, in_flight, producers, timeout)
+    ) as stream:
+        async for message, response, address in stream:
+            if not message.payload.HasField("columns"):
+                buffer.slots.release()
+                yield response
                 continue
-            for each in unpack(message.sent.columns, answer.columns, address):
-                taken.room.release()
-                if isinstance(each, RaftallocError):
-                    raise each
-                assert isinstance(each, allocator_pb2.AllocateResponse), (
+            for result in unpack(message.payload.columns, response.columns, address):
+                buffer.slots.release()
+                if isinstance(result, RaftallocError):
+                    raise result
+                assert isinstance(result, allocator_pb2.AllocateResponse), (
                     "expected an Allocate response"
                 )
-                yield each
+                yield result
 
 
 async def apply_stream(
@@ -84,45 +84,47 @@ async def apply_stream(
     timeout: float | None = None,
 ) -> AsyncGenerator[allocator_pb2.ApplyResponse, None]:
     """Yield one response per columnar request, in order, with `MESSAGES_MAX` in flight."""
-    under_way = _UnderWay(caller)
-    pumps = (_fill(requests, under_way),)
+    in_flight = _InFlight(caller)
+    producers = (_enqueue_batches(requests, in_flight),)
     async with contextlib.aclosing(
-        _converse(caller, method, under_way, pumps, timeout)
-    ) as conversation:
-        async for _, answer, _ in conversation:
-            yield answer.columns
+        _run_stream(caller, method, in_flight, producers, timeout)
+    ) as stream:
+        async for _, response, _ in stream:
+            yield response.columns
 
 
-async def _converse(
+async def _run_stream(
     caller: Caller,
     method: str,
-    under_way: _UnderWay,
-    pumps: Sequence[Coroutine[Any, Any, None]],
+    in_flight: _InFlight,
+    producers: Sequence[Coroutine[Any, Any, None]],
     timeout: float | None,
 ) -> AsyncGenerator[tuple[_Message, allocator_pb2.AllocateResponse, str], None]:
     """Yield (message, response, replica address), reconnecting as needed.
 
     `producers` fill `in_flight`. Their exceptions are raised after the last response.
     """
-    tasks = [asyncio.create_task(pump) for pump in pumps]
-    patience = Patience(caller, timeout)
+    tasks = [asyncio.create_task(producer) for producer in producers]
+    retry = StreamRetry(caller, timeout)
     try:
-        while not under_way.finished:
+        while not in_flight.finished:
             address = caller.router.pick()
             responses = caller.router.transport(address).duplex(
-                method, under_way.feed(), allocator_pb2.AllocateResponse
+                method, in_flight.feed(), allocator_pb2.AllocateResponse
             )
             try:
                 async with closing(responses) as stream:
                     async for response in stream:
-                        patience.answered()
-                        yield under_way.answered(response), response, address
-                    if not under_way.finished:
+                        retry.reset()
+                        yield in_flight.acknowledge(response), response, address
+                    if not in_flight.finished:
                         raise OutcomeUnknown(f"{address} ended the stream")
             except (Unavailable, OutcomeUnknown) as error:
-                await patience.broken(address, error, maybe_done=under_way.maybe_done(error))
+                await retry.handle_failure(
+                    address, error, maybe_applied=in_flight.may_have_applied(error)
+                )
             except InvalidRequest as error:
-                if error.field != _UNKNOWN or not under_way.take_apart():
+                if error.field != _UNKNOWN_COLUMNS_FIELD or not in_flight.split_batches():
                     raise
         for task in tasks:
             await task
@@ -130,22 +132,22 @@ async def _converse(
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        under_way.close()
+        in_flight.close()
 
 
-class _UnderWay:
+class _InFlight:
     """Unacknowledged messages, oldest first. The current stream has sent the first `_sent`."""
 
     def __init__(self, caller: Caller) -> None:
         self.caller = caller
-        self.alone = False
+        self.batching_disabled = False
         """Set when the server does not support columnar stream messages."""
         self._waiting: deque[_Message] = deque()
         self._changed = asyncio.Event()
-        self._answered = asyncio.Event()
+        self._acknowledged = asyncio.Event()
         self._sent = 0
-        self._streams = 0
-        self._unknown: set[_Message] = set()
+        self._generation = 0
+        self._maybe_applied: set[_Message] = set()
         self._complete = False
 
     @property
@@ -153,11 +155,11 @@ class _UnderWay:
         """Whether the input has ended and every message has a response."""
         return self._complete and not self._waiting
 
-    async def room(self) -> None:
+    async def wait_for_slot(self) -> None:
         """Wait until fewer than `MESSAGES_MAX` messages are unacknowledged."""
         while len(self._waiting) >= MESSAGES_MAX:
-            self._answered.clear()
-            await self._answered.wait()
+            self._acknowledged.clear()
+            await self._acknowledged.wait()
 
     def add(self, message: _Message) -> None:
         """Queue a message for sending."""
@@ -169,66 +171,72 @@ class _UnderWay:
         self._complete = True
         self._changed.set()
 
-    def maybe_done(self, error: RaftallocError) -> bool:
+    def may_have_applied(self, error: RaftallocError) -> bool:
         """Record a stream failure and report whether a pending message may have been applied."""
         if isinstance(error, OutcomeUnknown):
-            self._unknown.update(list(self._waiting)[: self._sent])
-        return any(message in self._unknown for message in self._waiting)
+            self._maybe_applied.update(list(self._waiting)[: self._sent])
+        return any(message in self._maybe_applied for message in self._waiting)
 
-    def take_apart(self) -> bool:
+    def split_batches(self) -> bool:
         """Split batches that an older replica rejected unapplied. Return False if impossible."""
-        packed = [each for each in self._waiting if each.sent.HasField("columns")]
+        packed = [each for each in self._waiting if each.payload.HasField("columns")]
         if not packed or not all(each.requests for each in packed):
             return False
-        self.alone = True
+        self.batching_disabled = True
         single = [_Message(each, [], [each]) for old in self._waiting for each in old.requests]
-        single[-1].stamps = [stamp for old in self._waiting for stamp in old.stamps]
+        single[-1].sequence_ranges = [
+            sequence_range for old in self._waiting for sequence_range in old.sequence_ranges
+        ]
         self._waiting = deque(single)
         return True
 
     async def feed(self) -> AsyncIterator[allocator_pb2.AllocateRequest]:
         """Yield the messages for a new stream, starting with unacknowledged ones."""
         self._sent = 0
-        self._streams += 1
-        mine = self._streams
-        while mine == self._streams:  # A failed stream may briefly keep polling its iterator.
+        self._generation += 1
+        generation = self._generation
+        while (
+            generation == self._generation
+        ):  # A failed stream may briefly keep polling its iterator.
             if self._sent < len(self._waiting):
                 self._sent += 1
-                yield self._waiting[self._sent - 1].sent
+                yield self._waiting[self._sent - 1].payload
             elif self._complete:
                 return
             else:
                 self._changed.clear()
                 await self._changed.wait()
 
-    def answered(self, answer: allocator_pb2.AllocateResponse) -> _Message:
+    def acknowledge(self, response: allocator_pb2.AllocateResponse) -> _Message:
         """Remove and return the oldest message, which this response acknowledges."""
         message = self._waiting.popleft()
-        if is_expired(answer.columns if message.sent.HasField("columns") else answer):
-            for stamp in message.stamps:
-                self.caller.sessions.forget(stamp.session)
-        self._unknown.discard(message)
+        if is_session_expired(
+            response.columns if message.payload.HasField("columns") else response
+        ):
+            for sequence_range in message.sequence_ranges:
+                self.caller.sessions.forget(sequence_range.session)
+        self._maybe_applied.discard(message)
         self._sent -= 1
-        self._forget(message)
-        self._answered.set()
+        self._release_sequences(message)
+        self._acknowledged.set()
         return message
 
     def close(self) -> None:
         """Drop the remaining messages and release their sequence numbers."""
         for message in self._waiting:
-            self._forget(message)
+            self._release_sequences(message)
         self._waiting.clear()
 
-    def _forget(self, message: _Message) -> None:
-        for stamp in message.stamps:
-            self.caller.sessions.done(stamp)
+    def _release_sequences(self, message: _Message) -> None:
+        for sequence_range in message.sequence_ranges:
+            self.caller.sessions.release(sequence_range)
 
 
-class _Taken:
+class _RequestBuffer:
     """Requests read from the caller but not yet packed into a message."""
 
     def __init__(self) -> None:
-        self.room = asyncio.Semaphore(UNDER_WAY_MAX)
+        self.slots = asyncio.Semaphore(REQUESTS_IN_FLIGHT_MAX)
         self._waiting: deque[allocator_pb2.AllocateRequest] = deque()
         self._changed = asyncio.Event()
         self._complete = False
@@ -237,59 +245,67 @@ class _Taken:
         """Read ahead in a separate task, so that requests accumulate into batches."""
         try:
             async for request in requests:
-                await self.room.acquire()
-                taken = allocator_pb2.AllocateRequest()
-                taken.CopyFrom(request)
-                self._waiting.append(taken)
+                await self.slots.acquire()
+                copy = allocator_pb2.AllocateRequest()
+                copy.CopyFrom(request)
+                self._waiting.append(copy)
                 self._changed.set()
         finally:
             self._complete = True
             self._changed.set()
 
-    async def some(self) -> bool:
+    async def wait_for_request(self) -> bool:
         """Wait for a request. Return False at the end of the input."""
         while not self._waiting and not self._complete:
             self._changed.clear()
             await self._changed.wait()
         return bool(self._waiting)
 
-    def share(self) -> bool:
-        return fits(self._waiting[0])
+    def next_is_batchable(self) -> bool:
+        return is_batchable(self._waiting[0])
 
-    def next(self, most: int) -> list[allocator_pb2.AllocateRequest]:
+    def pop_batch(self, limit: int) -> list[allocator_pb2.AllocateRequest]:
         """Pop the next request and the batchable ones after it, up to `limit` in total."""
-        run = [self._waiting.popleft()]
-        while self._waiting and len(run) < most and fits(self._waiting[0]):
-            run.append(self._waiting.popleft())
-        return run
+        batch = [self._waiting.popleft()]
+        while self._waiting and len(batch) < limit and is_batchable(self._waiting[0]):
+            batch.append(self._waiting.popleft())
+        return batch
 
 
-async def _pack(taken: _Taken, under_way: _UnderWay) -> None:
+async def _pack_requests(buffer: _RequestBuffer, in_flight: _InFlight) -> None:
     """Pack buffered requests whenever the pipeline has a free slot."""
     try:
-        while await taken.some():
-            if taken.share() and not under_way.alone:
-                await under_way.room()
-                run = taken.next(ROWS_MAX)
+        while await buffer.wait_for_request():
+            if buffer.next_is_batchable() and not in_flight.batching_disabled:
+                await in_flight.wait_for_slot()
+                batch = buffer.pop_batch(ROWS_MAX)
             else:  # Waiting cannot produce a larger batch.
-                run = taken.next(1)
-            named = (each.idempotency for each in run)
-            stamps = await under_way.caller.stamp(
-                [each for each in named if not (each.session or each.key)]
+                batch = buffer.pop_batch(1)
+            idempotencies = (each.idempotency for each in batch)
+            sequence_ranges = await in_flight.caller.assign_sequences(
+                [each for each in idempotencies if not (each.session or each.key)]
             )
-            sent = run[0] if len(run) == 1 else allocator_pb2.AllocateRequest(columns=pack(run))
-            under_way.add(_Message(sent, stamps, run))
+            payload = (
+                batch[0] if len(batch) == 1 else allocator_pb2.AllocateRequest(columns=pack(batch))
+            )
+            in_flight.add(_Message(payload, sequence_ranges, batch))
     finally:
-        under_way.end()
+        in_flight.end()
 
 
-async def _fill(requests: AsyncIterable[allocator_pb2.ApplyRequest], under_way: _UnderWay) -> None:
+async def _enqueue_batches(
+    requests: AsyncIterable[allocator_pb2.ApplyRequest], in_flight: _InFlight
+) -> None:
     """Queue columnar requests, assigning sequence numbers where missing."""
     try:
         async for request in requests:
-            await under_way.room()
-            sent = allocator_pb2.AllocateRequest(columns=request)
-            stamps = [] if request.session else await under_way.caller.stamp_rows(sent.columns)
-            under_way.add(_Message(sent, stamps))
+            await in_flight.wait_for_slot()
+            payload = allocator_pb2.AllocateRequest(columns=request)
+            sequence_ranges = (
+                []
+                if request.session
+                else await in_flight.caller.assign_row_sequences(payload.columns)
+            )
+            in_flight.add(_Message(payload, sequence_ranges))
     finally:
-        under_way.end()
+        in_flight.end()

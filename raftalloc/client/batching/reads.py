@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client.batching.columns import allocations_of
-from raftalloc.client.batching.writes import APART_S, UNDER_WAY_MAX
+from raftalloc.client.batching.columns import decode_allocations
+from raftalloc.client.batching.writes import BATCHES_IN_FLIGHT_MAX, UNBATCHED_FALLBACK_S
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -24,93 +24,97 @@ ROWS_MAX: Final = 1_000
 
 
 @dataclass(slots=True, eq=False)
-class _Reader:
+class _PendingRead:
     """A queued read. A None result tells the caller to send its own RPC.
 
     `holds_slot` is set if that RPC counts against the in-flight limit.
     """
 
     allocation_id: int
-    answered: asyncio.Future[types_pb2.Allocation | None]
-    is_alone: bool = False
+    future: asyncio.Future[types_pb2.Allocation | None]
+    holds_slot: bool = False
 
 
-class Looking:
+class ReadBatcher:
     """Batches reads of one consistency level. Bound to the event loop of its first call."""
 
     def __init__(
-        self, ask: Callable[[allocator_pb2.GetRequest], Awaitable[allocator_pb2.GetResponse]]
+        self, fetch: Callable[[allocator_pb2.GetRequest], Awaitable[allocator_pb2.GetResponse]]
     ) -> None:
-        self._ask = ask
-        self._waiting: list[_Reader] = []
-        self._batches: dict[asyncio.Task[None], list[_Reader]] = {}
-        self._alone = 0
-        self._due = False
-        self._apart_until = 0.0
+        self._fetch = fetch
+        self._waiting: list[_PendingRead] = []
+        self._batches: dict[asyncio.Task[None], list[_PendingRead]] = {}
+        self._single_calls = 0
+        self._send_scheduled = False
+        self._unbatched_until = 0.0
 
     async def get(self, request: allocator_pb2.GetRequest) -> allocator_pb2.GetResponse:
         """Get one allocation by ID, sharing an RPC with concurrent calls."""
         loop = asyncio.get_running_loop()
-        if loop.time() < self._apart_until:
-            return await self._ask(request)
-        reader = _Reader(request.id, loop.create_future())
+        if loop.time() < self._unbatched_until:
+            return await self._fetch(request)
+        reader = _PendingRead(request.id, loop.create_future())
         self._waiting.append(reader)
         self._send_soon()
         try:
-            found = await reader.answered
-            if found is not None:
-                return allocator_pb2.GetResponse(allocation=found)
+            allocation = await reader.future
+            if allocation is not None:
+                return allocator_pb2.GetResponse(allocation=allocation)
             # Either a lone read, or an ended allocation, which only a single-ID Get can describe.
-            return await self._ask(request)
+            return await self._fetch(request)
         except asyncio.CancelledError:
-            self._forget_batches()
+            self._cancel_abandoned_batches()
             raise
         finally:
-            if reader.is_alone:
-                self._alone -= 1
+            if reader.holds_slot:
+                self._single_calls -= 1
                 self._send_soon()
 
     def _send_soon(self) -> None:
         """Defer the send so that calls from the same event-loop iteration can join."""
-        if not self._due and self._waiting and self._alone + len(self._batches) < UNDER_WAY_MAX:
-            self._due = True
+        if (
+            not self._send_scheduled
+            and self._waiting
+            and self._single_calls + len(self._batches) < BATCHES_IN_FLIGHT_MAX
+        ):
+            self._send_scheduled = True
             asyncio.get_running_loop().call_soon(self._send)
 
     def _send(self) -> None:
-        self._due = False
-        readers = [reader for reader in self._waiting if not reader.answered.done()]
+        self._send_scheduled = False
+        readers = [reader for reader in self._waiting if not reader.future.done()]
         batch, self._waiting = readers[:ROWS_MAX], readers[ROWS_MAX:]
         if len(batch) == 1:
-            batch[0].is_alone = True
-            self._alone += 1
-            batch[0].answered.set_result(None)
+            batch[0].holds_slot = True
+            self._single_calls += 1
+            batch[0].future.set_result(None)
         elif batch:
-            task = asyncio.create_task(self._ask_together(batch), name="gets")
+            task = asyncio.create_task(self._fetch_batch(batch), name="gets")
             self._batches[task] = batch
-            task.add_done_callback(self._ended)
+            task.add_done_callback(self._on_batch_done)
         self._send_soon()
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_batch_done(self, task: asyncio.Task[None]) -> None:
         self._batches.pop(task, None)
         self._send_soon()
 
-    def _forget_batches(self) -> None:
+    def _cancel_abandoned_batches(self) -> None:
         """Cancel RPCs that have no remaining waiters."""
         for task, batch in self._batches.items():
-            if all(reader.answered.done() for reader in batch):
+            if all(reader.future.done() for reader in batch):
                 task.cancel()
 
-    async def _ask_together(self, batch: list[_Reader]) -> None:
+    async def _fetch_batch(self, batch: list[_PendingRead]) -> None:
         request = allocator_pb2.GetRequest(ids=[reader.allocation_id for reader in batch])
-        found: list[types_pb2.Allocation | None] = [None] * len(batch)
+        allocations: list[types_pb2.Allocation | None] = [None] * len(batch)
         try:
-            found = [*allocations_of((await self._ask(request)).columns)]
+            allocations = [*decode_allocations((await self._fetch(request)).columns)]
         except InvalidRequest:  # Older replicas lack multi-ID Get.
-            self._apart_until = asyncio.get_running_loop().time() + APART_S
+            self._unbatched_until = asyncio.get_running_loop().time() + UNBATCHED_FALLBACK_S
         except Exception as error:  # noqa: BLE001 - forwarded to every caller
             for reader in batch:
-                if not reader.answered.done():
-                    reader.answered.set_exception(error)
-        for reader, allocation in zip(batch, found, strict=True):
-            if not reader.answered.done():
-                reader.answered.set_result(allocation)
+                if not reader.future.done():
+                    reader.future.set_exception(error)
+        for reader, allocation in zip(batch, allocations, strict=True):
+            if not reader.future.done():
+                reader.future.set_result(allocation)

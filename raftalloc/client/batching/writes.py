@@ -18,11 +18,11 @@ from google.protobuf.message import Message
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.batching.columns import (
     ROWS_MAX,
-    answers,
-    fits,
-    operation_of,
+    from_row,
+    is_batchable,
     pack_rows,
-    row_of,
+    to_row,
+    unpack_rows,
 )
 from raftalloc.client.rpc.retry import check_timeout
 from raftalloc.client.rpc.status import UnknownMethod
@@ -40,14 +40,14 @@ if TYPE_CHECKING:
     from raftalloc.client.batching.columns import Operation, Row
     from raftalloc.client.rpc.retry import Caller
 
-Answer = TypeVar("Answer", bound=Message)
+Response = TypeVar("Response", bound=Message)
 
-UNDER_WAY_MAX: Final = 2
+BATCHES_IN_FLIGHT_MAX: Final = 2
 """One batch is applied while the next is in transit."""
-APART_S: Final = 10.0
+UNBATCHED_FALLBACK_S: Final = 10.0
 """How long batching stays off after reaching an older replica that does not support it."""
 _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
-_THE_GROUP: Final = "the cluster"
+_ERROR_SOURCE: Final = "the cluster"
 
 
 @dataclass(slots=True, eq=False)
@@ -57,8 +57,8 @@ class _Call:
     method: str
     row: Row
     response_type: type[Message]
-    until: float
-    answered: asyncio.Future[Any]
+    deadline: float
+    future: asyncio.Future[Any]
 
 
 @dataclass(slots=True, eq=False)
@@ -66,42 +66,46 @@ class _Batch:
     """Calls in flight, and the latest of their deadlines."""
 
     calls: list[_Call]
-    until: float
+    deadline: float
 
 
-class Gathering:
+class WriteBatcher:
     """A batching front end to `Caller.write`. Bound to the event loop of its first call."""
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
         self._waiting: deque[_Call] = deque()
         self._batches: dict[asyncio.Task[None], _Batch] = {}
-        self._due = False
+        self._send_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
-        self._apart_until = 0.0
+        self._unbatched_until = 0.0
 
-    async def change(
+    async def write(
         self,
         method: str,
         request: Operation,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
-    ) -> Answer:
+    ) -> Response:
         """Send a write like `Caller.write`, in a batch if it is eligible."""
         caller = self._caller
         loop = asyncio.get_running_loop()
         now = loop.time()
-        if now < self._apart_until or request.HasField("idempotency") or not fits(request):
-            return await caller.change(method, request, response_type, timeout=timeout)
-        until = now + (caller.timeout if timeout is None else check_timeout(timeout))
-        answered = loop.create_future()
-        self._waiting.append(_Call(method, row_of(request), response_type, until, answered))
-        if self._timer is None or until < self._timer.when():
-            self._watch_time(until)
-        if not self._due:
+        if (
+            now < self._unbatched_until
+            or request.HasField("idempotency")
+            or not is_batchable(request)
+        ):
+            return await caller.write(method, request, response_type, timeout=timeout)
+        deadline = now + (caller.timeout if timeout is None else check_timeout(timeout))
+        future = loop.create_future()
+        self._waiting.append(_Call(method, to_row(request), response_type, deadline, future))
+        if self._timer is None or deadline < self._timer.when():
+            self._arm_timer(deadline)
+        if not self._send_scheduled:
             self._send_soon()
-        return cast("Answer", await answered)
+        return cast("Response", await future)
 
     async def close(self) -> None:
         """Fail queued calls and cancel batches in flight."""
@@ -110,90 +114,97 @@ class Gathering:
         waiting, self._waiting = self._waiting, deque()
         for call in waiting:
             _fail(call, Unavailable("not sent: the client is closed"))
-        under_way = list(self._batches)
-        for task in under_way:
+        in_flight = list(self._batches)
+        for task in in_flight:
             task.cancel()
-        await asyncio.gather(*under_way, return_exceptions=True)
+        await asyncio.gather(*in_flight, return_exceptions=True)
 
     def _send_soon(self) -> None:
         """Defer the send so that calls from the same event-loop iteration can join."""
-        if not self._due and self._waiting and len(self._batches) < UNDER_WAY_MAX:
-            self._due = True
+        if (
+            not self._send_scheduled
+            and self._waiting
+            and len(self._batches) < BATCHES_IN_FLIGHT_MAX
+        ):
+            self._send_scheduled = True
             asyncio.get_running_loop().call_soon(self._send)
 
     def _send(self) -> None:
-        self._due = False
+        self._send_scheduled = False
         calls: list[_Call] = []
         while self._waiting and len(calls) < ROWS_MAX:
             call = self._waiting.popleft()
-            if not call.answered.done():
+            if not call.future.done():
                 calls.append(call)
         if calls:
             # Concurrent calls are unordered, and the server applies adjacent renewals much faster.
             calls.sort(key=lambda call: call.response_type is not allocator_pb2.RenewResponse)
-            batch = _Batch(calls, max(call.until for call in calls))
-            task = asyncio.create_task(self._ask(batch), name="batch")
+            batch = _Batch(calls, max(call.deadline for call in calls))
+            task = asyncio.create_task(self._send_batch(batch), name="batch")
             self._batches[task] = batch
-            task.add_done_callback(self._ended)
+            task.add_done_callback(self._on_batch_done)
         self._send_soon()
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_batch_done(self, task: asyncio.Task[None]) -> None:
         """Fail any unresolved calls and free the batch's slot."""
         for call in self._batches.pop(task).calls:
-            if not call.answered.done():
+            if not call.future.done():
                 _fail(call, OutcomeUnknown("the call ended without a response"))
         self._send_soon()
         if not task.cancelled():
             task.result()
 
-    async def _ask(self, batch: _Batch) -> None:
+    async def _send_batch(self, batch: _Batch) -> None:
         """Send a batch and resolve each call's future."""
         calls = batch.calls
         if len(calls) == 1:
-            await self._ask_alone(calls[0])
+            await self._send_single(calls[0])
             return
         packed, forms = pack_rows([call.row for call in calls])
         try:
-            answer = await self._caller.change(
-                _APPLY, packed, allocator_pb2.ApplyResponse, timeout=_left(batch.until)
+            response = await self._caller.write(
+                _APPLY, packed, allocator_pb2.ApplyResponse, timeout=_seconds_until(batch.deadline)
             )
-            told = answers(forms, packed.form[:], answer, _THE_GROUP)
+            results = unpack_rows(forms, packed.form[:], response, _ERROR_SOURCE)
         except (UnknownMethod, InvalidRequest, Forbidden) as error:
             # The replica lacks Apply, or the error may concern only one call. Retry individually.
             if isinstance(error, UnknownMethod):
-                self._apart_until = asyncio.get_running_loop().time() + APART_S
+                self._unbatched_until = asyncio.get_running_loop().time() + UNBATCHED_FALLBACK_S
             await asyncio.gather(
-                *(self._ask_alone(call) for call in calls if not call.answered.done())
+                *(self._send_single(call) for call in calls if not call.future.done())
             )
         except RaftallocError as error:
             for call in calls:
                 _fail(call, error)
         else:
-            for call, found in zip(calls, told, strict=True):
-                if isinstance(found, RaftallocError):
-                    _fail(call, found)
-                elif not call.answered.done():
-                    call.answered.set_result(found)
+            for call, result in zip(calls, results, strict=True):
+                if isinstance(result, RaftallocError):
+                    _fail(call, result)
+                elif not call.future.done():
+                    call.future.set_result(result)
 
-    async def _ask_alone(self, call: _Call) -> None:
+    async def _send_single(self, call: _Call) -> None:
         try:
-            found = await self._caller.change(
-                call.method, operation_of(call.row), call.response_type, timeout=_left(call.until)
+            result = await self._caller.write(
+                call.method,
+                from_row(call.row),
+                call.response_type,
+                timeout=_seconds_until(call.deadline),
             )
         except RaftallocError as error:
             _fail(call, error)
         else:
-            if not call.answered.done():
-                call.answered.set_result(found)
+            if not call.future.done():
+                call.future.set_result(result)
 
-    def _watch_time(self, until: float) -> None:
+    def _arm_timer(self, deadline: float) -> None:
         """Schedule a deadline check, unless an earlier one is pending."""
-        if self._timer is None or until < self._timer.when():
+        if self._timer is None or deadline < self._timer.when():
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = asyncio.get_running_loop().call_at(until, self._look)
+            self._timer = asyncio.get_running_loop().call_at(deadline, self._check_deadlines)
 
-    def _look(self) -> None:
+    def _check_deadlines(self) -> None:
         """Fail expired calls and arm the timer for the next deadline.
 
         An expiring batch is left to its retry loop, which knows whether it may have been applied.
@@ -201,24 +212,26 @@ class Gathering:
         self._timer = None
         now = asyncio.get_running_loop().time()
         for batch in self._batches.values():
-            if batch.until > now:
-                self._give_up(batch.calls, now, OutcomeUnknown("timed out waiting for a response"))
-        self._give_up(self._waiting, now, Unavailable("timed out before the request was sent"))
+            if batch.deadline > now:
+                self._expire_calls(
+                    batch.calls, now, OutcomeUnknown("timed out waiting for a response")
+                )
+        self._expire_calls(self._waiting, now, Unavailable("timed out before the request was sent"))
 
-    def _give_up(self, calls: Iterable[_Call], now: float, error: RaftallocError) -> None:
+    def _expire_calls(self, calls: Iterable[_Call], now: float, error: RaftallocError) -> None:
         for call in calls:
-            if call.answered.done():
+            if call.future.done():
                 continue
-            if call.until > now:
-                self._watch_time(call.until)
+            if call.deadline > now:
+                self._arm_timer(call.deadline)
             else:
                 _fail(call, error)
 
 
-def _left(until: float) -> float:
-    return max(until - asyncio.get_running_loop().time(), 0.001)
+def _seconds_until(deadline: float) -> float:
+    return max(deadline - asyncio.get_running_loop().time(), 0.001)
 
 
 def _fail(call: _Call, error: RaftallocError) -> None:
-    if not call.answered.done():
-        call.answered.set_exception(error)
+    if not call.future.done():
+        call.future.set_exception(error)

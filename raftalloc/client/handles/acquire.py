@@ -23,11 +23,11 @@ from raftalloc.errors import Compacted, OutcomeUnknown, RaftallocError, Rejected
 if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
-ABANDON_S: Final = 5.0
+CLEANUP_TIMEOUT_S: Final = 5.0
 """Longest time that cleanup may delay a cancelled caller."""
 GRANTED: Final = "Granted"
 WITHDRAWN: Final = "Withdrawn"
-_GONE: Final = ("NOT_WAITING", "ALREADY_ENDED", "UNKNOWN_ALLOCATION", "LEASE_EXPIRED")
+_GONE_CODES: Final = ("NOT_WAITING", "ALREADY_ENDED", "UNKNOWN_ALLOCATION", "LEASE_EXPIRED")
 
 _log = logging.getLogger(__name__)
 
@@ -42,14 +42,14 @@ class Decision:
     index: int
 
 
-class Asking:
+class Acquirer:
     """Submits allocation requests and waits for queued grants."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._abandoning: set[asyncio.Task[None]] = set()
+        self._cleanup_tasks: set[asyncio.Task[None]] = set()
 
-    async def decide(self, request: allocator_pb2.AllocateRequest) -> Decision:
+    async def acquire(self, request: allocator_pb2.AllocateRequest) -> Decision:
         """Return the outcome, queueing for at most `request.wait_ms`.
 
         Rejections are returned in the decision. Client errors propagate.
@@ -59,35 +59,37 @@ class Asking:
             response = await asyncio.shield(call)
             if response.WhichOneof("outcome") == "rejected":
                 return Decision((), Refusal.of(response.rejected), 0.0, response.index)
-            queued = _queued_of(response)
+            queued = _queued_part(response)
             if queued is None:
                 return Decision(tuple(response.granted.allocations), None, 0.0, response.index)
-            return await self._settled(request, response, queued)
+            return await self._await_outcome(request, response, queued)
         except asyncio.CancelledError:
             await self._abandon(call, request.agent_id)
             raise
 
-    async def _settled(
+    async def _await_outcome(
         self,
         request: allocator_pb2.AllocateRequest,
         response: allocator_pb2.AllocateResponse,
         queued: allocator_pb2.Queued,
     ) -> Decision:
         """Wait until a queued request is granted, withdrawn or timed out."""
-        began = loop_time()
-        withdrawn = 0
+        started_at = loop_time()
+        cancel_index = 0
         try:
             async with asyncio.timeout(request.wait_ms / 1000):
                 await self._watch(request.agent_id, queued, response)
         except TimeoutError:
-            withdrawn = await self._withdraw(queued.request_id, request.agent_id)
+            cancel_index = await self._withdraw(queued.request_id, request.agent_id)
         allocations = await self._live_members(queued.request_id, request.agent_id)
-        waited = loop_time() - began
+        waited = loop_time() - started_at
         if len(allocations) >= max(request.count, 1):
             return Decision(allocations, None, waited, allocations[0].index)
-        refusal = await self._already_ended(queued.request_id) if request.count <= 1 else None
-        refusal = refusal or _not_granted(queued, waited, len(allocations), max(request.count, 1))
-        return Decision(allocations, refusal, waited, withdrawn or response.index)
+        refusal = await self._rejection_if_ended(queued.request_id) if request.count <= 1 else None
+        refusal = refusal or _timeout_rejection(
+            queued, waited, len(allocations), max(request.count, 1)
+        )
+        return Decision(allocations, refusal, waited, cancel_index or response.index)
 
     async def _watch(
         self,
@@ -96,23 +98,23 @@ class Asking:
         response: allocator_pb2.AllocateResponse,
     ) -> None:
         """Watch events until no member of the request is pending."""
-        wanted = events_pb2.EventFilter(types=[GRANTED, WITHDRAWN], agent_id=agent_id)
-        request = events_pb2.WatchRequest(from_index=response.index, filter=wanted)
+        event_filter = events_pb2.EventFilter(types=[GRANTED, WITHDRAWN], agent_id=agent_id)
+        request = events_pb2.WatchRequest(from_index=response.index, filter=event_filter)
         started = {allocation.id for allocation in response.granted.allocations}
-        all_started = len(started) + queued.waiting_count
+        member_count = len(started) + queued.waiting_count
         while True:
             try:
                 async with contextlib.aclosing(self._client.events.watch(request)) as stream:
-                    async for told in stream:
-                        for event in told.events:
-                            if not _is_about(event, queued.request_id):
+                    async for update in stream:
+                        for event in update.events:
+                            if not _concerns_request(event, queued.request_id):
                                 continue
                             if event.type == WITHDRAWN:
                                 return
                             started.add(event.subject)
-                        if len(started) >= all_started:
+                        if len(started) >= member_count:
                             return
-                        request.from_index = max(request.from_index, told.index + 1)
+                        request.from_index = max(request.from_index, update.index + 1)
             except Compacted as error:
                 request.from_index = max(error.lowest_index, request.from_index + 1)
             except (Unavailable, OutcomeUnknown) as error:
@@ -124,7 +126,7 @@ class Asking:
         try:
             return (await self._client.allocator.cancel(cancel)).index
         except Rejected as error:
-            if error.code not in _GONE:
+            if error.code not in _GONE_CODES:
                 raise
             return 0
 
@@ -135,38 +137,38 @@ class Asking:
         request = allocator_pb2.ListRequest(
             request_id=request_id, agent_id=agent_id, state=types_pb2.Allocation.STATE_LIVE
         )
-        return tuple([each async for each in self._client.allocator.list_all(request)])
+        return tuple([allocation async for allocation in self._client.allocator.list_all(request)])
 
-    async def _already_ended(self, request_id: int) -> Refusal | None:
+    async def _rejection_if_ended(self, request_id: int) -> Refusal | None:
         """Return a rejection if the allocation was granted but has already ended."""
         try:
-            answer = await self._client.allocator.get(allocator_pb2.GetRequest(id=request_id))
+            response = await self._client.allocator.get(allocator_pb2.GetRequest(id=request_id))
         except Rejected:
             return None
-        if not answer.allocation.granted_ms:
+        if not response.allocation.granted_ms:
             return None
         return Refusal(
             "ALREADY_ENDED",
-            f"the allocation ended before it could be used: {answer.allocation.end_reason}",
+            f"the allocation ended before it could be used: {response.allocation.end_reason}",
         )
 
     async def _abandon(
         self, call: asyncio.Future[allocator_pb2.AllocateResponse], agent_id: str
     ) -> None:
         """Roll back the request in a shielded task that survives a second cancellation."""
-        task = asyncio.ensure_future(self._take_back(call, agent_id))
-        self._abandoning.add(task)
-        task.add_done_callback(self._abandoning.discard)
+        task = asyncio.ensure_future(self._roll_back(call, agent_id))
+        self._cleanup_tasks.add(task)
+        task.add_done_callback(self._cleanup_tasks.discard)
         await asyncio.shield(task)
 
-    async def _take_back(
+    async def _roll_back(
         self, call: asyncio.Future[allocator_pb2.AllocateResponse], agent_id: str
     ) -> None:
         """Cancel pending members and release granted ones, within `CLEANUP_TIMEOUT_S`."""
         try:
-            async with asyncio.timeout(ABANDON_S):
+            async with asyncio.timeout(CLEANUP_TIMEOUT_S):
                 response = await call
-                queued = _queued_of(response)
+                queued = _queued_part(response)
                 allocations = tuple(response.granted.allocations)
                 if queued is not None:
                     await self._withdraw(queued.request_id, agent_id)
@@ -184,13 +186,13 @@ class Asking:
     async def _release(self, allocation: types_pb2.Allocation) -> None:
         """Release an allocation, unless it has already ended."""
         try:
-            await self._client.allocator.release(release_message(allocation))
+            await self._client.allocator.release(build_release_request(allocation))
         except Rejected as error:
-            if error.code not in _GONE:
+            if error.code not in _GONE_CODES:
                 raise
 
 
-def release_message(allocation: types_pb2.Allocation) -> allocator_pb2.ReleaseRequest:
+def build_release_request(allocation: types_pb2.Allocation) -> allocator_pb2.ReleaseRequest:
     return allocator_pb2.ReleaseRequest(
         allocation_id=allocation.id,
         fencing_token=allocation.fencing_token,
@@ -198,7 +200,7 @@ def release_message(allocation: types_pb2.Allocation) -> allocator_pb2.ReleaseRe
     )
 
 
-def _queued_of(response: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued | None:
+def _queued_part(response: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued | None:
     """Return the pending part of a fully or partly queued request, or None."""
     if response.WhichOneof("outcome") == "queued":
         return response.queued
@@ -207,7 +209,7 @@ def _queued_of(response: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued
     return None
 
 
-def _is_about(event: events_pb2.Event, request_id: int) -> bool:
+def _concerns_request(event: events_pb2.Event, request_id: int) -> bool:
     """Match an event to a request. Grants carry the request ID in their detail."""
     if event.subject == request_id:
         return True
@@ -218,15 +220,17 @@ def _is_about(event: events_pb2.Event, request_id: int) -> bool:
     return isinstance(detail, dict) and detail.get("request_id") == request_id
 
 
-def _not_granted(queued: allocator_pb2.Queued, waited: float, granted: int, count: int) -> Refusal:
+def _timeout_rejection(
+    queued: allocator_pb2.Queued, waited: float, granted: int, count: int
+) -> Refusal:
     """Build a rejection from the original reason for queueing and the time waited."""
-    why = Refusal.of(queued.why)
+    cause = Refusal.of(queued.why)
     part = f"{granted} of {count} granted, " if granted else ""
-    place = f"from position {queued.position}" if queued.position else "in the queue"
+    position = f"from position {queued.position}" if queued.position else "in the queue"
     return Refusal(
-        code=why.code or "DEADLINE",
-        message=f"{part}waited {waited:.3g} s {place}: {why.message or 'no capacity became available'}",
-        field=why.field,
-        remedy=why.remedy,
-        numbers=why.numbers,
+        code=cause.code or "DEADLINE",
+        message=f"{part}waited {waited:.3g} s {position}: {cause.message or 'no capacity became available'}",
+        field=cause.field,
+        remedy=cause.remedy,
+        numbers=cause.numbers,
     )

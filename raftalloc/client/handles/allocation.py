@@ -8,11 +8,16 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.client.handles.tracking import ENDED_CODES, Holding, Move, follow
-from raftalloc.client.model.quantities import Amount, amounts_of, vector_of
+from raftalloc.client.handles.tracking import (
+    ENDED_CODES,
+    AllocationTracker,
+    Move,
+    watch_allocations,
+)
+from raftalloc.client.model.quantities import Amount, parse_resources, vector_to_whole_units
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.model.results import Refusal
-from raftalloc.client.model.times import Length, length_ms, moment_of
+from raftalloc.client.model.times import Duration, to_datetime, to_duration_ms
 from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 
 if TYPE_CHECKING:
@@ -27,11 +32,14 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 
-def check_end(held: types_pb2.Allocation, *, field: str) -> None:
+def check_extendable(allocation: types_pb2.Allocation, *, field: str) -> None:
     """Reject extending an open-ended allocation, which the server would silently ignore."""
-    over = held.state in (types_pb2.Allocation.STATE_WAITING, types_pb2.Allocation.STATE_ENDED)
-    if not held.ends_ms and not over:
-        problem = f"allocation {held.id} has no duration to extend"
+    inactive = allocation.state in (
+        types_pb2.Allocation.STATE_WAITING,
+        types_pb2.Allocation.STATE_ENDED,
+    )
+    if not allocation.ends_ms and not inactive:
+        problem = f"allocation {allocation.id} has no duration to extend"
         raise InvalidRequest(
             field, problem, "omit the extension; the allocation runs until released"
         )
@@ -69,10 +77,10 @@ class Allocation:
     ) -> None:
         """Wrap the live members in `messages`. Called by `ResourceManager`."""
         self._client = client
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._moves: deque[Move] = deque()
-        self._holding: Holding | None = None
-        self._array: Allocation | None = None
+        self._tracker: AllocationTracker | None = None
+        self._parent: Allocation | None = None
         self.success = bool(messages)
         self.refusal = refusal
         self.reason = "" if refusal is None else str(refusal)
@@ -82,15 +90,15 @@ class Allocation:
         if len(messages) > 1:
             self.members = tuple(Allocation(client, keep_alive, [message]) for message in messages)
             for member in self.members:
-                member._array = self
+                member._parent = self
         elif messages:
-            self._holding = Holding(
+            self._tracker = AllocationTracker(
                 client,
                 keep_alive,
                 messages[0],
-                news=self._has_news,
-                moved=self._has_moved,
-                lost=self._was_lost,
+                on_update=self._notify_waiters,
+                on_move=self._on_move,
+                on_loss=self._on_loss,
             )
             self.members = (self,)
 
@@ -99,9 +107,9 @@ class Allocation:
         """The latest known state of the first member."""
         if not self.members:
             return types_pb2.Allocation()
-        holding = self.members[0]._holding
-        assert holding is not None, "every member has a tracker"
-        return holding.message
+        tracker = self.members[0]._tracker
+        assert tracker is not None, "every member has a tracker"
+        return tracker.message
 
     @property
     def id(self) -> int:
@@ -136,7 +144,7 @@ class Allocation:
     @property
     def allocated_resources(self) -> dict[str, int | float]:
         """Granted amounts in whole units (cores, GB), by resource kind."""
-        return amounts_of(self._message.resources)
+        return vector_to_whole_units(self._message.resources)
 
     @property
     def node_id(self) -> str:
@@ -164,23 +172,23 @@ class Allocation:
     @property
     def granted_at(self) -> datetime | None:
         """The time of the grant, by the cluster clock."""
-        return moment_of(self._message.granted_ms)
+        return to_datetime(self._message.granted_ms)
 
     @property
     def expires_at(self) -> datetime | None:
         """When the lease expires unless renewed; None if there is no lease."""
-        return moment_of(self._message.expires_ms)
+        return to_datetime(self._message.expires_ms)
 
     @property
     def ends_at(self) -> datetime | None:
         """When the duration ends; None if the allocation runs until released."""
-        return moment_of(self._message.ends_ms)
+        return to_datetime(self._message.ends_ms)
 
     @property
     def preempt_at(self) -> datetime | None:
         """The earliest known preemption deadline of any member, or None."""
-        told = [each._message.preempt_ms for each in self.members if each.lost is None]
-        return moment_of(min(filter(None, told), default=0))
+        deadlines = [handle._message.preempt_ms for handle in self.members if handle.lost is None]
+        return to_datetime(min(filter(None, deadlines), default=0))
 
     @property
     def index(self) -> int:
@@ -190,10 +198,10 @@ class Allocation:
     def __repr__(self) -> str:
         if not self.success:
             return f"Allocation(success=False, reason={self.reason!r})"
-        where = self.node_id or ",".join(sorted(set(self._message.suppliers.values())))
-        return f"Allocation(id={self.id}, on={where!r}, {self.allocated_resources})"
+        location = self.node_id or ",".join(sorted(set(self._message.suppliers.values())))
+        return f"Allocation(id={self.id}, on={location!r}, {self.allocated_resources})"
 
-    async def renew(self, extension: Length | None = None) -> None:
+    async def renew(self, extension: Duration | None = None) -> None:
         """Renew every member's lease for another `lease_ttl` from now.
 
         Args:
@@ -203,11 +211,11 @@ class Allocation:
             InvalidRequest: Nothing was granted, or there is no duration to extend.
             Rejected: The cluster rejected the renewal, for example because the lease expired.
         """
-        extension_ms = length_ms(extension, field="extension")
+        extension_ms = to_duration_ms(extension, field="extension")
         if not self.success:
             raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
         for member in self.members if extension_ms else ():
-            check_end(member._message, field="extension")
+            check_extendable(member._message, field="extension")
         for member in self.members:
             request = allocator_pb2.RenewRequest(
                 allocation_id=member.id,
@@ -215,7 +223,7 @@ class Allocation:
                 agent_id=member.agent_id,
                 extension_ms=extension_ms,
             )
-            member._renewed((await self._client.allocator.renew(request)).allocation)
+            member._update((await self._client.allocator.renew(request)).allocation)
 
     async def resize(self, resources: Mapping[str, Amount]) -> None:
         """Resize every member in place.
@@ -229,7 +237,7 @@ class Allocation:
             InvalidRequest: Nothing was granted, or the amounts are invalid.
             Rejected: A member could not be resized.
         """
-        wanted = vector_of(resources)
+        demand = parse_resources(resources)
         if not self.success:
             raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
         for member in self.members:
@@ -237,9 +245,9 @@ class Allocation:
                 allocation_id=member.id,
                 fencing_token=member.fencing_token,
                 agent_id=member.agent_id,
-                resources=wanted,
+                resources=demand,
             )
-            member._renewed((await self._client.allocator.resize(request)).allocation)
+            member._update((await self._client.allocator.resize(request)).allocation)
 
     async def wait_moved(self) -> Move:
         """Wait for the next migration of any member.
@@ -253,7 +261,7 @@ class Allocation:
         Raises:
             InvalidRequest: Nothing was granted.
         """
-        await self._until(lambda: bool(self._moves))
+        await self._wait_until(lambda: bool(self._moves))
         return self._moves.popleft()
 
     async def wait_preempting(self) -> datetime:
@@ -267,7 +275,9 @@ class Allocation:
             RaftallocError: The error in `lost`, if all members ended for another reason or without
                 a grace period.
         """
-        await self._until(lambda: bool(self.preempt_at or all(each.lost for each in self.members)))
+        await self._wait_until(
+            lambda: bool(self.preempt_at or all(handle.lost for handle in self.members))
+        )
         if self.preempt_at is None:
             assert self.lost is not None
             raise self.lost
@@ -280,8 +290,8 @@ class Allocation:
             Unavailable: The cluster could not be reached.
         """
         for member in self.members:
-            if member._holding is not None:
-                await member._holding.finish_move()
+            if member._tracker is not None:
+                await member._tracker.finish_move()
 
     async def release(self) -> None:
         """Release every member. Does nothing if not granted or already released.
@@ -290,15 +300,15 @@ class Allocation:
             Rejected: The cluster had already ended a member (LEASE_EXPIRED, ALREADY_ENDED). The
                 other members are still released.
         """
-        failed: Rejected | None = None
+        first_error: Rejected | None = None
         for member in self.members:
             try:
-                if member._holding is not None:
-                    await member._holding.release()
+                if member._tracker is not None:
+                    await member._tracker.release()
             except Rejected as error:
-                failed = failed or error
-        if failed is not None:
-            raise failed
+                first_error = first_error or error
+        if first_error is not None:
+            raise first_error
 
     async def wait_lost(self) -> RaftallocError:
         """Wait until the cluster ends any member. Calling `release` does not count as a loss.
@@ -309,15 +319,15 @@ class Allocation:
         Raises:
             InvalidRequest: Nothing was granted.
         """
-        await self._until(lambda: self.lost is not None)
+        await self._wait_until(lambda: self.lost is not None)
         assert self.lost is not None
         return self.lost
 
     def keep(self) -> None:
         """Start renewing all members' leases in the background. Called by the manager."""
         for member in self.members:
-            if member._holding is not None:
-                member._holding.keep()
+            if member._tracker is not None:
+                member._tracker.start_renewing()
 
     async def __aenter__(self) -> Self:
         return self
@@ -335,42 +345,42 @@ class Allocation:
                 raise
             _log.warning("allocation %d ended before it was released: %s", self.id, rejected)
 
-    async def _until(self, has_come: Callable[[], bool]) -> None:
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
         """Track the members' events until `condition` is true."""
         if not self.success:
             raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
-        if has_come():
+        if condition():
             return
-        holdings = [each._holding for each in self.members if each._holding is not None]
-        following = asyncio.ensure_future(follow(self._client, holdings))
-        following.add_done_callback(lambda _: self._news.set())
+        trackers = [handle._tracker for handle in self.members if handle._tracker is not None]
+        watch_task = asyncio.ensure_future(watch_allocations(self._client, trackers))
+        watch_task.add_done_callback(lambda _: self._changed.set())
         try:
-            while not has_come():
-                if following.done():
-                    await following  # The task only ends by raising.
-                self._news.clear()
-                await self._news.wait()
+            while not condition():
+                if watch_task.done():
+                    await watch_task  # The task only ends by raising.
+                self._changed.clear()
+                await self._changed.wait()
         finally:
-            following.cancel()
+            watch_task.cancel()
 
-    def _renewed(self, message: types_pb2.Allocation) -> None:
-        if self._holding is not None:
-            self._holding.heard(message)
+    def _update(self, message: types_pb2.Allocation) -> None:
+        if self._tracker is not None:
+            self._tracker.update(message)
 
-    def _has_news(self) -> None:
+    def _notify_waiters(self) -> None:
         """Wake the tasks waiting on this member or its parent handle."""
-        for each in (self, self._array):
-            if each is not None:
-                each._news.set()
+        for handle in (self, self._parent):
+            if handle is not None:
+                handle._changed.set()
 
-    def _has_moved(self, move: Move) -> None:
-        for each in (self, self._array):
-            if each is not None:
-                each._moves.append(move)
-        self._has_news()
+    def _on_move(self, move: Move) -> None:
+        for handle in (self, self._parent):
+            if handle is not None:
+                handle._moves.append(move)
+        self._notify_waiters()
 
-    def _was_lost(self, error: RaftallocError) -> None:
-        for each in (self, self._array):
-            if each is not None:
-                each.lost = each.lost or error
-        self._has_news()
+    def _on_loss(self, error: RaftallocError) -> None:
+        for handle in (self, self._parent):
+            if handle is not None:
+                handle.lost = handle.lost or error
+        self._notify_waiters()

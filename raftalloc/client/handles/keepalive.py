@@ -33,12 +33,12 @@ class KeepAlive:
         self._renew = renew
         self._tasks: dict[int, asyncio.Task[None]] = {}
 
-    def keep(
+    def start(
         self,
         allocation: types_pb2.Allocation,
         *,
-        renewed: Callable[[types_pb2.Allocation], None],
-        lost: Callable[[RaftallocError], None],
+        on_renewal: Callable[[types_pb2.Allocation], None],
+        on_loss: Callable[[RaftallocError], None],
     ) -> None:
         """Start renewing the allocation's lease, if it has one.
 
@@ -47,19 +47,19 @@ class KeepAlive:
         if not allocation.lease_ttl_ms or allocation.id in self._tasks:
             return
         task = asyncio.get_running_loop().create_task(
-            self._run(allocation, renewed, lost), name=f"keep-alive-{allocation.id}"
+            self._run(allocation, on_renewal, on_loss), name=f"keep-alive-{allocation.id}"
         )
         self._tasks[allocation.id] = task
         task.add_done_callback(lambda _: self._tasks.pop(allocation.id, None))
 
-    def drop(self, allocation_id: int) -> None:
+    def stop(self, allocation_id: int) -> None:
         """Stop renewing one lease."""
         task = self._tasks.pop(allocation_id, None)
         if task is not None:
             task.cancel()
 
     @property
-    def kept(self) -> frozenset[int]:
+    def allocation_ids(self) -> frozenset[int]:
         """IDs of the allocations being renewed."""
         return frozenset(self._tasks)
 
@@ -74,8 +74,8 @@ class KeepAlive:
     async def _run(
         self,
         allocation: types_pb2.Allocation,
-        renewed: Callable[[types_pb2.Allocation], None],
-        lost: Callable[[RaftallocError], None],
+        on_renewal: Callable[[types_pb2.Allocation], None],
+        on_loss: Callable[[RaftallocError], None],
     ) -> None:
         """Renew one lease until it is lost or the task is cancelled."""
         ttl_s = allocation.lease_ttl_ms / 1000
@@ -87,12 +87,12 @@ class KeepAlive:
         while True:
             await asyncio.sleep(ttl_s / RENEWALS_PER_TTL)
             try:
-                answer = await self._renew(request, max(ttl_s, TIMEOUT_S_MIN))
+                response = await self._renew(request, max(ttl_s, TIMEOUT_S_MIN))
             except (Unavailable, OutcomeUnknown) as error:
                 _log.warning("could not renew allocation %d, will retry: %s", allocation.id, error)
             except RaftallocError as error:
                 _log.warning("allocation %d is lost: %s", allocation.id, error)
-                lost(error)
+                on_loss(error)
                 return
             else:
-                renewed(answer.allocation)
+                on_renewal(response.allocation)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import reservations_pb2
-from raftalloc.client.model.quantities import amounts_of
+from raftalloc.client.model.quantities import vector_to_whole_units
 from raftalloc.client.model.requests import Priority
-from raftalloc.client.model.times import moment_of
+from raftalloc.client.model.times import to_datetime
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -62,7 +62,7 @@ class Reservation:
     @property
     def resources(self) -> dict[str, int | float]:
         """Reserved amounts in whole units (cores, GB), by resource kind."""
-        return amounts_of(self._message.resources)
+        return vector_to_whole_units(self._message.resources)
 
     @property
     def node_id(self) -> str:
@@ -77,12 +77,12 @@ class Reservation:
     @property
     def start_time(self) -> datetime | None:
         """When the window opens; None if rejected."""
-        return moment_of(self._message.start_ms)
+        return to_datetime(self._message.start_ms)
 
     @property
     def end_time(self) -> datetime | None:
         """When the window closes and its allocations end; None if rejected."""
-        return moment_of(self._message.end_ms)
+        return to_datetime(self._message.end_ms)
 
     def __repr__(self) -> str:
         if not self.success:

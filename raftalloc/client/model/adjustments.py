@@ -33,11 +33,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quantities import check_kind, units_of
-from raftalloc.client.model.queue import weight_of
-from raftalloc.client.model.times import length_ms, moment_ms, moment_of
-from raftalloc.core.model.periods import ROLLING, name_of
-from raftalloc.core.model.quantities import text_of
+from raftalloc.client.model.quantities import check_kind, parse_amount
+from raftalloc.client.model.queue import parse_weight
+from raftalloc.client.model.times import to_datetime, to_duration_ms, to_epoch_ms
+from raftalloc.core.model.periods import ROLLING, format_period
+from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -59,16 +59,16 @@ _TARGETS: Final = {
     "weight": Adjustment.TARGET_WEIGHT,
 }
 _WEIGHT: Final = "weight"
-_SIGNED: Final = re.compile(r"([a-z_]+)(?:\.([a-z0-9_.-]*[a-z0-9_]))?([<>+-])([^<>]+)")
-_SHARE: Final = re.compile(r"([0-9]{1,5}(?:\.[0-9])?)%")
-COOLDOWN_MS: Final = 600_000
+_EXPRESSION: Final = re.compile(r"([a-z_]+)(?:\.([a-z0-9_.-]*[a-z0-9_]))?([<>+-])([^<>]+)")
+_PERCENTAGE: Final = re.compile(r"([0-9]{1,5}(?:\.[0-9])?)%")
+DEFAULT_COOLDOWN_MS: Final = 600_000
 """Default cooldown for a rule without a `for` option."""
 EXAMPLE: Final = "waits>5m, fleet<70%: nominal+20%, for=10m"
 """Sample rule for error messages."""
 
 
 @dataclass(frozen=True, slots=True)
-class AdjustmentFigures:
+class AdjustmentStatus:
     """A quota adjustment rule and its current effect.
 
     Attributes:
@@ -88,40 +88,40 @@ class AdjustmentFigures:
     due_at: datetime | None
 
 
-def figures_of(usage: quotas_pb2.QuotaUsage) -> tuple[AdjustmentFigures, ...]:
+def adjustment_statuses(usage: quotas_pb2.QuotaUsage) -> tuple[AdjustmentStatus, ...]:
     """Return the status of each adjustment rule of a quota."""
-    rules = by_name(usage.allowance.adjustments)
+    rules = format_adjustments(usage.allowance.adjustments)
     return tuple(
-        AdjustmentFigures(
-            name=use.name,
-            rule=rules[use.name],
-            steps=use.steps,
-            until=moment_of(use.until_ms),
-            fired_at=moment_of(use.fired_ms),
-            due_at=moment_of(use.due_ms),
+        AdjustmentStatus(
+            name=status.name,
+            rule=rules[status.name],
+            steps=status.steps,
+            until=to_datetime(status.until_ms),
+            fired_at=to_datetime(status.fired_ms),
+            due_at=to_datetime(status.due_ms),
         )
-        for use in usage.adjusted
+        for status in usage.adjusted
     )
 
 
-def limit_now(kind: quotas_pb2.QuotaUsage.Kind) -> int:
+def effective_limit(kind: quotas_pb2.QuotaUsage.Kind) -> int:
     """Return the limit after any active adjustments."""
     return kind.limit_now if kind.HasField("limit_now") else kind.limit
 
 
-def adjustments_of(given: Any, *, field: str) -> list[quotas_pb2.Adjustment]:
+def parse_adjustments(rules: Any, *, field: str) -> list[quotas_pb2.Adjustment]:
     """Parse named rules, such as `{"busy": "waits>5m: nominal+20%, for=10m"}`.
 
     Raises `InvalidRequest` for `<field>.<name>`.
     """
-    if not hasattr(given, "items"):
+    if not hasattr(rules, "items"):
         raise InvalidRequest(
             field, "must be a mapping of names to rules", f'for example, {{busy = "{EXAMPLE}"}}'
         )
-    return [adjustment_of(name, text, field=f"{field}.{name}") for name, text in given.items()]
+    return [parse_adjustment(name, text, field=f"{field}.{name}") for name, text in rules.items()]
 
 
-def adjustment_of(name: str, text: Any, *, field: str) -> quotas_pb2.Adjustment:
+def parse_adjustment(name: str, text: Any, *, field: str) -> quotas_pb2.Adjustment:
     """Parse one rule, or raise `InvalidRequest`."""
     conditions, colon, rest = (
         "".join(text.split()).partition(":") if isinstance(text, str) else ("",) * 3
@@ -130,69 +130,73 @@ def adjustment_of(name: str, text: Any, *, field: str) -> quotas_pb2.Adjustment:
         raise InvalidRequest(field, f"{text!r:.60} is not a valid rule", f"for example, {EXAMPLE}")
     change, *options = rest.split(",")
     rule = Adjustment(name=check_name(name, field=field))
-    rule.conditions.extend(_condition(each, field) for each in conditions.split(","))
+    rule.conditions.extend(_parse_condition(each, field) for each in conditions.split(","))
     _set_change(rule, change, field)
     for option in options:
         _set_option(rule, option, field)
     return rule
 
 
-def _condition(text: str, field: str) -> quotas_pb2.Adjustment.Condition:
-    found = _SIGNED.fullmatch(text)
-    if found is None or found[1] not in _MEASURES or found[3] not in "<>":
+def _parse_condition(text: str, field: str) -> quotas_pb2.Adjustment.Condition:
+    match = _EXPRESSION.fullmatch(text)
+    if match is None or match[1] not in _MEASURES or match[3] not in "<>":
         remedy = f"use one of {', '.join(_MEASURES)} with > or <, as in {EXAMPLE}"
         raise InvalidRequest(field, f"{text!r:.40} is not a valid condition", remedy)
-    word, kind, sign, amount = found.groups()
-    condition = Adjustment.Condition(measure=_MEASURES[word], below=sign == "<")
-    if word in ("waits", "waiting"):
+    keyword, kind, sign, amount = match.groups()
+    condition = Adjustment.Condition(measure=_MEASURES[keyword], below=sign == "<")
+    if keyword in ("waits", "waiting"):
         if kind:
             raise InvalidRequest(
-                field, f"{text!r:.40} cannot take a resource kind", f"use {word}{sign}{amount}"
+                field, f"{text!r:.40} cannot take a resource kind", f"use {keyword}{sign}{amount}"
             )
         condition.amount = (
-            length_ms(amount, field=field) if word == "waits" else _whole(text, amount, field)
+            to_duration_ms(amount, field=field)
+            if keyword == "waits"
+            else _parse_count(text, amount, field)
         )
         return condition
     condition.kind = check_kind(kind, field) if kind else ""
-    condition.amount = _share(text, amount, field)
+    condition.amount = _parse_percentage(text, amount, field)
     return condition
 
 
 def _set_change(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
     """Parse a change such as `nominal+20%`, `limit.gpu-1` or `weight+0.5` into `rule`."""
-    found = _SIGNED.fullmatch(text)
-    if found is None or found[1] not in _TARGETS or found[3] not in "+-":
+    match = _EXPRESSION.fullmatch(text)
+    if match is None or match[1] not in _TARGETS or match[3] not in "+-":
         remedy = f"use one of {', '.join(_TARGETS)} with + or -, as in nominal+20% or limit.gpu+2"
         raise InvalidRequest(field, f"{text!r:.40} is not a valid change", remedy)
-    word, kind, sign, amount = found.groups()
-    if kind and word == _WEIGHT:
+    keyword, kind, sign, amount = match.groups()
+    if kind and keyword == _WEIGHT:
         raise InvalidRequest(
             field, f"{text!r:.40} cannot take a resource kind", f"use weight{sign}{amount}"
         )
-    rule.target, rule.kind = _TARGETS[word], check_kind(kind, field) if kind else ""
+    rule.target, rule.kind = _TARGETS[keyword], check_kind(kind, field) if kind else ""
     rule.share = amount.endswith("%")
     if rule.share:
-        by = _share(text, amount, field)
-    elif kind or word == _WEIGHT:
-        by = _amount(kind or _WEIGHT, amount, field)
+        delta = _parse_percentage(text, amount, field)
+    elif kind or keyword == _WEIGHT:
+        delta = _parse_amount(kind or _WEIGHT, amount, field)
     else:
-        remedy = f"name a kind ({word}.gpu{sign}{amount}) or use a percentage ({word}{sign}20%)"
+        remedy = (
+            f"name a kind ({keyword}.gpu{sign}{amount}) or use a percentage ({keyword}{sign}20%)"
+        )
         raise InvalidRequest(field, f"{text!r:.40} needs a resource kind", remedy)
-    rule.by = by if sign == "+" else -by
+    rule.by = delta if sign == "+" else -delta
 
 
 def _set_option(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
     """Parse a `for`, `cooldown`, `bound.KIND` or `until` option into `rule`."""
-    word, _, value = text.partition("=")
-    if word == "for":
-        rule.lasts_ms = length_ms(value, field=field)
-    elif word == "cooldown":
-        rule.cooldown_ms = length_ms(value, field=field)
-    elif word == "until":
-        rule.expires_ms = moment_ms(value, field=field)
-    elif word.startswith("bound."):
-        kind = word.removeprefix("bound.")
-        rule.bounds[kind if kind == _WEIGHT else check_kind(kind, field)] = _amount(
+    keyword, _, value = text.partition("=")
+    if keyword == "for":
+        rule.lasts_ms = to_duration_ms(value, field=field)
+    elif keyword == "cooldown":
+        rule.cooldown_ms = to_duration_ms(value, field=field)
+    elif keyword == "until":
+        rule.expires_ms = to_epoch_ms(value, field=field)
+    elif keyword.startswith("bound."):
+        kind = keyword.removeprefix("bound.")
+        rule.bounds[kind if kind == _WEIGHT else check_kind(kind, field)] = _parse_amount(
             kind, value, field
         )
     else:
@@ -200,91 +204,100 @@ def _set_option(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
         raise InvalidRequest(field, f"unknown option {text!r:.40}", remedy)
 
 
-def _amount(kind: str, text: str, field: str) -> int:
+def _parse_amount(kind: str, text: str, field: str) -> int:
     return (
-        weight_of(text, field=field)
+        parse_weight(text, field=field)
         if kind == _WEIGHT
-        else units_of(kind, text, field=field, zero=True)
+        else parse_amount(kind, text, field=field, allow_zero=True)
     )
 
 
-def _whole(text: str, amount: str, field: str) -> int:
+def _parse_count(text: str, amount: str, field: str) -> int:
     if not (amount.isascii() and amount.isdigit() and len(amount) <= 9):
         raise InvalidRequest(field, f"{text!r:.40} needs an integer", "for example, waiting>100")
     return int(amount)
 
 
-def _share(text: str, amount: str, field: str) -> int:
+def _parse_percentage(text: str, amount: str, field: str) -> int:
     """Convert a percentage such as `70%` or `99.5%` to thousandths."""
-    found = _SHARE.fullmatch(amount)
-    if found is None:
+    match = _PERCENTAGE.fullmatch(amount)
+    if match is None:
         raise InvalidRequest(field, f"{text!r:.40} needs a percentage", "for example, 70% or 99.5%")
-    return int(Fraction(found[1]) * 10)
+    return int(Fraction(match[1]) * 10)
 
 
-def told(rule: quotas_pb2.Adjustment) -> str:
+def format_adjustment(rule: quotas_pb2.Adjustment) -> str:
     """Format a rule in the syntax of `parse_adjustment`, omitting defaults."""
-    conditions = ", ".join(map(condition_told, rule.conditions))
-    word = _word(_TARGETS, rule.target) + (f".{rule.kind}" if rule.kind else "")
-    by = f"{abs(rule.by) / 10:g}%" if rule.share else _text(rule.kind or _WEIGHT, abs(rule.by))
-    words = [f"{word}{'-' if rule.by < 0 else '+'}{by}"]
+    conditions = ", ".join(map(format_condition, rule.conditions))
+    keyword = _keyword_for(_TARGETS, rule.target) + (f".{rule.kind}" if rule.kind else "")
+    delta = (
+        f"{abs(rule.by) / 10:g}%"
+        if rule.share
+        else _format_amount(rule.kind or _WEIGHT, abs(rule.by))
+    )
+    words = [f"{keyword}{'-' if rule.by < 0 else '+'}{delta}"]
     if rule.lasts_ms:
-        words.append(f"for={_length(rule.lasts_ms)}")
-    if rule.cooldown_ms not in (0, rule.lasts_ms or COOLDOWN_MS):
-        words.append(f"cooldown={_length(rule.cooldown_ms)}")
-    words += [f"bound.{kind}={_text(kind, bound)}" for kind, bound in sorted(rule.bounds.items())]
-    until = moment_of(rule.expires_ms)
+        words.append(f"for={_format_duration(rule.lasts_ms)}")
+    if rule.cooldown_ms not in (0, rule.lasts_ms or DEFAULT_COOLDOWN_MS):
+        words.append(f"cooldown={_format_duration(rule.cooldown_ms)}")
+    words += [
+        f"bound.{kind}={_format_amount(kind, bound)}" for kind, bound in sorted(rule.bounds.items())
+    ]
+    until = to_datetime(rule.expires_ms)
     if until is not None:
         words.append(f"until={until.isoformat().replace('+00:00', 'Z')}")
     return f"{conditions}: {', '.join(words)}"
 
 
-def condition_told(condition: quotas_pb2.Adjustment.Condition) -> str:
+def format_condition(condition: quotas_pb2.Adjustment.Condition) -> str:
     """Format a condition, such as `fleet.gpu<70%`."""
-    word = _word(_MEASURES, condition.measure) + (f".{condition.kind}" if condition.kind else "")
-    amount = _measured(condition.measure, condition.amount)
-    return f"{word}{'<' if condition.below else '>'}{amount}"
+    keyword = _keyword_for(_MEASURES, condition.measure) + (
+        f".{condition.kind}" if condition.kind else ""
+    )
+    amount = _format_measurement(condition.measure, condition.amount)
+    return f"{keyword}{'<' if condition.below else '>'}{amount}"
 
 
-def change_told(detail: Mapping[str, Any]) -> str:
+def format_change(detail: Mapping[str, Any]) -> str:
     """Format the change in the detail of a firing or revert event: `limit cpu 4 -> 5`."""
     before, after = detail["before"], detail["after"]
     names = {kind: "" if kind == _WEIGHT else f"{kind} " for kind in after}
     changes = [
-        f"{names[kind]}{_text(kind, before[kind])} -> {_text(kind, after[kind])}" for kind in after
+        f"{names[kind]}{_format_amount(kind, before[kind])} -> {_format_amount(kind, after[kind])}"
+        for kind in after
     ]
-    return f"{_word(_TARGETS, detail['target'])} {', '.join(changes) or 'unchanged'}"
+    return f"{_keyword_for(_TARGETS, detail['target'])} {', '.join(changes) or 'unchanged'}"
 
 
-def reasons_told(detail: Mapping[str, Any]) -> str:
+def format_reasons(detail: Mapping[str, Any]) -> str:
     """Format the measurements that triggered a rule: `waits 5m, fleet.cpu 64%`."""
     words = []
     for reason in detail.get("reasons", ()):
         measure, measured = reason["condition"]["measure"], reason["measured"]
         kind = reason.get("kind", "")
-        word = _word(_MEASURES, measure) + (f".{kind}" if kind else "")
-        words.append(f"{word} {_measured(measure, measured)}")
+        keyword = _keyword_for(_MEASURES, measure) + (f".{kind}" if kind else "")
+        words.append(f"{keyword} {_format_measurement(measure, measured)}")
     return ", ".join(words)
 
 
-def _measured(measure: int, amount: int) -> str:
+def _format_measurement(measure: int, amount: int) -> str:
     if measure == Adjustment.MEASURE_WAITS:
-        return _length(amount)
+        return _format_duration(amount)
     return str(amount) if measure == Adjustment.MEASURE_WAITING else f"{amount / 10:g}%"
 
 
-def _text(kind: str, amount: int) -> str:
-    return f"{amount / 1000:g}" if kind == _WEIGHT else text_of(kind, amount)
+def _format_amount(kind: str, amount: int) -> str:
+    return f"{amount / 1000:g}" if kind == _WEIGHT else format_quantity(kind, amount)
 
 
-def _length(ms: int) -> str:
-    return f"{ms / 1000:g}s" if ms % 1000 or not ms else name_of(ROLLING, ms)
+def _format_duration(ms: int) -> str:
+    return f"{ms / 1000:g}s" if ms % 1000 or not ms else format_period(ROLLING, ms)
 
 
-def _word(words: dict[str, Any], number: int) -> str:
-    return next(word for word, each in words.items() if each == number)
+def _keyword_for(words: dict[str, Any], number: int) -> str:
+    return next(keyword for keyword, each in words.items() if each == number)
 
 
-def by_name(rules: Iterable[quotas_pb2.Adjustment]) -> dict[str, str]:
+def format_adjustments(rules: Iterable[quotas_pb2.Adjustment]) -> dict[str, str]:
     """Return the text of each rule, keyed by name."""
-    return {rule.name: told(rule) for rule in rules}
+    return {rule.name: format_adjustment(rule) for rule in rules}

@@ -19,15 +19,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.quantities import check_kind
-from raftalloc.client.model.times import length_ms, moment_of
+from raftalloc.client.model.times import to_datetime, to_duration_ms
 from raftalloc.core.model.periods import (
-    ALL,
     AMOUNT_S_MAX,
+    DEFAULT_WARNINGS,
+    EXHAUSTED,
     HOUR_S,
-    WARNINGS,
-    measure_of,
-    name_of,
-    text_of_time,
+    budget_unit,
+    format_period,
+    format_unit_seconds,
 )
 from raftalloc.errors import InvalidRequest
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 Budget = quotas_pb2.Budget
 _AMOUNT: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,6})?)([smhd]?)")
-_SECONDS_OF: Final = {"s": 1, "m": 60, "h": HOUR_S, "d": 24 * HOUR_S}
+_SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": HOUR_S, "d": 24 * HOUR_S}
 _PERIODS: Final = {
     "day": Budget.PERIOD_DAY,
     "week": Budget.PERIOD_WEEK,
@@ -48,7 +48,7 @@ _WARN: Final = "warn="
 
 
 @dataclass(frozen=True, slots=True)
-class BudgetFigures:
+class BudgetStatus:
     """A budget and its consumption.
 
     Amounts are unit-hours (such as GPU-hours), or requests or queries for rate resources.
@@ -72,22 +72,22 @@ class BudgetFigures:
     spent_by: datetime | None
 
     @classmethod
-    def of(cls, use: quotas_pb2.BudgetUsage) -> BudgetFigures:
+    def of(cls, use: quotas_pb2.BudgetUsage) -> BudgetStatus:
         """Convert from the protobuf message."""
-        one, _ = measure_of(use.budget.kind)
+        unit_size, _ = budget_unit(use.budget.kind)
         return cls(
             kind=use.budget.kind,
-            budget=told(use.budget),
-            amount=use.budget.amount_unit_s / one,
-            spent=use.spent_unit_s / one,
-            left=use.left_unit_s / one,
-            renews_at=moment_of(use.ends_ms),
-            spent_by=moment_of(use.spent_at_ms),
+            budget=format_budget(use.budget),
+            amount=use.budget.amount_unit_s / unit_size,
+            spent=use.spent_unit_s / unit_size,
+            left=use.left_unit_s / unit_size,
+            renews_at=to_datetime(use.ends_ms),
+            spent_by=to_datetime(use.spent_at_ms),
         )
 
 
 @dataclass(frozen=True, slots=True)
-class DelegationFigures:
+class DelegationStatus:
     """The state of a budget delegation, in the units of `BudgetStatus`.
 
     Attributes:
@@ -111,9 +111,9 @@ class DelegationFigures:
     ended: bool
 
     @classmethod
-    def of(cls, use: quotas_pb2.DelegationUsage) -> DelegationFigures:
+    def of(cls, use: quotas_pb2.DelegationUsage) -> DelegationStatus:
         """Convert from the protobuf message."""
-        units = {each.kind: measure_of(each.kind)[0] for each in use.kinds}
+        units = {each.kind: budget_unit(each.kind)[0] for each in use.kinds}
         return cls(
             id=use.delegation_id,
             parent_id=use.parent_id,
@@ -121,83 +121,85 @@ class DelegationFigures:
             given={each.kind: each.amount_unit_s / units[each.kind] for each in use.kinds},
             left={each.kind: each.left_unit_s / units[each.kind] for each in use.kinds},
             allocations_count=use.allocations_count,
-            expires_at=moment_of(use.expires_ms),
+            expires_at=to_datetime(use.expires_ms),
             ended=use.ended,
         )
 
 
-def budgets_of(given: Any, *, field: str) -> list[quotas_pb2.Budget]:
+def parse_budgets(specs: Any, *, field: str) -> list[quotas_pb2.Budget]:
     """Parse a budget or list of budgets per kind, such as `{"gpu": "100h/month"}`.
 
     Raises `InvalidRequest` for `<field>.<kind>`.
     """
-    if not hasattr(given, "items"):
+    if not hasattr(specs, "items"):
         raise InvalidRequest(
             field,
             "must be a mapping of resource kinds to budgets",
             'for example, {gpu = "100h/month"}',
         )
-    found = []
-    for kind, written in given.items():
+    budgets = []
+    for kind, spec in specs.items():
         check_kind(kind, field)
-        texts = written if isinstance(written, list | tuple) else [written]
-        found += [budget_of(kind, text, field=f"{field}.{kind}") for text in texts]
-    return found
+        texts = spec if isinstance(spec, list | tuple) else [spec]
+        budgets += [parse_budget(kind, text, field=f"{field}.{kind}") for text in texts]
+    return budgets
 
 
-def budget_of(kind: str, text: Any, *, field: str) -> quotas_pb2.Budget:
+def parse_budget(kind: str, text: Any, *, field: str) -> quotas_pb2.Budget:
     """Parse one budget, or raise `InvalidRequest`."""
     head, *words = text.split(",") if isinstance(text, str) else [""]
     amount, slash, period = head.partition("/")
     if not slash:
-        example = "1000000/day" if measure_of(kind)[1] else "100h/month"
+        example = "1000000/day" if budget_unit(kind)[1] else "100h/month"
         raise InvalidRequest(
             field, f"{text!r:.40} is not a valid budget", f"for example, {example}"
         )
-    budget = Budget(kind=kind, amount_unit_s=unit_s(kind, amount, field))
+    budget = Budget(kind=kind, amount_unit_s=parse_unit_seconds(kind, amount, field))
     if period in _PERIODS:
         budget.period = _PERIODS[period]
     else:
-        budget.period, budget.length_ms = Budget.PERIOD_ROLLING, _length_of(period, field)
-    for word in words:
-        _add(budget, word, field)
+        budget.period, budget.length_ms = Budget.PERIOD_ROLLING, _parse_period_ms(period, field)
+    for option in words:
+        _set_option(budget, option, field)
     return budget
 
 
-def _length_of(period: str, field: str) -> int:
+def _parse_period_ms(period: str, field: str) -> int:
     try:
-        return length_ms(period, field=field)
+        return to_duration_ms(period, field=field)
     except InvalidRequest as error:
         remedy = "use day, week, month or a duration such as 5h"
         raise InvalidRequest(field, error.problem, remedy) from error
 
 
-def unit_s(kind: str, text: str, field: str) -> int:
+def parse_unit_seconds(kind: str, text: str, field: str) -> int:
     """Convert `2h` or a request count to exact unit-seconds, or raise `InvalidRequest`."""
-    found, (one, counted) = _AMOUNT.fullmatch(text), measure_of(kind)
-    if found is None or bool(found[2]) == bool(counted):
-        remedy = f"use a number of {counted}" if counted else "use a time such as 100h, 600m or 2d"
+    match, (unit_size, count_unit) = _AMOUNT.fullmatch(text), budget_unit(kind)
+    if match is None or bool(match[2]) == bool(count_unit):
+        remedy = (
+            f"use a number of {count_unit}" if count_unit else "use a time such as 100h, 600m or 2d"
+        )
         raise InvalidRequest(field, f"{text!r:.40} is not a valid budget amount for {kind}", remedy)
-    scale = one if counted else one // HOUR_S * _SECONDS_OF[found[2]]
-    exact = Fraction(found[1]) * scale
+    scale = unit_size if count_unit else unit_size // HOUR_S * _SECONDS_PER_UNIT[match[2]]
+    exact = Fraction(match[1]) * scale
     if exact.denominator != 1 or not 0 < exact <= AMOUNT_S_MAX:
-        remedy = f"use more than 0 and at most {text_of_time(kind, AMOUNT_S_MAX)}, in whole seconds"
+        remedy = f"use more than 0 and at most {format_unit_seconds(kind, AMOUNT_S_MAX)}, in whole seconds"
         raise InvalidRequest(field, f"{text!r:.40} is out of range or too precise", remedy)
     return exact.numerator
 
 
-def _add(budget: quotas_pb2.Budget, word: str, field: str) -> None:
+def _set_option(budget: quotas_pb2.Budget, option: str, field: str) -> None:
     """Parse `preempt`, `refuse`, `warn=50%` or `warn=none` into `budget`."""
-    share = word.removeprefix(_WARN).removesuffix("%")
-    if word in _AT_ZERO:
-        budget.at_zero = _AT_ZERO[word]
-    elif word == f"{_WARN}none":
-        budget.warnings.append(ALL)
-    elif word.startswith(_WARN) and share.isascii() and share.isdigit() and 0 < int(share) < 100:
+    share = option.removeprefix(_WARN).removesuffix("%")
+    if option in _AT_ZERO:
+        budget.at_zero = _AT_ZERO[option]
+    elif option == f"{_WARN}none":
+        budget.warnings.append(EXHAUSTED)
+    elif option.startswith(_WARN) and share.isascii() and share.isdigit() and 0 < int(share) < 100:
         budget.warnings.append(int(share) * 10)
     else:
         remedy = "use preempt, refuse, warn=50% or warn=none"
-        raise InvalidRequest(field, f"unknown option {word!r:.40}", remedy)
+        raise InvalidRequest(field, f"unknown option {option!r:.40}", remedy)
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,24 +220,24 @@ def new_token() -> str:
     return os.urandom(32).hex()
 
 
-def told(budget: quotas_pb2.Budget) -> str:
+def format_budget(budget: quotas_pb2.Budget) -> str:
     """Format a budget in the syntax of `parse_budget`, omitting defaults."""
     words = [
-        f"{text_of_time(budget.kind, budget.amount_unit_s)}/{name_of(budget.period, budget.length_ms)}"
+        f"{format_unit_seconds(budget.kind, budget.amount_unit_s)}/{format_period(budget.period, budget.length_ms)}"
     ]
     if budget.at_zero == Budget.AT_ZERO_PREEMPT:
         words.append("preempt")
-    warnings = [each for each in budget.warnings if each != ALL]
+    warnings = [each for each in budget.warnings if each != EXHAUSTED]
     if budget.warnings and not warnings:
         words.append(f"{_WARN}none")
-    if tuple(warnings) != WARNINGS:
+    if tuple(warnings) != DEFAULT_WARNINGS:
         words += [f"{_WARN}{each / 10:g}%" for each in warnings]
     return ",".join(words)
 
 
-def by_kind(budgets: Iterable[quotas_pb2.Budget]) -> Mapping[str, str]:
+def format_budgets(budgets: Iterable[quotas_pb2.Budget]) -> Mapping[str, str]:
     """Return the space-separated budgets of each resource kind."""
-    found: dict[str, list[str]] = {}
+    texts_by_kind: dict[str, list[str]] = {}
     for budget in budgets:
-        found.setdefault(budget.kind, []).append(told(budget))
-    return {kind: " ".join(texts) for kind, texts in sorted(found.items())}
+        texts_by_kind.setdefault(budget.kind, []).append(format_budget(budget))
+    return {kind: " ".join(texts) for kind, texts in sorted(texts_by_kind.items())}

@@ -8,7 +8,7 @@ from enum import IntEnum
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quantities import Amount, vector_of
+from raftalloc.client.model.quantities import Amount, parse_resources
 from raftalloc.errors import InvalidRequest
 
 
@@ -138,7 +138,7 @@ class Terms:
             spread=[
                 types_pb2.Terms.Spread(
                     key=each.key,
-                    label_key=_label(each.label, f"terms.spread[{row}]")[0],
+                    label_key=_check_label(each.label, f"terms.spread[{row}]")[0],
                     label_value=each.label[1],
                     max_skew=each.max_skew,
                     soft=each.soft,
@@ -148,7 +148,7 @@ class Terms:
             affinity=[
                 types_pb2.Terms.Affinity(
                     key=each.key,
-                    label_key=_label(each.label, f"terms.affinity[{row}]")[0],
+                    label_key=_check_label(each.label, f"terms.affinity[{row}]")[0],
                     label_value=each.label[1],
                     anti=each.anti,
                     soft=each.soft,
@@ -157,7 +157,7 @@ class Terms:
             ],
             alternatives=[
                 types_pb2.Terms.Alternative(
-                    resources=vector_of(each.resources), gpu_models=list(each.gpu_models)
+                    resources=parse_resources(each.resources), gpu_models=list(each.gpu_models)
                 )
                 for each in self.alternatives
             ],
@@ -168,7 +168,7 @@ class Terms:
         )
 
 
-def _label(label: tuple[str, str], path: str) -> tuple[str, str]:
+def _check_label(label: tuple[str, str], path: str) -> tuple[str, str]:
     if not isinstance(label, tuple) or len(label) != 2:
         raise InvalidRequest(
             f"{path}.label",

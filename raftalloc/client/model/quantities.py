@@ -19,11 +19,11 @@ from raftalloc.core.model.quantities import (
     BASE_KINDS,
     KINDS_MAX,
     KINDS_PER_REQUEST_MAX,
-    base_of,
-    is_kind,
-    scale_of,
-    text_of,
-    unit_of,
+    base_kind,
+    display_unit,
+    format_quantity,
+    is_valid_kind,
+    unit_scale,
 )
 from raftalloc.errors import InvalidRequest
 
@@ -33,23 +33,25 @@ Amount = int | float | Decimal | Fraction | str
 _DECIMAL: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
 _DIGITS_MAX: Final = 40
 """Limit on a decimal's exponent. Covers all valid amounts and bounds the cost of parsing."""
-_SHOWN_MAX: Final = 60
+_TEXT_LENGTH_MAX: Final = 60
 
 
-def units_of(kind: str, amount: Amount, *, field: str, zero: bool = False) -> int:
+def parse_amount(kind: str, amount: Amount, *, field: str, allow_zero: bool = False) -> int:
     """Convert whole units to canonical units, or raise `InvalidRequest` for `field`.
 
     The result is positive (or 0 with `allow_zero`) and at most `AMOUNT_MAX`.
     """
     check_kind(kind, field)
-    exact = _exact(amount, field, unit_of(kind))
-    scale = scale_of(kind)
-    if exact < 0 or (exact == 0 and not zero):
-        least = "0 or more" if zero else "more than 0"
-        raise InvalidRequest(field, f"{_shown(amount)} is too small", f"use {least}")
+    exact = _to_fraction(amount, field, display_unit(kind))
+    scale = unit_scale(kind)
+    if exact < 0 or (exact == 0 and not allow_zero):
+        minimum = "0 or more" if allow_zero else "more than 0"
+        raise InvalidRequest(field, f"{_safe_repr(amount)} is too small", f"use {minimum}")
     if exact * scale > AMOUNT_MAX:
-        most = text_of(kind, AMOUNT_MAX)
-        raise InvalidRequest(field, f"{_shown(amount)} is too large", f"the maximum is {most}")
+        maximum = format_quantity(kind, AMOUNT_MAX)
+        raise InvalidRequest(
+            field, f"{_safe_repr(amount)} is too large", f"the maximum is {maximum}"
+        )
     units = exact * scale
     if units.denominator != 1 and isinstance(amount, float):
         # Try the exact binary value: a large multiple of 1/1024 returned by `to_whole_units` may
@@ -57,20 +59,20 @@ def units_of(kind: str, amount: Amount, *, field: str, zero: bool = False) -> in
         units = Fraction(amount) * scale
     if units.denominator != 1:
         low = units.numerator // units.denominator
-        near = [text_of(kind, units) for units in (low, low + 1) if units or zero]
+        nearest = [format_quantity(kind, units) for units in (low, low + 1) if units or allow_zero]
         raise InvalidRequest(
             field,
-            f"{_shown(amount)} {unit_of(kind)} is not a multiple of 1/{scale}",
-            f"amounts are not rounded: use {' or '.join(near)}",
+            f"{_safe_repr(amount)} {display_unit(kind)} is not a multiple of 1/{scale}",
+            f"amounts are not rounded: use {' or '.join(nearest)}",
         )
     return units.numerator
 
 
-def vector_of(
+def parse_resources(
     resources: Mapping[str, Amount],
     *,
     field: str = "resources",
-    zero: bool = False,
+    allow_zero: bool = False,
     kinds_max: int = KINDS_PER_REQUEST_MAX,
 ) -> dict[str, int]:
     """Convert the amounts of 1 to `kinds_max` resource kinds to canonical units.
@@ -88,69 +90,73 @@ def vector_of(
     if not resources:
         raise InvalidRequest(field, "is empty", 'specify at least one resource, such as {"cpu": 4}')
     return {
-        check_kind(kind, field): units_of(kind, amount, field=f"{field}.{kind}", zero=zero)
+        check_kind(kind, field): parse_amount(
+            kind, amount, field=f"{field}.{kind}", allow_zero=allow_zero
+        )
         for kind, amount in resources.items()
     }
 
 
-def limits_of(resources: Mapping[str, Amount], *, field: str = "resources") -> dict[str, int]:
+def parse_limits(resources: Mapping[str, Amount], *, field: str = "resources") -> dict[str, int]:
     """Convert limits or capacities, allowing zero amounts and 0 to `KINDS_MAX` kinds."""
     if isinstance(resources, Mapping) and not resources:
         return {}
-    return vector_of(resources, field=field, zero=True, kinds_max=KINDS_MAX)
+    return parse_resources(resources, field=field, allow_zero=True, kinds_max=KINDS_MAX)
 
 
-def amount_of(kind: str, units: int) -> int | float:
+def to_whole_units(kind: str, units: int) -> int | float:
     """Return whole units as an int if integral, otherwise as a float that round-trips."""
-    scale = scale_of(kind)
+    scale = unit_scale(kind)
     whole, rest = divmod(units, scale)
     return whole if not rest else units / scale
 
 
-def amounts_of(vector: Mapping[str, int]) -> dict[str, int | float]:
+def vector_to_whole_units(vector: Mapping[str, int]) -> dict[str, int | float]:
     """Convert a resource vector to whole units, in the standard order of kinds."""
-    return {kind: amount_of(kind, vector[kind]) for kind in sorted(vector, key=_order)}
+    return {kind: to_whole_units(kind, vector[kind]) for kind in sorted(vector, key=_kind_sort_key)}
 
 
 def check_kind(kind: str, field: str) -> str:
     """Return a valid resource kind name, or raise `InvalidRequest`."""
-    if not isinstance(kind, str) or not is_kind(kind):
+    if not isinstance(kind, str) or not is_valid_kind(kind):
         known = ", ".join(BASE_KINDS)
         raise InvalidRequest(
-            f"{field}.{_shown(kind)}" if isinstance(kind, str) else field,
-            f"{_shown(kind)} is not a valid resource kind",
+            f"{field}.{_safe_repr(kind)}" if isinstance(kind, str) else field,
+            f"{_safe_repr(kind)} is not a valid resource kind",
             f"use one of {known}, or a subtype such as disk.nvme (for GPU types, use gpu_models)",
         )
     return kind
 
 
-def _order(kind: str) -> tuple[int, str]:
+def _kind_sort_key(kind: str) -> tuple[int, str]:
     """Sort kinds in `BASE_KINDS` order, with subtypes after their base kind."""
-    base = base_of(kind)
+    base = base_kind(kind)
     return (BASE_KINDS.index(base) if base in BASE_KINDS else len(BASE_KINDS), kind)
 
 
-def _exact(amount: Amount, field: str, unit: str) -> Fraction:
+def _to_fraction(amount: Amount, field: str, unit: str) -> Fraction:
     """Return the exact value, rejecting NaN, infinity, booleans and non-numbers."""
     remedy = f"use a number of {unit}, such as 4 or 0.5"
     if isinstance(amount, bool) or not isinstance(amount, (numbers.Real, Decimal, str)):
-        raise InvalidRequest(field, f"{_shown(amount)} is not a number", remedy)
+        raise InvalidRequest(field, f"{_safe_repr(amount)} is not a number", remedy)
     if isinstance(amount, numbers.Rational):
         return Fraction(int(amount.numerator), int(amount.denominator))
-    if isinstance(amount, str) and not (len(amount) <= _SHOWN_MAX and _DECIMAL.fullmatch(amount)):
-        raise InvalidRequest(field, f"{_shown(amount)} is not a decimal number", remedy)
+    if isinstance(amount, str) and not (
+        len(amount) <= _TEXT_LENGTH_MAX and _DECIMAL.fullmatch(amount)
+    ):
+        raise InvalidRequest(field, f"{_safe_repr(amount)} is not a decimal number", remedy)
     number = Decimal(str(amount))
     if not number.is_finite():
-        raise InvalidRequest(field, f"{_shown(amount)} is not finite", remedy)
+        raise InvalidRequest(field, f"{_safe_repr(amount)} is not finite", remedy)
     if number and not -_DIGITS_MAX <= number.adjusted() <= _DIGITS_MAX:
-        raise InvalidRequest(field, f"{_shown(amount)} is out of range", remedy)
+        raise InvalidRequest(field, f"{_safe_repr(amount)} is out of range", remedy)
     return Fraction(number)
 
 
-def _shown(value: object) -> str:
+def _safe_repr(value: object) -> str:
     """Format a value for an error message, truncated and without control characters."""
     if isinstance(value, int) and abs(value) > 10**_DIGITS_MAX:
         return f"an integer of {value.bit_length()} bits"
     text = value if isinstance(value, str) else repr(value)
-    plain = "".join(c if c.isprintable() else "?" for c in text[:_SHOWN_MAX])
-    return plain + ("..." if len(text) > _SHOWN_MAX else "")
+    printable = "".join(c if c.isprintable() else "?" for c in text[:_TEXT_LENGTH_MAX])
+    return printable + ("..." if len(text) > _TEXT_LENGTH_MAX else "")

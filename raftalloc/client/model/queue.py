@@ -7,7 +7,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import queue_pb2
-from raftalloc.client.model.times import Length, length_ms
+from raftalloc.client.model.times import Duration, to_duration_ms
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -84,74 +84,74 @@ class QueueSettings:
     def of(cls, message: queue_pb2.QueueSettings) -> Self:
         """Convert from the protobuf message."""
         return cls(
-            order=_named(_ORDERS, message.order),
+            order=_enum_name(_ORDERS, message.order),
             ageing=message.ageing_ms / 1000,
-            backfill=_named(_BACKFILLS, message.backfill),
+            backfill=_enum_name(_BACKFILLS, message.backfill),
             backfill_depth=message.backfill_depth,
-            preemption=_named(_PREEMPTIONS, message.preemption),
+            preemption=_enum_name(_PREEMPTIONS, message.preemption),
             grace=message.grace_ms / 1000,
             min_run=message.min_run_ms / 1000,
             preemptions_per_hour=message.preemptions_per_hour,
             half_life=message.half_life_ms / 1000,
-            reset=_named(_RESETS, message.reset),
+            reset=_enum_name(_RESETS, message.reset),
             past_weight=message.past_weight / 1000,
-            reclaim=_named(_RECLAIMS, message.reclaim),
+            reclaim=_enum_name(_RECLAIMS, message.reclaim),
         )
 
 
-def queue_message(
+def build_set_queue_request(
     *,
     order: str = "",
-    ageing: Length | None = None,
+    ageing: Duration | None = None,
     backfill: str = "",
     backfill_depth: int | None = None,
     preemption: str = "",
-    grace: Length | None = None,
-    min_run: Length | None = None,
+    grace: Duration | None = None,
+    min_run: Duration | None = None,
     preemptions_per_hour: int | None = None,
-    half_life: Length | None = None,
+    half_life: Duration | None = None,
     reset: str = "",
     past_weight: Amount | None = None,
     reclaim: str = "",
 ) -> queue_pb2.SetQueueRequest:
     """Build a request that changes only the given settings, or raise `InvalidRequest`."""
     request = queue_pb2.SetQueueRequest(
-        order=_number("order", order, _ORDERS),
-        backfill=_number("backfill", backfill, _BACKFILLS),
-        preemption=_number("preemption", preemption, _PREEMPTIONS),
-        reclaim=_number("reclaim", reclaim, _RECLAIMS),
+        order=_enum_value("order", order, _ORDERS),
+        backfill=_enum_value("backfill", backfill, _BACKFILLS),
+        preemption=_enum_value("preemption", preemption, _PREEMPTIONS),
+        reclaim=_enum_value("reclaim", reclaim, _RECLAIMS),
         backfill_depth=backfill_depth,
         preemptions_per_hour=preemptions_per_hour,
-        reset=_number("reset", reset, _RESETS),
-        past_weight=None if past_weight is None else weight_of(past_weight, field="past_weight"),
+        reset=_enum_value("reset", reset, _RESETS),
+        past_weight=None if past_weight is None else parse_weight(past_weight, field="past_weight"),
     )
     if ageing is not None:
-        request.ageing_ms = length_ms(ageing, field="ageing")
+        request.ageing_ms = to_duration_ms(ageing, field="ageing")
     if grace is not None:
-        request.grace_ms = length_ms(grace, field="grace")
+        request.grace_ms = to_duration_ms(grace, field="grace")
     if min_run is not None:
-        request.min_run_ms = length_ms(min_run, field="min_run")
+        request.min_run_ms = to_duration_ms(min_run, field="min_run")
     if half_life is not None:
-        request.half_life_ms = length_ms(half_life, field="half_life")
+        request.half_life_ms = to_duration_ms(half_life, field="half_life")
     return request
 
 
-def _number(field: str, name: str, numbers: Mapping[str, Any]) -> Any:
+def _enum_value(field: str, name: str, choices: Mapping[str, Any]) -> Any:
     """Return the enum value for a name, or None for an empty name."""
     if not name:
         return None
-    if name not in numbers:
+    if name not in choices:
         raise InvalidRequest(
-            field, f"unknown value {name!r:.40}", f"use one of {', '.join(numbers)}"
+            field, f"unknown value {name!r:.40}", f"use one of {', '.join(choices)}"
         )
-    return numbers[name]
+    return choices[name]
 
 
-def _named(numbers: Mapping[str, int], value: int) -> str:
-    return next((name for name, number in numbers.items() if number == value), "")
+def _enum_name(choices: Mapping[str, int], value: int) -> str:
+    return next((name for name, number in choices.items() if number == value), "")
 
 
-def weight_of(weight: Amount, *, field: str = "weight") -> int:
+def parse_weight(weight: Amount, *, field: str = "weight") -> int:
     """Convert a weight to thousandths, or raise `InvalidRequest`.
 
     A quota weight of 0 means "leave unchanged".

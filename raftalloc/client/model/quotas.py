@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2, types_pb2
-from raftalloc.client.model.adjustments import adjustments_of
-from raftalloc.client.model.budgets import budgets_of
-from raftalloc.client.model.quantities import limits_of
-from raftalloc.client.model.queue import weight_of
-from raftalloc.client.model.times import length_ms
+from raftalloc.client.model.adjustments import parse_adjustments
+from raftalloc.client.model.budgets import parse_budgets
+from raftalloc.client.model.quantities import parse_limits
+from raftalloc.client.model.queue import parse_weight
+from raftalloc.client.model.times import to_duration_ms
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -22,29 +22,31 @@ KEYS: Final = ("parent", "limits", "weight", *_BY_KEY)
 ENFORCEMENTS: Final = ("strict", "soft")
 
 
-def node_of(name: str, section: Mapping[str, Any], *, at: str) -> quotas_pb2.QuotaNode:
+def parse_quota_node(name: str, section: Mapping[str, Any], *, path: str) -> quotas_pb2.QuotaNode:
     """Parse a complete quota. Omitted settings are unset, except that the weight is kept.
 
     Raises `InvalidRequest` for `<path>.<key>`.
     """
     node = quotas_pb2.QuotaNode(name=name)
-    change(node, section, at=at)
+    update_quota_node(node, section, path=path)
     return node
 
 
-def change(node: quotas_pb2.QuotaNode, given: Mapping[str, Any], *, at: str = "") -> None:
+def update_quota_node(
+    node: quotas_pb2.QuotaNode, settings: Mapping[str, Any], *, path: str = ""
+) -> None:
     """Replace each given setting in full and keep the others, or raise `InvalidRequest`."""
-    prefix = f"{at}." if at else ""
-    for key, value in given.items():
+    prefix = f"{path}." if path else ""
+    for key, value in settings.items():
         field = f"{prefix}{key}"
         if key not in KEYS:
             raise InvalidRequest(field, "is not a quota setting", f"use one of {', '.join(KEYS)}")
         if key == "parent":
-            node.parent = _name(field, value)
+            node.parent = _parse_name(field, value)
         elif key == "weight":
-            node.weight = weight_of(value)
+            node.weight = parse_weight(value)
         elif key == "limits":
-            _replace(node.limits, limits_of(value, field=field))
+            _replace(node.limits, parse_limits(value, field=field))
         else:
             spec = _BY_KEY[key]
             update = quotas_pb2.Allowance(**{spec.name: _PARSERS[spec.type](value, field=field)})
@@ -63,7 +65,7 @@ def api_name(key: str) -> str:
     return _BY_KEY[key].name if key in _BY_KEY else key
 
 
-def node_as_it_is(usage: quotas_pb2.QuotaUsage | None, name: str) -> quotas_pb2.QuotaNode:
+def node_from_usage(usage: quotas_pb2.QuotaUsage | None, name: str) -> quotas_pb2.QuotaNode:
     """Return a quota's current settings and version, or an empty child of root if absent."""
     if usage is None:
         return quotas_pb2.QuotaNode(name=name, version=0)
@@ -82,7 +84,7 @@ def _replace(table: Any, amounts: Mapping[str, int]) -> None:
     table.update(amounts)
 
 
-def _name(field: str, value: Any) -> str:
+def _parse_name(field: str, value: Any) -> str:
     if not isinstance(value, str):
         raise InvalidRequest(field, f"{value!r:.40} is not a valid name", "use a quoted string")
     return value
@@ -97,13 +99,13 @@ def _parse_count(value: Any, *, field: str) -> int | None:
 
 
 def _parse_duration(value: Any, *, field: str) -> int | None:
-    return None if value is None else length_ms(value, field=field)
+    return None if value is None else to_duration_ms(value, field=field)
 
 
 def _parse_multiplier(value: Any, *, field: str) -> int | None:
     if value is None:
         return None
-    thousandths = weight_of(value, field=field)
+    thousandths = parse_weight(value, field=field)
     if 0 < thousandths < 1000:
         remedy = "use a multiplier such as 1.5 (50% above the limits), or none"
         raise InvalidRequest(field, f"{value!s:.40} is less than 1", remedy)
@@ -134,13 +136,13 @@ def _parse_boolean(value: object, *, field: str) -> bool:
 
 # Each parser returns the value for the message, or None to unset the field.
 _PARSERS: Final[dict[FieldType, Callable[..., Any]]] = {
-    FieldType.AMOUNTS: limits_of,
+    FieldType.AMOUNTS: parse_limits,
     FieldType.COUNT: _parse_count,
     FieldType.DURATION: _parse_duration,
     FieldType.MULTIPLIER: _parse_multiplier,
     FieldType.PRIORITY: _parse_priority,
     FieldType.ENFORCEMENT: _parse_enforcement,
     FieldType.BOOLEAN: _parse_boolean,
-    FieldType.BUDGETS: budgets_of,
-    FieldType.ADJUSTMENTS: adjustments_of,
+    FieldType.BUDGETS: parse_budgets,
+    FieldType.ADJUSTMENTS: parse_adjustments,
 }

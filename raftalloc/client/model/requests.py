@@ -14,9 +14,9 @@ from raftalloc.api.v1 import reservations_pb2, types_pb2
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.placement import Terms
-from raftalloc.client.model.quantities import Amount, vector_of
-from raftalloc.client.model.times import Length, Moment, length_ms, moment_ms
-from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, text_of
+from raftalloc.client.model.quantities import Amount, parse_resources
+from raftalloc.client.model.times import Duration, Timestamp, to_duration_ms, to_epoch_ms
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, format_quantity
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -92,15 +92,15 @@ class Constraint:
         Raises:
             InvalidRequest: The key, operator or values are invalid.
         """
-        operator = member_of(Operator, self.operator, field=f"{path}.operator")
-        texts = [str(value) for value in _items(self.values, f"{path}.values")]
-        wanted = {Operator.EXISTS: (0, 0), Operator.GT: (1, 1), Operator.LT: (1, 1)}
-        least, most = wanted.get(operator, (1, 64))
-        if not least <= len(texts) <= most:
+        operator = parse_enum(Operator, self.operator, field=f"{path}.operator")
+        texts = [str(value) for value in _check_list(self.values, f"{path}.values")]
+        arity = {Operator.EXISTS: (0, 0), Operator.GT: (1, 1), Operator.LT: (1, 1)}
+        minimum, maximum = arity.get(operator, (1, 64))
+        if not minimum <= len(texts) <= maximum:
             raise InvalidRequest(
                 f"{path}.values",
                 f"has {len(texts)} values",
-                f"{operator.name} takes {least} to {most}",
+                f"{operator.name} takes {minimum} to {maximum}",
             )
         return types_pb2.Constraint(
             key=check_name(self.key, field=f"{path}.key"),
@@ -142,9 +142,9 @@ class ResourceRequest:
     resources: Mapping[str, Amount]
     workflow_id: str = ""
     priority: Priority = Priority.MEDIUM
-    duration: Length = 0
-    wait: Length = 0
-    lease_ttl: Length = 0
+    duration: Duration = 0
+    wait: Duration = 0
+    lease_ttl: Duration = 0
     agent_type: str = ""
     gpu_models: Sequence[str] = ()
     constraints: Sequence[Constraint] = ()
@@ -163,7 +163,7 @@ class ResourceRequest:
         Raises:
             InvalidRequest: A field is invalid.
         """
-        ttl_ms = length_ms(self.lease_ttl, field="lease_ttl")
+        ttl_ms = to_duration_ms(self.lease_ttl, field="lease_ttl")
         if 0 < ttl_ms < LEASE_TTL_MS_MIN:
             raise InvalidRequest("lease_ttl", f"{ttl_ms} ms is too short", "use at least 0.1 s")
         key = check_name(self.idempotency_key, field="idempotency_key", optional=True)
@@ -171,29 +171,29 @@ class ResourceRequest:
             agent_id=check_name(self.agent_id, field="agent_id"),
             agent_type=check_name(self.agent_type, field="agent_type", optional=True),
             workflow_id=check_name(self.workflow_id, field="workflow_id", optional=True),
-            priority=_priority(self.priority),
-            resources=_demand(self.resources),
-            gpu_models=names_of(self.gpu_models, "gpu_models"),
-            constraints=_constraints(self.constraints),
-            count=_whole(self.count, "count", 1, COUNT_MAX),
-            gang=_flag(self.gang, "gang"),
-            non_preemptible=_flag(self.non_preemptible, "non_preemptible"),
-            on_preempt=_on_preempt(self.on_preempt),
-            duration_ms=length_ms(self.duration, field="duration"),
+            priority=_parse_priority(self.priority),
+            resources=_parse_demand(self.resources),
+            gpu_models=check_names(self.gpu_models, "gpu_models"),
+            constraints=_constraints_to_proto(self.constraints),
+            count=_check_int(self.count, "count", 1, COUNT_MAX),
+            gang=_check_bool(self.gang, "gang"),
+            non_preemptible=_check_bool(self.non_preemptible, "non_preemptible"),
+            on_preempt=_parse_on_preempt(self.on_preempt),
+            duration_ms=to_duration_ms(self.duration, field="duration"),
             lease_ttl_ms=ttl_ms,
-            wait_ms=length_ms(self.wait, field="wait"),
-            policy=types_pb2.Policy.ValueType(member_of(Policy, self.policy, field="policy")),
-            reservation_id=_whole(self.reservation_id, "reservation_id", 0, (1 << 63) - 1),
+            wait_ms=to_duration_ms(self.wait, field="wait"),
+            policy=types_pb2.Policy.ValueType(parse_enum(Policy, self.policy, field="policy")),
+            reservation_id=_check_int(self.reservation_id, "reservation_id", 0, (1 << 63) - 1),
             terms=self.terms.to_message() if self.terms else None,
             idempotency=types_pb2.Idempotency(key=key) if key else None,
         )
 
 
-def reserve_message(
+def build_reserve_request(
     *,
     workflow_id: str,
-    start_time: Moment,
-    duration: Length,
+    start_time: Timestamp,
+    duration: Duration,
     resources: Mapping[str, Amount],
     priority: Priority,
     agent_id: str,
@@ -202,7 +202,7 @@ def reserve_message(
     constraints: Sequence[Constraint],
 ) -> reservations_pb2.ReserveRequest:
     """Build a request for one reservation window, or raise `InvalidRequest`."""
-    duration_ms = length_ms(duration, field="duration")
+    duration_ms = to_duration_ms(duration, field="duration")
     if not duration_ms:
         raise InvalidRequest(
             "duration", "must be greater than 0", "specify the length of the reservation in seconds"
@@ -211,68 +211,68 @@ def reserve_message(
         workflow_id=check_name(workflow_id, field="workflow_id"),
         agent_id=check_name(agent_id, field="agent_id", optional=True),
         agent_type=check_name(agent_type, field="agent_type", optional=True),
-        priority=_priority(priority),
-        resources=_demand(resources),
-        gpu_models=names_of(gpu_models, "gpu_models"),
-        constraints=_constraints(constraints),
-        start_ms=moment_ms(start_time, field="start_time"),
+        priority=_parse_priority(priority),
+        resources=_parse_demand(resources),
+        gpu_models=check_names(gpu_models, "gpu_models"),
+        constraints=_constraints_to_proto(constraints),
+        start_ms=to_epoch_ms(start_time, field="start_time"),
         duration_ms=duration_ms,
     )
 
 
-def member_of(kind: type[Member], value: object, *, field: str) -> Member:
+def parse_enum(enum_type: type[Member], value: object, *, field: str) -> Member:
     """Resolve an enum member, value or name, or raise `InvalidRequest` listing the choices."""
     try:
         if isinstance(value, str):
-            return kind[value.upper()]
-        return kind(None if isinstance(value, bool) else value)
+            return enum_type[value.upper()]
+        return enum_type(None if isinstance(value, bool) else value)
     except (KeyError, ValueError):
-        known = ", ".join(member.name for member in kind)
+        known = ", ".join(member.name for member in enum_type)
         shown = f"{value!r:.40}"
         raise InvalidRequest(
-            field, f"{shown} is not a valid {kind.__name__}", f"use one of {known}"
+            field, f"{shown} is not a valid {enum_type.__name__}", f"use one of {known}"
         ) from None
 
 
-def _demand(resources: Mapping[str, Amount]) -> dict[str, int]:
+def _parse_demand(resources: Mapping[str, Amount]) -> dict[str, int]:
     """Convert a demand. GPUs must be a fraction of one device or a whole number."""
-    demand = vector_of(resources)
+    demand = parse_resources(resources)
     gpu = demand.get(GPU, 0)
     if gpu > DEVICE_UNITS and gpu % DEVICE_UNITS:
         raise InvalidRequest(
             f"resources.{GPU}",
-            f"{text_of(GPU, gpu)} is neither a fraction of one GPU nor a whole number of GPUs",
+            f"{format_quantity(GPU, gpu)} is neither a fraction of one GPU nor a whole number of GPUs",
             "request less than 1, or a whole number",
         )
     return demand
 
 
-def _priority(value: object) -> types_pb2.Priority.ValueType:
-    return types_pb2.Priority.ValueType(member_of(Priority, value, field="priority"))
+def _parse_priority(value: object) -> types_pb2.Priority.ValueType:
+    return types_pb2.Priority.ValueType(parse_enum(Priority, value, field="priority"))
 
 
-def names_of(values: Sequence[str], path: str) -> list[str]:
+def check_names(values: Sequence[str], path: str) -> list[str]:
     """Validate a list of names, or raise `InvalidRequest`."""
-    return [check_name(value, field=path) for value in _items(values, path)]
+    return [check_name(value, field=path) for value in _check_list(values, path)]
 
 
-def _constraints(values: Sequence[Constraint]) -> list[types_pb2.Constraint]:
-    found = _items(values, "constraints")
-    if len(found) > CONSTRAINTS_MAX:
+def _constraints_to_proto(values: Sequence[Constraint]) -> list[types_pb2.Constraint]:
+    constraints = _check_list(values, "constraints")
+    if len(constraints) > CONSTRAINTS_MAX:
         raise InvalidRequest(
-            "constraints", f"has {len(found)} entries", f"use at most {CONSTRAINTS_MAX}"
+            "constraints", f"has {len(constraints)} entries", f"use at most {CONSTRAINTS_MAX}"
         )
-    for position, value in enumerate(found):
+    for position, value in enumerate(constraints):
         if not isinstance(value, Constraint):
             raise InvalidRequest(
                 f"constraints[{position}]",
                 "is not a Constraint",
                 'for example, Constraint("zone", Operator.IN, ("a",))',
             )
-    return [value.to_message(f"constraints[{at}]") for at, value in enumerate(found)]
+    return [value.to_message(f"constraints[{index}]") for index, value in enumerate(constraints)]
 
 
-def _items(values: Sequence[Item], path: str) -> Sequence[Item]:
+def _check_list(values: Sequence[Item], path: str) -> Sequence[Item]:
     """Require a list or tuple. A bare string is a common mistake."""
     if not isinstance(values, (list, tuple)):
         remedy = f"use [{values[:40]!r}]" if isinstance(values, str) else 'for example, ["a", "b"]'
@@ -280,21 +280,21 @@ def _items(values: Sequence[Item], path: str) -> Sequence[Item]:
     return values
 
 
-def _whole(value: int, path: str, low: int, high: int) -> int:
+def _check_int(value: int, path: str, low: int, high: int) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
         raise InvalidRequest(path, "is not an integer in the allowed range", f"use {low} to {high}")
     return value
 
 
-def _on_preempt(name: str) -> AllocateRequest.OnPreempt.ValueType:
+def _parse_on_preempt(name: str) -> AllocateRequest.OnPreempt.ValueType:
     """Map the option to its enum value. The default, "end", leaves the field unset."""
-    found = _ON_PREEMPT.get(name)
-    if found is None:
+    action = _ON_PREEMPT.get(name)
+    if action is None:
         raise InvalidRequest("on_preempt", f"unknown value {name!r}", "use end or requeue")
-    return found
+    return action
 
 
-def _flag(value: bool, path: str) -> bool:
+def _check_bool(value: bool, path: str) -> bool:
     if not isinstance(value, bool):
         raise InvalidRequest(
             path, f"must be a bool, not {type(value).__name__}", "use True or False"

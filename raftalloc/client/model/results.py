@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from raftalloc.client.model.adjustments import figures_of, limit_now
-from raftalloc.client.model.budgets import BudgetFigures, DelegationFigures
-from raftalloc.client.model.quantities import amount_of, amounts_of
-from raftalloc.client.model.times import moment_of
-from raftalloc.core.model.quantities import is_kind, unit_of
+from raftalloc.client.model.adjustments import adjustment_statuses, effective_limit
+from raftalloc.client.model.budgets import BudgetStatus, DelegationStatus
+from raftalloc.client.model.quantities import to_whole_units, vector_to_whole_units
+from raftalloc.client.model.times import to_datetime
+from raftalloc.core.model.quantities import display_unit, is_valid_kind
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import events_pb2, quotas_pb2, types_pb2, usage_pb2
     from raftalloc.errors import Rejected
 
-Figures = TypeVar("Figures")
+Stats = TypeVar("Stats")
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,38 +65,38 @@ class Refusal:
         return cls(error.code, error.message, error.field, error.remedy, error.numbers)
 
 
-class ByKind(Mapping[str, Figures], Generic[Figures]):
+class ByKind(Mapping[str, Stats], Generic[Stats]):
     """Statistics by resource kind. Iteration covers only the kinds in the response."""
 
-    def __init__(self, figures: Mapping[str, Figures]) -> None:
-        self._figures = dict(figures)
+    def __init__(self, stats: Mapping[str, Stats]) -> None:
+        self._stats = dict(stats)
 
-    def __getitem__(self, kind: str) -> Figures:
-        if kind not in self._figures and not is_kind(kind):
+    def __getitem__(self, kind: str) -> Stats:
+        if kind not in self._stats and not is_valid_kind(kind):
             raise KeyError(kind)
-        found = self._figures.get(kind)
-        return self._nothing(kind) if found is None else found
+        stats = self._stats.get(kind)
+        return self._default_stats(kind) if stats is None else stats
 
-    def __getattr__(self, name: str) -> Figures:
-        if name.startswith("_") or not is_kind(name):
+    def __getattr__(self, name: str) -> Stats:
+        if name.startswith("_") or not is_valid_kind(name):
             raise AttributeError(
                 f"{type(self).__name__} has no attribute or resource kind {name!r}"
             )
         return self[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._figures)
+        return iter(self._stats)
 
     def __len__(self) -> int:
-        return len(self._figures)
+        return len(self._stats)
 
     def __contains__(self, kind: object) -> bool:
-        return kind in self._figures
+        return kind in self._stats
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({self._figures!r})"
+        return f"{type(self).__name__}({self._stats!r})"
 
-    def _nothing(self, kind: str) -> Figures:
+    def _default_stats(self, kind: str) -> Stats:
         """Return the statistics for a kind that is absent from the response."""
         raise NotImplementedError
 
@@ -159,28 +159,28 @@ class QuotaUsage(ByKind[KindQuota]):
         message: quotas_pb2.QuotaUsage,
         agents: Iterable[quotas_pb2.AgentUsage] = (),
     ) -> None:
-        super().__init__({kind.kind: _quota_figures(kind) for kind in message.kinds})
+        super().__init__({kind.kind: _quota_from_proto(kind) for kind in message.kinds})
         self.agent_type = message.agent_type
         self.parent = message.parent
         self.allocations_count = message.allocations_count
         self.implicit = message.implicit
         weight = message.weight_now if message.HasField("weight_now") else message.weight
         self.weight = weight / 1000
-        self.adjustments = figures_of(message)
+        self.adjustments = adjustment_statuses(message)
         self.share = message.share_millionths / 1_000_000
         self.version = message.version
         self.soft = message.allowance.soft
-        ruled = message.allowance.HasField("allocations_max")
-        self.allocations_max = message.allowance.allocations_max if ruled else None
+        has_limit = message.allowance.HasField("allocations_max")
+        self.allocations_max = message.allowance.allocations_max if has_limit else None
         self.agents = {agent.agent_id: AgentUsage(agent) for agent in agents}
-        self.budgets = tuple(map(BudgetFigures.of, message.budgets))
-        self.delegations = tuple(map(DelegationFigures.of, message.delegations))
+        self.budgets = tuple(map(BudgetStatus.of, message.budgets))
+        self.delegations = tuple(map(DelegationStatus.of, message.delegations))
         self.burst_left = timedelta(milliseconds=message.burst_left_ms)
-        self.burst_until = moment_of(message.burst_until_ms)
-        self.overrun_at = moment_of(message.overrun_ms)
+        self.burst_until = to_datetime(message.burst_until_ms)
+        self.overrun_at = to_datetime(message.overrun_ms)
 
-    def _nothing(self, kind: str) -> KindQuota:
-        return KindQuota(used=0, limit=None, available=None, unit=unit_of(kind))
+    def _default_stats(self, kind: str) -> KindQuota:
+        return KindQuota(used=0, limit=None, available=None, unit=display_unit(kind))
 
 
 class AgentUsage(ByKind[KindQuota]):
@@ -197,30 +197,33 @@ class AgentUsage(ByKind[KindQuota]):
     """
 
     def __init__(self, message: quotas_pb2.AgentUsage) -> None:
-        super().__init__({kind.kind: _agent_figures(kind) for kind in message.kinds})
+        super().__init__({kind.kind: _agent_quota_from_proto(kind) for kind in message.kinds})
         self.agent_id = message.agent_id
         self.quota = message.quota
         self.allocations_count = message.allocations_count
-        ruled = message.HasField("allocations_max")
-        self.allocations_max = message.allocations_max if ruled else None
+        has_limit = message.HasField("allocations_max")
+        self.allocations_max = message.allocations_max if has_limit else None
 
-    def _nothing(self, kind: str) -> KindQuota:
-        return KindQuota(used=0, limit=None, available=None, unit=unit_of(kind))
+    def _default_stats(self, kind: str) -> KindQuota:
+        return KindQuota(used=0, limit=None, available=None, unit=display_unit(kind))
 
 
 def parents_first(quotas: Iterable[quotas_pb2.QuotaUsage]) -> Iterator[quotas_pb2.QuotaUsage]:
     """Yield quotas in depth-first pre-order, keeping siblings in their input order."""
-    below: dict[str, list[quotas_pb2.QuotaUsage]] = {}
+    children_by_parent: dict[str, list[quotas_pb2.QuotaUsage]] = {}
     for quota in quotas:
-        below.setdefault(quota.parent, []).append(quota)
-    known = {quota.agent_type for children in below.values() for quota in children}
+        children_by_parent.setdefault(quota.parent, []).append(quota)
+    known = {quota.agent_type for children in children_by_parent.values() for quota in children}
     pending = [
-        quota for parent, children in below.items() if parent not in known for quota in children
+        quota
+        for parent, children in children_by_parent.items()
+        if parent not in known
+        for quota in children
     ][::-1]
     while pending:
         quota = pending.pop()
         yield quota
-        pending += reversed(below.get(quota.agent_type, []))
+        pending += reversed(children_by_parent.get(quota.agent_type, []))
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,17 +264,17 @@ class UtilizationMetrics(ByKind[KindUtilization]):
     """
 
     def __init__(self, message: usage_pb2.UtilizationResponse) -> None:
-        super().__init__({kind.kind: _utilization_figures(kind) for kind in message.kinds})
+        super().__init__({kind.kind: _utilization_from_proto(kind) for kind in message.kinds})
         self.active_allocations = message.active_allocations
         self.waiting_requests = message.waiting_requests
         self.nodes_ready = message.nodes_ready
         self.nodes_total = message.nodes_total
         self.providers_total = message.providers_total
         self.index = message.index
-        self.at = moment_of(message.at_ms)
+        self.at = to_datetime(message.at_ms)
 
-    def _nothing(self, kind: str) -> KindUtilization:
-        return KindUtilization(0, 0, 0, 0, 0.0, unit_of(kind))
+    def _default_stats(self, kind: str) -> KindUtilization:
+        return KindUtilization(0, 0, 0, 0, 0.0, display_unit(kind))
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,49 +313,49 @@ class HistoryRecord:
             agent_id=row.agent_id,
             workflow_id=row.workflow_id,
             node_id=row.node_id,
-            resources=amounts_of(row.resources),
-            granted_at=moment_of(row.granted_ms),
-            ended_at=moment_of(row.ended_ms),
+            resources=vector_to_whole_units(row.resources),
+            granted_at=to_datetime(row.granted_ms),
+            ended_at=to_datetime(row.ended_ms),
             end_reason=row.end_reason,
             waited=row.waited_ms / 1000,
             index=row.index,
         )
 
 
-def _quota_figures(kind: quotas_pb2.QuotaUsage.Kind) -> KindQuota:
-    name, limit = kind.kind, limit_now(kind)
+def _quota_from_proto(kind: quotas_pb2.QuotaUsage.Kind) -> KindQuota:
+    name, limit = kind.kind, effective_limit(kind)
     return KindQuota(
-        used=amount_of(name, kind.used),
-        limit=amount_of(name, limit) if kind.limited else None,
-        available=amount_of(name, limit - kind.used) if kind.limited else None,
-        unit=unit_of(name),
-        nominal=amount_of(name, kind.nominal),
-        borrowed=amount_of(name, kind.borrowed),
-        lent=amount_of(name, kind.lent),
-        left=amount_of(name, kind.available) if kind.bounded else None,
-        entitlement=amount_of(name, kind.entitlement) if kind.entitled else None,
-        past=amount_of(name, kind.past_use),
+        used=to_whole_units(name, kind.used),
+        limit=to_whole_units(name, limit) if kind.limited else None,
+        available=to_whole_units(name, limit - kind.used) if kind.limited else None,
+        unit=display_unit(name),
+        nominal=to_whole_units(name, kind.nominal),
+        borrowed=to_whole_units(name, kind.borrowed),
+        lent=to_whole_units(name, kind.lent),
+        left=to_whole_units(name, kind.available) if kind.bounded else None,
+        entitlement=to_whole_units(name, kind.entitlement) if kind.entitled else None,
+        past=to_whole_units(name, kind.past_use),
     )
 
 
-def _agent_figures(kind: quotas_pb2.AgentUsage.Kind) -> KindQuota:
+def _agent_quota_from_proto(kind: quotas_pb2.AgentUsage.Kind) -> KindQuota:
     name = kind.kind
     return KindQuota(
-        used=amount_of(name, kind.used),
-        limit=amount_of(name, kind.limit) if kind.limited else None,
+        used=to_whole_units(name, kind.used),
+        limit=to_whole_units(name, kind.limit) if kind.limited else None,
         available=None,
-        unit=unit_of(name),
+        unit=display_unit(name),
     )
 
 
-def _utilization_figures(kind: usage_pb2.KindUtilization) -> KindUtilization:
+def _utilization_from_proto(kind: usage_pb2.KindUtilization) -> KindUtilization:
     name = kind.kind
     return KindUtilization(
-        capacity=amount_of(name, kind.capacity),
-        used=amount_of(name, kind.used),
-        reserved=amount_of(name, kind.reserved),
-        available=amount_of(name, kind.available),
+        capacity=to_whole_units(name, kind.capacity),
+        used=to_whole_units(name, kind.used),
+        reserved=to_whole_units(name, kind.reserved),
+        available=to_whole_units(name, kind.available),
         utilization=kind.used / kind.capacity if kind.capacity else 0.0,
-        unit=unit_of(name),
+        unit=display_unit(name),
         measured=kind.measured / kind.measured_capacity if kind.measured_capacity else None,
     )

@@ -17,12 +17,12 @@ from typing import Final
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import InvalidRequest
 
-Length = int | float | Decimal | timedelta | str
-Moment = datetime | str
+Duration = int | float | Decimal | timedelta | str
+Timestamp = datetime | str
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_TEXT: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,3})?)(ms|s|m|h|d|w)")
-_MS_OF: Final = {
+_DURATION_PATTERN: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,3})?)(ms|s|m|h|d|w)")
+_MS_PER_UNIT: Final = {
     "ms": 1,
     "s": 1000,
     "m": 60_000,
@@ -32,7 +32,7 @@ _MS_OF: Final = {
 }
 
 
-def length_ms(value: Length | None, *, field: str) -> int:
+def to_duration_ms(value: Duration | None, *, field: str) -> int:
     """Convert a duration to milliseconds, treating None as 0.
 
     Raises `InvalidRequest` unless it is a whole number of milliseconds from 0 to ten years.
@@ -53,29 +53,29 @@ def length_ms(value: Length | None, *, field: str) -> int:
     return exact.numerator
 
 
-def moment_ms(value: Moment, *, field: str) -> int:
+def to_epoch_ms(value: Timestamp, *, field: str) -> int:
     """Truncate a timestamp to epoch milliseconds, or raise `InvalidRequest`."""
     remedy = 'use a string such as "2026-12-01T09:00:00Z", or a datetime with a time zone'
     if isinstance(value, str):
         try:
-            moment = datetime.fromisoformat(value)
+            timestamp = datetime.fromisoformat(value)
         except ValueError:
             raise InvalidRequest(
                 field, f"{value[:40]!r} is not a valid ISO 8601 time", remedy
             ) from None
     elif isinstance(value, datetime):
-        moment = value
+        timestamp = value
     else:
         raise InvalidRequest(field, f"{type(value).__name__} is not a valid timestamp", remedy)
-    if moment.tzinfo is None:
-        raise InvalidRequest(field, f"{moment.isoformat()} has no time zone", remedy)
-    since = (moment - _EPOCH) // timedelta(milliseconds=1)
-    if since < 0:
-        raise InvalidRequest(field, f"{moment.isoformat()} is before 1970", remedy)
-    return since
+    if timestamp.tzinfo is None:
+        raise InvalidRequest(field, f"{timestamp.isoformat()} has no time zone", remedy)
+    epoch_ms = (timestamp - _EPOCH) // timedelta(milliseconds=1)
+    if epoch_ms < 0:
+        raise InvalidRequest(field, f"{timestamp.isoformat()} is before 1970", remedy)
+    return epoch_ms
 
 
-def index_or_ms(at: int | Moment | None, *, field: str) -> tuple[int, int]:
+def parse_index_or_time(at: int | Timestamp | None, *, field: str) -> tuple[int, int]:
     """Return `(at_index, at_time_ms)` for a log index or timestamp; (0, 0) means now."""
     if at is None:
         return 0, 0
@@ -85,24 +85,24 @@ def index_or_ms(at: int | Moment | None, *, field: str) -> tuple[int, int]:
                 field, f"{at} is not a valid log index", "use an integer greater than 0"
             )
         return at, 0
-    return 0, moment_ms(at, field=field)
+    return 0, to_epoch_ms(at, field=field)
 
 
-def moment_of(ms: int) -> datetime | None:
+def to_datetime(ms: int) -> datetime | None:
     """Convert epoch milliseconds to a UTC datetime, or None for 0 (unset)."""
     return _EPOCH + timedelta(milliseconds=ms) if ms else None
 
 
-def _exact_ms(value: Length, field: str) -> Fraction:
+def _exact_ms(value: Duration, field: str) -> Fraction:
     """Return a duration in milliseconds, without rounding."""
     remedy = 'use seconds (3600), a timedelta or a string such as "24h"'
     if isinstance(value, timedelta):
         return Fraction(value // timedelta(microseconds=1), 1000)
     if isinstance(value, str):
-        found = _TEXT.fullmatch(value)
-        if found is None:
+        match = _DURATION_PATTERN.fullmatch(value)
+        if match is None:
             raise InvalidRequest(field, f"{value[:40]!r} is not a valid duration", remedy)
-        return Fraction(found[1]) * _MS_OF[found[2]]
+        return Fraction(match[1]) * _MS_PER_UNIT[match[2]]
     if isinstance(value, bool) or not isinstance(value, (numbers.Real, Decimal)):
         raise InvalidRequest(field, f"{type(value).__name__} is not a valid duration", remedy)
     if isinstance(value, numbers.Rational):

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import ledger_pb2
 from raftalloc.client.model.quantities import Amount, check_kind
-from raftalloc.client.model.times import moment_ms, moment_of
-from raftalloc.core.model.quantities import unit_of
+from raftalloc.client.model.times import to_datetime, to_epoch_ms
+from raftalloc.core.model.quantities import display_unit
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from raftalloc.client.model.times import Moment
+    from raftalloc.client.model.times import Timestamp
 
 MICRO: Final = 1_000_000
 HOUR_MS: Final = 3_600_000
@@ -79,16 +79,20 @@ class UsageReport:
         """Convert from the protobuf response to a report grouped by `by`."""
         return cls(
             by,
-            moment_of(answer.from_ms),
-            moment_of(answer.until_ms),
-            tuple(map(_line, answer.lines)),
+            to_datetime(answer.from_ms),
+            to_datetime(answer.until_ms),
+            tuple(map(_line_from_proto, answer.lines)),
             {(each.group, each.account): Decimal(each.micros) / MICRO for each in answer.costs},
             {
-                each.kind: _hours(each.capacity_unit_seconds, each.capacity_unit_ms, each.scale)
+                each.kind: _to_unit_hours(
+                    each.capacity_unit_seconds, each.capacity_unit_ms, each.scale
+                )
                 for each in answer.totals
             },
             {
-                each.kind: _hours(each.overdrawn_unit_seconds, each.overdrawn_unit_ms, each.scale)
+                each.kind: _to_unit_hours(
+                    each.overdrawn_unit_seconds, each.overdrawn_unit_ms, each.scale
+                )
                 for each in answer.totals
                 if each.overdrawn_unit_seconds or each.overdrawn_unit_ms
             },
@@ -96,10 +100,10 @@ class UsageReport:
         )
 
 
-def report_message(
+def build_report_request(
     by: str,
-    since: Moment | int,
-    until: Moment | int | None = None,
+    since: Timestamp | int,
+    until: Timestamp | int | None = None,
     *,
     level: int = 1,
     rates: Mapping[str, Amount | Mapping[str, Amount]] | None = None,
@@ -113,30 +117,32 @@ def report_message(
     """
     return ledger_pb2.ReportRequest(
         by=by,
-        from_ms=since if isinstance(since, int) else moment_ms(since, field="since"),
+        from_ms=since if isinstance(since, int) else to_epoch_ms(since, field="since"),
         until_ms=_until_ms(until),
         level=level,
-        rates=rate_messages(rates or {}),
+        rates=parse_rates(rates or {}),
         billing=billing,
     )
 
 
-def rate_messages(
+def parse_rates(
     rates: Mapping[str, Amount | Mapping[str, Amount]],
 ) -> list[ledger_pb2.Rate]:
     """Convert prices per unit-hour to messages, or raise `InvalidRequest`."""
-    found = []
-    for kind, given in rates.items():
+    messages = []
+    for kind, rate in rates.items():
         check_kind(kind, "rates")
-        by_class = given if isinstance(given, dict) else {"": given}
+        by_class = rate if isinstance(rate, dict) else {"": rate}
         for node_class, amount in by_class.items():
             field = f"rates.{kind}" + (f".{node_class}" if node_class else "")
-            micros = _micros(amount, field)
-            found.append(ledger_pb2.Rate(kind=kind, node_class=node_class, micros_per_hour=micros))
-    return found
+            micros = _parse_micros(amount, field)
+            messages.append(
+                ledger_pb2.Rate(kind=kind, node_class=node_class, micros_per_hour=micros)
+            )
+    return messages
 
 
-def _micros(amount: object, field: str) -> int:
+def _parse_micros(amount: object, field: str) -> int:
     """Convert a rate to millionths, without rounding."""
     remedy = "use 0 to 1000000 with at most six decimal places, such as 0.04"
     try:
@@ -150,23 +156,23 @@ def _micros(amount: object, field: str) -> int:
     return int(micros)
 
 
-def _until_ms(until: Moment | int | None) -> int:
+def _until_ms(until: Timestamp | int | None) -> int:
     if until is None or isinstance(until, int):
         return until or 0
-    return moment_ms(until, field="until")
+    return to_epoch_ms(until, field="until")
 
 
-def _line(line: ledger_pb2.ReportLine) -> UsageLine:
+def _line_from_proto(line: ledger_pb2.ReportLine) -> UsageLine:
     return UsageLine(
         line.group,
         line.account,
         line.kind,
         line.node_class,
         line.unit_seconds * SECOND_MS + line.unit_ms,
-        _hours(line.unit_seconds, line.unit_ms, line.scale),
-        f"{unit_of(line.kind)} x h",
+        _to_unit_hours(line.unit_seconds, line.unit_ms, line.scale),
+        f"{display_unit(line.kind)} x h",
     )
 
 
-def _hours(unit_seconds: int, unit_ms: int, scale: int) -> Fraction:
+def _to_unit_hours(unit_seconds: int, unit_ms: int, scale: int) -> Fraction:
     return Fraction(unit_seconds * SECOND_MS + unit_ms, scale * HOUR_MS)

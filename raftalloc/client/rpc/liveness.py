@@ -24,15 +24,15 @@ if TYPE_CHECKING:
     from raftalloc.client.rpc.routing import Router
     from raftalloc.client.rpc.transport import Transport
 
-Answer = TypeVar("Answer", bound=Message)
+Response = TypeVar("Response", bound=Message)
 
-LOOK_S: Final = 0.1
-SILENT_S: Final = 0.3
-ASK_S: Final = 0.5
+CHECK_INTERVAL_S: Final = 0.1
+PROBE_AFTER_S: Final = 0.3
+PROBE_TIMEOUT_S: Final = 0.5
 _STATUS: Final = "/raftalloc.api.v1.Admin/Status"
 
 
-class Vigil:
+class LivenessProbe:
     """Creates transports and monitors their unary calls. Bound to one event loop."""
 
     def __init__(self, connect: Callable[[str], Transport], now: Callable[[], float]) -> None:
@@ -40,10 +40,10 @@ class Vigil:
         self._connect = connect
         self._now = now
         self._router: Router | None = None
-        self._beneath: dict[str, Transport] = {}
-        self._under_way: dict[str, dict[asyncio.Timeout, float]] = {}
-        self._heard_at: dict[str, float] = {}
-        self._asking: dict[str, asyncio.Task[None]] = {}
+        self._transports: dict[str, Transport] = {}
+        self._in_flight: dict[str, dict[asyncio.Timeout, float]] = {}
+        self._last_response_at: dict[str, float] = {}
+        self._probes: dict[str, asyncio.Task[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
 
@@ -53,20 +53,22 @@ class Vigil:
 
     def connect(self, address: str) -> Transport:
         """Create a monitored transport to a replica."""
-        beneath = self._beneath[address] = self._connect(address)
-        return _Watched(self, address, beneath)
+        inner = self._transports[address] = self._connect(address)
+        return _MonitoredTransport(self, address, inner)
 
-    def began(self, address: str, scope: asyncio.Timeout) -> None:
+    def on_call_start(self, address: str, scope: asyncio.Timeout) -> None:
         """Register a call. Expiring `scope` aborts it."""
-        self._under_way.setdefault(address, {})[scope] = self._now()
+        self._in_flight.setdefault(address, {})[scope] = self._now()
         if self._timer is None and not self._closed:
-            self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+            self._timer = asyncio.get_running_loop().call_later(
+                CHECK_INTERVAL_S, self._check_stalled
+            )
 
-    def ended(self, address: str, scope: asyncio.Timeout) -> None:
+    def on_call_end(self, address: str, scope: asyncio.Timeout) -> None:
         """Unregister a call, whatever its outcome."""
-        del self._under_way[address][scope]
+        del self._in_flight[address][scope]
         if not scope.expired():
-            self._heard_at[address] = self._now()
+            self._last_response_at[address] = self._now()
 
     async def close(self) -> None:
         """Stop probing, even if calls are still in flight."""
@@ -74,99 +76,101 @@ class Vigil:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        await _end(list(self._asking.values()))
+        await _cancel_and_wait(list(self._probes.values()))
 
-    def _look(self) -> None:
+    def _check_stalled(self) -> None:
         """Start a probe for each replica whose oldest call has stalled."""
         self._timer = None
         now = self._now()
-        for address, calls in self._under_way.items():
-            began = next(iter(calls.values()), now)
-            silent = now - max(began, self._heard_at.get(address, 0.0))
-            if silent > SILENT_S and address not in self._asking:
+        for address, calls in self._in_flight.items():
+            started_at = next(iter(calls.values()), now)
+            silent = now - max(started_at, self._last_response_at.get(address, 0.0))
+            if silent > PROBE_AFTER_S and address not in self._probes:
                 task = asyncio.create_task(
-                    self._ask_others(address), name=f"liveness-probe-{address}"
+                    self._probe_peers(address), name=f"liveness-probe-{address}"
                 )
-                self._asking[address] = task
-                task.add_done_callback(lambda _, done=address: self._asking.pop(done))  # type: ignore[misc]
-        if any(self._under_way.values()):
-            self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+                self._probes[address] = task
+                task.add_done_callback(lambda _, done=address: self._probes.pop(done))  # type: ignore[misc]
+        if any(self._in_flight.values()):
+            self._timer = asyncio.get_running_loop().call_later(
+                CHECK_INTERVAL_S, self._check_stalled
+            )
 
-    async def _ask_others(self, silent: str) -> None:
+    async def _probe_peers(self, silent: str) -> None:
         """Abort calls to the silent replica if a peer reports a different leader."""
         assert self._router is not None
         others = [address for address in self._router.endpoints if address != silent]
-        asking = [asyncio.create_task(self._leader_by(address)) for address in others]
+        queries = [asyncio.create_task(self._query_leader(address)) for address in others]
         try:
-            for answered in asyncio.as_completed(asking):
-                leader = await answered
+            for query in asyncio.as_completed(queries):
+                leader = await query
                 if leader not in ("", silent):
-                    self._router.failed(silent)
-                    self._router.leader_is(leader)
-                    self._give_up(silent)
+                    self._router.record_failure(silent)
+                    self._router.set_leader(leader)
+                    self._abort_calls(silent)
                     return
         finally:
-            await _end(asking)
+            await _cancel_and_wait(queries)
 
-    async def _leader_by(self, address: str) -> str:
+    async def _query_leader(self, address: str) -> str:
         """Return the leader address known to a replica; empty if unknown or unreachable."""
         assert self._router is not None
-        if address not in self._beneath:
+        if address not in self._transports:
             self._router.transport(address)
         request = admin_pb2.StatusRequest()
         try:
-            status, _ = await self._beneath[address].unary(
-                _STATUS, request, admin_pb2.StatusResponse, timeout=ASK_S
+            status, _ = await self._transports[address].unary(
+                _STATUS, request, admin_pb2.StatusResponse, timeout=PROBE_TIMEOUT_S
             )
         except RaftallocError:
             return ""
         return status.leader_address
 
-    def _give_up(self, address: str) -> None:
+    def _abort_calls(self, address: str) -> None:
         now = asyncio.get_running_loop().time()
-        for scope in list(self._under_way.get(address, ())):
+        for scope in list(self._in_flight.get(address, ())):
             scope.reschedule(now)
 
 
-async def _end(tasks: Sequence[asyncio.Task[Any]]) -> None:
+async def _cancel_and_wait(tasks: Sequence[asyncio.Task[Any]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def unwatched(transport: Transport) -> Transport:
+def unmonitored(transport: Transport) -> Transport:
     """Bypass monitoring for a call to a specific replica, where leadership is irrelevant."""
-    return transport.beneath if isinstance(transport, _Watched) else transport
+    return transport.inner if isinstance(transport, _MonitoredTransport) else transport
 
 
-class _Watched:
+class _MonitoredTransport:
     """A `Transport` that monitors unary calls. Streams are exempt, as they are often idle."""
 
-    def __init__(self, vigil: Vigil, address: str, beneath: Transport) -> None:
-        self._vigil = vigil
+    def __init__(self, probe: LivenessProbe, address: str, inner: Transport) -> None:
+        self._probe = probe
         self._address = address
-        self.beneath = beneath
+        self.inner = inner
 
     async def unary(
         self,
         method: str,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> tuple[Answer, Mapping[str, str | bytes]]:
+    ) -> tuple[Response, Mapping[str, str | bytes]]:
         """Send a unary call. Raises `OutcomeUnknown` if the probe aborts it."""
         scope = asyncio.timeout(None)
         try:
             async with scope:
-                self._vigil.began(self._address, scope)
+                self._probe.on_call_start(self._address, scope)
                 try:
-                    return await self.beneath.unary(
+                    return await self.inner.unary(
                         method, request, response_type, timeout=timeout, metadata=metadata
                     )
                 finally:
-                    self._vigil.ended(self._address, scope)
+                    self._probe.on_call_end(self._address, scope)
         except TimeoutError as error:
             raise OutcomeUnknown(
                 f"{self._address} is not responding and another replica is now the leader"
@@ -176,28 +180,26 @@ class _Watched:
         self,
         method: str,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncIterator[Answer]:
-        return self.beneath.stream(
-            method, request, response_type, timeout=timeout, metadata=metadata
-        )
+    ) -> AsyncIterator[Response]:
+        return self.inner.stream(method, request, response_type, timeout=timeout, metadata=metadata)
 
     def duplex(
         self,
         method: str,
         requests: AsyncIterator[Message],
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncIterator[Answer]:
-        return self.beneath.duplex(
+    ) -> AsyncIterator[Response]:
+        return self.inner.duplex(
             method, requests, response_type, timeout=timeout, metadata=metadata
         )
 
     async def close(self) -> None:
-        await self._vigil.close()
-        await self.beneath.close()
+        await self._probe.close()
+        await self.inner.close()

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from google.protobuf.message import Message
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.client.rpc.liveness import unwatched
-from raftalloc.client.rpc.sessions import WINDOW, Sessions, Stamp
+from raftalloc.client.rpc.liveness import unmonitored
+from raftalloc.client.rpc.sessions import WINDOW, SequenceRange, SessionPool
 from raftalloc.client.rpc.status import READ, UnknownMethod
 from raftalloc.client.rpc.transport import WrongName
 from raftalloc.errors import (
@@ -45,11 +45,11 @@ if TYPE_CHECKING:
 
     from raftalloc.client.rpc.routing import Router
 
-Answer = TypeVar("Answer", bound=Message)
+Response = TypeVar("Response", bound=Message)
 Request = TypeVar("Request", bound=Message)
 
-PAUSE_S: Final = 0.025
-PAUSE_S_MAX: Final = 0.25
+BACKOFF_S: Final = 0.025
+BACKOFF_S_MAX: Final = 0.25
 KEY_EXPIRED: Final = "KEY_EXPIRED"
 _MALFORMED: Final = "INVALID_REQUEST"
 
@@ -57,17 +57,17 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Effort:
+class _RetryState:
     """Progress of one call. `maybe_applied` is set after a write with an unknown outcome."""
 
     method: str
     deadline: float
-    changes: bool
+    is_write: bool
     attempts: int = 0
-    maybe_done: bool = False
-    wrong_names: int = 0
+    maybe_applied: bool = False
+    hostname_mismatches: int = 0
     """Consecutive attempts that failed TLS hostname verification."""
-    last: RaftallocError | None = None
+    last_error: RaftallocError | None = None
 
 
 class Caller:
@@ -78,8 +78,8 @@ class Caller:
         self._router = router
         self._timeout = check_timeout(timeout)
         self._attempt_timeout = check_timeout(attempt_timeout)
-        self.sessions = Sessions(self._open_session, loop_time)
-        self._opening: _Effort | None = None
+        self.sessions = SessionPool(self._open_session, loop_time)
+        self._open_session_state: _RetryState | None = None
         self.faults = 0
         """Total failed attempts, retried or not."""
 
@@ -97,197 +97,213 @@ class Caller:
         self,
         method: str,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
         stale: bool = False,
-    ) -> Answer:
+    ) -> Response:
         """Send a read or naturally idempotent call. With `stale`, any replica may serve it."""
-        effort = self._effort(method, timeout, changes=False)
+        state = self._new_retry_state(method, timeout, is_write=False)
         metadata = ((READ, "any"),) if stale else ()
-        return await self._ask(effort, request, response_type, metadata, stale=stale)
+        return await self._call_with_retries(state, request, response_type, metadata, stale=stale)
 
-    async def change(
+    async def write(
         self,
         method: str,
         request: Request,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
-    ) -> Answer:
+    ) -> Response:
         """Send a write that is applied at most once, keeping any caller-supplied idempotency."""
-        effort = self._effort(method, timeout, changes=True)
+        state = self._new_retry_state(method, timeout, is_write=True)
         while True:
-            stamped = type(request)()
-            stamped.CopyFrom(request)
-            stamps = await self._stamp_within(effort, stamped)
+            outgoing = type(request)()
+            outgoing.CopyFrom(request)
+            sequence_ranges = await self._assign_before_deadline(state, outgoing)
             try:
-                answer = await self._ask(effort, stamped, response_type)
-                if effort.maybe_done or not stamps or not is_expired(answer):
-                    return answer
+                response = await self._call_with_retries(state, outgoing, response_type)
+                if state.maybe_applied or not sequence_ranges or not is_session_expired(response):
+                    return response
             except Rejected as error:
-                if effort.maybe_done or not stamps or error.code != KEY_EXPIRED:
+                if state.maybe_applied or not sequence_ranges or error.code != KEY_EXPIRED:
                     raise
             except (Forbidden, Unauthenticated, InvalidRequest) as error:
-                if effort.maybe_done:
+                if state.maybe_applied:
                     raise OutcomeUnknown(
                         f"{method}: the retry was rejected ({error}), "
                         "but an earlier attempt may have been applied"
                     ) from error
                 raise
             finally:
-                for stamp in stamps:
-                    self.sessions.done(stamp)
+                for sequence_range in sequence_ranges:
+                    self.sessions.release(sequence_range)
             # The session expired and nothing was applied, so retry with a new session.
-            for stamp in stamps:
-                self.sessions.forget(stamp.session)
+            for sequence_range in sequence_ranges:
+                self.sessions.forget(sequence_range.session)
 
-    async def aimed(
+    async def call_replica(
         self,
         address: str,
         method: str,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
-        changes: bool = True,
-    ) -> Answer:
+        is_write: bool = True,
+    ) -> Response:
         """Call one replica once. An empty address selects the first reachable replica.
 
         Unless `is_write` is set, a connection lost mid-call counts as an unreachable replica.
         """
         seconds = self._timeout if timeout is None else check_timeout(timeout)
         deadline = loop_time() + seconds
-        others = 0 if address else len(self._router.endpoints) - 1
+        retries_left = 0 if address else len(self._router.endpoints) - 1
         while True:
-            asked = address or self._router.pick()
-            transport = unwatched(self._router.transport(asked))
+            target = address or self._router.pick()
+            transport = unmonitored(self._router.transport(target))
             try:
-                answer, trailing = await transport.unary(
+                response, trailing = await transport.unary(
                     method, request, response_type, timeout=max(deadline - loop_time(), 0.001)
                 )
             except (Unavailable, OutcomeUnknown) as error:
-                self.failed(asked, error)
+                self.record_failure(target, error)
                 is_unknown = isinstance(error, OutcomeUnknown)
-                if is_unknown and (changes or loop_time() >= deadline):
+                if is_unknown and (is_write or loop_time() >= deadline):
                     raise
-                if not others:
+                if not retries_left:
                     if is_unknown:
                         raise Unavailable(str(error)) from error
                     raise
-                others -= 1
+                retries_left -= 1
                 continue
-            self._router.heard(asked, trailing)
-            return answer
+            self._router.record_response(target, trailing)
+            return response
 
-    async def _stamp_within(self, effort: _Effort, stamped: Message) -> list[Stamp]:
+    async def _assign_before_deadline(
+        self, state: _RetryState, outgoing: Message
+    ) -> list[SequenceRange]:
         """Assign sequence numbers, opening a session within the call's deadline if needed."""
-        rows = isinstance(stamped, allocator_pb2.ApplyRequest) and not stamped.session
-        unstamped = [] if rows else _unstamped(stamped)
-        stamp = self.sessions.take_now(len(unstamped)) if 0 < len(unstamped) <= WINDOW else None
-        if stamp is not None:
-            _name(unstamped, stamp)
-            return [stamp]
+        needs_row_sequences = (
+            isinstance(outgoing, allocator_pb2.ApplyRequest) and not outgoing.session
+        )
+        unassigned = [] if needs_row_sequences else _empty_idempotencies(outgoing)
+        sequence_range = (
+            self.sessions.try_acquire(len(unassigned)) if 0 < len(unassigned) <= WINDOW else None
+        )
+        if sequence_range is not None:
+            _set_sequences(unassigned, sequence_range)
+            return [sequence_range]
         try:
-            async with asyncio.timeout_at(effort.deadline):
-                if isinstance(stamped, allocator_pb2.ApplyRequest):
-                    return await self.stamp_rows(stamped) if rows else []
-                return await self.stamp(unstamped)
+            async with asyncio.timeout_at(state.deadline):
+                if isinstance(outgoing, allocator_pb2.ApplyRequest):
+                    return await self.assign_row_sequences(outgoing) if needs_row_sequences else []
+                return await self.assign_sequences(unassigned)
         except TimeoutError as error:
-            raise _given_up(self._opening or effort) from error
+            raise _exhausted_error(self._open_session_state or state) from error
 
-    async def stamp_rows(self, packed: allocator_pb2.ApplyRequest) -> list[Stamp]:
+    async def assign_row_sequences(self, packed: allocator_pb2.ApplyRequest) -> list[SequenceRange]:
         """Assign a session and sequence number to each row, like `assign_sequences`."""
-        stamps = []
+        sequence_ranges = []
         for first in range(0, len(packed.form), WINDOW):
-            stamp = await self.sessions.take(min(WINDOW, len(packed.form) - first))
-            stamps.append(stamp)
+            sequence_range = await self.sessions.acquire(min(WINDOW, len(packed.form) - first))
+            sequence_ranges.append(sequence_range)
             # Parsing repeated bytes is much faster than appending each value.
-            one = allocator_pb2.ApplyRequest(session=[stamp.session]).SerializeToString()
-            packed.MergeFromString(one * stamp.count)
-            packed.sequence.extend(range(stamp.first, stamp.first + stamp.count))
-        return stamps
+            encoded_session = allocator_pb2.ApplyRequest(
+                session=[sequence_range.session]
+            ).SerializeToString()
+            packed.MergeFromString(encoded_session * sequence_range.count)
+            packed.sequence.extend(
+                range(sequence_range.first, sequence_range.first + sequence_range.count)
+            )
+        return sequence_ranges
 
-    async def stamp(self, unstamped: Sequence[types_pb2.Idempotency]) -> list[Stamp]:
+    async def assign_sequences(
+        self, unassigned: Sequence[types_pb2.Idempotency]
+    ) -> list[SequenceRange]:
         """Fill in each idempotency field. Pass every returned range to `sessions.release`."""
-        stamps: list[Stamp] = []
-        for start in range(0, len(unstamped), WINDOW):
-            block = unstamped[start : start + WINDOW]
-            stamp = await self.sessions.take(len(block))
-            stamps.append(stamp)
-            _name(block, stamp)
-        return stamps
+        sequence_ranges: list[SequenceRange] = []
+        for start in range(0, len(unassigned), WINDOW):
+            block = unassigned[start : start + WINDOW]
+            sequence_range = await self.sessions.acquire(len(block))
+            sequence_ranges.append(sequence_range)
+            _set_sequences(block, sequence_range)
+        return sequence_ranges
 
-    async def pause(self, count: int) -> None:
+    async def backoff(self, count: int) -> None:
         """Sleep before retry number `count` (zero-based), with exponential backoff and jitter."""
-        full = min(PAUSE_S * (1 << min(count, 10)), PAUSE_S_MAX)
-        await asyncio.sleep(full * (0.5 + 0.5 * jitter()))
+        delay_s = min(BACKOFF_S * (1 << min(count, 10)), BACKOFF_S_MAX)
+        await asyncio.sleep(delay_s * (0.5 + 0.5 * jitter()))
 
-    def failed(self, address: str, error: RaftallocError) -> None:
+    def record_failure(self, address: str, error: RaftallocError) -> None:
         """Count a failed attempt and update routing."""
         self.faults += 1
         if isinstance(error, NotLeader) and error.leader and error.leader != address:
-            self._router.leader_is(error.leader)
+            self._router.set_leader(error.leader)
         elif not isinstance(error, Overloaded):
-            self._router.failed(address)
+            self._router.record_failure(address)
 
-    async def _ask(
+    async def _call_with_retries(
         self,
-        effort: _Effort,
+        state: _RetryState,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         metadata: Sequence[tuple[str, str]] = (),
         *,
         stale: bool = False,
-    ) -> Answer:
+    ) -> Response:
         """Retry until a response, a definite error or the deadline."""
         round_size = len(self._router.endpoints)
         while True:
-            left = effort.deadline - loop_time()
-            if left <= 0:
-                raise _given_up(effort)
-            address = self._router.any() if stale else self._router.pick()
-            effort.attempts += 1
+            remaining_s = state.deadline - loop_time()
+            if remaining_s <= 0:
+                raise _exhausted_error(state)
+            address = self._router.pick_any() if stale else self._router.pick()
+            state.attempts += 1
             try:
-                answer, trailing = await self._router.transport(address).unary(
-                    effort.method,
+                response, trailing = await self._router.transport(address).unary(
+                    state.method,
                     request,
                     response_type,
-                    timeout=min(left, self._attempt_timeout),
+                    timeout=min(remaining_s, self._attempt_timeout),
                     metadata=metadata,
                 )
             except (Unavailable, OutcomeUnknown, ReplicaFailed) as error:
-                _log.debug("attempt %d of %s: %s", effort.attempts, effort.method, error)
-                nothing_done = isinstance(error, (Unavailable, UnknownMethod))
-                effort.maybe_done |= effort.changes and not nothing_done
-                effort.last = error
-                self.failed(address, error)
-                effort.wrong_names = effort.wrong_names + 1 if isinstance(error, WrongName) else 0
-                if effort.wrong_names >= round_size:
-                    if effort.maybe_done:
-                        raise _given_up(effort) from error
+                _log.debug("attempt %d of %s: %s", state.attempts, state.method, error)
+                not_applied = isinstance(error, (Unavailable, UnknownMethod))
+                state.maybe_applied |= state.is_write and not not_applied
+                state.last_error = error
+                self.record_failure(address, error)
+                state.hostname_mismatches = (
+                    state.hostname_mismatches + 1 if isinstance(error, WrongName) else 0
+                )
+                if state.hostname_mismatches >= round_size:
+                    if state.maybe_applied:
+                        raise _exhausted_error(state) from error
                     raise
-                if isinstance(error, ReplicaFailed) and effort.attempts >= round_size:
-                    if isinstance(error, UnknownMethod) and effort.maybe_done:
-                        raise _given_up(effort) from error
+                if isinstance(error, ReplicaFailed) and state.attempts >= round_size:
+                    if isinstance(error, UnknownMethod) and state.maybe_applied:
+                        raise _exhausted_error(state) from error
                     raise
-                if effort.attempts >= round_size or isinstance(error, Overloaded):
-                    await self.pause(max(0, effort.attempts - round_size))
+                if state.attempts >= round_size or isinstance(error, Overloaded):
+                    await self.backoff(max(0, state.attempts - round_size))
                 continue
-            self._router.heard(address, trailing)
-            return answer
+            self._router.record_response(address, trailing)
+            return response
 
-    def _effort(self, method: str, timeout: float | None, *, changes: bool) -> _Effort:
+    def _new_retry_state(
+        self, method: str, timeout: float | None, *, is_write: bool
+    ) -> _RetryState:
         seconds = self._timeout if timeout is None else check_timeout(timeout)
-        return _Effort(method, loop_time() + seconds, changes)
+        return _RetryState(method, loop_time() + seconds, is_write)
 
     async def _open_session(self) -> int:
         """Open an idempotency session. A random key makes retries safe."""
         request = allocator_pb2.OpenSessionRequest(key=os.urandom(16).hex())
         path = "/raftalloc.api.v1.Allocator/OpenSession"
-        effort = self._opening = self._effort(path, None, changes=False)
-        answer = await self._ask(effort, request, allocator_pb2.OpenSessionResponse)
-        return answer.session
+        state = self._open_session_state = self._new_retry_state(path, None, is_write=False)
+        response = await self._call_with_retries(state, request, allocator_pb2.OpenSessionResponse)
+        return response.session
 
 
 def loop_time() -> float:
@@ -310,42 +326,48 @@ def check_timeout(seconds: float) -> float:
     return float(seconds)
 
 
-def _unstamped(message: Message) -> list[types_pb2.Idempotency]:
+def _empty_idempotencies(message: Message) -> list[types_pb2.Idempotency]:
     """Return the idempotency fields that the caller left empty in a request or batch."""
     if isinstance(message, allocator_pb2.AllocateBatchRequest):
-        found = [request.idempotency for request in message.requests]
+        idempotencies = [request.idempotency for request in message.requests]
+    elif hasattr(message, "idempotency"):
+        idempotencies = [message.idempotency]
     else:
-        found = [message.idempotency] if "idempotency" in message.DESCRIPTOR.fields_by_name else []  # type: ignore[attr-defined]  # checked by the descriptor
-    return [each for each in found if not (each.session or each.key)]
+        idempotencies = []
+    return [each for each in idempotencies if not (each.session or each.key)]
 
 
-def _name(unstamped: Sequence[types_pb2.Idempotency], stamp: Stamp) -> None:
-    for offset, idempotency in enumerate(unstamped):
-        idempotency.session = stamp.session
-        idempotency.sequence = stamp.first + offset
+def _set_sequences(
+    unassigned: Sequence[types_pb2.Idempotency], sequence_range: SequenceRange
+) -> None:
+    for offset, idempotency in enumerate(unassigned):
+        idempotency.session = sequence_range.session
+        idempotency.sequence = sequence_range.first + offset
 
 
-def is_expired(answer: Message) -> bool:
+def is_session_expired(response: Message) -> bool:
     """Check whether the entire request was rejected because its session expired."""
-    if isinstance(answer, allocator_pb2.AllocateBatchResponse):
-        return bool(answer.responses) and all(is_expired(each) for each in answer.responses)
-    if isinstance(answer, allocator_pb2.AllocateResponse):
-        return answer.rejected.code == KEY_EXPIRED
-    if isinstance(answer, allocator_pb2.ApplyResponse) and answer.others:
+    if isinstance(response, allocator_pb2.AllocateBatchResponse):
+        return bool(response.responses) and all(
+            is_session_expired(each) for each in response.responses
+        )
+    if isinstance(response, allocator_pb2.AllocateResponse):
+        return response.rejected.code == KEY_EXPIRED
+    if isinstance(response, allocator_pb2.ApplyResponse) and response.others:
         # Malformed and forbidden rows are rejected before the session is checked.
-        others = answer.others
-        asked = [each for each in others if each.failure.error != "Forbidden"]
-        codes = {each.allocate.rejected.code or each.failure.rejection.code for each in asked}
-        is_whole = len(others) == len(answer.place) and codes <= {KEY_EXPIRED, _MALFORMED}
-        return is_whole and KEY_EXPIRED in codes
+        others = response.others
+        authorized = [each for each in others if each.failure.error != "Forbidden"]
+        codes = {each.allocate.rejected.code or each.failure.rejection.code for each in authorized}
+        all_rejected = len(others) == len(response.place) and codes <= {KEY_EXPIRED, _MALFORMED}
+        return all_rejected and KEY_EXPIRED in codes
     return False
 
 
-def _given_up(effort: _Effort) -> RaftallocError:
+def _exhausted_error(state: _RetryState) -> RaftallocError:
     """Build the error for a call that has exhausted its retries."""
-    name = effort.method.removeprefix("/raftalloc.api.v1.")
-    tried = f"{name}: gave up after {effort.attempts} attempts"
-    last = f"; last error: {effort.last}" if effort.last is not None else ""
-    if effort.maybe_done:
-        return OutcomeUnknown(f"{tried}, one of which may have been applied{last}")
-    return Unavailable(tried + last)
+    name = state.method.removeprefix("/raftalloc.api.v1.")
+    summary = f"{name}: gave up after {state.attempts} attempts"
+    last = f"; last error: {state.last_error}" if state.last_error is not None else ""
+    if state.maybe_applied:
+        return OutcomeUnknown(f"{summary}, one of which may have been applied{last}")
+    return Unavailable(summary + last)

@@ -52,25 +52,29 @@ class Router:
     @property
     def followers(self) -> tuple[str, ...]:
         """Non-leader endpoints with no recent failure; empty if the leader is unknown."""
-        others = (each for each in self._endpoints if each != self.leader)
-        return tuple(each for each in others if not self._avoided(each)) if self.leader else ()
+        others = (endpoint for endpoint in self._endpoints if endpoint != self.leader)
+        return (
+            tuple(endpoint for endpoint in others if not self._failed_recently(endpoint))
+            if self.leader
+            else ()
+        )
 
     def pick(self) -> str:
         """Return the leader or else the current endpoint, avoiding recent failures."""
-        if self.leader and not self._avoided(self.leader):
+        if self.leader and not self._failed_recently(self.leader):
             return self.leader
         for offset in range(len(self._endpoints)):
             endpoint = self._endpoints[(self._next + offset) % len(self._endpoints)]
-            if not self._avoided(endpoint):
+            if not self._failed_recently(endpoint):
                 return endpoint
         return self._endpoints[self._next % len(self._endpoints)]
 
-    def any(self) -> str:
+    def pick_any(self) -> str:
         """Return an endpoint for a stale read, in round-robin order."""
         self._next = (self._next + 1) % len(self._endpoints)
         for offset in range(len(self._endpoints)):
             endpoint = self._endpoints[(self._next + offset) % len(self._endpoints)]
-            if not self._avoided(endpoint):
+            if not self._failed_recently(endpoint):
                 return endpoint
         return self._endpoints[self._next]
 
@@ -81,14 +85,14 @@ class Router:
             transport = self._transports[address] = self._connect(address)
         return transport
 
-    def heard(self, address: str, trailing: Mapping[str, str | bytes]) -> None:
+    def record_response(self, address: str, trailing: Mapping[str, str | bytes]) -> None:
         """Mark the address healthy and apply the leader hint in the trailing metadata."""
         self._avoid_until.pop(address, None)
         leader = trailing.get(LEADER)
         if isinstance(leader, str) and leader:
-            self.leader_is(leader)
+            self.set_leader(leader)
 
-    def leader_is(self, leader: str) -> None:
+    def set_leader(self, leader: str) -> None:
         """Accept a leader hint, unless it is malformed or would exceed `ADDRESSES_MAX`."""
         if leader == self.leader:
             return
@@ -96,7 +100,7 @@ class Router:
         if known or (len(self._transports) < ADDRESSES_MAX and is_endpoint(leader)):
             self.leader = leader
 
-    def failed(self, address: str) -> None:
+    def record_failure(self, address: str) -> None:
         """Temporarily avoid a replica that is unreachable or has no leader."""
         self._avoid_until[address] = self._now() + AVOID_S
         if self.leader == address:
@@ -110,7 +114,7 @@ class Router:
         for transport in transports:
             await transport.close()
 
-    def _avoided(self, address: str) -> bool:
+    def _failed_recently(self, address: str) -> bool:
         until = self._avoid_until.get(address)
         return until is not None and self._now() < until
 

@@ -26,11 +26,11 @@ class _Session:
     session: int
     next_sequence: int
     used_at: float
-    under_way: dict[int, None] = field(default_factory=dict)
+    in_flight: dict[int, None] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
-class Stamp:
+class SequenceRange:
     """The `count` consecutive sequence numbers, from `first`, assigned to one call."""
 
     session: int
@@ -38,7 +38,7 @@ class Stamp:
     count: int
 
 
-class Sessions:
+class SessionPool:
     """Opens sessions on demand and issues sequence numbers. Bound to one event loop."""
 
     def __init__(
@@ -48,50 +48,50 @@ class Sessions:
         self._open_session = open_session
         self._now = now
         self._sessions: dict[int, _Session] = {}
-        self._opening = asyncio.Lock()
+        self._open_lock = asyncio.Lock()
 
-    async def take(self, count: int) -> Stamp:
+    async def acquire(self, count: int) -> SequenceRange:
         """Reserve 1 to `WINDOW` sequence numbers in one session. Pair with `release`."""
-        stamp = self.take_now(count)
-        while stamp is None:
-            async with self._opening:  # Concurrent callers share the newly opened session.
-                stamp = self.take_now(count)
-                if stamp is None:
+        sequence_range = self.try_acquire(count)
+        while sequence_range is None:
+            async with self._open_lock:  # Concurrent callers share the newly opened session.
+                sequence_range = self.try_acquire(count)
+                if sequence_range is None:
                     opened = await self._open_session()
                     self._sessions[opened] = _Session(opened, 1, self._now())
-                    stamp = self.take_now(count)
-        return stamp
+                    sequence_range = self.try_acquire(count)
+        return sequence_range
 
-    def take_now(self, count: int) -> Stamp | None:
+    def try_acquire(self, count: int) -> SequenceRange | None:
         """Reserve sequence numbers, or return None if a new session is needed."""
         assert 1 <= count <= WINDOW
-        session = self._with_room(count)
+        session = self._find_available(count)
         if session is None:
             return None
         first = session.next_sequence
         session.next_sequence += count
-        session.under_way[first] = None
+        session.in_flight[first] = None
         session.used_at = self._now()
-        return Stamp(session.session, first, count)
+        return SequenceRange(session.session, first, count)
 
-    def done(self, stamp: Stamp) -> None:
+    def release(self, sequence_range: SequenceRange) -> None:
         """Release the range of a completed or abandoned call."""
-        session = self._sessions.get(stamp.session)
+        session = self._sessions.get(sequence_range.session)
         if session is not None:
-            session.under_way.pop(stamp.first, None)
+            session.in_flight.pop(sequence_range.first, None)
 
     def forget(self, session: int) -> None:
         """Drop a session that the cluster has expired."""
         self._sessions.pop(session, None)
 
-    def _with_room(self, count: int) -> _Session | None:
+    def _find_available(self, count: int) -> _Session | None:
         """Find a session with space for `count` sequences, dropping idle sessions on the way."""
         now = self._now()
         for session in list(self._sessions.values()):
-            if not session.under_way and now - session.used_at > IDLE_S_MAX:
+            if not session.in_flight and now - session.used_at > IDLE_S_MAX:
                 del self._sessions[session.session]
                 continue
-            oldest = next(iter(session.under_way), session.next_sequence)
+            oldest = next(iter(session.in_flight), session.next_sequence)
             if session.next_sequence + count - oldest <= WINDOW:
                 return session
         return None

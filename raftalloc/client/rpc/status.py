@@ -65,7 +65,7 @@ _NEVER_SENT: Final = (
 _TOO_LARGE: Final = "received message larger than max"
 
 # Exceptions constructed from a message alone.
-_PLAIN: Final[Mapping[str, type[RaftallocError]]] = {
+_SIMPLE_ERRORS: Final[Mapping[str, type[RaftallocError]]] = {
     "Unauthenticated": Unauthenticated,
     "Forbidden": Forbidden,
     "Unavailable": Unavailable,
@@ -85,73 +85,73 @@ _BY_STATUS: Final[Mapping[grpc.StatusCode, type[RaftallocError]]] = {
 }
 
 
-def trailing_of(metadata: Iterable[tuple[str, str | bytes]] | None) -> dict[str, str | bytes]:
+def parse_trailers(metadata: Iterable[tuple[str, str | bytes]] | None) -> dict[str, str | bytes]:
     """Convert trailing metadata to a dict. The last value of a repeated key wins."""
     return {str(key): value for key, value in metadata or ()}
 
 
-def error_of(error: grpc.aio.AioRpcError, address: str) -> RaftallocError:
+def from_rpc_error(error: grpc.aio.AioRpcError, address: str) -> RaftallocError:
     """Convert a gRPC error from the replica at `address` to a raftalloc exception."""
     code, text = error.code(), error.details() or ""
-    trailing = trailing_of(error.trailing_metadata())
-    where = f"{address}: {_plainly(text) or code.name}"
-    make = _MAKERS.get(str(trailing.get(ERROR, "")))
-    if make is not None:
-        return make(text, trailing)
-    if code is grpc.StatusCode.RESOURCE_EXHAUSTED and _is_too_large(text, trailing):
+    trailing = parse_trailers(error.trailing_metadata())
+    message = f"{address}: {_shorten_details(text) or code.name}"
+    build = _ERROR_BUILDERS.get(str(trailing.get(ERROR, "")))
+    if build is not None:
+        return build(text, trailing)
+    if code is grpc.StatusCode.RESOURCE_EXHAUSTED and _is_request_too_large(text, trailing):
         return InvalidRequest("request", text, "use smaller batches or shorter names")
-    if code is grpc.StatusCode.RESOURCE_EXHAUSTED and _is_answer_too_large(text, trailing):
+    if code is grpc.StatusCode.RESOURCE_EXHAUSTED and _is_response_too_large(text, trailing):
         return OutcomeUnknown(
-            f"{where}: the response is too large; the request may have been applied"
+            f"{message}: the response is too large; the request may have been applied"
         )
-    plain = _PLAIN.get(str(trailing.get(ERROR, "")), _BY_STATUS.get(code))
-    if plain is not None:
-        return plain(where)
+    error_type = _SIMPLE_ERRORS.get(str(trailing.get(ERROR, "")), _BY_STATUS.get(code))
+    if error_type is not None:
+        return error_type(message)
     if code is grpc.StatusCode.INVALID_ARGUMENT:
         return InvalidRequest("request", text or "is malformed")
     if code is grpc.StatusCode.UNAVAILABLE:
-        unsent = any(sign in text.lower() for sign in _NEVER_SENT)
-        return Unavailable(where) if unsent else OutcomeUnknown(where)
+        unsent = any(marker in text.lower() for marker in _NEVER_SENT)
+        return Unavailable(message) if unsent else OutcomeUnknown(message)
     kind = UnknownMethod if code is grpc.StatusCode.UNIMPLEMENTED else ReplicaFailed
-    return kind(f"{where} ({code.name})")
+    return kind(f"{message} ({code.name})")
 
 
-def failure_of(failure: allocator_pb2.Failure, address: str) -> RaftallocError:
+def from_row_failure(failure: allocator_pb2.Failure, address: str) -> RaftallocError:
     """Convert a failed batch row to the exception an individual call would raise."""
     trailing: Trailing = {ERROR: failure.error, REJECTION: failure.rejection.SerializeToString()}
-    make = _MAKERS.get(failure.error)
-    if make is not None:
-        return make(failure.message, trailing)
-    return _PLAIN.get(failure.error, ReplicaFailed)(f"{address}: {failure.message}")
+    build = _ERROR_BUILDERS.get(failure.error)
+    if build is not None:
+        return build(failure.message, trailing)
+    return _SIMPLE_ERRORS.get(failure.error, ReplicaFailed)(f"{address}: {failure.message}")
 
 
-def _plainly(text: str) -> str:
+def _shorten_details(text: str) -> str:
     """Shorten gRPC's verbose text for a refused connection."""
     if text.startswith("failed to connect to all addresses") and "Connection refused" in text:
         return "connection refused"
     return text
 
 
-def _is_answer_too_large(text: str, trailing: Trailing) -> bool:
+def _is_response_too_large(text: str, trailing: Trailing) -> bool:
     """Check whether the client's gRPC layer rejected an oversized response."""
-    said = text.lower()
-    return ERROR not in trailing and _TOO_LARGE in said and said.startswith("client:")
+    lowered = text.lower()
+    return ERROR not in trailing and _TOO_LARGE in lowered and lowered.startswith("client:")
 
 
-def _is_too_large(text: str, trailing: Trailing) -> bool:
+def _is_request_too_large(text: str, trailing: Trailing) -> bool:
     """Check whether the server's gRPC layer rejected an oversized request."""
-    said = text.lower()
-    return ERROR not in trailing and _TOO_LARGE in said and not said.startswith("client:")
+    lowered = text.lower()
+    return ERROR not in trailing and _TOO_LARGE in lowered and not lowered.startswith("client:")
 
 
-def _rejection(trailing: Trailing) -> types_pb2.Rejection:
+def _parse_rejection(trailing: Trailing) -> types_pb2.Rejection:
     """Decode the rejection trailer, or return an empty message if it is absent."""
     value = trailing.get(REJECTION)
     return types_pb2.Rejection.FromString(value if isinstance(value, bytes) else b"")
 
 
-def _rejected(text: str, trailing: Trailing) -> RaftallocError:
-    rejection = _rejection(trailing)
+def _build_rejected(text: str, trailing: Trailing) -> RaftallocError:
+    rejection = _parse_rejection(trailing)
     return Rejected(
         rejection.code or "REJECTED",
         rejection.message or text,
@@ -161,24 +161,24 @@ def _rejected(text: str, trailing: Trailing) -> RaftallocError:
     )
 
 
-def _invalid(text: str, trailing: Trailing) -> RaftallocError:
-    rejection = _rejection(trailing)
+def _build_invalid_request(text: str, trailing: Trailing) -> RaftallocError:
+    rejection = _parse_rejection(trailing)
     return InvalidRequest(rejection.field or "request", rejection.message or text, rejection.remedy)
 
 
-def _compacted(_: str, trailing: Trailing) -> RaftallocError:
-    numbers = _rejection(trailing).numbers
+def _build_compacted(_: str, trailing: Trailing) -> RaftallocError:
+    numbers = _parse_rejection(trailing).numbers
     return Compacted(numbers.get("asked_index", 0), numbers.get("lowest_index", 0))
 
 
-def _not_leader(_: str, trailing: Trailing) -> RaftallocError:
+def _build_not_leader(_: str, trailing: Trailing) -> RaftallocError:
     return NotLeader(str(trailing.get(LEADER, "")))
 
 
 # Exceptions that also need fields from the trailers.
-_MAKERS: Final[Mapping[str, Callable[[str, Trailing], RaftallocError]]] = {
-    "Rejected": _rejected,
-    "InvalidRequest": _invalid,
-    "Compacted": _compacted,
-    "NotLeader": _not_leader,
+_ERROR_BUILDERS: Final[Mapping[str, Callable[[str, Trailing], RaftallocError]]] = {
+    "Rejected": _build_rejected,
+    "InvalidRequest": _build_invalid_request,
+    "Compacted": _build_compacted,
+    "NotLeader": _build_not_leader,
 }

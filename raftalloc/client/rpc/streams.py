@@ -31,41 +31,47 @@ async def watch(
     request: events_pb2.WatchRequest,
     *,
     timeout: float | None = None,
-    first: str = "",
+    first_address: str = "",
 ) -> AsyncGenerator[events_pb2.WatchResponse, None]:
     """Yield deduplicated watch responses until closed or an error is raised.
 
     `timeout` limits the seconds spent reconnecting and defaults to the client's timeout.
     `first_address` overrides routing for the first attempt.
     """
-    asked = events_pb2.WatchRequest()
-    asked.CopyFrom(request)
+    resume_request = events_pb2.WatchRequest()
+    resume_request.CopyFrom(request)
     seen = (0, -1)
-    patience = Patience(caller, timeout)
+    retry = StreamRetry(caller, timeout)
     while True:
-        address, first = first or caller.router.pick(), ""
-        responses = caller.router.transport(address).stream(method, asked, events_pb2.WatchResponse)
+        address, first_address = first_address or caller.router.pick(), ""
+        responses = caller.router.transport(address).stream(
+            method, resume_request, events_pb2.WatchResponse
+        )
         try:
             async with closing(responses) as stream:
                 async for response in stream:
-                    patience.answered()
-                    new = fresh(response, seen)
+                    retry.reset()
+                    new = drop_seen_events(response, seen)
                     if new.events:
                         seen = (new.events[-1].index, new.events[-1].sequence)
                     # Entries up to response.index are complete. A partly delivered later entry must
                     # be requested again.
-                    asked.from_index = max(asked.from_index, response.index + 1, seen[0])
+                    resume_request.from_index = max(
+                        resume_request.from_index, response.index + 1, seen[0]
+                    )
                     yield new
                 raise Unavailable(f"{address} ended the stream")
         except (Unavailable, OutcomeUnknown) as error:
-            await patience.broken(address, error)
+            await retry.handle_failure(address, error)
 
 
-def fresh(response: events_pb2.WatchResponse, seen: tuple[int, int]) -> events_pb2.WatchResponse:
+def drop_seen_events(
+    response: events_pb2.WatchResponse, seen: tuple[int, int]
+) -> events_pb2.WatchResponse:
     """Drop the events at or before the (index, sequence) position `seen`."""
     if not response.events or (response.events[0].index, response.events[0].sequence) > seen:
         return response
-    new = [each for each in response.events if (each.index, each.sequence) > seen]
+    new = [event for event in response.events if (event.index, event.sequence) > seen]
     return events_pb2.WatchResponse(events=new, index=response.index)
 
 
@@ -81,35 +87,35 @@ async def closing(
             await responses.aclose()
 
 
-class Patience:
+class StreamRetry:
     """The reconnect deadline and backoff of one stream."""
 
     def __init__(self, caller: Caller, timeout: float | None) -> None:
         self._caller = caller
-        self._seconds = caller.timeout if timeout is None else check_timeout(timeout)
-        self._heard_at = loop_time()
-        self._breaks = 0
+        self._timeout_s = caller.timeout if timeout is None else check_timeout(timeout)
+        self._first_failure_at = loop_time()
+        self._failures = 0
 
-    def answered(self) -> None:
+    def reset(self) -> None:
         """Record a response, so that the next failure starts a new deadline."""
-        self._breaks = 0
+        self._failures = 0
 
-    async def broken(
-        self, address: str, error: RaftallocError, *, maybe_done: bool = False
+    async def handle_failure(
+        self, address: str, error: RaftallocError, *, maybe_applied: bool = False
     ) -> None:
         """Record a failure and back off, or raise once the deadline has passed.
 
         With `maybe_applied`, the error raised is `OutcomeUnknown`.
         """
         _log.debug("stream from %s failed: %s", address, error)
-        if not self._breaks:
-            self._heard_at = loop_time()
-        self._breaks += 1
-        self._caller.failed(address, error)
-        if loop_time() - self._heard_at >= self._seconds:
-            if maybe_done and not isinstance(error, OutcomeUnknown):
+        if not self._failures:
+            self._first_failure_at = loop_time()
+        self._failures += 1
+        self._caller.record_failure(address, error)
+        if loop_time() - self._first_failure_at >= self._timeout_s:
+            if maybe_applied and not isinstance(error, OutcomeUnknown):
                 raise OutcomeUnknown(
                     f"requests already sent may have been applied; last error: {error}"
                 ) from error
             raise error
-        await self._caller.pause(self._breaks - 1)
+        await self._caller.backoff(self._failures - 1)

@@ -14,9 +14,9 @@ from urllib.parse import unquote
 import grpc
 from google.protobuf.message import Message
 
-from raftalloc.client.rpc.status import error_of, trailing_of
+from raftalloc.client.rpc.status import from_rpc_error, parse_trailers
 from raftalloc.errors import ConfigError, Unavailable
-from raftalloc.security.contexts import Reloading
+from raftalloc.security.contexts import PemReloader
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftalloc.errors import RaftallocError
     from raftalloc.security.files import TlsFiles
 
-Answer = TypeVar("Answer", bound=Message)
+Response = TypeVar("Response", bound=Message)
 
 RECEIVE_BYTES_MAX: Final = 64 << 20
 """The response to a batch of 10,000 can exceed the 4 MiB limit on requests."""
@@ -46,7 +46,7 @@ _UNKNOWN_CA: Final = (
     "the server certificate is not signed by the CA in {ca}; check that this is the right cluster"
 )
 # Pairs of gRPC error text and the explanation shown to the user.
-_SAYS: tuple[tuple[str, str], ...] = (
+_TLS_HINTS: tuple[tuple[str, str], ...] = (
     ("unable to get local issuer certificate", _UNKNOWN_CA),
     ("self signed certificate", _UNKNOWN_CA),
     ("self-signed certificate", _UNKNOWN_CA),
@@ -63,8 +63,12 @@ _SAYS: tuple[tuple[str, str], ...] = (
         "the server presented a client certificate instead of a replica certificate",
     ),
 )
-_OTHER_NAME: tuple[str, ...] = ("hostname verification", "hostname mismatch", "peer name")
-_REACHED_AT = re.compile(r"ipv[46]:(\S+:\d+): ")
+_HOSTNAME_MISMATCH_MARKERS: tuple[str, ...] = (
+    "hostname verification",
+    "hostname mismatch",
+    "peer name",
+)
+_PEER_ADDRESS = re.compile(r"ipv[46]:(\S+:\d+): ")
 
 
 class Transport(Protocol):
@@ -78,33 +82,33 @@ class Transport(Protocol):
         self,
         method: str,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> tuple[Answer, Mapping[str, str | bytes]]:
+    ) -> tuple[Response, Mapping[str, str | bytes]]:
         """Return the response and trailing metadata. Keys ending in `-bin` hold bytes."""
 
     def stream(
         self,
         method: str,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncIterator[Answer]:
+    ) -> AsyncIterator[Response]:
         """Stream responses until the replica ends the call or the generator is closed."""
 
     def duplex(
         self,
         method: str,
         requests: AsyncIterator[Message],
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncIterator[Answer]:
+    ) -> AsyncIterator[Response]:
         """Open a bidirectional stream."""
 
     async def close(self) -> None:
@@ -125,37 +129,37 @@ class GrpcTransport:
         self,
         method: str,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> tuple[Answer, Mapping[str, str | bytes]]:
+    ) -> tuple[Response, Mapping[str, str | bytes]]:
         """Return the response and trailing metadata of a unary call."""
         if method not in self._unary:
-            self._unary[method] = self._opened().unary_unary(
+            self._unary[method] = self._get_channel().unary_unary(
                 method,
                 request_serializer=type(request).SerializeToString,
                 response_deserializer=response_type.FromString,
             )
         try:
             call = self._unary[method](request, timeout=timeout, metadata=tuple(metadata))
-            response: Answer = await call
-            trailing = trailing_of(await call.trailing_metadata())
+            response: Response = await call
+            trailing = parse_trailers(await call.trailing_metadata())
         except grpc.aio.AioRpcError as error:
-            raise self._error_of(error) from error
+            raise self._convert_error(error) from error
         return response, trailing
 
     async def stream(
         self,
         method: str,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncGenerator[Answer, None]:
+    ) -> AsyncGenerator[Response, None]:
         """Yield the responses of a server-streaming call."""
-        send = self._opened().unary_stream(
+        send = self._get_channel().unary_stream(
             method,
             request_serializer=type(request).SerializeToString,
             response_deserializer=response_type.FromString,
@@ -165,7 +169,7 @@ class GrpcTransport:
             async for response in call:
                 yield response
         except grpc.aio.AioRpcError as error:
-            raise self._error_of(error) from error
+            raise self._convert_error(error) from error
         finally:
             call.cancel()
 
@@ -173,13 +177,13 @@ class GrpcTransport:
         self,
         method: str,
         requests: AsyncIterator[Message],
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
         metadata: Sequence[tuple[str, str]] = (),
-    ) -> AsyncGenerator[Answer, None]:
+    ) -> AsyncGenerator[Response, None]:
         """Yield the responses of a bidirectional call."""
-        send = self._opened().stream_stream(
+        send = self._get_channel().stream_stream(
             method,
             request_serializer=_serialize,
             response_deserializer=response_type.FromString,
@@ -189,7 +193,7 @@ class GrpcTransport:
             async for response in call:
                 yield response
         except grpc.aio.AioRpcError as error:
-            raise self._error_of(error) from error
+            raise self._convert_error(error) from error
         finally:
             call.cancel()
 
@@ -199,23 +203,23 @@ class GrpcTransport:
         self._unary.clear()
         await self._channels.close()
 
-    def _opened(self) -> grpc.aio.Channel:
+    def _get_channel(self) -> grpc.aio.Channel:
         """Return the channel, opening it lazily because it binds to the running loop."""
         if self._closed:
             raise RuntimeError(f"the transport to {self.address} is closed")
         return self._channels.current()
 
-    def _error_of(self, error: grpc.aio.AioRpcError) -> RaftallocError:
+    def _convert_error(self, error: grpc.aio.AioRpcError) -> RaftallocError:
         """Convert an RPC error. On connection failure, reload or diagnose the TLS setup."""
-        meant = error_of(error, self.address)
+        converted = from_rpc_error(error, self.address)
         if error.code() is grpc.StatusCode.UNAVAILABLE:
-            if self._channels.renew():
+            if self._channels.reload_if_changed():
                 self._unary.clear()
-            elif wrong := self._channels.wrong_name(error.details() or ""):
-                return wrong
-            elif why := self._channels.why_not(error.details() or ""):
-                return Untrusted(f"{self.address}: {why}")
-        return meant
+            elif mismatch := self._channels.diagnose_hostname(error.details() or ""):
+                return mismatch
+            elif reason := self._channels.diagnose_tls(error.details() or ""):
+                return Untrusted(f"{self.address}: {reason}")
+        return converted
 
 
 def _serialize(message: Message) -> bytes:
@@ -239,7 +243,7 @@ class SecureChannels:
         self._address = address
         self._tls = tls
         self._options = tuple(options)
-        self._files: Reloading | None = None
+        self._files: PemReloader | None = None
         self._channels: list[grpc.aio.Channel] = []
 
     def current(self) -> grpc.aio.Channel:
@@ -248,46 +252,46 @@ class SecureChannels:
             self._channels.append(self._open())
         return self._channels[-1]
 
-    def renew(self) -> bool:
+    def reload_if_changed(self) -> bool:
         """Open a new channel if the TLS files have changed, and return whether they had.
 
         Calls in flight continue on the old channel until `close`.
         """
-        if self._files is None or not self._files.changed():
+        if self._files is None or not self._files.reload():
             return False
         self._channels.append(self._open())
         return True
 
-    def wrong_name(self, details: str) -> WrongName | None:
+    def diagnose_hostname(self, details: str) -> WrongName | None:
         """Return an error with a remedy if gRPC reports a hostname mismatch."""
-        if not any(sign in details.lower() for sign in _OTHER_NAME):
+        if not any(marker in details.lower() for marker in _HOSTNAME_MISMATCH_MARKERS):
             return None
-        found = _REACHED_AT.search(details)
-        reached = unquote(found[1]) if found else self._address
-        if reached == self._address:
-            why = (
+        match = _PEER_ADDRESS.search(details)
+        peer_address = unquote(match[1]) if match else self._address
+        if peer_address == self._address:
+            reason = (
                 "the server certificate is not valid for this address; "
                 "on the server, run: raftalloc certs issue --force"
             )
         else:
             host = self._address.rpartition(":")[0]
-            why = f"the server certificate is not valid for {host}; use {reached}"
-        return WrongName(f"{self._address}: {why}")
+            reason = f"the server certificate is not valid for {host}; use {peer_address}"
+        return WrongName(f"{self._address}: {reason}")
 
-    def why_not(self, details: str) -> str:
+    def diagnose_tls(self, details: str) -> str:
         """Explain a connection failure caused by TLS; return an empty string for other causes."""
-        said = details.lower()
+        lowered = details.lower()
         if self._tls is None:
-            if "failed to connect" in said and "socket closed" in said:
+            if "failed to connect" in lowered and "socket closed" in lowered:
                 return (
                     "the server closed the connection and probably requires TLS; "
                     "set RAFTALLOC_TLS_DIRECTORY or pass tls="
                 )
             return ""
-        for sign, meaning in _SAYS:
-            if sign in said:
-                return meaning.format(ca=self._tls.ca)
-        if "failed to connect" in said and "socket closed" in said:
+        for marker, hint in _TLS_HINTS:
+            if marker in lowered:
+                return hint.format(ca=self._tls.ca)
+        if "failed to connect" in lowered and "socket closed" in lowered:
             return (
                 f"the server closed the connection and probably rejected {self._tls.certificate} "
                 "(expired, or signed by another CA); run: raftalloc certs show"
@@ -304,7 +308,7 @@ class SecureChannels:
         if self._tls is None:
             return grpc.aio.insecure_channel(self._address, options=self._options)
         if self._files is None:
-            self._files = Reloading(self._tls)
+            self._files = PemReloader(self._tls)
         pem = self._files.pem
         try:
             credentials = grpc.ssl_channel_credentials(pem.ca, pem.key, pem.certificate)

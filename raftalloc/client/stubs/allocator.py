@@ -6,15 +6,15 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.client.batching.columns import allocations_of, pack, unpack
+from raftalloc.client.batching.columns import decode_allocations, pack, unpack
 from raftalloc.client.batching.pipeline import allocate_stream, apply_stream
-from raftalloc.client.batching.reads import Looking
+from raftalloc.client.batching.reads import ReadBatcher
 from raftalloc.client.stubs.base import PAGE_SIZE, Service
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterable, Sequence
 
-    from raftalloc.client.batching.writes import Gathering
+    from raftalloc.client.batching.writes import WriteBatcher
     from raftalloc.client.rpc.retry import Caller
     from raftalloc.errors import RaftallocError
 
@@ -24,11 +24,13 @@ class AllocatorService(Service):
 
     path = "Allocator"
 
-    def __init__(self, caller: Caller, shared: Gathering | None = None) -> None:
+    def __init__(self, caller: Caller, shared: WriteBatcher | None = None) -> None:
         """Route allocate, renew and release calls through the write batcher, if given."""
         super().__init__(caller)
-        self._shared = shared or caller
-        self._looking = {stale: Looking(partial(self._get, stale=stale)) for stale in (False, True)}
+        self._writer = shared or caller
+        self._read_batchers = {
+            stale: ReadBatcher(partial(self._get, stale=stale)) for stale in (False, True)
+        }
 
     async def open_session(
         self,
@@ -57,7 +59,7 @@ class AllocatorService(Service):
             A response with `granted`, `queued` or `rejected` set. A rejection is not raised, and a
             queued request returns without waiting.
         """
-        return await self._shared.change(
+        return await self._writer.write(
             self._method("Allocate"), request, allocator_pb2.AllocateResponse, timeout=timeout
         )
 
@@ -65,7 +67,7 @@ class AllocatorService(Service):
         self, request: allocator_pb2.AllocateBatchRequest, *, timeout: float | None = None
     ) -> allocator_pb2.AllocateBatchResponse:
         """Submit several requests in one log entry and return an outcome for each."""
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("AllocateBatch"),
             request,
             allocator_pb2.AllocateBatchResponse,
@@ -89,10 +91,10 @@ class AllocatorService(Service):
             A response or exception for each request, in order.
         """
         packed = pack(requests)
-        answer = await self.apply(packed, timeout=timeout)
+        response = await self.apply(packed, timeout=timeout)
         return cast(
             "list[allocator_pb2.AllocateResponse | RaftallocError]",
-            unpack(packed, answer, "the cluster"),
+            unpack(packed, response, "the cluster"),
         )
 
     async def release_many(
@@ -108,10 +110,10 @@ class AllocatorService(Service):
             A response or exception for each request, in order.
         """
         packed = pack(requests)
-        answer = await self.apply(packed, timeout=timeout)
+        response = await self.apply(packed, timeout=timeout)
         return cast(
             "list[allocator_pb2.ReleaseResponse | RaftallocError]",
-            unpack(packed, answer, "the cluster"),
+            unpack(packed, response, "the cluster"),
         )
 
     async def apply(
@@ -121,7 +123,7 @@ class AllocatorService(Service):
 
         Each row has its own outcome. Sessions and sequence numbers are assigned if absent.
         """
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("Apply"), request, allocator_pb2.ApplyResponse, timeout=timeout
         )
 
@@ -133,7 +135,7 @@ class AllocatorService(Service):
         Raises:
             Rejected: The allocation cannot be renewed, for example because it has ended.
         """
-        return await self._shared.change(
+        return await self._writer.write(
             self._method("Renew"), request, allocator_pb2.RenewResponse, timeout=timeout
         )
 
@@ -145,7 +147,7 @@ class AllocatorService(Service):
         Raises:
             Rejected: The new size cannot be granted.
         """
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("Resize"), request, allocator_pb2.ResizeResponse, timeout=timeout
         )
 
@@ -157,7 +159,7 @@ class AllocatorService(Service):
         Raises:
             Rejected: The allocation cannot be migrated.
         """
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("Migrate"), request, allocator_pb2.MigrateResponse, timeout=timeout
         )
 
@@ -169,7 +171,7 @@ class AllocatorService(Service):
         Raises:
             Rejected: The allocation is unknown or has ended, or the owner or token does not match.
         """
-        return await self._shared.change(
+        return await self._writer.write(
             self._method("Release"), request, allocator_pb2.ReleaseResponse, timeout=timeout
         )
 
@@ -181,7 +183,7 @@ class AllocatorService(Service):
         Raises:
             Rejected: The request is not pending or belongs to another agent.
         """
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("Cancel"), request, allocator_pb2.CancelResponse, timeout=timeout
         )
 
@@ -200,7 +202,7 @@ class AllocatorService(Service):
             Rejected: The ID is not known (UNKNOWN_ALLOCATION).
         """
         if request.id > 0 and not request.ids and timeout is None:
-            return await self._looking[stale].get(request)
+            return await self._read_batchers[stale].get(request)
         return await self._get(request, timeout=timeout, stale=stale)
 
     async def _get(
@@ -230,8 +232,8 @@ class AllocatorService(Service):
             One entry per ID, in order; None if it is neither live nor pending. Use `get` to learn
             how an allocation ended.
         """
-        answer = await self.get(allocator_pb2.GetRequest(ids=ids), timeout=timeout, stale=stale)
-        return [*allocations_of(answer.columns)]
+        response = await self.get(allocator_pb2.GetRequest(ids=ids), timeout=timeout, stale=stale)
+        return [*decode_allocations(response.columns)]
 
     async def list(
         self,
@@ -300,12 +302,12 @@ class AllocatorService(Service):
         page.CopyFrom(request)
         page.page_size = request.page_size or PAGE_SIZE
         while True:
-            answer = await self.list(page, stale=stale)
-            for allocation in answer.allocations:
+            response = await self.list(page, stale=stale)
+            for allocation in response.allocations:
                 yield allocation
-            if not answer.next_page_after:
+            if not response.next_page_after:
                 return
-            page.page_after = answer.next_page_after
+            page.page_after = response.next_page_after
             if page.at_time_ms:  # Pin later pages to the same log index.
-                page.at_index = answer.index
+                page.at_index = response.index
                 page.ClearField("at_time_ms")

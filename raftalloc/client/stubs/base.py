@@ -9,10 +9,10 @@ from google.protobuf.message import Message
 if TYPE_CHECKING:
     from raftalloc.client.rpc.retry import Caller
 
-Answer = TypeVar("Answer", bound=Message)
+Response = TypeVar("Response", bound=Message)
 
 PAGE_SIZE = 1000
-PAST_TIMEOUT_S = 60.0
+HISTORICAL_TIMEOUT_S = 60.0
 """Default timeout for historical reads, which may need to replay many log entries."""
 
 
@@ -32,11 +32,11 @@ class Service:
         self,
         name: str,
         request: Message,
-        response_type: type[Answer],
+        response_type: type[Response],
         *,
         timeout: float | None = None,
         stale: bool = False,
-    ) -> Answer:
+    ) -> Response:
         """Read the current state, or a past state, which any replica can serve."""
         method = self._method(name)
         # all callers' requests have these fields
@@ -44,7 +44,7 @@ class Service:
             return await self._caller.read(
                 method, request, response_type, timeout=timeout, stale=stale
             )
-        seconds = PAST_TIMEOUT_S if timeout is None else timeout
-        return await self._caller.aimed(
-            "", method, request, response_type, timeout=seconds, changes=False
+        seconds = HISTORICAL_TIMEOUT_S if timeout is None else timeout
+        return await self._caller.call_replica(
+            "", method, request, response_type, timeout=seconds, is_write=False
         )

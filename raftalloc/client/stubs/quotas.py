@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.model.quotas import change, node_as_it_is
+from raftalloc.client.model.quotas import node_from_usage, update_quota_node
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
@@ -14,17 +14,17 @@ if TYPE_CHECKING:
     from raftalloc.client.stubs.services import QuotasService
 
 
-async def set_rules(
-    quotas: QuotasService, name: str, given: Mapping[str, Any]
+async def update_quota(
+    quotas: QuotasService, name: str, settings: Mapping[str, Any]
 ) -> quotas_pb2.SetQuotaResponse:
     """Update the given settings of a quota and return its new state.
 
     Raises `InvalidRequest`, or `Rejected` with QUOTA_CHANGED (concurrent update), UNKNOWN_QUOTA or
     QUOTA_CYCLE.
     """
-    node, _ = await changed_node(quotas, name, given)
-    done = await quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
-    return quotas_pb2.SetQuotaResponse(quota=await _usage(quotas, name), index=done.index)
+    node, _ = await prepare_update(quotas, name, settings)
+    response = await quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
+    return quotas_pb2.SetQuotaResponse(quota=await _fetch_usage(quotas, name), index=response.index)
 
 
 async def put_adjustment(
@@ -34,9 +34,9 @@ async def put_adjustment(
 
     Raises `InvalidRequest`, or `Rejected` with UNKNOWN_QUOTA, QUOTA_CHANGED or LIMIT_REACHED.
     """
-    node = await _known_node(quotas, name)
-    kept = [each for each in node.allowance.adjustments if each.name != rule.name]
-    return await _readjusted(quotas, node, [*kept, rule])
+    node = await _fetch_node(quotas, name)
+    kept = [adjustment for adjustment in node.allowance.adjustments if adjustment.name != rule.name]
+    return await _replace_adjustments(quotas, node, [*kept, rule])
 
 
 async def remove_adjustment(
@@ -46,56 +46,58 @@ async def remove_adjustment(
 
     Raises `InvalidRequest` if the rule does not exist, or `Rejected` as `put_adjustment` does.
     """
-    node = await _known_node(quotas, name)
-    kept = [each for each in node.allowance.adjustments if each.name != rule]
+    node = await _fetch_node(quotas, name)
+    kept = [adjustment for adjustment in node.allowance.adjustments if adjustment.name != rule]
     if len(kept) == len(node.allowance.adjustments):
-        known = ", ".join(each.name for each in kept)
+        known = ", ".join(adjustment.name for adjustment in kept)
         remedy = f"use one of {known}" if known else "the quota has no rules"
         raise InvalidRequest("rule", f"quota {name} has no rule {rule!r:.40}", remedy)
-    return await _readjusted(quotas, node, kept)
+    return await _replace_adjustments(quotas, node, kept)
 
 
-async def _known_node(quotas: QuotasService, name: str) -> quotas_pb2.QuotaNode:
-    found = await quotas.get_quota_usage(quotas_pb2.GetQuotaUsageRequest(agent_type=name))
-    return node_as_it_is(found.quota, name)
+async def _fetch_node(quotas: QuotasService, name: str) -> quotas_pb2.QuotaNode:
+    response = await quotas.get_quota_usage(quotas_pb2.GetQuotaUsageRequest(agent_type=name))
+    return node_from_usage(response.quota, name)
 
 
-async def _readjusted(
+async def _replace_adjustments(
     quotas: QuotasService, node: quotas_pb2.QuotaNode, rules: Sequence[quotas_pb2.Adjustment]
 ) -> quotas_pb2.SetQuotaResponse:
     del node.allowance.adjustments[:]
     node.allowance.adjustments.extend(rules)
     try:
-        done = await quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
+        response = await quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
     except InvalidRequest as error:
         # The caller passed a single rule, so remove the list position from the field path.
         _, inside, term = error.field.partition("].allowance.adjustments[")
         field = f"rule.{term.partition('.')[2]}" if inside else error.field
         raise InvalidRequest(field, error.problem, error.remedy) from error
-    return quotas_pb2.SetQuotaResponse(quota=await _usage(quotas, node.name), index=done.index)
+    return quotas_pb2.SetQuotaResponse(
+        quota=await _fetch_usage(quotas, node.name), index=response.index
+    )
 
 
-async def changed_node(
-    quotas: QuotasService, name: str, given: Mapping[str, Any]
+async def prepare_update(
+    quotas: QuotasService, name: str, settings: Mapping[str, Any]
 ) -> tuple[quotas_pb2.QuotaNode, quotas_pb2.QuotaUsage | None]:
     """Return the updated node, without applying it, and the current usage (None if new)."""
-    known = await _usage(quotas, name)
-    node = node_as_it_is(known, name)
-    change(node, given)
+    known = await _fetch_usage(quotas, name)
+    node = node_from_usage(known, name)
+    update_quota_node(node, settings)
     return node, known
 
 
-async def is_there(quotas: QuotasService, name: str) -> bool:
+async def is_configured(quotas: QuotasService, name: str) -> bool:
     """Check whether the quota has been explicitly configured."""
-    known = await _usage(quotas, name)
+    known = await _fetch_usage(quotas, name)
     return known is not None and not known.implicit
 
 
-async def _usage(quotas: QuotasService, name: str) -> quotas_pb2.QuotaUsage | None:
+async def _fetch_usage(quotas: QuotasService, name: str) -> quotas_pb2.QuotaUsage | None:
     try:
-        found = await quotas.get_quota_usage(quotas_pb2.GetQuotaUsageRequest(agent_type=name))
+        response = await quotas.get_quota_usage(quotas_pb2.GetQuotaUsageRequest(agent_type=name))
     except Rejected as error:
         if error.code != "UNKNOWN_QUOTA":
             raise
         return None
-    return found.quota
+    return response.quota

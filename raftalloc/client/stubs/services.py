@@ -20,9 +20,9 @@ from raftalloc.api.v1 import (
     simulation_pb2,
     usage_pb2,
 )
-from raftalloc.client.batching.watch_mux import Sharing
+from raftalloc.client.batching.watch_mux import WatchMultiplexer
 from raftalloc.client.rpc.streams import watch
-from raftalloc.client.stubs.base import PAGE_SIZE, PAST_TIMEOUT_S, Service
+from raftalloc.client.stubs.base import HISTORICAL_TIMEOUT_S, PAGE_SIZE, Service
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from raftalloc.client.rpc.retry import Caller
 
 
-class ReplicasCalls(Service):
+class MembershipCalls(Service):
     """The cluster membership RPCs of the Admin service."""
 
     async def list_replicas(
@@ -60,7 +60,7 @@ class ReplicasCalls(Service):
             OutcomeUnknown: The change may have been applied. It is not retried automatically; check
                 `list_replicas`.
         """
-        return await self._caller.aimed(
+        return await self._caller.call_replica(
             endpoint,
             self._method("AddReplica"),
             request,
@@ -76,7 +76,7 @@ class ReplicasCalls(Service):
         timeout: float | None = None,
     ) -> admin_pb2.RemoveReplicaResponse:
         """Remove a replica from the cluster. Not retried; see `add_replica`."""
-        return await self._caller.aimed(
+        return await self._caller.call_replica(
             endpoint,
             self._method("RemoveReplica"),
             request,
@@ -92,7 +92,7 @@ class ReplicasCalls(Service):
         timeout: float | None = None,
     ) -> admin_pb2.ReplaceReplicaResponse:
         """Let a replica rejoin with an empty data directory. Not retried; see `add_replica`."""
-        return await self._caller.aimed(
+        return await self._caller.call_replica(
             endpoint,
             self._method("ReplaceReplica"),
             request,
@@ -157,7 +157,7 @@ class ReservationsService(Service):
             Rejected: The reservation does not fit. `numbers` describes the busiest point in the
                 window.
         """
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("Reserve"), request, reservations_pb2.ReserveResponse, timeout=timeout
         )
 
@@ -201,7 +201,7 @@ class ReservationsService(Service):
         self, request: reservations_pb2.CancelReservationRequest, *, timeout: float | None = None
     ) -> reservations_pb2.CancelReservationResponse:
         """Cancel a reservation and end the allocations drawn from it."""
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("Cancel"),
             request,
             reservations_pb2.CancelReservationResponse,
@@ -218,7 +218,7 @@ class FleetService(Service):
         self, request: fleet_pb2.RegisterNodeRequest, *, timeout: float | None = None
     ) -> fleet_pb2.RegisterNodeResponse:
         """Register or update a node or provider."""
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("RegisterNode"), request, fleet_pb2.RegisterNodeResponse, timeout=timeout
         )
 
@@ -234,7 +234,7 @@ class FleetService(Service):
         self, request: fleet_pb2.CordonRequest, *, timeout: float | None = None
     ) -> fleet_pb2.NodeChangeResponse:
         """Stop placing new allocations on a node."""
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("Cordon"), request, fleet_pb2.NodeChangeResponse, timeout=timeout
         )
 
@@ -242,7 +242,7 @@ class FleetService(Service):
         self, request: fleet_pb2.UncordonRequest, *, timeout: float | None = None
     ) -> fleet_pb2.NodeChangeResponse:
         """Allow new allocations on a node again."""
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("Uncordon"), request, fleet_pb2.NodeChangeResponse, timeout=timeout
         )
 
@@ -250,7 +250,7 @@ class FleetService(Service):
         self, request: fleet_pb2.DrainRequest, *, timeout: float | None = None
     ) -> fleet_pb2.NodeChangeResponse:
         """Cordon a node and end its remaining allocations at the deadline."""
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("Drain"), request, fleet_pb2.NodeChangeResponse, timeout=timeout
         )
 
@@ -262,7 +262,7 @@ class FleetService(Service):
         Raises:
             Rejected: The node is in use and removal was not forced (NODE_IN_USE).
         """
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("RemoveNode"), request, fleet_pb2.NodeChangeResponse, timeout=timeout
         )
 
@@ -291,14 +291,14 @@ class FleetService(Service):
             page.CopyFrom(request)
         page.page_size = page.page_size or PAGE_SIZE
         while True:
-            answer = await self.list_nodes(page, stale=stale)
-            for node in answer.nodes:
+            response = await self.list_nodes(page, stale=stale)
+            for node in response.nodes:
                 yield node
-            if not answer.next_page_after:
+            if not response.next_page_after:
                 return
-            page.page_after = answer.next_page_after
+            page.page_after = response.next_page_after
             if page.at_time_ms:  # Pin later pages to the same log index.
-                page.at_index = answer.index
+                page.at_index = response.index
                 page.ClearField("at_time_ms")
 
 
@@ -311,7 +311,7 @@ class QuotasService(Service):
         self, request: quotas_pb2.SetQuotaRequest, *, timeout: float | None = None
     ) -> quotas_pb2.SetQuotaResponse:
         """Replace the limits of one quota."""
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("SetQuota"), request, quotas_pb2.SetQuotaResponse, timeout=timeout
         )
 
@@ -360,7 +360,7 @@ class QuotasService(Service):
             Rejected: Nothing was changed, for example because of a version conflict (QUOTA_CHANGED)
                 or a parent cycle (QUOTA_CYCLE).
         """
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("ApplyQuotas"), request, quotas_pb2.ApplyQuotasResponse, timeout=timeout
         )
 
@@ -372,7 +372,7 @@ class QuotasService(Service):
         Raises:
             Rejected: The quota is still in use (QUOTA_IN_USE).
         """
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("DeleteQuota"), request, quotas_pb2.DeleteQuotaResponse, timeout=timeout
         )
 
@@ -385,7 +385,7 @@ class QuotasService(Service):
             Rejected: Too little budget remains (BUDGET_EXCEEDED), or the parent delegation does not
                 exist (UNKNOWN_DELEGATION).
         """
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("DelegateBudget"),
             request,
             quotas_pb2.DelegateBudgetResponse,
@@ -401,7 +401,7 @@ class QuotasService(Service):
             Rejected: The delegation does not exist (UNKNOWN_DELEGATION) or has another owner
                 (WRONG_OWNER).
         """
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("ReturnBudget"), request, quotas_pb2.ReturnBudgetResponse, timeout=timeout
         )
 
@@ -415,7 +415,7 @@ class QueueService(Service):
         self, request: queue_pb2.SetQueueRequest, *, timeout: float | None = None
     ) -> queue_pb2.SetQueueResponse:
         """Update the queue settings. Unset fields keep their values."""
-        return await self._caller.change(
+        return await self._caller.write(
             self._method("SetQueue"), request, queue_pb2.SetQueueResponse, timeout=timeout
         )
 
@@ -452,7 +452,7 @@ class QueueService(Service):
         )
 
 
-class AdminService(ReplicasCalls):
+class AdminService(MembershipCalls):
     """Cluster administration. See `Client` for common arguments and errors.
 
     The `endpoint` argument (host:port) selects the replica to call. It defaults to the leader if
@@ -469,13 +469,13 @@ class AdminService(ReplicasCalls):
         timeout: float | None = None,
     ) -> admin_pb2.StatusResponse:
         """Return one replica's own status, whether or not it is the leader."""
-        return await self._caller.aimed(
+        return await self._caller.call_replica(
             endpoint,
             self._method("Status"),
             request or admin_pb2.StatusRequest(),
             admin_pb2.StatusResponse,
             timeout=timeout,
-            changes=False,
+            is_write=False,
         )
 
     async def transfer_leadership(
@@ -486,7 +486,7 @@ class AdminService(ReplicasCalls):
         timeout: float | None = None,
     ) -> admin_pb2.TransferLeadershipResponse:
         """Transfer leadership to another replica."""
-        return await self._caller.aimed(
+        return await self._caller.call_replica(
             endpoint,
             self._method("TransferLeadership"),
             request or admin_pb2.TransferLeadershipRequest(),
@@ -512,7 +512,7 @@ class AdminService(ReplicasCalls):
         timeout: float | None = None,
     ) -> admin_pb2.SnapshotResponse:
         """Write a state snapshot on one replica now."""
-        return await self._caller.aimed(
+        return await self._caller.call_replica(
             endpoint,
             self._method("Snapshot"),
             request or admin_pb2.SnapshotRequest(),
@@ -547,14 +547,14 @@ class SimulationService(Service):
             InvalidRequest: A step is invalid; the error identifies it.
             Compacted: The starting state is no longer retained.
         """
-        seconds = PAST_TIMEOUT_S if timeout is None else timeout
-        return await self._caller.aimed(
+        seconds = HISTORICAL_TIMEOUT_S if timeout is None else timeout
+        return await self._caller.call_replica(
             "",
             self._method("WhatIf"),
             request,
             simulation_pb2.WhatIfResponse,
             timeout=seconds,
-            changes=False,
+            is_write=False,
         )
 
 
@@ -566,16 +566,16 @@ class EventsService(Service):
     def __init__(self, caller: Caller, *, shares: bool = True) -> None:
         """Multiplex watches if `shares` is set. In-process watches do not need it."""
         super().__init__(caller)
-        self._sharing: Sharing | None = None
+        self._multiplexer: WatchMultiplexer | None = None
         if shares:
-            self._sharing = Sharing(
-                caller, alone=self._method("Watch"), shared=self._method("WatchMany")
+            self._multiplexer = WatchMultiplexer(
+                caller, single_method=self._method("Watch"), shared_method=self._method("WatchMany")
             )
 
     async def close(self) -> None:
         """Close the shared watch streams."""
-        if self._sharing is not None:
-            await self._sharing.close()
+        if self._multiplexer is not None:
+            await self._multiplexer.close()
 
     async def read(
         self, request: events_pb2.ReadRequest, *, timeout: float | None = None, stale: bool = False
@@ -634,10 +634,10 @@ class EventsService(Service):
         Raises:
             Compacted: The start index is no longer retained.
         """
-        wanted = request or events_pb2.WatchRequest()
-        if self._sharing is not None:
-            return self._sharing.watch(wanted, timeout=timeout)
-        return watch(self._caller, self._method("Watch"), wanted, timeout=timeout)
+        watch_request = request or events_pb2.WatchRequest()
+        if self._multiplexer is not None:
+            return self._multiplexer.watch(watch_request, timeout=timeout)
+        return watch(self._caller, self._method("Watch"), watch_request, timeout=timeout)
 
     async def history_all(
         self, request: events_pb2.HistoryRequest, *, stale: bool = False
@@ -647,9 +647,9 @@ class EventsService(Service):
         page.CopyFrom(request)
         page.page_size = request.page_size or PAGE_SIZE
         while True:
-            answer = await self.history(page, stale=stale)
-            for row in answer.rows:
+            response = await self.history(page, stale=stale)
+            for row in response.rows:
                 yield row
-            if not answer.next_page_before:
+            if not response.next_page_before:
                 return
-            page.page_before = answer.next_page_before
+            page.page_before = response.next_page_before

@@ -19,20 +19,33 @@ from dataclasses import dataclass
 from hashlib import blake2b
 
 from raftalloc.core.codec.snapshot_reader import decode_state
-from raftalloc.core.codec.snapshot_writer import Writing, content_digest, encode_state
+from raftalloc.core.codec.snapshot_writer import SnapshotWriter, content_digest, encode_state
 from raftalloc.core.columnar.columns import pack_numbers, unpack_numbers
-from raftalloc.core.encoding.blocks import COMMANDS, ORIGINS, Asks, Rows, unpacked
-from raftalloc.core.encoding.fields import Strings
-from raftalloc.core.encoding.layout import DAMAGE, FORMAT, check_list, check_types, pack, unpack
-from raftalloc.core.encoding.results import EVENTS, Happenings
-from raftalloc.core.model.commands import Asked, Entry
-from raftalloc.core.model.events import Event, Happened
+from raftalloc.core.encoding.blocks import (
+    COMMANDS,
+    ORIGINS,
+    CommandColumns,
+    MixedRecords,
+    unpack_record_columns,
+)
+from raftalloc.core.encoding.fields import StringTableBuilder
+from raftalloc.core.encoding.layout import (
+    DECODE_ERRORS,
+    FORMAT,
+    check_list,
+    check_types,
+    pack,
+    unpack,
+)
+from raftalloc.core.encoding.results import EVENTS, EventColumns
+from raftalloc.core.model.commands import CommandEnvelope, Entry
+from raftalloc.core.model.events import Event, EventRecord
 
 __all__ = [
     "CHAIN_START",
     "FORMAT",
     "Block",
-    "Writing",
+    "SnapshotWriter",
     "content_digest",
     "count_events",
     "decode_block",
@@ -50,7 +63,7 @@ CHAIN_START = bytes(32)
 """The chain hash before the first entry."""
 
 
-BLOCK_MIN = 8
+COLUMNAR_MIN = 8
 """Entries with at least this many commands decode to columns. For fewer, objects are cheaper."""
 
 
@@ -67,61 +80,64 @@ class Block:
 
 def encode_entry(entry: Entry) -> bytes:
     """Encode an entry's commands and their origins."""
-    strings = Strings()
-    if isinstance(entry.asked, Asks):
-        asked, origins = entry.asked.commands.pack(strings), entry.asked.origins.pack(strings)
+    strings = StringTableBuilder()
+    if isinstance(entry.envelopes, CommandColumns):
+        packed_commands, origins = (
+            entry.envelopes.commands.pack(strings),
+            entry.envelopes.origins.pack(strings),
+        )
     else:
-        asked = COMMANDS.pack([one.command for one in entry.asked], strings)
-        origins = ORIGINS.pack([one.origin for one in entry.asked], strings)
-    return pack([FORMAT, entry.at_ms, entry.proposer, strings.texts, asked, origins])
+        packed_commands = COMMANDS.pack([envelope.command for envelope in entry.envelopes], strings)
+        origins = ORIGINS.pack([envelope.origin for envelope in entry.envelopes], strings)
+    return pack([FORMAT, entry.at_ms, entry.proposer, strings.table, packed_commands, origins])
 
 
 def decode_entry(data: bytes) -> Entry:
     """Decode an entry. Raise ValueError for corrupt input or an unsupported format."""
-    _, at_ms, proposer, strings, asked, origins = unpack(data, 6, "entry")
+    _, at_ms, proposer, strings, packed_commands, origins = unpack(data, 6, "entry")
     try:
         check_types("entry", (at_ms, int), (proposer, str), (origins, list))
         check_list("texts", strings, str)
-        if len(asked[0]) >= BLOCK_MIN:
-            rows = Rows.unpack(COMMANDS, asked, strings)
-            columns = unpacked(ORIGINS, origins, strings, len(rows.numbers))
-            return Entry(at_ms, proposer, Asks(rows, columns))
-        found = COMMANDS.unpack(asked, strings)
-        who = ORIGINS.unpack(origins, strings, len(found))
-    except DAMAGE as error:
+        if len(packed_commands[0]) >= COLUMNAR_MIN:
+            rows = MixedRecords.unpack(COMMANDS, packed_commands, strings)
+            columns = unpack_record_columns(ORIGINS, origins, strings, len(rows.type_ids))
+            return Entry(at_ms, proposer, CommandColumns(rows, columns))
+        decoded = COMMANDS.unpack(packed_commands, strings)
+        decoded_origins = ORIGINS.unpack(origins, strings, len(decoded))
+    except DECODE_ERRORS as error:
         raise ValueError(f"corrupt entry: {error!r}") from error
-    return Entry(at_ms, proposer, tuple(map(Asked, found, who)))
+    return Entry(at_ms, proposer, tuple(map(CommandEnvelope, decoded, decoded_origins)))
 
 
-def encode_events(happened: Sequence[Happened]) -> bytes:
+def encode_events(events: Sequence[EventRecord]) -> bytes:
     """Encode events with the index of the command that caused each."""
-    strings = Strings()
-    if isinstance(happened, Happenings):
-        packed, causes = happened.rows.pack(strings), pack_numbers(happened.causes)
+    strings = StringTableBuilder()
+    if isinstance(events, EventColumns):
+        packed, causes = events.rows.pack(strings), pack_numbers(events.causes)
     else:
-        packed = EVENTS.pack([item.event for item in happened], strings)
-        causes = pack_numbers([item.cause for item in happened])
-    return pack([FORMAT, strings.texts, packed, causes])
+        packed = EVENTS.pack([item.event for item in events], strings)
+        causes = pack_numbers([item.cause for item in events])
+    return pack([FORMAT, strings.table, packed, causes])
 
 
-def decode_events(data: bytes) -> tuple[Happened, ...]:
+def decode_events(data: bytes) -> tuple[EventRecord, ...]:
     """Decode events. Raise ValueError for corrupt input or an unsupported format."""
     _, strings, packed, causes = unpack(data, 4, "event block")
     try:
         check_list("texts", strings, str)
-        found = EVENTS.unpack(packed, strings)
-        caused = unpack_numbers(causes, len(found))
-    except DAMAGE as error:
+        decoded = EVENTS.unpack(packed, strings)
+        decoded_causes = unpack_numbers(causes, len(decoded))
+    except DECODE_ERRORS as error:
         raise ValueError(f"corrupt event block: {error!r}") from error
-    return tuple(map(Happened, found, caused))
+    return tuple(map(EventRecord, decoded, decoded_causes))
 
 
 def count_events(data: bytes, event_type: type[Event]) -> int:
     """Count encoded events of one type without decoding them. Raise ValueError if corrupt."""
     _, _, packed, _ = unpack(data, 4, "event block")
     try:
-        return bytes.count(packed[0], EVENTS.numbers[event_type])
-    except DAMAGE as error:
+        return bytes.count(packed[0], EVENTS.type_ids[event_type])
+    except DECODE_ERRORS as error:
         raise ValueError(f"corrupt event block: {error!r}") from error
 
 
@@ -132,15 +148,15 @@ def encode_block(block: Block) -> bytes:
 
 def decode_block(data: bytes) -> Block:
     """Decode a block, leaving its entry and events encoded. Raise ValueError if corrupt."""
-    _, index, at_ms, entry, happened, chain = unpack(data, 6, "block")
+    _, index, at_ms, entry, events, chain = unpack(data, 6, "block")
     try:
-        check_types("block", (index, int), (at_ms, int), (entry, bytes), (happened, bytes))
+        check_types("block", (index, int), (at_ms, int), (entry, bytes), (events, bytes))
         check_types("block", (chain, bytes))
     except TypeError as error:
         raise ValueError(f"corrupt block: {error}") from error
     if index < 0 or len(chain) != len(CHAIN_START):
         raise ValueError(f"corrupt block: index {index}, chain hash of {len(chain)} bytes")
-    return Block(index, at_ms, entry, happened, chain)
+    return Block(index, at_ms, entry, events, chain)
 
 
 def next_chain(previous: bytes, index: int, entry: bytes, events_bytes: bytes) -> bytes:

@@ -14,10 +14,14 @@ import numpy as np
 
 from raftalloc.core.codec.snapshot_writer import GAP_BYTES, LAYOUTS
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.encoding.layout import DAMAGE, check_list, check_types, unpack
-from raftalloc.core.evolve.node_load import node_measured
-from raftalloc.core.evolve.quotas import count_up, hold_adjusted, link_delegation
-from raftalloc.core.model.adjustments import Force
+from raftalloc.core.encoding.layout import DECODE_ERRORS, check_list, check_types, unpack
+from raftalloc.core.evolve.node_load import apply_load_report
+from raftalloc.core.evolve.quotas import (
+    link_delegation,
+    rebuild_agent_usage,
+    update_effective_values,
+)
+from raftalloc.core.model.adjustments import Activation
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
@@ -31,18 +35,18 @@ from raftalloc.core.model.events import (
     ReservationMade,
     WorkloadSet,
 )
-from raftalloc.core.model.nested import nested_of_text
-from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, KINDS_MAX, is_kind
-from raftalloc.core.model.quota_spec import Allowance, QuotaBurst
+from raftalloc.core.model.nested import decode_nested
+from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, KINDS_MAX, is_valid_kind
+from raftalloc.core.model.quota_spec import QuotaBurst, QuotaSpec
 from raftalloc.core.model.records import EndedRecord
-from raftalloc.core.state.allocation_indexes import labels_of_text
-from raftalloc.core.state.allocations import devices_of
+from raftalloc.core.state.allocation_indexes import decode_labels
+from raftalloc.core.state.allocations import unpack_devices
 from raftalloc.core.state.kinds import Kinds
-from raftalloc.core.state.queue import Waiting
+from raftalloc.core.state.queue import PendingRequest
 from raftalloc.core.state.reservations import Reservation
 from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.core.state.sessions import Session
-from raftalloc.core.state.strings import Names
+from raftalloc.core.state.strings import StringPool
 
 
 def decode_state(data: bytes) -> State:
@@ -54,7 +58,7 @@ def decode_state(data: bytes) -> State:
     try:
         check_list("texts", strings, str)
         return _decode(strings, body)
-    except (AssertionError, *DAMAGE) as error:
+    except (AssertionError, *DECODE_ERRORS) as error:
         raise ValueError(f"corrupt state snapshot: {error!r}") from error
 
 
@@ -68,49 +72,49 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
             f"this build supports up to {RULES_VERSION}"
         )
     check_list("kinds", body["kinds"], str)
-    if not all(map(is_kind, body["kinds"])) or len(body["kinds"]) > KINDS_MAX:
+    if not all(map(is_valid_kind, body["kinds"])) or len(body["kinds"]) > KINDS_MAX:
         raise ValueError(f"corrupt state snapshot: invalid kinds {body['kinds']!r:.80}")
     state.kinds = Kinds(body["kinds"])
     _unpack_fleet(state, body["fleet"], strings)
     _unpack_quotas(state, body["quotas"])
-    state.names = Names(*body["names"])
-    state.leases.table.restore(*body["leases"])
-    state.leases.relink()
+    state.strings = StringPool(*body["names"])
+    state.allocations.table.restore(*body["leases"])
+    state.allocations.rebuild_indexes()
     for record in _unpack_records(EndedRecord, body["ended"], strings):
-        state.leases.ended.add(record)
+        state.allocations.tombstones.add(record)
     _unpack_queue(state, body["queue"], strings)
     _unpack_reservations(state, body["reservations"], strings)
     _unpack_sessions(state, body["sessions"], strings)
     if "workload" in body:
         for event in _unpack_records(WorkloadSet, body["workload"], strings):
-            state.workload.set(event)
+            state.demand_mix.set(event)
     if "measured" in body:
         for event in _unpack_records(NodeMeasured, body["measured"], strings):
-            node_measured(state, event)
+            apply_load_report(state, event)
     for row, deadline_ms in body.get("overruns", ()):
-        state.quotas.overrun(int(row), int(deadline_ms))
+        state.quotas.set_overrun(int(row), int(deadline_ms))
     for burst in _unpack_records(QuotaBurst, body["bursts"], strings) if "bursts" in body else ():
         state.quotas.bursts[state.quotas.row(burst.quota)] = burst
     for row, name, *numbers in body.get("adjustments", ()):
-        state.quotas.adjustments.note(int(row), str(name), Force(*map(int, numbers)))
-    for row in state.quotas.adjustments.forces:
-        hold_adjusted(state, row)
+        state.quotas.adjustments.set_activation(int(row), str(name), Activation(*map(int, numbers)))
+    for row in state.quotas.adjustments.activations:
+        update_effective_values(state, row)
     if "drains" in body:
-        for tried in _unpack_records(DrainTried, body["drains"], strings):
-            assert state.fleet.row(tried.node_id) >= 0, "drain refers to an unknown node"
-            state.fleet.drains[state.fleet.row(tried.node_id)] = tried
+        for attempt in _unpack_records(DrainTried, body["drains"], strings):
+            assert state.fleet.row(attempt.node_id) >= 0, "drain refers to an unknown node"
+            state.fleet.drains[state.fleet.row(attempt.node_id)] = attempt
     if "delegations" in body:
         packed, parts = body["delegations"]
         state.delegations.restore(_unpack_records(BudgetDelegated, packed, strings), parts)
-        for row in state.leases.rows.values():
+        for row in state.allocations.rows.values():
             link_delegation(state, row, +1)
     for row, accounts in body.get("budgets", []):
-        budgets = state.quotas.allowances[row].budgets
-        state.budgets.rule(row, budgets, state.kinds.column, state.now_ms)
+        budgets = state.quotas.specs[row].budgets
+        state.budgets.set_budgets(row, budgets, state.kinds.column, state.now_ms)
         state.budgets.restore(row, accounts)
-    _derive(state)
+    _rebuild_derived_state(state)
     if "past" in body:
-        _unpack_past(state, body["past"])
+        _unpack_usage_history(state, body["past"])
     return state
 
 
@@ -130,32 +134,32 @@ def _unpack_fleet(state: State, packed: Sequence[Any], strings: Sequence[str]) -
     for numbers in (states, deadlines_ms, serials, free_rows, weights):
         check_list("rows", numbers, int)
     events = iter(_unpack_records(NodeRegistered, used, strings))
-    registered = [next(events) if there else None for there in is_used]
-    capacity = _capacities(registered, kinds)
+    registered = [next(events) if occupied else None for occupied in is_used]
+    capacity = _build_capacity_matrix(registered, kinds)
     fleet.restore(registered, states, deadlines_ms, serials, capacity)
     fleet.free_rows, fleet.next_serial = free_rows, next_serial
-    fleet.matrix.make_room(0, len(kinds))
-    state.quotas.make_room(0, len(kinds))
-    state.queue.lines.make_room(len(kinds))
+    fleet.matrix.ensure_size(0, len(kinds))
+    state.quotas.ensure_size(0, len(kinds))
+    state.queue.buckets.ensure_kinds(len(kinds))
     fleet.matrix.set_weights(dict(enumerate(weights)))
 
 
-def _capacities(registered: Sequence[NodeRegistered | None], kinds: Kinds) -> Column:
+def _build_capacity_matrix(registered: Sequence[NodeRegistered | None], kinds: Kinds) -> Column:
     """Build the (rows, kinds) capacity matrix."""
     capacity = np.zeros((len(registered), len(kinds)), np.int64)
     numbers = {name: column for column, name in enumerate(kinds.names)}
     rows = [(row, event.capacity) for row, event in enumerate(registered) if event]
-    of_parts = np.repeat([row for row, _ in rows], [len(each) for _, each in rows])
+    part_rows = np.repeat([row for row, _ in rows], [len(each) for _, each in rows])
     parts = list(chain.from_iterable(each for _, each in rows))
     if parts:
-        capacity[of_parts, [numbers[kind] for kind, _ in parts]] = [amount for _, amount in parts]
+        capacity[part_rows, [numbers[kind] for kind, _ in parts]] = [amount for _, amount in parts]
     return capacity
 
 
 def _unpack_quotas(state: State, packed: Sequence[Any]) -> None:
-    names, parents, implicit, order, free_rows, limits, *more = packed
-    weights = more[0] if more else [WEIGHT_ONE] * len(names)
-    allowed, versions, version = more[1:] or ([], [], 0)
+    names, parents, implicit, order, free_rows, limits, *optional = packed
+    weights = optional[0] if optional else [WEIGHT_ONE] * len(names)
+    specs, versions, version = optional[1:] or ([], [], 0)
     check_list("quotas", names, str)
     for numbers in (parents, order, free_rows, weights):
         check_list("quotas", numbers, int)
@@ -163,23 +167,27 @@ def _unpack_quotas(state: State, packed: Sequence[Any]) -> None:
     state.quotas.restore(names, parents, implicit, order, free_rows, weights)
     shape = (len(names), len(state.kinds))
     state.quotas.limit[: shape[0], : shape[1]] = np.frombuffer(limits, np.int64).reshape(shape)
-    for row, text in allowed:
-        state.quotas.allow(row, nested_of_text(Allowance, text), state.kinds.columns)
+    for row, text in specs:
+        state.quotas.set_spec(row, decode_nested(QuotaSpec, text), state.kinds.columns)
     state.quotas.versions = {int(row): int(at) for row, at in versions}
     state.quotas.version = int(version)
-    state.queue.lines.apart = state.quotas.holders.active
+    state.queue.buckets.per_agent = state.quotas.agent_usage.active
 
 
-def _unpack_past(state: State, packed: Sequence[Any]) -> None:
-    since_ms, places, wide = packed
-    check_list("past", [since_ms, *places], int)
-    past, settings = state.quotas.past, state.queue.settings
-    past.half_life_ms, past.reset, past.on = settings.half_life_ms, settings.reset, True
-    past.now_ms = state.now_ms
-    past.count_from(since_ms)
-    for place, (row, kind) in enumerate(zip(places[::2], places[1::2], strict=True)):
-        gap = wide[place * GAP_BYTES : (place + 1) * GAP_BYTES]
-        past.gaps.setdefault(row, {})[kind] = int.from_bytes(gap, "little", signed=True)
+def _unpack_usage_history(state: State, packed: Sequence[Any]) -> None:
+    since_ms, keys, gap_bytes = packed
+    check_list("past", [since_ms, *keys], int)
+    history, settings = state.quotas.history, state.queue.settings
+    history.half_life_ms, history.reset, history.enabled = (
+        settings.half_life_ms,
+        settings.reset,
+        True,
+    )
+    history.now_ms = state.now_ms
+    history.set_landmark(since_ms)
+    for position, (row, kind) in enumerate(zip(keys[::2], keys[1::2], strict=True)):
+        gap = gap_bytes[position * GAP_BYTES : (position + 1) * GAP_BYTES]
+        history.offsets.setdefault(row, {})[kind] = int.from_bytes(gap, "little", signed=True)
 
 
 def _check_tree(parents: list[int], order: list[int]) -> None:
@@ -197,9 +205,9 @@ def _check_tree(parents: list[int], order: list[int]) -> None:
 
 def _unpack_queue(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
     queued = _unpack_records(Queued, packed[0], strings)
-    started_of, since, indices, *more = packed[1:]
+    started_counts, since, indices, *optional = packed[1:]
     zeros = [0] * len(queued)
-    levels, settings, was_set, seeks, promises, preemptions, *later = more or (
+    levels, settings, was_set, search_times, planned_starts, preemptions, *trailing = optional or (
         zeros,
         [],
         False,
@@ -207,28 +215,28 @@ def _unpack_queue(state: State, packed: Sequence[Any], strings: Sequence[str]) -
         [],
         [],
     )
-    looks = later[0] if later else zeros
-    for name, numbers in (("levels", levels), ("seeks", seeks), ("looks", looks)):
+    recheck_times = trailing[0] if trailing else zeros
+    for name, numbers in (("levels", levels), ("seeks", search_times), ("looks", recheck_times)):
         check_list(name, numbers, int)
     if settings:
         (state.queue.settings,) = _unpack_records(QueueSet, settings, strings)
-    state.queue.was_set = was_set
-    columns = (started_of, since, indices, levels, seeks, looks)
-    for one, *rest in zip(queued, *columns, strict=True):
-        waiting = Waiting(one, *rest)
-        state.queue.add(waiting, *state.needs_of(one.demand))
-    for made in _unpack_records(Promised, promises, strings) if promises else ():
-        state.promises.make(made)
-    state.promises.touch_all()
+    state.queue.configured = was_set
+    columns = (started_counts, since, indices, levels, search_times, recheck_times)
+    for event, *rest in zip(queued, *columns, strict=True):
+        pending = PendingRequest(event, *rest)
+        state.queue.add(pending, *state.split_demand(event.demand))
+    for created in _unpack_records(Promised, planned_starts, strings) if planned_starts else ():
+        state.planned_starts.add(created)
+    state.planned_starts.mark_all_unchecked()
     state.preemptions = {str(name): (int(hour), int(count)) for name, hour, count in preemptions}
 
 
 def _unpack_reservations(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
-    made = _unpack_records(ReservationMade, packed[0], strings)
-    for one, (index, is_open, remaining, devices) in zip(made, packed[1], strict=True):
-        reservation: Reservation = state.reservations.add(one, index)
+    created = _unpack_records(ReservationMade, packed[0], strings)
+    for event, (index, is_open, remaining, devices) in zip(created, packed[1], strict=True):
+        reservation: Reservation = state.reservations.add(event, index)
         if is_open:
-            state.reservations.open(one.reservation_id)
+            state.reservations.open(event.reservation_id)
             reservation.remaining = dict(remaining)
             reservation.devices = dict(devices)
 
@@ -236,13 +244,13 @@ def _unpack_reservations(state: State, packed: Sequence[Any], strings: Sequence[
 def _unpack_sessions(state: State, packed: Sequence[Any], strings: Sequence[str]) -> None:
     opened, keys, tombstones, records = packed
     outcomes = iter(_unpack_records(Answered, records, strings))
-    for ident, principal, used_ms, floor, indices in opened:
-        check_types("session", (ident, int), (principal, str), (used_ms, int), (floor, int))
-        session = Session(ident, principal, used_ms, floor)
+    for session_id, principal, used_ms, floor, indices in opened:
+        check_types("session", (session_id, int), (principal, str), (used_ms, int), (floor, int))
+        session = Session(session_id, principal, used_ms, floor)
         for index in indices:
             answered = next(outcomes)
             session.outcomes.add(answered.sequence, (answered, index))
-        state.sessions.sessions[ident] = session
+        state.sessions.sessions[session_id] = session
     for index, at_ms in keys:
         answered = next(outcomes)
         state.sessions.keys[answered.key] = (answered, index, at_ms)
@@ -253,40 +261,40 @@ def _unpack_sessions(state: State, packed: Sequence[Any], strings: Sequence[str]
 # Derived state
 
 
-def _derive(state: State) -> None:
+def _rebuild_derived_state(state: State) -> None:
     """Recompute usage, free capacity, counts and deadlines from allocations and reservations."""
-    leases, fleet, quotas = state.leases, state.fleet, state.quotas
-    fleet.make_devices_room(_devices_in_use(state))
-    rows, columns = leases.live_rows(), leases.table.columns
-    of_row, kinds, amounts, suppliers, anew = leases.all_parts(rows)
+    allocations, fleet, quotas = state.allocations, state.fleet, state.quotas
+    fleet.ensure_device_columns(_devices_in_use(state))
+    rows, columns = allocations.live_rows(), allocations.table.columns
+    part_rows, kinds, amounts, suppliers, is_first_part = allocations.all_parts(rows)
     np.add.at(fleet.matrix.used, (suppliers, kinds), amounts)
-    for supplier, count in _counted(suppliers[anew]):
+    for supplier, count in _value_counts(suppliers[is_first_part]):
         fleet.allocations[supplier] += count
-    charged = np.ravel_multi_index((columns["quota"][of_row], kinds), quotas.used.shape)
+    charged = np.ravel_multi_index((columns["quota"][part_rows], kinds), quotas.used.shape)
     sums = np.zeros(quotas.used.size, np.int64)
     np.add.at(sums, charged, amounts)
-    for place in np.flatnonzero(sums).tolist():
-        quota, kind = divmod(place, quotas.used.shape[1])
-        quotas.change(quota, kind, used=sums.item(place))
-    for quota, count in _counted(columns["quota"][rows]):
+    for position in np.flatnonzero(sums).tolist():
+        quota, kind = divmod(position, quotas.used.shape[1])
+        quotas.change(quota, kind, used=sums.item(position))
+    for quota, count in _value_counts(columns["quota"][rows]):
         quotas.count_allocation(quota, count)
     for row in rows[columns["labels"][rows] != 0].tolist():
-        text = state.names.text(leases.get(row, "labels"))
-        state.labelled.add(row, labels_of_text(text))
+        text = state.strings.text(allocations.get(row, "labels"))
+        state.label_index.add(row, decode_labels(text))
     for row in rows[columns["devices"][rows] != 0].tolist():
-        node, units = leases.get(row, "node"), leases.get(row, "device_amount")
-        for device in leases.devices(row):
+        node, units = allocations.get(row, "node"), allocations.get(row, "device_amount")
+        for device in allocations.devices(row):
             fleet.change_device(node, device, used=units)
     for reservation in state.reservations.by_id.values():
         if reservation.open:
-            _hold(state, reservation)
-    fleet.matrix.settle_all()
-    if quotas.holders.active:
-        count_up(state)
+            _hold_reserved_capacity(state, reservation)
+    fleet.matrix.recompute_all()
+    if quotas.agent_usage.active:
+        rebuild_agent_usage(state)
     state.rebuild_deadlines()
 
 
-def _counted(numbers: Column) -> Iterator[tuple[int, int]]:
+def _value_counts(numbers: Column) -> Iterator[tuple[int, int]]:
     """Return (value, occurrences) for each distinct value."""
     counts = np.bincount(numbers)
     distinct = np.flatnonzero(counts)
@@ -298,23 +306,23 @@ def _devices_in_use(state: State) -> int:
 
     This can exceed the node's current device count.
     """
-    table = state.leases.table
-    held = np.unique(table.columns["devices"][: table.high]).tolist()
-    in_use = [devices_of(bits)[-1] for bits in held if bits]
+    table = state.allocations.table
+    held = np.unique(table.columns["devices"][: table.high_water]).tolist()
+    in_use = [unpack_devices(bits)[-1] for bits in held if bits]
     for reservation in state.reservations.by_id.values():
-        in_use += [int(device) for device, _ in reservation.made.devices]
+        in_use += [int(device) for device, _ in reservation.event.devices]
     highest = max(in_use, default=0)
     if not 0 <= highest < DEVICES_PER_NODE_MAX:
         raise ValueError(f"corrupt state snapshot: invalid device index {highest}")
     return 1 + highest
 
 
-def _hold(state: State, reservation: Reservation) -> None:
-    made = reservation.made
-    quota = state.quotas.row(made.agent_type)
-    for (kind, _), supplier in zip(made.demand, made.suppliers, strict=True):
+def _hold_reserved_capacity(state: State, reservation: Reservation) -> None:
+    created = reservation.event
+    quota = state.quotas.row(created.agent_type)
+    for (kind, _), supplier in zip(created.demand, created.suppliers, strict=True):
         column, amount = state.kinds.column(kind), reservation.remaining[kind]
         state.fleet.matrix.held[state.fleet.row(supplier), column] += amount
         state.quotas.change(quota, column, held=amount)
     for device, units in reservation.devices.items():
-        state.fleet.change_device(state.fleet.row(made.node_id), device, held=units)
+        state.fleet.change_device(state.fleet.row(created.node_id), device, held=units)

@@ -19,18 +19,18 @@ import msgpack
 import numpy as np
 
 from raftalloc.core.columnar.columns import (
-    WIDE,
+    FULL_WIDTH,
     Column,
-    column_of,
+    concat_columns,
+    encode_offsets,
+    encoded_width,
     extent,
-    narrowed,
-    one_after_another,
     pack_numbers,
-    width_of,
+    to_column,
 )
-from raftalloc.core.columnar.table import Still, Table
-from raftalloc.core.encoding.blocks import Columns
-from raftalloc.core.encoding.fields import Strings
+from raftalloc.core.columnar.table import Table, TableSnapshot
+from raftalloc.core.encoding.blocks import RecordColumns
+from raftalloc.core.encoding.fields import StringTableBuilder
 from raftalloc.core.encoding.layout import FORMAT, Layout, pack
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
@@ -44,13 +44,13 @@ from raftalloc.core.model.events import (
     ReservationMade,
     WorkloadSet,
 )
-from raftalloc.core.model.nested import text_of_nested
+from raftalloc.core.model.nested import encode_nested
 from raftalloc.core.model.quota_spec import QuotaBurst
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.state.lending import NO_LIMIT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.sessions import Kept, Run, Sessions
-from raftalloc.core.state.usage_history import Past
+from raftalloc.core.state.sessions import OutcomeBatch, Sessions, StoredOutcome
+from raftalloc.core.state.usage_history import UsageHistory
 
 GAP_BYTES = 64
 """Size of a historical usage value: fits the largest fleet amount times a weight of 2^256."""
@@ -71,11 +71,11 @@ LAYOUTS = {
         WorkloadSet,
     )
 }
-ROWS_A_STEP = 1 << 17
-RECORDS_A_STEP = 2048
-VALUES_A_STEP = 1 << 15
+ROWS_PER_STEP = 1 << 17
+RECORDS_PER_STEP = 2048
+VALUES_PER_STEP = 1 << 15
 
-Pieces = Iterator[bytes]
+Chunks = Iterator[bytes]
 """Fragments of msgpack output. An empty fragment only ends a step."""
 _PACKER = msgpack.Packer()
 _ZEROS, _NO_ROWS = (pack(0),), (pack(b""),)
@@ -83,7 +83,7 @@ _BIN_32, _BIN_32_FROM = b"\xc6", 1 << 16
 """Marker and minimum length of bin 32 (MessagePack specification, "bin format family")."""
 
 
-class Writing:
+class SnapshotWriter:
     """Encodes the state as of construction. Iterate to the end, or `close` to abandon it."""
 
     def __init__(self, state: State, *, at_once: bool = False) -> None:
@@ -92,37 +92,37 @@ class Writing:
         Pass `at_once` if the state will not change until iteration ends.
         """
         self.index = state.index
-        self.pieces: list[bytes] = []
+        self.chunks: list[bytes] = []
         """The encoded snapshot, in order. Empty until iteration ends."""
-        self._strings = Strings()
-        self._leases = state.leases.table
-        self._still = self._leases.still(stands=at_once)
-        self._parts = _parts(state, self._still, self._strings)
+        self._strings = StringTableBuilder()
+        self._table = state.allocations.table
+        self._table_snapshot = self._table.snapshot(frozen=at_once)
+        self._sections = _capture_sections(state, self._table_snapshot, self._strings)
 
     def __iter__(self) -> Iterator[None]:
         """Do a bounded amount of encoding per step."""
-        body = [_PACKER.pack_map_header(len(self._parts))]
-        for name, pieces in self._parts.items():
+        body = [_PACKER.pack_map_header(len(self._sections))]
+        for name, pieces in self._sections.items():
             body.append(pack(name))
             for piece in pieces:
                 if piece:
                     body.append(piece)
                 yield
         self.close()
-        head = [_PACKER.pack_array_header(3), pack(FORMAT), pack(self._strings.texts)]
-        self.pieces = head + body
+        head = [_PACKER.pack_array_header(3), pack(FORMAT), pack(self._strings.table)]
+        self.chunks = head + body
 
     def close(self) -> None:
         """Release the copy-on-write table snapshot."""
-        self._leases.let_go(self._still)
+        self._table.release_snapshot(self._table_snapshot)
 
 
 def encode_state(state: State) -> bytes:
     """Encode the state in one O(state) call. Equal states give equal bytes."""
-    writing = Writing(state, at_once=True)
-    for _ in writing:
+    writer = SnapshotWriter(state, at_once=True)
+    for _ in writer:
         pass
-    return b"".join(writing.pieces)
+    return b"".join(writer.chunks)
 
 
 def content_digest(state: State) -> str:
@@ -130,119 +130,131 @@ def content_digest(state: State) -> str:
     return blake2b(encode_state(state), digest_size=32).hexdigest()
 
 
-def _parts(state: State, still: Still, strings: Strings) -> dict[str, Pieces]:
+def _capture_sections(
+    state: State, snapshot: TableSnapshot, strings: StringTableBuilder
+) -> dict[str, Chunks]:
     """Copy the mutable data and return a lazy encoder for each section.
 
     Section order determines the string table indices.
     """
     counters = [state.index, state.now_ms, state.rules_version, state.token, state.next_id]
     quotas, fleet = state.quotas, state.fleet
-    parts = {
-        "counters": _of(counters),
-        "kinds": _of(list(state.kinds.names)),
-        "fleet": _fleet(state, strings),
-        "quotas": _of(_quotas(state)),
-        "names": _list(*(_long(list(part)) for part in state.names.parts())),
-        "leases": write_table(state.leases.table, still),
-        "ended": _of_columns(state.leases.ended.columns(), strings),
-        "queue": _queue(state, strings),
-        "reservations": _reservations(state, strings),
-        "sessions": _sessions(state.sessions, strings),
+    sections = {
+        "counters": _encode_now(counters),
+        "kinds": _encode_now(list(state.kinds.names)),
+        "fleet": _encode_fleet(state, strings),
+        "quotas": _encode_now(_pack_quotas(state)),
+        "names": _encode_array(
+            *(_encode_long_list(list(part)) for part in state.strings.to_snapshot())
+        ),
+        "leases": write_table(state.allocations.table, snapshot),
+        "ended": _encode_record_columns(state.allocations.tombstones.columns(), strings),
+        "queue": _encode_queue(state, strings),
+        "reservations": _encode_reservations(state, strings),
+        "sessions": _encode_sessions(state.sessions, strings),
     }
-    if state.workload.shapes:
-        workload = state.workload
+    if state.demand_mix.shapes:
+        workload = state.demand_mix
         event = WorkloadSet(workload.live, workload.shapes, workload.declared)
-        parts["workload"] = _records(WorkloadSet, [event], strings)
-    if fleet.measures.by_row:
-        parts["measured"] = _records(NodeMeasured, _by_row(fleet.measures.by_row), strings)
-    if quotas.past.on:
-        parts["past"] = _of(_past(quotas.past))
+        sections["workload"] = _encode_records(WorkloadSet, [event], strings)
+    if fleet.load_reports.by_row:
+        sections["measured"] = _encode_records(
+            NodeMeasured, _sorted_by_row(fleet.load_reports.by_row), strings
+        )
+    if quotas.history.enabled:
+        sections["past"] = _encode_now(_pack_usage_history(quotas.history))
     if quotas.overruns:
-        parts["overruns"] = _of(sorted(map(list, quotas.overruns.items())))
+        sections["overruns"] = _encode_now(sorted(map(list, quotas.overruns.items())))
     if quotas.bursts:
-        parts["bursts"] = _records(QuotaBurst, _by_row(quotas.bursts), strings)
-    if quotas.adjustments.forces:
-        parts["adjustments"] = _of(quotas.adjustments.parts())
+        sections["bursts"] = _encode_records(QuotaBurst, _sorted_by_row(quotas.bursts), strings)
+    if quotas.adjustments.activations:
+        sections["adjustments"] = _encode_now(quotas.adjustments.to_snapshot())
     if fleet.drains:
-        parts["drains"] = _records(DrainTried, _by_row(fleet.drains), strings)
+        sections["drains"] = _encode_records(DrainTried, _sorted_by_row(fleet.drains), strings)
     if state.budgets.by_row:
-        parts["budgets"] = _of(state.budgets.parts())
+        sections["budgets"] = _encode_now(state.budgets.to_snapshot())
     if state.delegations.by_id:
-        made = [one.made for one in state.delegations.by_id.values()]
-        rest = _of(state.delegations.parts())
-        parts["delegations"] = _list(_records(BudgetDelegated, made, strings), rest)
-    return parts
+        events = [delegation.event for delegation in state.delegations.by_id.values()]
+        rest = _encode_now(state.delegations.to_snapshot())
+        sections["delegations"] = _encode_array(
+            _encode_records(BudgetDelegated, events, strings), rest
+        )
+    return sections
 
 
-def _of(value: Any) -> Pieces:
+def _encode_now(value: Any) -> Chunks:
     """Encode a small value eagerly."""
     return iter((pack(value),))
 
 
-def _long(values: Sequence[Any]) -> Pieces:
+def _encode_long_list(values: Sequence[Any]) -> Chunks:
     """Encode a long list in steps. The list must not change meanwhile."""
     yield _PACKER.pack_array_header(len(values))
-    for start in range(0, len(values), VALUES_A_STEP):
-        yield b"".join(map(_PACKER.pack, values[start : start + VALUES_A_STEP]))
+    for start in range(0, len(values), VALUES_PER_STEP):
+        yield b"".join(map(_PACKER.pack, values[start : start + VALUES_PER_STEP]))
 
 
-def _list(*items: Pieces) -> Pieces:
+def _encode_array(*items: Chunks) -> Chunks:
     """Wrap encoded items in a msgpack array."""
     return chain((_PACKER.pack_array_header(len(items)),), *items)
 
 
-def _by_row(events: Mapping[int, Any]) -> list[Any]:
+def _sorted_by_row(events: Mapping[int, Any]) -> list[Any]:
     return [event for _, event in sorted(events.items())]
 
 
-def _records(record_type: type[Any], records: Sequence[Any], strings: Strings) -> Pieces:
+def _encode_records(
+    record_type: type[Any], records: Sequence[Any], strings: StringTableBuilder
+) -> Chunks:
     """Encode records as `[count, *columns]`."""
     layout = LAYOUTS[record_type]
-    if len(records) <= RECORDS_A_STEP:
+    if len(records) <= RECORDS_PER_STEP:
         yield pack([len(records), *layout.pack(records, strings)])
         return
-    starts = range(0, len(records), RECORDS_A_STEP)
-    groups = (layout.values(records[start : start + RECORDS_A_STEP]) for start in starts)
-    yield from _columns(record_type, groups, strings)
+    starts = range(0, len(records), RECORDS_PER_STEP)
+    groups = (layout.values(records[start : start + RECORDS_PER_STEP]) for start in starts)
+    yield from _encode_groups(record_type, groups, strings)
 
 
-def _columns(
-    record_type: type[Any], found: Iterable[Sequence[Sequence[Any]]], strings: Strings
-) -> Pieces:
+def _encode_groups(
+    record_type: type[Any],
+    value_groups: Iterable[Sequence[Sequence[Any]]],
+    strings: StringTableBuilder,
+) -> Chunks:
     """Encode groups of per-field values in steps, with the same output as `_encode_records`."""
     fields, groups = LAYOUTS[record_type].fields, []
-    for group in found:
+    for group in value_groups:
         groups.append(group)
         yield b""
     used = len(fields)
     while used and all(fields[used - 1].is_default(group[used - 1]) for group in groups):
         used -= 1
     yield _PACKER.pack_array_header(1 + used) + pack(sum(len(group[0]) for group in groups))
-    for place, field in enumerate(fields[:used]):
+    for index, field in enumerate(fields[:used]):
         streams: list[list[Column]] = [[] for _ in range(1 + len(field.type.widths))]
         for group in groups:
-            split = field.type.split(group[place], strings)
-            for stream, more in zip(streams, split, strict=True):
-                stream.append(column_of(more))
+            split = field.type.split(group[index], strings)
+            for stream, values in zip(streams, split, strict=True):
+                stream.append(to_column(values))
             yield b""
-        packed = [pack_numbers(one_after_another(each)) for each in streams]
+        packed = [pack_numbers(concat_columns(each)) for each in streams]
         yield pack(packed if field.type.widths else packed[0])
 
 
 # Sections
 
 
-def write_table(table: Table, still: Still) -> Pieces:
+def write_table(table: Table, snapshot: TableSnapshot) -> Chunks:
     """Encode the high-water mark, free list and columns, splitting wide columns into lanes."""
-    yield _PACKER.pack_array_header(3) + pack(still.high)
-    yield pack([len(still.free), pack_numbers(still.free)])
+    yield _PACKER.pack_array_header(3) + pack(snapshot.high_water)
+    yield pack([len(snapshot.free), pack_numbers(snapshot.free)])
     written: list[list[bytes]] = []
-    numbers = np.zeros(still.high if still.high > ROWS_A_STEP else 0, np.int64)
+    numbers = np.zeros(snapshot.high_water if snapshot.high_water > ROWS_PER_STEP else 0, np.int64)
     for name, width in table.widths.items():
         columns: list[bytes] = []
-        is_used = name not in table.appended
-        for place in range(width):
-            packed = yield from _column(still, name, place, numbers)
+        is_used = name not in table.optional
+        for lane in range(width):
+            packed = yield from _encode_lane(snapshot, name, lane, numbers)
             yield b""
             is_used = is_used or packed not in (_ZEROS, _NO_ROWS)
             columns += packed
@@ -252,48 +264,52 @@ def write_table(table: Table, still: Still) -> Pieces:
     yield from chain.from_iterable(written)
 
 
-def _column(
-    still: Still, name: str, place: int, room: Column
+def _encode_lane(
+    snapshot: TableSnapshot, name: str, lane: int, buffer: Column
 ) -> Generator[bytes, None, Sequence[bytes]]:
     """Encode one lane: in steps through a full-length `buffer`, or at once if that is empty."""
-    if not len(room):
-        whole = still.read(name, place, 0, still.high)
-        return (pack(pack_numbers(whole)),) if np.count_nonzero(whole) or not still.high else _ZEROS
+    if not len(buffer):
+        whole = snapshot.read(name, lane, 0, snapshot.high_water)
+        return (
+            (pack(pack_numbers(whole)),)
+            if np.count_nonzero(whole) or not snapshot.high_water
+            else _ZEROS
+        )
     filled = 0  # Many lanes are all zero and need no copy.
-    for start in range(0, still.high, ROWS_A_STEP):
-        some = still.read(name, place, start, min(start + ROWS_A_STEP, still.high))
-        if filled or np.count_nonzero(some):
-            room[filled:start] = 0
-            filled = start + len(some)
-            room[start:filled] = some
+    for start in range(0, snapshot.high_water, ROWS_PER_STEP):
+        batch = snapshot.read(name, lane, start, min(start + ROWS_PER_STEP, snapshot.high_water))
+        if filled or np.count_nonzero(batch):
+            buffer[filled:start] = 0
+            filled = start + len(batch)
+            buffer[start:filled] = batch
         yield b""
-    return (yield from _in_parts(room)) if filled else _ZEROS
+    return (yield from _encode_large_column(buffer)) if filled else _ZEROS
 
 
-def _in_parts(numbers: Column) -> Generator[bytes, None, Sequence[bytes]]:
+def _encode_large_column(numbers: Column) -> Generator[bytes, None, Sequence[bytes]]:
     """Compute `pack(pack_numbers(numbers))` in steps.
 
     A single call would touch three times the column's size in fresh memory and stall the event
     loop.
     """
     low, high, step = extent.run(numbers)
-    width = width_of(len(numbers), low, high, step)
+    width = encoded_width(len(numbers), low, high, step)
     if width * len(numbers) < _BIN_32_FROM:
         return (pack(pack_numbers(numbers)),)
-    head = b"" if width == WIDE else _PACKER.pack_array_header(2) + pack(low)
+    head = b"" if width == FULL_WIDTH else _PACKER.pack_array_header(2) + pack(low)
     parts = [head + _BIN_32 + (width * len(numbers)).to_bytes(4, "big")]
-    for start in range(0, len(numbers), ROWS_A_STEP):
+    for start in range(0, len(numbers), ROWS_PER_STEP):
         yield b""
-        parts.append(narrowed(numbers[start : start + ROWS_A_STEP], low, width))
+        parts.append(encode_offsets(numbers[start : start + ROWS_PER_STEP], low, width))
     return parts
 
 
-def _of_columns(columns: Columns, strings: Strings) -> Pieces:
+def _encode_record_columns(columns: RecordColumns, strings: StringTableBuilder) -> Chunks:
     """Encode a few thousand immutable records in one step, as `[count, *columns]`."""
     yield pack([columns.count, *columns.pack(strings)])
 
 
-def _fleet(state: State, strings: Strings) -> Pieces:
+def _encode_fleet(state: State, strings: StringTableBuilder) -> Chunks:
     fleet = state.fleet
     used = [event for event in fleet.registered if event is not None]
     rest = [
@@ -305,16 +321,16 @@ def _fleet(state: State, strings: Strings) -> Pieces:
         fleet.next_serial,
         fleet.matrix.weights[: len(state.kinds)].tolist(),
     ]
-    return _list(_records(NodeRegistered, used, strings), *map(_of, rest))
+    return _encode_array(_encode_records(NodeRegistered, used, strings), *map(_encode_now, rest))
 
 
-def _quotas(state: State) -> list[Any]:
+def _pack_quotas(state: State) -> list[Any]:
     quotas = state.quotas
     rows = len(quotas.names)
     limits, weights = quotas.limit[:rows, : len(state.kinds)].copy(), list(quotas.weights)
-    for row, as_set in quotas.adjustments.as_set.items():
-        limits[row], weights[row] = NO_LIMIT, as_set.weight
-        for column, amount in as_set.limits.items():
+    for row, configured in quotas.adjustments.configured.items():
+        limits[row], weights[row] = NO_LIMIT, configured.weight
+        for column, amount in configured.limits.items():
             limits[row, column] = amount
     packed: list[Any] = [
         quotas.names,
@@ -325,81 +341,98 @@ def _quotas(state: State) -> list[Any]:
         limits.tobytes(),
         weights,
     ]
-    if quotas.allowances or quotas.version:
-        allowed = [
-            [row, text_of_nested(quotas.allowances[row])] for row in sorted(quotas.allowances)
-        ]
-        packed += [allowed, sorted(map(list, quotas.versions.items())), quotas.version]
+    if quotas.specs or quotas.version:
+        specs = [[row, encode_nested(quotas.specs[row])] for row in sorted(quotas.specs)]
+        packed += [specs, sorted(map(list, quotas.versions.items())), quotas.version]
     return packed
 
 
-def _past(past: Past) -> list[Any]:
+def _pack_usage_history(history: UsageHistory) -> list[Any]:
     """Pack the start time and each non-zero usage history value by quota row and kind."""
     gaps = sorted(
-        (row, kind, gap) for row, gaps in past.gaps.items() for kind, gap in gaps.items() if gap
+        (row, kind, gap)
+        for row, gaps in history.offsets.items()
+        for kind, gap in gaps.items()
+        if gap
     )
-    places = [number for row, kind, _ in gaps for number in (row, kind)]
-    wide = b"".join(gap.to_bytes(GAP_BYTES, "little", signed=True) for _, _, gap in gaps)
-    return [past.since_ms, places, wide]
+    keys = [number for row, kind, _ in gaps for number in (row, kind)]
+    gap_bytes = b"".join(gap.to_bytes(GAP_BYTES, "little", signed=True) for _, _, gap in gaps)
+    return [history.since_ms, keys, gap_bytes]
 
 
-def _queue(state: State, strings: Strings) -> Pieces:
-    waiting = list(state.queue.requests.values())
-    looks = [one.look_ms for one in waiting]
-    return _list(
-        _records(Queued, [one.queued for one in waiting], strings),
-        _of([one.started for one in waiting]),
-        _of([one.queued_ms for one in waiting]),
-        _of([one.index for one in waiting]),
-        _of([one.level for one in waiting]),
-        _records(QueueSet, [state.queue.settings], strings),
-        _of(state.queue.was_set),
-        _of([one.seek_ms for one in waiting]),
-        _records(Promised, [one.made for one in state.promises.by_id.values()], strings),
-        _of([[name, hour, count] for name, (hour, count) in state.preemptions.items()]),
-        *([_of(looks)] if any(looks) else []),
+def _encode_queue(state: State, strings: StringTableBuilder) -> Chunks:
+    pending = list(state.queue.requests.values())
+    recheck_times = [item.next_plan_ms for item in pending]
+    return _encode_array(
+        _encode_records(Queued, [item.queued for item in pending], strings),
+        _encode_now([item.started for item in pending]),
+        _encode_now([item.queued_ms for item in pending]),
+        _encode_now([item.index for item in pending]),
+        _encode_now([item.level for item in pending]),
+        _encode_records(QueueSet, [state.queue.settings], strings),
+        _encode_now(state.queue.configured),
+        _encode_now([item.next_search_ms for item in pending]),
+        _encode_records(
+            Promised, [item.event for item in state.planned_starts.by_id.values()], strings
+        ),
+        _encode_now([[name, hour, count] for name, (hour, count) in state.preemptions.items()]),
+        *([_encode_now(recheck_times)] if any(recheck_times) else []),
     )
 
 
-def _reservations(state: State, strings: Strings) -> Pieces:
-    found = list(state.reservations.by_id.values())
+def _encode_reservations(state: State, strings: StringTableBuilder) -> Chunks:
+    reservations = list(state.reservations.by_id.values())
     rest = [
-        [one.index, one.open, list(one.remaining.items()), list(one.devices.items())]
-        for one in found
+        [
+            reservation.index,
+            reservation.open,
+            list(reservation.remaining.items()),
+            list(reservation.devices.items()),
+        ]
+        for reservation in reservations
     ]
-    return _list(_records(ReservationMade, [one.made for one in found], strings), _of(rest))
+    return _encode_array(
+        _encode_records(
+            ReservationMade, [reservation.event for reservation in reservations], strings
+        ),
+        _encode_now(rest),
+    )
 
 
-def _sessions(sessions: Sessions, strings: Strings) -> Pieces:
+def _encode_sessions(sessions: Sessions, strings: StringTableBuilder) -> Chunks:
     """Encode sessions, idempotency keys and tombstones, followed by their cached outcomes."""
-    of_sessions = [
-        ([one.session, one.principal, one.used_ms, one.floor], one.outcomes.parts())
+    captured = [
+        ([one.session, one.principal, one.used_ms, one.floor], one.outcomes.to_snapshot())
         for one in sessions.sessions.values()
     ]
     keys = list(sessions.keys.values())
-    tombstones = _long(list(sessions.tombstones.items()))
+    tombstones = _encode_long_list(list(sessions.tombstones.items()))
 
-    def pieces() -> Pieces:
-        yield _PACKER.pack_array_header(4) + _PACKER.pack_array_header(len(of_sessions))
-        answers = []
-        for said, parts in of_sessions:
-            outcomes = list(map(_outcomes, parts))
-            answers += [values for _, values in outcomes]
-            yield pack([*said, list(chain.from_iterable(indices for indices, _ in outcomes))])
-        yield from _long([(index, at_ms) for _, index, at_ms in keys])
+    def pieces() -> Chunks:
+        yield _PACKER.pack_array_header(4) + _PACKER.pack_array_header(len(captured))
+        session_outcomes = []
+        for header, parts in captured:
+            outcomes = list(map(_outcome_values, parts))
+            session_outcomes += [values for _, values in outcomes]
+            yield pack([*header, list(chain.from_iterable(indices for indices, _ in outcomes))])
+        yield from _encode_long_list([(index, at_ms) for _, index, at_ms in keys])
         yield from tombstones
-        starts = range(0, len(keys), RECORDS_A_STEP)
-        some = (
-            [(one, at) for one, at, _ in keys[start : start + RECORDS_A_STEP]] for start in starts
+        starts = range(0, len(keys), RECORDS_PER_STEP)
+        batch = (
+            [(one, at) for one, at, _ in keys[start : start + RECORDS_PER_STEP]] for start in starts
         )
-        of_keys = (_outcomes(each)[1] for each in some)
-        none = [] if answers or keys else [_outcomes([])[1]]
-        yield from _columns(Answered, chain(answers, of_keys, none), strings)
+        key_outcomes = (_outcome_values(each)[1] for each in batch)
+        empty_group = [] if session_outcomes or keys else [_outcome_values([])[1]]
+        yield from _encode_groups(
+            Answered, chain(session_outcomes, key_outcomes, empty_group), strings
+        )
 
     return pieces()
 
 
-def _outcomes(part: list[Kept] | tuple[Run, int]) -> tuple[list[int], Sequence[Sequence[Any]]]:
+def _outcome_values(
+    part: list[StoredOutcome] | tuple[OutcomeBatch, int],
+) -> tuple[list[int], Sequence[Sequence[Any]]]:
     """Return the log indices and per-field values of cached outcomes."""
     if isinstance(part, list):
         return [index for _, index in part], LAYOUTS[Answered].values([one for one, _ in part])

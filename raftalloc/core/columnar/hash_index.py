@@ -14,158 +14,158 @@ from typing import Any
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.columnar.jit import Loop, Room, Slots
+from raftalloc.core.columnar.jit import JitLoop, OutputColumn, Slots
 
 _SLOTS_MIN = 128
-_SLOTS_FEW = 1 << 17
-_SLOTS_MANY = 1 << 21
+_SLOTS_SMALL = 1 << 17
+_SLOTS_LARGE = 1 << 21
 """Size (8 MB) to jump to beyond `_SLOTS_SMALL`. Doubling instead would stall the event loop to
 rehash hundreds of thousands of rows.
 """
-_LOW = 0xFFFF_FFFF
+_MASK_32 = 0xFFFF_FFFF
 _FACTOR = 1_640_531_527
 """Fibonacci hashing multiplier (2^32 / golden ratio squared), which spreads consecutive ids."""
-Cells = Any
+IntBuffer = Any
 """A column or its memoryview."""
 
 
-class Lookup:
+class HashIndex:
     """Hash index over the id column of a table."""
 
-    __slots__ = ("_cells", "_ids", "count", "ids", "slots")
+    __slots__ = ("_ids_view", "_slots_view", "count", "ids", "slots")
 
     def __init__(self, ids: Column) -> None:
         self.count = 0
         self.slots: Column = np.zeros(_SLOTS_MIN, np.int32)
-        self.look_at(ids)
+        self.rebind(ids)
 
-    def look_at(self, ids: Column) -> None:
+    def rebind(self, ids: Column) -> None:
         """Refresh the cached views after the id column or the slots were reallocated."""
         self.ids = ids
-        self._ids, self._cells = ids.data, self.slots.data
+        self._ids_view, self._slots_view = ids.data, self.slots.data
 
-    def row(self, ident: int) -> int:
+    def row(self, key: int) -> int:
         """Return the row of an id, or -1."""
-        return find(ident, self._ids, self._cells)
+        return find_row(key, self._ids_view, self._slots_view)
 
-    def rows(self, idents: Column) -> Column:
+    def rows(self, keys: Column) -> Column:
         """Return the row of each id, or -1 for unknown ids."""
-        found = np.empty(len(idents), np.int64)
-        find_all.run(idents, self.ids, self.slots, found)
+        found = np.empty(len(keys), np.int64)
+        find_all.run(keys, self.ids, self.slots, found)
         return found
 
-    def put(self, row: int) -> None:
+    def insert(self, row: int) -> None:
         """Index a row whose id is already in the id column."""
-        self.make_room(1)
-        put(row, self._ids[row], self._cells)
+        self.reserve(1)
+        insert_row(row, self._ids_view[row], self._slots_view)
         self.count += 1
 
-    def take(self, row: int) -> None:
+    def remove(self, row: int) -> None:
         """Remove a row. Call this before clearing its id."""
-        take(row, self._ids, self._cells)
+        remove_row(row, self._ids_view, self._slots_view)
         self.count -= 1
 
-    def make_room(self, more: int) -> None:
+    def reserve(self, extra: int) -> None:
         """Grow and rehash if needed to fit `extra` more rows."""
-        if _slots_for(self.count + more) > len(self.slots):
-            self.fill(self.slots[self.slots > 0].astype(np.int64) - 1, more)
+        if _slots_for(self.count + extra) > len(self.slots):
+            self.rebuild(self.slots[self.slots > 0].astype(np.int64) - 1, extra)
 
-    def renew(self, more: int) -> Column:
+    def reserve_without_rehash(self, extra: int) -> Column:
         """Grow to fit `extra` more rows, leaving the rehash to the caller.
 
         Return the old slots to pass to `rehash`, or an empty array if the index did not grow.
         """
-        before, count = self.slots, _slots_for(self.count + more)
-        if count <= len(before):
-            return before[:0]
+        old_slots, count = self.slots, _slots_for(self.count + extra)
+        if count <= len(old_slots):
+            return old_slots[:0]
         self.slots = np.zeros(count, np.int32)
-        self.look_at(self.ids)
-        return before
+        self.rebind(self.ids)
+        return old_slots
 
-    def fill(self, rows: Column, more: int = 0) -> None:
+    def rebuild(self, rows: Column, extra: int = 0) -> None:
         """Index exactly these rows, with capacity for `extra` more."""
-        count = max(len(self.slots), _slots_for(len(rows) + more))
+        count = max(len(self.slots), _slots_for(len(rows) + extra))
         self.count, self.slots = len(rows), np.zeros(count, np.int32)
-        at = home_of(self.ids[rows], count - 1)
+        probe = home_slot(self.ids[rows], count - 1)
         while len(rows):  # On a collision the last row wins and the others keep probing.
-            free = self.slots[at] == 0
-            self.slots[at[free]] = rows[free] + 1
-            left = self.slots[at] != rows + 1
-            rows, at = rows[left], (at[left] + 1) & (count - 1)
-        self.look_at(self.ids)
+            free = self.slots[probe] == 0
+            self.slots[probe[free]] = rows[free] + 1
+            remaining = self.slots[probe] != rows + 1
+            rows, probe = rows[remaining], (probe[remaining] + 1) & (count - 1)
+        self.rebind(self.ids)
 
 
 def _slots_for(rows: int) -> int:
     """Return a power-of-two size with a load factor of at most 1/2, or 2/3 when large."""
-    if 2 * rows <= _SLOTS_FEW:
+    if 2 * rows <= _SLOTS_SMALL:
         return 1 << (2 * rows - 1).bit_length()
-    return max(_SLOTS_MANY, 1 << (3 * rows // 2).bit_length())
+    return max(_SLOTS_LARGE, 1 << (3 * rows // 2).bit_length())
 
 
-def home_of(ident: Any, last: int) -> Any:
+def home_slot(key: Any, mask: int) -> Any:
     """Hash an id, or an array of ids, to a slot in 0..mask."""
-    return (((ident ^ (ident >> 32)) & _LOW) * _FACTOR & _LOW) * (last + 1) >> 32
+    return (((key ^ (key >> 32)) & _MASK_32) * _FACTOR & _MASK_32) * (mask + 1) >> 32
 
 
-def find(ident: int, ids: Cells, slots: Cells) -> int:
+def find_row(key: int, ids: IntBuffer, slots: IntBuffer) -> int:
     """Return the row of an id, or -1."""
-    last = len(slots) - 1
-    at = home_of(ident, last)
-    while slots[at] > 0:
-        if ids[slots[at] - 1] == ident:
-            return int(slots[at] - 1)
-        at = (at + 1) & last
+    mask = len(slots) - 1
+    probe = home_slot(key, mask)
+    while slots[probe] > 0:
+        if ids[slots[probe] - 1] == key:
+            return int(slots[probe] - 1)
+        probe = (probe + 1) & mask
     return -1
 
 
-def _find_all(idents: Column, ids: Column, slots: Slots, found: Room) -> None:
-    for at in range(len(idents)):
-        found[at] = find(idents[at], ids, slots)
+def _find_all(keys: Column, ids: Column, slots: Slots, found: OutputColumn) -> None:
+    for probe in range(len(keys)):
+        found[probe] = find_row(keys[probe], ids, slots)
 
 
-def _find_all_in_steps(idents: Column, ids: Column, slots: Slots, found: Room) -> None:
+def _find_all_numpy(keys: Column, ids: Column, slots: Slots, found: OutputColumn) -> None:
     found[:] = -1
-    last, left = len(slots) - 1, np.arange(len(idents))
-    at = home_of(idents, last)
-    while len(left):
-        rows = slots[at].astype(np.int64) - 1
-        there = (ids[rows] == idents[left]) & (rows >= 0)
-        found[left[there]] = rows[there]
-        further = (rows >= 0) & ~there
-        left, at = left[further], (at[further] + 1) & last
+    mask, remaining = len(slots) - 1, np.arange(len(keys))
+    probe = home_slot(keys, mask)
+    while len(remaining):
+        rows = slots[probe].astype(np.int64) - 1
+        hit = (ids[rows] == keys[remaining]) & (rows >= 0)
+        found[remaining[hit]] = rows[hit]
+        collided = (rows >= 0) & ~hit
+        remaining, probe = remaining[collided], (probe[collided] + 1) & mask
 
 
-find_all = Loop(_find_all, _find_all_in_steps)
+find_all = JitLoop(_find_all, _find_all_numpy)
 """Write the result of `find_row` for each id to `found`."""
 
 
-def put(row: int, ident: int, slots: Cells) -> None:
+def insert_row(row: int, key: int, slots: IntBuffer) -> None:
     """Insert a row that is not yet indexed."""
-    last = len(slots) - 1
-    at = home_of(ident, last)
-    while slots[at] > 0:
-        at = (at + 1) & last
-    slots[at] = row + 1
+    mask = len(slots) - 1
+    probe = home_slot(key, mask)
+    while slots[probe] > 0:
+        probe = (probe + 1) & mask
+    slots[probe] = row + 1
 
 
-def refill(before: Cells, ids: Cells, slots: Cells) -> None:
+def rehash(old_slots: IntBuffer, ids: IntBuffer, slots: IntBuffer) -> None:
     """Reinsert all rows. The hash nearly preserves slot order, so writes are sequential."""
-    for slot in before:
+    for slot in old_slots:
         if slot > 0:
-            put(slot - 1, ids[slot - 1], slots)
+            insert_row(slot - 1, ids[slot - 1], slots)
 
 
-def take(row: int, ids: Cells, slots: Cells) -> None:
+def remove_row(row: int, ids: IntBuffer, slots: IntBuffer) -> None:
     """Remove a row, which must be indexed."""
-    last = len(slots) - 1
-    hole = home_of(ids[row], last)
+    mask = len(slots) - 1
+    hole = home_slot(ids[row], mask)
     while slots[hole] != row + 1:
-        hole = (hole + 1) & last
-    at = (hole + 1) & last
-    while slots[at] > 0:
+        hole = (hole + 1) & mask
+    probe = (hole + 1) & mask
+    while slots[probe] > 0:
         # An entry can move back if the hole lies on its probe path.
-        if (at - home_of(ids[slots[at] - 1], last)) & last >= (at - hole) & last:
-            slots[hole] = slots[at]
-            hole = at
-        at = (at + 1) & last
+        if (probe - home_slot(ids[slots[probe] - 1], mask)) & mask >= (probe - hole) & mask:
+            slots[hole] = slots[probe]
+            hole = probe
+        probe = (probe + 1) & mask
     slots[hole] = 0

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 Column = NDArray[np.int64]
 """Read-only, shape (n,), any stride."""
-Room = NDArray[np.int64]
+OutputColumn = NDArray[np.int64]
 """Writable and contiguous, shape (n,)."""
 Slots = NDArray[Any]
 """Contiguous int32, shape (n,)."""
@@ -27,18 +27,18 @@ Mask = NDArray[np.bool_]
 Octets = NDArray[np.uint8]
 """Writable and contiguous, shape (n,). The same holds for `Mask`."""
 
-Takes = ParamSpec("Takes")
-Gives = TypeVar("Gives")
+Params = ParamSpec("Params")
+Result = TypeVar("Result")
 
 
-class Loop(Generic[Takes, Gives]):
+class JitLoop(Generic[Params, Result]):
     """A function whose `run` attribute is the fastest implementation loaded so far."""
 
     def __init__(
-        self, written: Callable[Takes, Gives], uncompiled: Callable[Takes, Gives] | None = None
+        self, function: Callable[Params, Result], fallback: Callable[Params, Result] | None = None
     ) -> None:
-        self.written = written
-        self.run = self.uncompiled = uncompiled or written
+        self.function = function
+        self.run = self.fallback = fallback or function
 
     def compile(self, numba: Any) -> None:
         """Compile the function, or load it from numba's disk cache."""
@@ -46,11 +46,11 @@ class Loop(Generic[Takes, Gives]):
             "int": numba.int64,
             "bytes": numba.typeof(b""),
             "Column": numba.types.Array(numba.int64, 1, "A", readonly=True),
-            "Room": numba.int64[::1],
+            "OutputColumn": numba.int64[::1],
             "Slots": numba.int32[::1],
             "Mask": numba.boolean[::1],
             "Octets": numba.uint8[::1],
         }
-        named = self.written.__annotations__
-        takes = tuple(types[hint] for name, hint in named.items() if name != "return")
-        self.run = numba.njit([takes], cache=True, boundscheck=True, _nrt=False)(self.written)
+        hints = self.function.__annotations__
+        signature = tuple(types[hint] for name, hint in hints.items() if name != "return")
+        self.run = numba.njit([signature], cache=True, boundscheck=True, _nrt=False)(self.function)

@@ -24,8 +24,8 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column, unpack_column
 
 _ROWS_MIN = 64
-_ROWS_FEW = 1 << 15
-_ROWS_MANY = 1 << 23
+_ROWS_SMALL = 1 << 15
+_ROWS_LARGE = 1 << 23
 """Capacity to jump to beyond `_ROWS_SMALL`. At 32 MB or more per column, the C allocator uses mmap
 instead of the heap.
 """
@@ -33,7 +33,7 @@ _STAGGER_BYTES = 3 * 64
 """Page offset between columns, so that a row's values do not compete for one cache set."""
 ROWS_MAX = 1 << 26
 """A snapshot that declares more rows is corrupt."""
-_BLOCK: int = 4096
+_BLOCK_ROWS: int = 4096
 """Saved rows per block. Fixed-size blocks let a snapshot grow without copying."""
 
 
@@ -48,18 +48,18 @@ class Table:
     """
 
     __slots__ = (
-        "_stills",
-        "appended",
+        "_snapshots",
         "columns",
         "free_count",
-        "high",
-        "latest_free",
+        "free_stack",
+        "high_water",
         "narrow",
+        "optional",
         "widths",
     )
 
     def __init__(
-        self, widths: Mapping[str, int], appended: Sequence[str] = (), narrow: Sequence[str] = ()
+        self, widths: Mapping[str, int], optional: Sequence[str] = (), narrow: Sequence[str] = ()
     ) -> None:
         """Create an empty table.
 
@@ -69,135 +69,144 @@ class Table:
             narrow: Columns stored as int32: row, kind and string indices, never amounts or times.
         """
         self.widths = dict(widths)
-        self.appended = tuple(appended)
+        self.optional = tuple(optional)
         self.narrow = tuple(narrow)
-        self.high = self.free_count = 0
-        self.latest_free: Column = np.zeros(0, np.int32)
-        self._stills: list[Still] = []
+        self.high_water = self.free_count = 0
+        self.free_stack: Column = np.zeros(0, np.int32)
+        self._snapshots: list[TableSnapshot] = []
         self.columns: dict[str, Column] = {
             name: np.zeros(
                 0 if width == 1 else (0, width), np.int32 if name in narrow else np.int64
             )
             for name, width in self.widths.items()
         }
-        self._make_room(_ROWS_MIN)
+        self._ensure_capacity(_ROWS_MIN)
 
     @property
     def free(self) -> Column:
         """The free rows, with the next to be reused last. Do not modify."""
-        return self.latest_free[: self.free_count]
+        return self.free_stack[: self.free_count]
 
     def add(self) -> int:
         """Allocate a zeroed row and return its index."""
         if self.free_count:
             self.free_count -= 1
-            return self.latest_free.item(self.free_count)
-        self._make_room(self.high + 1)
-        self.high += 1
-        return self.high - 1
+            return self.free_stack.item(self.free_count)
+        self._ensure_capacity(self.high_water + 1)
+        self.high_water += 1
+        return self.high_water - 1
 
-    def remove(self, row: int, places: int) -> None:
+    def remove(self, row: int, used_width: int) -> None:
         """Free a row, zeroing it with `clear` so that equal states encode to equal bytes."""
-        self.clear(row, self.columns, places)
-        self.latest_free[self.free_count] = row
+        self.clear(row, self.columns, used_width)
+        self.free_stack[self.free_count] = row
         self.free_count += 1
 
-    def clear(self, row: int, names: Sequence[str] | Mapping[str, Any], places: int) -> None:
+    def clear(self, row: int, names: Sequence[str] | Mapping[str, Any], used_width: int) -> None:
         """Zero a row in the named columns; in wide columns, only the first `used_width` values."""
-        self.keep(row)
+        self.before_write(row)
         for name in names:
             column = self.columns[name]
             if column.ndim == 1:
                 if column.item(row):
                     column[row] = 0
             else:
-                column[row, :places] = 0
+                column[row, :used_width] = 0
 
-    def make_room(self, more: int) -> None:
+    def reserve(self, extra: int) -> None:
         """Ensure capacity for `extra` rows above the high-water mark."""
-        self._make_room(self.high + more)
+        self._ensure_capacity(self.high_water + extra)
 
     def count(self) -> int:
         """Return the number of live rows."""
-        return self.high - self.free_count
+        return self.high_water - self.free_count
 
     def rows_allocated(self) -> int:
         """Return the number of rows that fit without growing."""
-        return len(self.latest_free)
+        return len(self.free_stack)
 
-    def _make_room(self, rows: int) -> None:
+    def _ensure_capacity(self, rows: int) -> None:
         allocated = self.rows_allocated()
         if rows <= allocated:
             return
         while allocated < rows:
             allocated = max(2 * allocated, _ROWS_MIN)
-        self._grow(allocated if allocated <= _ROWS_FEW else max(allocated, _ROWS_MANY))
+        self._grow(allocated if allocated <= _ROWS_SMALL else max(allocated, _ROWS_LARGE))
 
     def _grow(self, rows: int) -> None:
-        for place, (name, column) in enumerate(self.columns.items(), 1):
-            self.columns[name] = grown(column, rows, place * _STAGGER_BYTES)
-        self.latest_free = grown(self.latest_free, rows)
+        for position, (name, column) in enumerate(self.columns.items(), 1):
+            self.columns[name] = grow_column(column, rows, position * _STAGGER_BYTES)
+        self.free_stack = grow_column(self.free_stack, rows)
 
-    def still(self, *, stands: bool = False) -> Still:
+    def snapshot(self, *, frozen: bool = False) -> TableSnapshot:
         """Take a snapshot that stays valid until `release_snapshot`.
 
         Pass `frozen` to skip copy-on-write if the table will not change while it is read.
         """
-        still = Still(self.columns, self.high, np.array(self.free, np.int64), stands=stands)
-        if not stands:
-            self._stills.append(still)
-        return still
+        snapshot = TableSnapshot(
+            self.columns, self.high_water, np.array(self.free, np.int64), frozen=frozen
+        )
+        if not frozen:
+            self._snapshots.append(snapshot)
+        return snapshot
 
-    def let_go(self, still: Still) -> None:
+    def release_snapshot(self, snapshot: TableSnapshot) -> None:
         """Stop maintaining a snapshot. Idempotent."""
-        self._stills = [each for each in self._stills if each is not still]
+        self._snapshots = [each for each in self._snapshots if each is not snapshot]
 
     @property
-    def is_read(self) -> bool:
+    def has_snapshots(self) -> bool:
         """Whether any copy-on-write snapshot is open."""
-        return bool(self._stills)
+        return bool(self._snapshots)
 
-    def keep(self, rows: Column | int) -> None:
+    def before_write(self, rows: Column | int) -> None:
         """Save live rows in all open snapshots. Call this before modifying them."""
-        for still in self._stills:
-            still.keep(np.atleast_1d(np.asarray(rows, np.int64)))
+        for snapshot in self._snapshots:
+            snapshot.save_rows(np.atleast_1d(np.asarray(rows, np.int64)))
 
-    def restore(self, high: int, free: Any, columns: Mapping[str, Sequence[Any]]) -> None:
+    def restore(self, high_water: int, free: Any, columns: Mapping[str, Sequence[Any]]) -> None:
         """Load an encoded table, raising ValueError if it is malformed.
 
         Columns that an older format lacks stay zero.
         """
-        if not columns or not 0 <= high <= ROWS_MAX or not 0 <= free[0] <= high:
-            raise ValueError(f"invalid header for a table of {high} rows")  # Before allocating.
-        found = {name: [_unpacked(each, high) for each in rows] for name, rows in columns.items()}
-        if any(len(rows) != self.widths[name] for name, rows in found.items()):
+        if not columns or not 0 <= high_water <= ROWS_MAX or not 0 <= free[0] <= high_water:
+            raise ValueError(
+                f"invalid header for a table of {high_water} rows"
+            )  # Before allocating.
+        values = {
+            name: [_decode_column(each, high_water) for each in rows]
+            for name, rows in columns.items()
+        }
+        if any(len(rows) != self.widths[name] for name, rows in values.items()):
             raise ValueError("column widths do not match the table schema")
-        self._make_room(high)
-        self.high, self.free_count = high, free[0]
-        self.latest_free[: free[0]] = _checked(unpack_column(free[1], free[0]), 0, high)
-        for name, rows in found.items():
-            for place, numbers in enumerate(rows):
-                column = self.columns[name] if len(rows) == 1 else self.columns[name][:, place]
+        self._ensure_capacity(high_water)
+        self.high_water, self.free_count = high_water, free[0]
+        self.free_stack[: free[0]] = _check_range(unpack_column(free[1], free[0]), 0, high_water)
+        for name, rows in values.items():
+            for lane, numbers in enumerate(rows):
+                column = self.columns[name] if len(rows) == 1 else self.columns[name][:, lane]
                 if numbers.any():
                     is_narrow = name in self.narrow
-                    column[:high] = _checked(numbers, -1, 1 << 31) if is_narrow else numbers
+                    column[:high_water] = (
+                        _check_range(numbers, -1, 1 << 31) if is_narrow else numbers
+                    )
 
 
-def _unpacked(packed: Any, count: int) -> Column:
+def _decode_column(packed: Any, count: int) -> Column:
     """Decode like `unpack_column`, broadcasting constant columns."""
     if type(packed) is int and count:
         return np.broadcast_to(unpack_column(packed, 1), count)
     return unpack_column(packed, count)
 
 
-def _checked(numbers: Column, first: int, end: int) -> Column:
+def _check_range(numbers: Column, first: int, end: int) -> Column:
     """Return `numbers`, or raise ValueError if any lies outside [first, end)."""
     if len(numbers) and not first <= numbers.min() <= numbers.max() < end:
         raise ValueError(f"table values out of range: {numbers.min()}..{numbers.max()}")
     return numbers
 
 
-def grown(column: Column, rows: int, offset: int = 0) -> Column:
+def grow_column(column: Column, rows: int, offset: int = 0) -> Column:
     """Return a copy extended to `rows` rows, without writing to all-zero lanes.
 
     The copy starts `offset` bytes into its allocation.
@@ -208,13 +217,13 @@ def grown(column: Column, rows: int, offset: int = 0) -> Column:
         if column.any():
             longer[: len(column)] = column
         return longer
-    for place in np.flatnonzero(column.any(axis=0)).tolist():
-        longer[: len(column), place] = column[:, place]
+    for lane in np.flatnonzero(column.any(axis=0)).tolist():
+        longer[: len(column), lane] = column[:, lane]
     return longer
 
 
 @dataclass(slots=True, eq=False)
-class _Block:
+class _SavedRows:
     """Row numbers and their old values. The first `count` entries are valid."""
 
     rows: Column
@@ -229,68 +238,68 @@ class _Block:
         self.count = until
 
 
-class Still:
+class TableSnapshot:
     """Copy-on-write view of a table at one point in time.
 
     It shares the table's column mapping, and so sees columns that are reallocated later.
     """
 
-    __slots__ = ("_blocks", "_columns", "_known", "_stands", "free", "high")
+    __slots__ = ("_blocks", "_columns", "_frozen", "_saved", "free", "high_water")
 
     def __init__(
-        self, columns: Mapping[str, Column], high: int, free: Column, *, stands: bool
+        self, columns: Mapping[str, Column], high_water: int, free: Column, *, frozen: bool
     ) -> None:
         """Cover the rows below `high_water`. `frozen` means that the table will not change."""
-        self._stands = stands
-        self.high = high
+        self._frozen = frozen
+        self.high_water = high_water
         self.free = free
         self._columns = columns
-        self._known = np.zeros(high, np.bool_)
-        self._known[free] = True
-        self._blocks: list[_Block] = []
+        self._saved = np.zeros(high_water, np.bool_)
+        self._saved[free] = True
+        self._blocks: list[_SavedRows] = []
 
-    def keep(self, rows: Column) -> None:
+    def save_rows(self, rows: Column) -> None:
         """Save the current values of those rows that have not been saved yet."""
-        rows = rows[rows < self.high]
-        rows = rows[~self._known[rows]]
-        self._known[rows] = True
+        rows = rows[rows < self.high_water]
+        rows = rows[~self._saved[rows]]
+        self._saved[rows] = True
         while len(rows):
-            if not self._blocks or self._blocks[-1].count == _BLOCK:
-                self._blocks.append(self._block())
+            if not self._blocks or self._blocks[-1].count == _BLOCK_ROWS:
+                self._blocks.append(self._new_block())
             block = self._blocks[-1]
-            room = _BLOCK - block.count
-            block.add(rows[:room], self._columns)
-            rows = rows[room:]
+            space = _BLOCK_ROWS - block.count
+            block.add(rows[:space], self._columns)
+            rows = rows[space:]
 
-    def _block(self) -> _Block:
-        room = {
-            name: np.empty((_BLOCK, *column.shape[1:]), column.dtype)
+    def _new_block(self) -> _SavedRows:
+        buffers = {
+            name: np.empty((_BLOCK_ROWS, *column.shape[1:]), column.dtype)
             for name, column in self._columns.items()
         }
-        return _Block(np.empty(_BLOCK, np.int64), room)
+        return _SavedRows(np.empty(_BLOCK_ROWS, np.int64), buffers)
 
-    def read(self, name: str, place: int, start: int, stop: int) -> Column:
+    def read(self, name: str, lane: int, start: int, stop: int) -> Column:
         """Return rows [start, stop) of one lane as of the snapshot. Do not modify the result."""
-        now = _numbers(self._columns[name], place)[start:stop]
-        if self._stands:
-            return now
-        found = now.copy()
-        if stop - start == self.high:
-            found[self.free] = 0
+        current = _select_lane(self._columns[name], lane)[start:stop]
+        if self._frozen:
+            return current
+        values = current.copy()
+        if stop - start == self.high_water:
+            values[self.free] = 0
             for block in self._blocks:
-                before = _numbers(block.columns[name], place)[: block.count]
-                found[block.rows[: block.count]] = before
-            return found
+                saved = _select_lane(block.columns[name], lane)[: block.count]
+                values[block.rows[: block.count]] = saved
+            return values
         free = self.free[(self.free >= start) & (self.free < stop)]
-        found[free - start] = 0
+        values[free - start] = 0
         for block in self._blocks:
             rows = block.rows[: block.count]
             within = (rows >= start) & (rows < stop)
-            before = _numbers(block.columns[name], place)[: block.count]
-            found[rows[within] - start] = before[within]
-        return found
+            saved = _select_lane(block.columns[name], lane)[: block.count]
+            values[rows[within] - start] = saved[within]
+        return values
 
 
-def _numbers(column: Column, place: int) -> Column:
+def _select_lane(column: Column, lane: int) -> Column:
     """Return `column[:, lane]`, or the column itself if it is one-dimensional."""
-    return column if column.ndim == 1 else column[:, place]
+    return column if column.ndim == 1 else column[:, lane]

@@ -10,13 +10,13 @@ from typing import Final
 
 import numpy as np
 
-from raftalloc.core.columnar.jit import Column, Loop, Octets, Room
+from raftalloc.core.columnar.jit import Column, JitLoop, Octets, OutputColumn
 
 BYTES_MAX: Final = 10
 """Maximum encoded size of one value."""
-_LONGER_FROM: Final = np.array([1 << 7 * size for size in range(1, BYTES_MAX)], np.uint64)
+_SIZE_THRESHOLDS: Final = np.array([1 << 7 * size for size in range(1, BYTES_MAX)], np.uint64)
 _SIGN: Final = -(1 << 63)
-_BELOW_SEVEN: Final = (1 << 57) - 1
+_LOGICAL_SHIFT_MASK: Final = (1 << 57) - 1
 
 
 def read(data: bytes) -> Column:
@@ -36,11 +36,11 @@ def write(numbers: Column) -> bytes:
 
 def sizes(numbers: Column) -> Column:
     """Return the encoded size of each value in bytes."""
-    return _LONGER_FROM.searchsorted(numbers.astype(np.uint64), "right") + 1
+    return _SIZE_THRESHOLDS.searchsorted(numbers.astype(np.uint64), "right") + 1
 
 
-@Loop
-def read_into(data: bytes, numbers: Room) -> int:
+@JitLoop
+def read_into(data: bytes, numbers: OutputColumn) -> int:
     """Decode and return the count, or -1 if malformed. Like protobuf, drop bits beyond 64."""
     count = number = shift = 0
     for byte in data:
@@ -58,7 +58,7 @@ def read_into(data: bytes, numbers: Room) -> int:
     return count if shift == 0 else -1
 
 
-@Loop
+@JitLoop
 def write_into(numbers: Column, data: Octets) -> int:
     """Encode into `data` and return the number of bytes written."""
     end = 0
@@ -66,7 +66,7 @@ def write_into(numbers: Column, data: Octets) -> int:
         number = int(each)
         while not 0 <= number <= 127:
             data[end] = number & 127 | 128
-            number = number >> 7 & _BELOW_SEVEN
+            number = number >> 7 & _LOGICAL_SHIFT_MASK
             end += 1
         data[end] = number
         end += 1

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable
 from dataclasses import fields, replace
 
-from raftalloc.core.decide.allocations import Decision, ended
-from raftalloc.core.decide.migration import drain_now
-from raftalloc.core.decide.reservations import rebind
+from raftalloc.core.decide.allocations import Decision, build_ended_event
+from raftalloc.core.decide.migration import start_drain
+from raftalloc.core.decide.reservations import relocate_reservation
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import (
-    LEAVE,
+    UNCHANGED,
     WEIGHT_ONE,
     Cordon,
     DeleteQuota,
@@ -42,21 +42,21 @@ from raftalloc.core.model.events import (
     RulesSwitched,
     SessionOpened,
 )
-from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX, KINDS_MAX, NODE, PROVIDER, scope_of
-from raftalloc.core.model.quota_spec import NO_ALLOWANCE
+from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX, KINDS_MAX, NODE, PROVIDER, kind_scope
+from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.state.queue import BY_TREE, Queue
+from raftalloc.core.state.queue import FAIR_TREE_ORDERS, Queue
 from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, QUOTAS_MAX, ROOT
 from raftalloc.core.state.root import RULES_VERSION, NewerRules, State
 from raftalloc.core.state.sessions import SESSIONS_MAX
-from raftalloc.core.state.usage_history import HALF_LIFE_MS
+from raftalloc.core.state.usage_history import DEFAULT_HALF_LIFE_MS
 
 ROWS_MAX = 1 << 20
 """Maximum number of nodes and providers combined."""
 
 
-def define(
+def define_kinds(
     state: State, kinds: Iterable[str], field: str
 ) -> Generator[Event, None, Rejection | None]:
     """Register new resource kinds, or return a rejection if there would be too many."""
@@ -73,22 +73,22 @@ def define(
 
 def register_node(state: State, command: RegisterNode) -> Decision:
     """Add or update a node or provider. An identical registration is not recorded again."""
-    wanted = PROVIDER if command.provider else NODE
+    scope = PROVIDER if command.provider else NODE
     for kind, _ in command.capacity:
-        if scope_of(kind) != wanted:
+        if kind_scope(kind) != scope:
             return Rejection(rejections.WRONG_SCOPE, f"capacity.{kind}", kind)
     row = state.fleet.row(command.node_id)
-    known = state.fleet.registered[row] if row >= 0 else None
-    if known is not None and known.provider != command.provider:
+    existing = state.fleet.registered[row] if row >= 0 else None
+    if existing is not None and existing.provider != command.provider:
         return Rejection(rejections.WRONG_SCOPE, "provider", command.node_id)
-    if known is None and state.fleet.node_count + state.fleet.provider_count >= ROWS_MAX:
+    if existing is None and state.fleet.node_count + state.fleet.provider_count >= ROWS_MAX:
         return Rejection(rejections.LIMIT_REACHED, "node_id", "nodes", (("limit", ROWS_MAX),))
-    refused = _too_much(state, command, row)
-    if refused is not None:
-        return refused
-    refused = yield from define(state, (kind for kind, _ in command.capacity), "capacity")
-    if refused is not None:
-        return refused
+    rejection = _check_fleet_totals(state, command, row)
+    if rejection is not None:
+        return rejection
+    rejection = yield from define_kinds(state, (kind for kind, _ in command.capacity), "capacity")
+    if rejection is not None:
+        return rejection
     event = NodeRegistered(
         command.node_id,
         command.provider,
@@ -99,14 +99,14 @@ def register_node(state: State, command: RegisterNode) -> Decision:
         command.taints,
         command.soft_taints,
     )
-    if event != known:
+    if event != existing:
         yield event
     if row >= 0 and state.fleet.states[row] == LOST:
         yield NodeStateChanged(command.node_id, READY)
     return Outcome(DONE)
 
 
-def _too_much(state: State, command: RegisterNode, row: int) -> Rejection | None:
+def _check_fleet_totals(state: State, command: RegisterNode, row: int) -> Rejection | None:
     """Reject a capacity increase that could push fleet totals past `FLEET_AMOUNT_MAX`.
 
     Usage is added because it can exceed a lowered capacity. This bounds the sum over rows of
@@ -126,36 +126,36 @@ def _too_much(state: State, command: RegisterNode, row: int) -> Rejection | None
     return None
 
 
-def change_node(
+def change_node_state(
     state: State, command: Cordon | Uncordon | Drain | MarkLost | MarkReturned
 ) -> Decision:
     """Apply a node state transition. An unchanged state is not recorded again."""
     row = state.fleet.row(command.node_id)
     if row < 0:
         return Rejection(rejections.UNKNOWN_NODE, "node_id", command.node_id)
-    now, deadline_ms = state.fleet.states[row], 0
+    current, deadline_ms = state.fleet.states[row], 0
     match command:
         case Cordon():
-            then = CORDONED
+            target = CORDONED
         case Uncordon():
-            then = READY
+            target = READY
         case Drain():
-            then, deadline_ms = DRAINING, command.deadline_ms
+            target, deadline_ms = DRAINING, command.deadline_ms
         case MarkLost():
-            then = LOST
+            target = LOST
         case MarkReturned():
-            then = READY
-            if now != LOST:
+            target = READY
+            if current != LOST:
                 return Outcome(DONE)
-    if now == LOST and not isinstance(command, MarkLost | MarkReturned):
+    if current == LOST and not isinstance(command, MarkLost | MarkReturned):
         return Rejection(rejections.NODE_STATE, "node_id", command.node_id)
-    if isinstance(command, MarkLost) and now != READY:
+    if isinstance(command, MarkLost) and current != READY:
         # A cordoned or draining node keeps its state, since it already accepts no allocations.
         return Outcome(DONE)
-    if (then, deadline_ms) != (now, state.fleet.deadlines_ms[row]):
-        yield NodeStateChanged(command.node_id, then, deadline_ms)
+    if (target, deadline_ms) != (current, state.fleet.deadlines_ms[row]):
+        yield NodeStateChanged(command.node_id, target, deadline_ms)
     if isinstance(command, Drain) and command.moves:
-        moved = yield from drain_now(state, row, deadline_ms)
+        moved = yield from start_drain(state, row, deadline_ms)
         return Outcome(DONE, count=moved)
     if isinstance(command, Drain) and row in state.fleet.drains:
         yield DrainTried(command.node_id)
@@ -167,17 +167,17 @@ def remove_node(state: State, command: RemoveNode) -> Decision:
     row = state.fleet.row(command.node_id)
     if row < 0:
         return Rejection(rejections.UNKNOWN_NODE, "node_id", command.node_id)
-    ids = state.leases.on(row)
-    windows = state.reservations.on(command.node_id)
-    if (ids or windows) and not command.force:
-        numbers = (("allocations", len(ids)), ("reservations", len(windows)))
+    ids = state.allocations.ids_on_supplier(row)
+    reservations = state.reservations.on_supplier(command.node_id)
+    if (ids or reservations) and not command.force:
+        numbers = (("allocations", len(ids)), ("reservations", len(reservations)))
         return Rejection(rejections.NODE_IN_USE, "node_id", command.node_id, numbers)
     # Drain first so that reservations cannot be placed on this row again.
     yield NodeStateChanged(command.node_id, DRAINING)
     for allocation_id in ids:
-        yield ended(state, state.leases.row(allocation_id), NODE_REMOVED)
-    for reservation in windows:
-        yield from rebind(state, reservation)
+        yield build_ended_event(state, state.allocations.row(allocation_id), NODE_REMOVED)
+    for reservation in reservations:
+        yield from relocate_reservation(state, reservation)
     yield NodeRemoved(command.node_id)
     return Outcome(DONE, count=len(ids))
 
@@ -195,7 +195,7 @@ def set_quota(state: State, command: SetQuota) -> Decision:
         return Rejection(rejections.QUOTA_CYCLE, "parent", ROOT)
     if parent_name and parent < 0:
         return Rejection(rejections.UNKNOWN_QUOTA, "parent", command.parent)
-    if row >= 0 and parent >= 0 and quotas.is_below(parent, row):
+    if row >= 0 and parent >= 0 and quotas.in_subtree(parent, row):
         return Rejection(rejections.QUOTA_CYCLE, "parent", command.name)
     if row < 0 and quotas.count() >= QUOTAS_MAX:
         return Rejection(rejections.LIMIT_REACHED, "agent_type", "quotas", (("limit", QUOTAS_MAX),))
@@ -203,18 +203,18 @@ def set_quota(state: State, command: SetQuota) -> Decision:
     if depth > QUOTA_DEPTH_MAX:
         limit = (("limit", QUOTA_DEPTH_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "parent", "levels of quotas", limit)
-    refused = yield from define(state, (kind for kind, _ in command.limits), "limits")
-    if refused is not None:
-        return refused
-    weight = command.weight or (quotas.as_set(row).weight if row >= 0 else WEIGHT_ONE)
-    allowance = quotas.allowances.get(row, NO_ALLOWANCE)
+    rejection = yield from define_kinds(state, (kind for kind, _ in command.limits), "limits")
+    if rejection is not None:
+        return rejection
+    weight = command.weight or (quotas.configured_values(row).weight if row >= 0 else WEIGHT_ONE)
+    spec = quotas.specs.get(row, NO_QUOTA_SPEC)
     version = state.index if row in quotas.versions else 0
     yield QuotaSet(
         command.name,
         parent_name,
         command.limits,
         weight=weight,
-        allowance=allowance,
+        allowance=spec,
         version=version,
     )
     return Outcome(DONE)
@@ -223,11 +223,11 @@ def set_quota(state: State, command: SetQuota) -> Decision:
 def _height(state: State, row: int) -> int:
     """Return the number of levels below a quota."""
     quotas = state.quotas
-    if row < 0 or not quotas.children[row]:
+    if row < 0 or not quotas.child_counts[row]:
         return 0
-    below = [other for other in quotas.rows_in_order() if quotas.is_below(other, row)]
-    above = sum(1 for _ in quotas.chain(row))
-    return max(sum(1 for _ in quotas.chain(other)) for other in below) - above
+    subtree = [other for other in quotas.rows_in_order() if quotas.in_subtree(other, row)]
+    depth = sum(1 for _ in quotas.chain(row))
+    return max(sum(1 for _ in quotas.chain(other)) for other in subtree) - depth
 
 
 def delete_quota(state: State, command: DeleteQuota) -> Decision:
@@ -236,9 +236,11 @@ def delete_quota(state: State, command: DeleteQuota) -> Decision:
     row = quotas.row(command.name)
     if row < 0:
         return Rejection(rejections.UNKNOWN_QUOTA, "agent_type", command.name)
-    windows = sum(1 for r in state.reservations.by_id.values() if r.made.agent_type == command.name)
-    charged = quotas.allocations[row] + windows
-    children = quotas.children[row]
+    reservations = sum(
+        1 for r in state.reservations.by_id.values() if r.event.agent_type == command.name
+    )
+    charged = quotas.allocations[row] + reservations
+    children = quotas.child_counts[row]
     if charged or children or command.name in (ROOT, DEFAULT):
         numbers = (("allocations", charged), ("children", children))
         return Rejection(rejections.QUOTA_IN_USE, "agent_type", command.name, numbers)
@@ -252,20 +254,20 @@ def delete_quota(state: State, command: DeleteQuota) -> Decision:
 def set_queue(state: State, command: SetQueue) -> Decision:
     """Update the queue settings. Repeating an update emits no event."""
     queue = state.queue
-    if command.initial and queue.was_set:
+    if command.initial and queue.configured:
         return Outcome(DONE)
-    chosen = {
+    updates = {
         field.name: getattr(command, field.name)
         for field in fields(command)
-        if field.name != "initial" and getattr(command, field.name) != LEAVE
+        if field.name != "initial" and getattr(command, field.name) != UNCHANGED
     }
-    settings = replace(queue.settings, **{**chosen, **_memory(queue, command)})
-    if settings != queue.settings or not (command.initial or queue.was_set):
+    settings = replace(queue.settings, **{**updates, **_implied_history_settings(queue, command)})
+    if settings != queue.settings or not (command.initial or queue.configured):
         yield settings
     return Outcome(DONE)
 
 
-def _memory(queue: Queue, command: SetQueue) -> dict[str, int]:
+def _implied_history_settings(queue: Queue, command: SetQueue) -> dict[str, int]:
     """Return the usage history settings implied by a command.
 
     A half-life and a periodic reset are mutually exclusive, and Fair Tree needs one of them.
@@ -275,10 +277,10 @@ def _memory(queue: Queue, command: SetQueue) -> dict[str, int]:
     if command.reset > 0:
         return {"half_life_ms": 0}
     settings = queue.settings
-    named = command.half_life_ms != LEAVE or command.reset != LEAVE
-    if named or command.order not in BY_TREE or settings.half_life_ms or settings.reset:
+    explicit = command.half_life_ms != UNCHANGED or command.reset != UNCHANGED
+    if explicit or command.order not in FAIR_TREE_ORDERS or settings.half_life_ms or settings.reset:
         return {}
-    return {"half_life_ms": HALF_LIFE_MS}
+    return {"half_life_ms": DEFAULT_HALF_LIFE_MS}
 
 
 # Sessions and rules versions

@@ -7,7 +7,7 @@ from hashlib import blake2b
 from raftalloc.core.encoding.blocks import COMMANDS
 from raftalloc.core.encoding.fingerprints import fingerprint
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import Asked
+from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.core.model.events import Answered
 from raftalloc.core.model.records import REJECTED, Outcome
 from raftalloc.core.model.rejections import Rejection
@@ -15,43 +15,43 @@ from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import KEYS_MAX
 
 
-def recall(state: State, asked: Asked) -> Outcome | None:
+def lookup_outcome(state: State, envelope: CommandEnvelope) -> Outcome | None:
     """Return a retry's stored outcome, or None for a first attempt.
 
     An expired or reused key, or a full key table, yields a rejected outcome.
     """
-    origin = asked.origin
+    origin = envelope.origin
     if origin.key:
-        return _recall_key(state, asked)
+        return _lookup_by_key(state, envelope)
     if not origin.session:
         return None
     session = state.sessions.sessions.get(origin.session)
     if session is None or session.principal != origin.principal:
-        return _refusal(state, rejections.KEY_EXPIRED, "idempotency.session")
-    known = session.outcomes.get(origin.sequence)
-    if known is not None:
-        return _replay(state, asked, *known)
+        return _rejected_outcome(state, rejections.KEY_EXPIRED, "idempotency.session")
+    stored = session.outcomes.get(origin.sequence)
+    if stored is not None:
+        return _replay(state, envelope, *stored)
     if origin.sequence <= session.floor:
-        return _refusal(state, rejections.KEY_EXPIRED, "idempotency.sequence")
+        return _rejected_outcome(state, rejections.KEY_EXPIRED, "idempotency.sequence")
     return None
 
 
-def _recall_key(state: State, asked: Asked) -> Outcome | None:
-    key = asked.origin.key
-    known = state.sessions.keys.get(key)
-    if known is not None:
-        return _replay(state, asked, known[0], known[1])
+def _lookup_by_key(state: State, envelope: CommandEnvelope) -> Outcome | None:
+    key = envelope.origin.key
+    stored = state.sessions.keys.get(key)
+    if stored is not None:
+        return _replay(state, envelope, stored[0], stored[1])
     if key in state.sessions.tombstones:
-        return _refusal(state, rejections.KEY_EXPIRED, "idempotency.key")
+        return _rejected_outcome(state, rejections.KEY_EXPIRED, "idempotency.key")
     if state.sessions.keys_count() >= KEYS_MAX:
         limit = (("limit", KEYS_MAX),)
-        return _refusal(state, rejections.KEYS_EXHAUSTED, "idempotency.key", limit)
+        return _rejected_outcome(state, rejections.KEYS_EXHAUSTED, "idempotency.key", limit)
     return None
 
 
-def _replay(state: State, asked: Asked, answered: Answered, index: int) -> Outcome:
-    if answered.digest != digest_of(asked):
-        return _refusal(state, rejections.KEY_REUSED, "idempotency")
+def _replay(state: State, envelope: CommandEnvelope, answered: Answered, index: int) -> Outcome:
+    if answered.digest != command_digest(envelope):
+        return _rejected_outcome(state, rejections.KEY_REUSED, "idempotency")
     rejection = None
     if answered.rejection_code:
         rejection = Rejection(
@@ -71,16 +71,16 @@ def _replay(state: State, asked: Asked, answered: Answered, index: int) -> Outco
     )
 
 
-def _refusal(
+def _rejected_outcome(
     state: State, code: str, field: str, numbers: tuple[tuple[str, int], ...] = ()
 ) -> Outcome:
     rejection = Rejection(code, field, "", numbers)
     return Outcome(REJECTED, rejection=rejection, index=state.index)
 
 
-def answered(asked: Asked, outcome: Outcome) -> Answered | None:
+def build_answered_event(envelope: CommandEnvelope, outcome: Outcome) -> Answered | None:
     """Build the event that stores an outcome, or return None without a key or session."""
-    origin = asked.origin
+    origin = envelope.origin
     if not origin.key and not origin.session:
         return None
     rejection = outcome.rejection
@@ -88,7 +88,7 @@ def answered(asked: Asked, outcome: Outcome) -> Answered | None:
         session=0 if origin.key else origin.session,
         sequence=0 if origin.key else origin.sequence,
         key=origin.key,
-        digest=digest_of(asked),
+        digest=command_digest(envelope),
         status=outcome.status,
         subject=outcome.subject,
         count=outcome.count,
@@ -100,16 +100,16 @@ def answered(asked: Asked, outcome: Outcome) -> Answered | None:
     )
 
 
-def digest_of(asked: Asked) -> int:
+def command_digest(envelope: CommandEnvelope) -> int:
     """Return an int64 digest that detects reuse of a key for a different command.
 
     For a free-form key it covers the principal, so that callers cannot read each other's outcomes.
     `lookup_outcome` checks a session's principal directly.
     """
-    command = asked.command
-    layout = COMMANDS.layouts[COMMANDS.numbers[type(command)]]
-    told = fingerprint(layout, command).to_bytes(8, "little")
-    if asked.origin.key:
-        who = asked.origin.principal.encode("utf-8", "surrogatepass")
-        told = blake2b(told + who, digest_size=8).digest()
-    return int.from_bytes(told, "little", signed=True)
+    command = envelope.command
+    layout = COMMANDS.layouts[COMMANDS.type_ids[type(command)]]
+    digest = fingerprint(layout, command).to_bytes(8, "little")
+    if envelope.origin.key:
+        principal = envelope.origin.principal.encode("utf-8", "surrogatepass")
+        digest = blake2b(digest + principal, digest_size=8).digest()
+    return int.from_bytes(digest, "little", signed=True)

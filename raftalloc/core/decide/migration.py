@@ -16,23 +16,34 @@ from dataclasses import replace
 
 import numpy as np
 
-from raftalloc.core.decide.allocations import Decision, gone
+from raftalloc.core.decide.allocations import Decision, not_live_rejection
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Migrate
-from raftalloc.core.model.drains import next_try
+from raftalloc.core.model.drains import schedule_drain_retry
 from raftalloc.core.model.events import READY, Event, Granted, Migrating, Queued, Stayed
-from raftalloc.core.model.nested import nested_of_text
+from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.placement_spec import GANG_STRICT_PACK, GANG_STRICT_SPREAD
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.saved_request import NO_WISH, NOT_AGAIN, Again, Wish, wish_of_text
-from raftalloc.core.placement.demand import Ask
+from raftalloc.core.model.saved_request import (
+    NO_REQUEUE,
+    NO_SAVED_REQUEST,
+    RequeueSpec,
+    SavedRequest,
+    decode_saved_request,
+)
+from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import Placement
-from raftalloc.core.scheduler.admission import grant
-from raftalloc.core.scheduler.feasibility import Blocked, ask_of, rejection_of, try_elsewhere
-from raftalloc.core.scheduler.rejections import no_capacity
+from raftalloc.core.scheduler.admission import build_grant
+from raftalloc.core.scheduler.feasibility import (
+    Blocked,
+    build_rejection,
+    compile_request,
+    try_relocate,
+)
+from raftalloc.core.scheduler.rejections import capacity_rejection
 from raftalloc.core.state import queue_buckets
-from raftalloc.core.state.allocation_indexes import labels_of_text
+from raftalloc.core.state.allocation_indexes import decode_labels
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import State
 
@@ -42,164 +53,181 @@ MOVES_MAX = 1_000
 
 def migrate(state: State, command: Migrate) -> Decision:
     """Grant a replacement and notify the holder. A repeat returns the same replacement."""
-    row = state.leases.row(command.allocation_id)
+    row = state.allocations.row(command.allocation_id)
     if row < 0:
-        return gone(state, command.allocation_id)
-    replacement = state.leases.row(state.leases.get(row, "replacement"))
-    if replacement >= 0 and command.to in ("", _node_of(state, replacement)):
-        return _answer(state, replacement)
-    refused = hindrance(state, row, command.to)
-    if refused is not None:
-        return refused
-    among = others(state, state.leases.get(row, "node"), command.to)
-    found = find_place(state, row, among)
-    if isinstance(found, Rejection):
-        return found
+        return not_live_rejection(state, command.allocation_id)
+    replacement = state.allocations.row(state.allocations.get(row, "replacement"))
+    if replacement >= 0 and command.to in ("", _node_id(state, replacement)):
+        return _build_outcome(state, replacement)
+    rejection = check_migratable(state, row, command.to)
+    if rejection is not None:
+        return rejection
+    allowed_nodes = target_mask(state, state.allocations.get(row, "node"), command.to)
+    result = place_replacement(state, row, allowed_nodes)
+    if isinstance(result, Rejection):
+        return result
     deadline_ms = state.now_ms + command.grace_ms if command.grace_ms else 0
-    yield from _move(state, row, *found, deadline_ms)
-    return _answer(state, state.leases.row(state.leases.get(row, "replacement")))
+    yield from _start_migration(state, row, *result, deadline_ms)
+    return _build_outcome(state, state.allocations.row(state.allocations.get(row, "replacement")))
 
 
-def drain_now(state: State, row: int, deadline_ms: int) -> Generator[Event, None, int]:
+def start_drain(state: State, row: int, deadline_ms: int) -> Generator[Event, None, int]:
     """Migrate allocations off a row, schedule any retry, and return the number moved."""
-    moved = yield from _move_off(state, row, deadline_ms)
-    tried = next_try(state.fleet.ids[row], state.now_ms, 0, moved=moved, left=_standing(state, row))
-    if tried.retry_ms or row in state.fleet.drains:
-        yield tried
+    moved = yield from _evacuate(state, row, deadline_ms)
+    attempt = schedule_drain_retry(
+        state.fleet.ids[row], state.now_ms, 0, moved=moved, remaining=_count_unmoved(state, row)
+    )
+    if attempt.retry_ms or row in state.fleet.drains:
+        yield attempt
     return moved
 
 
-def drain_again(state: State, node_id: str) -> Generator[Event, None, None]:
+def retry_drain(state: State, node_id: str) -> Generator[Event, None, None]:
     """Retry migrating the allocations left on a draining node."""
     row = state.fleet.row(node_id)
     waited_ms = state.fleet.drains[row].wait_ms
-    moved = yield from _move_off(state, row, state.fleet.deadlines_ms[row])
-    left = _standing(state, row)
-    yield next_try(node_id, state.now_ms, waited_ms, moved=moved, left=left)
+    moved = yield from _evacuate(state, row, state.fleet.deadlines_ms[row])
+    left = _count_unmoved(state, row)
+    yield schedule_drain_retry(node_id, state.now_ms, waited_ms, moved=moved, remaining=left)
 
 
-def _standing(state: State, row: int) -> int:
+def _count_unmoved(state: State, row: int) -> int:
     """Count the allocations on a row that are not migrating."""
-    leases = state.leases
-    return sum(not leases.get(leases.row(ident), "replacement") for ident in leases.on(row))
+    allocations = state.allocations
+    return sum(
+        not allocations.get(allocations.row(allocation_id), "replacement")
+        for allocation_id in allocations.ids_on_supplier(row)
+    )
 
 
-def _move_off(state: State, leaving: int, deadline_ms: int) -> Generator[Event, None, int]:
+def _evacuate(state: State, source_row: int, deadline_ms: int) -> Generator[Event, None, int]:
     """Migrate a node's or provider's allocations that fit elsewhere; return the count.
 
     Scarce capacity goes to the highest priority, then the oldest. After a failure, equivalent
     allocations are skipped until the next attempt.
     """
-    leases, moved = state.leases, 0
-    in_vain: dict[Hashable, None] = {}
-    ids = leases.on(leaving)
-    ids.sort(key=lambda ident: (-leases.get(leases.row(ident), "priority"), ident))
-    for ident in ids:
-        row = leases.row(ident)
+    allocations, moved = state.allocations, 0
+    failed_keys: dict[Hashable, None] = {}
+    ids = allocations.ids_on_supplier(source_row)
+    ids.sort(
+        key=lambda allocation_id: (
+            -allocations.get(allocations.row(allocation_id), "priority"),
+            allocation_id,
+        )
+    )
+    for allocation_id in ids:
+        row = allocations.row(allocation_id)
         if moved == MOVES_MAX:
             break
-        if leases.get(row, "replacement") or _immovable(state, row) is not None:
+        if allocations.get(row, "replacement") or _check_allocation(state, row) is not None:
             continue
-        like = _likeness(state, row)
-        if like in in_vain:
+        key = _equivalence_key(state, row)
+        if key in failed_keys:
             continue
-        among = others(state, leaving, "") if state.fleet.is_node[leaving] else None
-        found = find_place(state, row, among)
-        if not isinstance(found, Rejection):
-            yield from _move(state, row, *found, deadline_ms)
+        allowed_nodes = (
+            target_mask(state, source_row, "") if state.fleet.is_node[source_row] else None
+        )
+        result = place_replacement(state, row, allowed_nodes)
+        if not isinstance(result, Rejection):
+            yield from _start_migration(state, row, *result, deadline_ms)
             moved += 1
         else:
-            in_vain[like] = None
+            failed_keys[key] = None
     return moved
 
 
-def _likeness(state: State, row: int) -> Hashable:
+def _equivalence_key(state: State, row: int) -> Hashable:
     """Return a key shared by allocations with the same placement requirements."""
     names = ("agent", "agent_type", "workflow", "wish", "labels", "ends_ms", "node")
-    return (*(state.leases.get(row, name) for name in names), tuple(state.leases.parts(row)))
-
-
-def stayed(state: State, allocation_id: int) -> Stayed:
-    """Build the event that aborts a migration."""
-    leases, names = state.leases, state.names
-    row = leases.row(allocation_id)
-    return Stayed(
-        allocation_id,
-        names.text(leases.get(row, "agent")),
-        names.text(leases.get(row, "workflow")),
-        _node_of(state, row),
+    return (
+        *(state.allocations.get(row, name) for name in names),
+        tuple(state.allocations.parts(row)),
     )
 
 
-def find_place(state: State, row: int, among: Mask | None) -> tuple[Queued, Placement] | Rejection:
+def build_stayed_event(state: State, allocation_id: int) -> Stayed:
+    """Build the event that aborts a migration."""
+    allocations, names = state.allocations, state.strings
+    row = allocations.row(allocation_id)
+    return Stayed(
+        allocation_id,
+        names.text(allocations.get(row, "agent")),
+        names.text(allocations.get(row, "workflow")),
+        _node_id(state, row),
+    )
+
+
+def place_replacement(
+    state: State, row: int, allowed_nodes: Mask | None
+) -> tuple[Queued, Placement] | Rejection:
     """Return the request and placement for an allocation's replacement, or a rejection."""
-    queued = as_request(state, row)
-    ask = ask_of(state, queued)
-    assert isinstance(ask, Ask), "a live allocation has an unknown resource kind"
-    found = try_elsewhere(state, queued, ask, among)
-    if not isinstance(found, Blocked):
-        return queued, found
-    if found.line == queue_buckets.ROOM:
-        return no_capacity(state, ask, 1, among)
-    return rejection_of(state, ask, found)
+    queued = build_replacement_request(state, row)
+    demand = compile_request(state, queued)
+    assert isinstance(demand, Demand), "a live allocation has an unknown resource kind"
+    result = try_relocate(state, queued, demand, allowed_nodes)
+    if not isinstance(result, Blocked):
+        return queued, result
+    if result.reason == queue_buckets.CAPACITY:
+        return capacity_rejection(state, demand, 1, allowed_nodes)
+    return build_rejection(state, demand, result)
 
 
-def hindrance(state: State, row: int, to: str) -> Rejection | None:
+def check_migratable(state: State, row: int, to: str) -> Rejection | None:
     """Check the allocation and the target node, regardless of capacity."""
-    return _immovable(state, row) or _not_there(state, row, to)
+    return _check_allocation(state, row) or _check_target(state, row, to)
 
 
-def _immovable(state: State, row: int) -> Rejection | None:
+def _check_allocation(state: State, row: int) -> Rejection | None:
     """Reject reserved, preempted, already migrating and strictly placed gang allocations."""
-    leases, ident = state.leases, str(state.leases.get(row, "id"))
+    allocations, allocation_id = state.allocations, str(state.allocations.get(row, "id"))
     for column, field in (
         ("reservation_id", "reservation_id"),
         ("preemptor", "preempt_ms"),
         ("replacement", "replacement"),
         ("replaces", "replaces"),
     ):
-        other = leases.get(row, column)
+        other = allocations.get(row, column)
         if other:
             numbers = ((field, other),) if column == field else ()
-            return Rejection(rejections.NOT_MIGRATABLE, field, ident, numbers)
-    layout = _wish(state, row).terms.gang_layout
+            return Rejection(rejections.NOT_MIGRATABLE, field, allocation_id, numbers)
+    layout = _load_saved_request(state, row).terms.gang_layout
     if layout in (GANG_STRICT_PACK, GANG_STRICT_SPREAD):
-        return Rejection(rejections.NOT_MIGRATABLE, "gang_layout", ident)
+        return Rejection(rejections.NOT_MIGRATABLE, "gang_layout", allocation_id)
     return None
 
 
-def _not_there(state: State, row: int, to: str) -> Rejection | None:
+def _check_target(state: State, row: int, to: str) -> Rejection | None:
     """Reject an allocation without a node, or an unknown, identical or unready target."""
-    ident, target = str(state.leases.get(row, "id")), state.fleet.row(to)
-    if state.leases.get(row, "node") < 0:
-        return Rejection(rejections.NOT_MIGRATABLE, "allocation_id", ident)
+    allocation_id, target = str(state.allocations.get(row, "id")), state.fleet.row(to)
+    if state.allocations.get(row, "node") < 0:
+        return Rejection(rejections.NOT_MIGRATABLE, "allocation_id", allocation_id)
     if not to:
         return None
     if target < 0 or not state.fleet.is_node[target]:
         return Rejection(rejections.UNKNOWN_NODE, "to", to)
-    if target == state.leases.get(row, "node"):
-        return Rejection(rejections.NOT_MIGRATABLE, "to", ident)
+    if target == state.allocations.get(row, "node"):
+        return Rejection(rejections.NOT_MIGRATABLE, "to", allocation_id)
     if state.fleet.states[target] != READY:
         return Rejection(rejections.NODE_STATE, "to", to)
     return None
 
 
-def others(state: State, leaving: int, to: str) -> Mask:
+def target_mask(state: State, source_row: int, to: str) -> Mask:
     """Return a `(rows,)` mask of the target node if given, else all but the source."""
-    others: Mask = np.full(len(state.fleet.is_node), not to, np.bool_)
-    others[state.fleet.row(to) if to else leaving] = bool(to)
-    return others
+    mask: Mask = np.full(len(state.fleet.is_node), not to, np.bool_)
+    mask[state.fleet.row(to) if to else source_row] = bool(to)
+    return mask
 
 
-def _move(
+def _start_migration(
     state: State, row: int, queued: Queued, placement: Placement, deadline_ms: int
 ) -> Generator[Event, None, None]:
-    made = _replacement(state, row, queued, placement, deadline_ms)
-    node_id = _node_of(state, row)
-    yield made
+    granted = _build_replacement(state, row, queued, placement, deadline_ms)
+    node_id = _node_id(state, row)
+    yield granted
     yield Migrating(
-        made.replaces,
-        made.allocation_id,
+        granted.replaces,
+        granted.allocation_id,
         deadline_ms,
         queued.agent_id,
         queued.workflow_id,
@@ -207,60 +235,71 @@ def _move(
     )
 
 
-def _replacement(
+def _build_replacement(
     state: State, row: int, queued: Queued, placement: Placement, deadline_ms: int
 ) -> Granted:
     """Build the grant, with a lease that outlasts the migration deadline.
 
     The holder may not start renewing it before then.
     """
-    made = grant(state, queued, placement, 0, 0)
-    expires_ms = made.expires_ms
+    granted = build_grant(state, queued, placement, 0, 0)
+    expires_ms = granted.expires_ms
     if expires_ms:
         expires_ms = max(expires_ms, deadline_ms + queued.lease_ttl_ms)
-        expires_ms = min(expires_ms, made.ends_ms or expires_ms)
-    replaces, again = state.leases.get(row, "id"), state.leases.get(row, "again")
-    kept: Again = nested_of_text(Again, state.names.text(again)) if again else NOT_AGAIN
-    return replace(made, expires_ms=expires_ms, replaces=replaces, again=kept)
+        expires_ms = min(expires_ms, granted.ends_ms or expires_ms)
+    replaces, requeue_spec_id = (
+        state.allocations.get(row, "id"),
+        state.allocations.get(row, "again"),
+    )
+    requeue_spec: RequeueSpec = (
+        decode_nested(RequeueSpec, state.strings.text(requeue_spec_id))
+        if requeue_spec_id
+        else NO_REQUEUE
+    )
+    return replace(granted, expires_ms=expires_ms, replaces=replaces, again=requeue_spec)
 
 
-def as_request(state: State, row: int) -> Queued:
+def build_replacement_request(state: State, row: int) -> Queued:
     """Build a request for an allocation's current resources and remaining duration."""
-    leases, names = state.leases, state.names
-    wish, ends_ms = _wish(state, row), leases.get(row, "ends_ms")
-    labels = labels_of_text(names.text(leases.get(row, "labels")))
+    allocations, names = state.allocations, state.strings
+    saved, ends_ms = _load_saved_request(state, row), allocations.get(row, "ends_ms")
+    labels = decode_labels(names.text(allocations.get(row, "labels")))
     return Queued(
         request_id=state.next_id,
         count=1,
         gang=False,
-        agent_id=names.text(leases.get(row, "agent")),
-        agent_type=names.text(leases.get(row, "agent_type")),
-        workflow_id=names.text(leases.get(row, "workflow")),
-        principal=names.text(leases.get(row, "principal")),
-        priority=leases.get(row, "priority"),
-        demand=tuple((state.kinds.names[kind], amount) for kind, amount, _ in leases.parts(row)),
-        gpu_models=wish.gpu_models,
-        constraints=wish.constraints,
+        agent_id=names.text(allocations.get(row, "agent")),
+        agent_type=names.text(allocations.get(row, "agent_type")),
+        workflow_id=names.text(allocations.get(row, "workflow")),
+        principal=names.text(allocations.get(row, "principal")),
+        priority=allocations.get(row, "priority"),
+        demand=tuple(
+            (state.kinds.names[kind], amount) for kind, amount, _ in allocations.parts(row)
+        ),
+        gpu_models=saved.gpu_models,
+        constraints=saved.constraints,
         duration_ms=ends_ms - state.now_ms if ends_ms else 0,
-        lease_ttl_ms=leases.get(row, "lease_ttl_ms"),
-        policy=wish.policy,
+        lease_ttl_ms=allocations.get(row, "lease_ttl_ms"),
+        policy=saved.policy,
         reservation_id=0,
         deadline_ms=state.now_ms,
-        protected=bool(leases.get(row, "protected")),
-        terms=replace(wish.terms, labels=labels) if labels else wish.terms,
+        protected=bool(allocations.get(row, "protected")),
+        terms=replace(saved.terms, labels=labels) if labels else saved.terms,
     )
 
 
-def _wish(state: State, row: int) -> Wish:
-    text = state.names.text(state.leases.get(row, "wish"))
-    return wish_of_text(text) if text else NO_WISH
+def _load_saved_request(state: State, row: int) -> SavedRequest:
+    text = state.strings.text(state.allocations.get(row, "wish"))
+    return decode_saved_request(text) if text else NO_SAVED_REQUEST
 
 
-def _node_of(state: State, row: int) -> str:
-    node = state.leases.get(row, "node")
+def _node_id(state: State, row: int) -> str:
+    node = state.allocations.get(row, "node")
     return state.fleet.ids[node] if node >= 0 else ""
 
 
-def _answer(state: State, replacement: int) -> Outcome:
-    leases = state.leases
-    return Outcome(DONE, leases.get(replacement, "id"), 1, leases.get(replacement, "token"))
+def _build_outcome(state: State, replacement: int) -> Outcome:
+    allocations = state.allocations
+    return Outcome(
+        DONE, allocations.get(replacement, "id"), 1, allocations.get(replacement, "token")
+    )

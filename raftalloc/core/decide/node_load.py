@@ -8,7 +8,7 @@ from raftalloc.core.model.commands import MeasureNode
 from raftalloc.core.model.events import NodeMeasured
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.state.node_load import FULL
+from raftalloc.core.state.node_load import FULL_UTILIZATION
 from raftalloc.core.state.root import State
 
 
@@ -23,19 +23,19 @@ def measure_node(state: State, command: MeasureNode) -> Decision:
         return Rejection(rejections.UNKNOWN_NODE, "node_id", command.node_id)
     if not fleet.is_node[row]:
         return Rejection(rejections.WRONG_SCOPE, "node_id", command.node_id)
-    shares, beyond = [], []
+    shares, excess_by_kind = [], []
     for kind, share in command.shares:
         column = state.kinds.column(kind)
         capacity = fleet.matrix.capacity.item(row, column) if column >= 0 else 0
         if not capacity:
             continue
         shares.append((kind, share))
-        more = capacity * share // FULL - fleet.matrix.used.item(row, column)
-        if more > 0:
-            beyond.append((kind, more))
+        excess = capacity * share // FULL_UTILIZATION - fleet.matrix.used.item(row, column)
+        if excess > 0:
+            excess_by_kind.append((kind, excess))
     if shares and command.valid_ms:
         until_ms = state.now_ms + command.valid_ms
-        yield NodeMeasured(command.node_id, tuple(shares), tuple(beyond), until_ms)
-    elif row in fleet.measures.by_row:
+        yield NodeMeasured(command.node_id, tuple(shares), tuple(excess_by_kind), until_ms)
+    elif row in fleet.load_reports.by_row:
         yield NodeMeasured(command.node_id)
     return Outcome(DONE)

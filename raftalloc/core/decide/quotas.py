@@ -12,14 +12,20 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from raftalloc.core.decide.admin import define
+from raftalloc.core.decide.admin import define_kinds
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model import rejections
-from raftalloc.core.model.adjustments import REPLACED, RULES_MAX, Adjustment, AdjustmentEnded, AsSet
+from raftalloc.core.model.adjustments import (
+    REPLACED,
+    RULES_MAX,
+    Adjustment,
+    AdjustmentEnded,
+    ConfiguredValues,
+)
 from raftalloc.core.model.commands import WEIGHT_ONE, ApplyQuotas
 from raftalloc.core.model.events import QuotaDeleted, QuotaSet
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
-from raftalloc.core.model.quota_spec import ANY_VERSION, NO_ALLOWANCE, SAME_WEIGHT, QuotaNode
+from raftalloc.core.model.quota_spec import ANY_VERSION, NO_QUOTA_SPEC, SAME_WEIGHT, QuotaNode
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.quota import adjustment
@@ -29,7 +35,7 @@ from raftalloc.core.state.root import State
 
 
 @dataclass(slots=True)
-class _Tree:
+class _ProposedTree:
     """The parent of each quota after the change (empty for root), and the changed quotas."""
 
     parents: dict[str, str]
@@ -38,69 +44,69 @@ class _Tree:
 
 def apply_quotas(state: State, command: ApplyQuotas) -> Decision:
     """Apply all changes in the command, or reject it as a whole."""
-    if command.initial and _was_set(state):
+    if command.initial and _is_configured(state):
         return Outcome(DONE)
     tree = _tree_after(state, command)
-    refused = (
-        _other_version(state, command)
-        or _in_use(state, command, tree)
-        or _unfit(tree)
-        or _too_many(state, command, tree)
+    rejection = (
+        _check_versions(state, command)
+        or _check_deletions(state, command, tree)
+        or _check_structure(tree)
+        or _check_bounds(state, command, tree)
     )
-    if refused is not None:
-        return refused
-    refused = yield from define(state, _kinds(command), "limits")
-    if refused is not None:
-        return refused
+    if rejection is not None:
+        return rejection
+    rejection = yield from define_kinds(state, _referenced_kinds(command), "limits")
+    if rejection is not None:
+        return rejection
     count = 0
     for node in sorted(tree.changed.values(), key=lambda each: _depth(tree, each.name)):
-        event = _event(state, node, tree.parents[node.name])
+        event = _build_set_event(state, node, tree.parents[node.name])
         if event is not None:
-            yield from _replaced(state, node)
+            yield from _end_replaced_adjustments(state, node)
             yield event
             count += 1
-    for name, _ in sorted(command.deleted, key=lambda each: -_depth_now(state, each[0])):
+    for name, _ in sorted(command.deleted, key=lambda each: -_current_depth(state, each[0])):
         yield QuotaDeleted(name, state.index)
         count += 1
     return Outcome(DONE, count=count)
 
 
-def as_it_is(state: State, name: str) -> QuotaNode | None:
+def current_quota_node(state: State, name: str) -> QuotaNode | None:
     """Return a quota's configuration as a no-op update, or None if it does not exist."""
     quotas = state.quotas
     row = quotas.row(name)
     if row < 0:
         return None
-    up, limits = quotas.parents[row], quotas.as_set(row).limits
+    parent_row, limits = quotas.parents[row], quotas.configured_values(row).limits
     return QuotaNode(
         name,
-        quotas.names[up] if up >= 0 else "",
+        quotas.names[parent_row] if parent_row >= 0 else "",
         tuple(sorted((state.kinds.names[column], amount) for column, amount in limits.items())),
-        allowance=quotas.allowances.get(row, NO_ALLOWANCE),
+        allowance=quotas.specs.get(row, NO_QUOTA_SPEC),
     )
 
 
-def ruled(node: QuotaNode, rule: Adjustment) -> QuotaNode:
+def with_adjustment(node: QuotaNode, rule: Adjustment) -> QuotaNode:
     """Return `node` with an adjustment rule added, replacing any of the same name."""
     others = (each for each in node.allowance.adjustments if each.name != rule.name)
-    allowance = replace(node.allowance, adjustments=(*others, rule))
-    return replace(node, allowance=allowance, version=ANY_VERSION)
+    spec = replace(node.allowance, adjustments=(*others, rule))
+    return replace(node, allowance=spec, version=ANY_VERSION)
 
 
-def _kinds(command: ApplyQuotas) -> list[str]:
-    named = [kind for node in command.nodes for kind, _ in node.limits]
-    named += [kind for node in command.nodes for kind in node.allowance.kinds]
-    return list(dict.fromkeys(named))
+def _referenced_kinds(command: ApplyQuotas) -> list[str]:
+    kinds = [kind for node in command.nodes for kind, _ in node.limits]
+    kinds += [kind for node in command.nodes for kind in node.allowance.kinds]
+    return list(dict.fromkeys(kinds))
 
 
-def _was_set(state: State) -> bool:
+def _is_configured(state: State) -> bool:
     """Return whether any quota has been configured, with or without a version."""
     quotas = state.quotas
-    known = [row for row in quotas.rows_in_order() if not quotas.implicit[row]]
-    return bool(quotas.version) or len(known) > 2 or any(map(quotas.limits_of, known))
+    explicit = [row for row in quotas.rows_in_order() if not quotas.implicit[row]]
+    return bool(quotas.version) or len(explicit) > 2 or any(map(quotas.effective_limits, explicit))
 
 
-def _tree_after(state: State, command: ApplyQuotas) -> _Tree:
+def _tree_after(state: State, command: ApplyQuotas) -> _ProposedTree:
     quotas = state.quotas
     deleted = dict(command.deleted)
     parents = {
@@ -111,23 +117,23 @@ def _tree_after(state: State, command: ApplyQuotas) -> _Tree:
     changed = {node.name: node for node in command.nodes}
     for name, node in changed.items():
         parents[name] = "" if name == ROOT else node.parent or ROOT
-    return _Tree(parents, changed)
+    return _ProposedTree(parents, changed)
 
 
-def _other_version(state: State, command: ApplyQuotas) -> Rejection | None:
+def _check_versions(state: State, command: ApplyQuotas) -> Rejection | None:
     """Reject the change if a quota was modified concurrently."""
     quotas = state.quotas
     expected = [(node.name, node.version) for node in command.nodes] + list(command.deleted)
     for name, version in expected:
         row = quotas.row(name)
-        now = quotas.versions.get(row, 0)
-        if version not in (ANY_VERSION, now):
-            numbers = (("given", version), ("version", now))
+        current = quotas.versions.get(row, 0)
+        if version not in (ANY_VERSION, current):
+            numbers = (("given", version), ("version", current))
             return Rejection(rejections.QUOTA_CHANGED, "version", name, numbers)
     return None
 
 
-def _unfit(tree: _Tree) -> Rejection | None:
+def _check_structure(tree: _ProposedTree) -> Rejection | None:
     """Reject missing parents, cycles and excessive depth."""
     for name, node in tree.changed.items():
         if name == ROOT and node.parent:
@@ -150,17 +156,17 @@ def _unfit(tree: _Tree) -> Rejection | None:
     return None
 
 
-def _in_use(state: State, command: ApplyQuotas, tree: _Tree) -> Rejection | None:
+def _check_deletions(state: State, command: ApplyQuotas, tree: _ProposedTree) -> Rejection | None:
     """Reject deleting a quota that is unknown, built in, charged or still a parent."""
     quotas = state.quotas
-    left = dict.fromkeys(tree.parents.values())
+    remaining_parents = dict.fromkeys(tree.parents.values())
     for name, _ in command.deleted:
         row = quotas.row(name)
         if row < 0:
             return Rejection(rejections.UNKNOWN_QUOTA, "name", name)
         children = sum(1 for parent in tree.parents.values() if parent == name)
         charged = _charged_directly(state, row)
-        if charged or children or name in (ROOT, DEFAULT, *left):
+        if charged or children or name in (ROOT, DEFAULT, *remaining_parents):
             numbers = (("allocations", charged), ("children", children))
             return Rejection(rejections.QUOTA_IN_USE, "name", name, numbers)
     return None
@@ -169,27 +175,35 @@ def _in_use(state: State, command: ApplyQuotas, tree: _Tree) -> Rejection | None
 def _charged_directly(state: State, row: int) -> int:
     """Count the allocations and reservations of a quota, excluding its descendants."""
     quotas = state.quotas
-    below = [quotas.allocations[other] for other, up in enumerate(quotas.parents) if up == row]
+    child_counts = [
+        quotas.allocations[other]
+        for other, parent_row in enumerate(quotas.parents)
+        if parent_row == row
+    ]
     name = quotas.names[row]
-    windows = sum(1 for one in state.reservations.by_id.values() if one.made.agent_type == name)
-    return quotas.allocations[row] - sum(below) + windows
+    reservations = sum(
+        1
+        for reservation in state.reservations.by_id.values()
+        if reservation.event.agent_type == name
+    )
+    return quotas.allocations[row] - sum(child_counts) + reservations
 
 
-def _too_many(state: State, command: ApplyQuotas, tree: _Tree) -> Rejection | None:
+def _check_bounds(state: State, command: ApplyQuotas, tree: _ProposedTree) -> Rejection | None:
     """Bound the quota and rule counts, and nominal totals so that sums fit in int64."""
     if len(tree.parents) > QUOTAS_MAX:
         return Rejection(rejections.LIMIT_REACHED, "name", "quotas", (("limit", QUOTAS_MAX),))
     if _rules_after(state, command) > RULES_MAX:
         limit = (("limit", RULES_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "adjustments", "adjustments of quotas", limit)
-    quotas, sums = state.quotas, dict.fromkeys(_kinds(command), 0)
+    quotas, sums = state.quotas, dict.fromkeys(_referenced_kinds(command), 0)
     names = dict(command.deleted) | dict.fromkeys(tree.changed, 0)
-    gone = [quotas.row(name) for name in names if quotas.row(name) >= 0]
+    replaced_rows = [quotas.row(name) for name in names if quotas.row(name) >= 0]
     for kind in sums:
         column = state.kinds.column(kind)
         if column >= 0:
             nominal = np.maximum(quotas.lending.nominal[:, column], 0)
-            sums[kind] = exact_sum(nominal) - exact_sum(nominal[gone])
+            sums[kind] = exact_sum(nominal) - exact_sum(nominal[replaced_rows])
     for node in tree.changed.values():
         for kind, amount in node.allowance.nominal:
             sums[kind] += amount
@@ -208,33 +222,33 @@ def _rules_after(state: State, command: ApplyQuotas) -> int:
     return sum(rules.values()) - sum(rules.get(name, 0) for name, _ in command.deleted)
 
 
-def _replaced(state: State, node: QuotaNode) -> Iterator[AdjustmentEnded]:
+def _end_replaced_adjustments(state: State, node: QuotaNode) -> Iterator[AdjustmentEnded]:
     """End the active adjustments whose rules are removed or changed."""
     adjustments, row = state.quotas.adjustments, state.quotas.row(node.name)
     for rule in adjustments.rules.get(row, ()):
-        force = adjustments.force(row, rule.name)
-        if force and force.steps and rule not in node.allowance.adjustments:
-            yield adjustment.ended(state, row, rule, REPLACED)
+        active = adjustments.activation(row, rule.name)
+        if active and active.steps and rule not in node.allowance.adjustments:
+            yield adjustment.build_end_event(state, row, rule, REPLACED)
 
 
-def _depth(tree: _Tree, name: str) -> int:
+def _depth(tree: _ProposedTree, name: str) -> int:
     depth = 0
     while tree.parents[name]:
         name, depth = tree.parents[name], depth + 1
     return depth
 
 
-def _depth_now(state: State, name: str) -> int:
+def _current_depth(state: State, name: str) -> int:
     return sum(1 for _ in state.quotas.chain(state.quotas.row(name)))
 
 
-def _event(state: State, node: QuotaNode, parent: str) -> QuotaSet | None:
+def _build_set_event(state: State, node: QuotaNode, parent: str) -> QuotaSet | None:
     """Build the event for one quota, or return None if it is unchanged."""
     quotas = state.quotas
     row = quotas.row(node.name)
     weight = node.weight
     if weight == SAME_WEIGHT:
-        weight = quotas.as_set(row).weight if row >= 0 else WEIGHT_ONE
+        weight = quotas.configured_values(row).weight if row >= 0 else WEIGHT_ONE
     event = QuotaSet(
         node.name,
         parent,
@@ -245,11 +259,11 @@ def _event(state: State, node: QuotaNode, parent: str) -> QuotaSet | None:
     )
     if row < 0 or quotas.implicit[row]:
         return event
-    up = quotas.parents[row]
-    now = (
-        quotas.names[up] if up >= 0 else "",
-        quotas.as_set(row),
-        quotas.allowances.get(row, NO_ALLOWANCE),
+    parent_row = quotas.parents[row]
+    current = (
+        quotas.names[parent_row] if parent_row >= 0 else "",
+        quotas.configured_values(row),
+        quotas.specs.get(row, NO_QUOTA_SPEC),
     )
-    wanted = (parent, AsSet(state.kinds.columns(node.limits), weight), node.allowance)
-    return None if now == wanted else event
+    desired = (parent, ConfiguredValues(state.kinds.columns(node.limits), weight), node.allowance)
+    return None if current == desired else event

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 
-from raftalloc.core.decide.allocations import Decision, ended
+from raftalloc.core.decide.allocations import Decision, build_ended_event
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import BEST_FIT, CancelReservation, Origin, Reserve
 from raftalloc.core.model.events import (
@@ -20,19 +20,23 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.placement.demand import Ask, compile_ask
+from raftalloc.core.placement.demand import Demand, compile_demand
 from raftalloc.core.placement.devices import choose_devices
-from raftalloc.core.placement.filters import feasible, possible_members
-from raftalloc.core.placement.free_capacity import Placement, Room
-from raftalloc.core.placement.pipeline import choose
-from raftalloc.core.placement.timeline import free_by, least_free
+from raftalloc.core.placement.filters import feasible_nodes, max_members_when_empty
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.pipeline import choose_node
+from raftalloc.core.placement.timeline import allocations_released_by, min_free_during
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge, booked_peak
-from raftalloc.core.scheduler.admission import ensure_quota, quota_limit
-from raftalloc.core.scheduler.rejections import no_capacity, quota_rejection, unsatisfiable
-from raftalloc.core.state.matrix import score_of
+from raftalloc.core.scheduler.admission import check_agent_type, ensure_quota
+from raftalloc.core.scheduler.rejections import (
+    capacity_rejection,
+    quota_rejection,
+    unsatisfiable_rejection,
+)
+from raftalloc.core.state.matrix import weighted_score
 from raftalloc.core.state.quotas import NO_LIMIT
-from raftalloc.core.state.reservations import RESERVATIONS_MAX, SERVING, Reservation
+from raftalloc.core.state.reservations import RESERVATIONS_MAX, SERVING_STATES, Reservation
 from raftalloc.core.state.root import State
 
 
@@ -44,27 +48,29 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
     if len(state.reservations.by_id) >= RESERVATIONS_MAX:
         limit = (("limit", RESERVATIONS_MAX),)
         return Rejection(rejections.LIMIT_REACHED, "workflow_id", "reservations", limit)
-    ask = compile_ask(state, command.demand, command.gpu_models, command.constraints, BEST_FIT)
-    if not isinstance(ask, Ask):
-        return Rejection(rejections.UNKNOWN_KIND, f"resources.{ask}", ask)
-    end_ms = command.start_ms + command.duration_ms
-    over = (
-        quota_limit(state, command.agent_type)
-        or _over_quota(state, command.agent_type, ask, command.start_ms, end_ms)
-        or _over_allowance(state, command, ask, end_ms)
+    demand = compile_demand(
+        state, command.demand, command.gpu_models, command.constraints, BEST_FIT
     )
-    if over is not None:
-        return over
-    placement = place_window(state, ask, command.start_ms, end_ms)
+    if not isinstance(demand, Demand):
+        return Rejection(rejections.UNKNOWN_KIND, f"resources.{demand}", demand)
+    end_ms = command.start_ms + command.duration_ms
+    rejection = (
+        check_agent_type(state, command.agent_type)
+        or _check_limits(state, command.agent_type, demand, command.start_ms, end_ms)
+        or _check_spec_rules(state, command, demand, end_ms)
+    )
+    if rejection is not None:
+        return rejection
+    placement = place_reservation(state, demand, command.start_ms, end_ms)
     if placement is None:
-        if possible_members(state, ask) < 1:
-            return unsatisfiable(state, ask, 1)
-        return no_capacity(state, ask, 1)
+        if max_members_when_empty(state, demand) < 1:
+            return unsatisfiable_rejection(state, demand, 1)
+        return capacity_rejection(state, demand, 1)
     yield from ensure_quota(state, command.agent_type)
-    ident = state.next_id
-    node_id, suppliers, devices = _names(state, command.demand, placement)
+    reservation_id = state.next_id
+    node_id, suppliers, devices = _placement_ids(state, command.demand, placement)
     yield ReservationMade(
-        reservation_id=ident,
+        reservation_id=reservation_id,
         agent_id=command.agent_id,
         agent_type=command.agent_type,
         workflow_id=command.workflow_id,
@@ -79,93 +85,105 @@ def reserve(state: State, command: Reserve, origin: Origin) -> Decision:
         gpu_models=command.gpu_models,
         constraints=command.constraints,
     )
-    return Outcome(DONE, ident, 1)
+    return Outcome(DONE, reservation_id, 1)
 
 
-def _over_quota(
-    state: State, agent_type: str, ask: Ask, start_ms: int, end_ms: int
+def _check_limits(
+    state: State, agent_type: str, demand: Demand, start_ms: int, end_ms: int
 ) -> Rejection | None:
     """Check limits against overlapping bookings and usage that lasts into the window."""
     quotas = state.quotas
     for row in quotas.chain(quotas.charged_row(agent_type)):
-        for column, amount in ask.parts:
+        for column, amount in demand.parts:
             limit = int(quotas.limit[row, column])
             if limit == NO_LIMIT or row in quotas.soft:
                 continue
-            busy = _charged_at(state, row, column, start_ms)
-            busy += booked_peak(state, row, column, start_ms, end_ms)
-            if busy + amount > limit:
-                return quota_rejection(state, row, column, amount, busy)
+            usage = _charged_at(state, row, column, start_ms)
+            usage += booked_peak(state, row, column, start_ms, end_ms)
+            if usage + amount > limit:
+                return quota_rejection(state, row, column, amount, usage)
     return None
 
 
-def _over_allowance(state: State, command: Reserve, ask: Ask, end_ms: int) -> Rejection | None:
+def _check_spec_rules(
+    state: State, command: Reserve, demand: Demand, end_ms: int
+) -> Rejection | None:
     """Check borrowing and per-agent limits for the reservation's window."""
-    if not state.quotas.allowances:
+    if not state.quotas.specs:
         return None
 
-    def busy(row: int, column: int) -> int:
+    def usage_in_window(row: int, column: int) -> int:
         booked = booked_peak(state, row, column, command.start_ms, end_ms)
         return booked + _charged_at(state, row, column, command.start_ms)
 
-    def ahead(column: int) -> int:
-        kind, booked = state.kinds.names[column], state.reservations.booked()
-        mine = [one.made for one in booked if one.made.agent_id == command.agent_id]
-        return sum(dict(made.demand).get(kind, 0) for made in mine)
+    def agent_booked(column: int) -> int:
+        kind, booked = state.kinds.names[column], state.reservations.upcoming()
+        agent_bookings = [
+            reservation.event
+            for reservation in booked
+            if reservation.event.agent_id == command.agent_id
+        ]
+        return sum(dict(booking.demand).get(kind, 0) for booking in agent_bookings)
 
-    charge = Charge(command.agent_type, command.agent_id, ask.parts, 1, end_ms)
-    short = checks.window_short(state, charge, busy, ahead)
-    return checks.rejection(state, short) if short else None
+    charge = Charge(command.agent_type, command.agent_id, demand.parts, 1, end_ms)
+    shortfall = checks.check_reservation(state, charge, usage_in_window, agent_booked)
+    return checks.to_rejection(state, shortfall) if shortfall else None
 
 
 def _charged_at(state: State, quota: int, column: int, at_ms: int) -> int:
     """Return the part of a quota's usage that remains at `at_ms`. O(live allocations)."""
-    busy = int(state.quotas.used[quota, column] + state.quotas.held[quota, column])
-    for row in free_by(state, at_ms).tolist():
-        if state.quotas.is_below(state.leases.get(row, "quota"), quota):
-            busy -= sum(amount for kind, amount, _ in state.leases.parts(row) if kind == column)
+    usage = int(state.quotas.used[quota, column] + state.quotas.held[quota, column])
+    for row in allocations_released_by(state, at_ms).tolist():
+        if state.quotas.in_subtree(state.allocations.get(row, "quota"), quota):
+            usage -= sum(
+                amount for kind, amount, _ in state.allocations.parts(row) if kind == column
+            )
     for reservation in state.reservations.by_id.values():
-        if reservation.open and reservation.made.end_ms <= at_ms:
-            below = state.quotas.is_below(state.quotas.row(reservation.made.agent_type), quota)
-            busy -= reservation.remaining.get(state.kinds.names[column], 0) if below else 0
-    return busy
+        if reservation.open and reservation.event.end_ms <= at_ms:
+            in_subtree = state.quotas.in_subtree(
+                state.quotas.row(reservation.event.agent_type), quota
+            )
+            usage -= reservation.remaining.get(state.kinds.names[column], 0) if in_subtree else 0
+    return usage
 
 
-def place_window(
-    state: State, ask: Ask, start_ms: int, end_ms: int, *, moving_id: int = 0
+def place_reservation(
+    state: State, demand: Demand, start_ms: int, end_ms: int, *, moving_id: int = 0
 ) -> Placement | None:
     """Find the best-fit placement that is free throughout a window, or return None.
 
     `moving_id` is the reservation being relocated, whose current booking is ignored.
     """
-    room = Room(state).copy()
-    room.free, room.device_free = least_free(state, start_ms, end_ms, moving_id=moving_id)
-    room.score = score_of(room.free, room.weights)
+    capacity = FreeCapacity(state).copy()
+    capacity.free, capacity.device_free = min_free_during(
+        state, start_ms, end_ms, moving_id=moving_id
+    )
+    capacity.score = weighted_score(capacity.free, capacity.weights)
     suppliers: dict[int, int] = {}
-    for column, amount in ask.provider_parts:
+    for column, amount in demand.provider_parts:
         rows = [
             row
             for row in state.fleet.providers()
-            if state.fleet.is_ready[row] and room.free[row, column] >= amount
+            if state.fleet.is_ready[row] and capacity.free[row, column] >= amount
         ]
         if not rows:
             return None
-        suppliers[column] = min(rows, key=lambda row: int(room.free[row, column]))
-    if not ask.node_parts:
+        suppliers[column] = min(rows, key=lambda row: int(capacity.free[row, column]))
+    if not demand.node_parts:
         return Placement(-1, suppliers, ())
-    row = choose(state, room, ask, feasible(state, room, ask))
+    row = choose_node(state, capacity, demand, feasible_nodes(state, capacity, demand))
     if row < 0:
         return None
-    suppliers.update((column, row) for column, _ in ask.node_parts)
-    if not ask.gpu:
+    suppliers.update((column, row) for column, _ in demand.node_parts)
+    if not demand.gpu:
         return Placement(row, suppliers, ())
-    models = state.fleet.model_mask(ask.models)[row]
-    devices = choose_devices(room.device_free[row], models, ask.gpu)
+    models = state.fleet.model_mask(demand.models)[row]
+    devices = choose_devices(capacity.device_free[row], models, demand.gpu)
     assert devices is not None, "a feasible node lacks the requested devices"
     return Placement(row, suppliers, devices)
 
 
-def _names(
+def _placement_ids(
     state: State, demand: tuple[tuple[str, int], ...], placement: Placement
 ) -> tuple[str, tuple[str, ...], tuple[tuple[str, int], ...]]:
     """Convert a placement to the node, supplier and device IDs used in events."""
@@ -175,63 +193,71 @@ def _names(
     return ids[placement.node] if placement.node >= 0 else "", suppliers, devices
 
 
-def can_hold(state: State, reservation: Reservation) -> bool:
+def can_open(state: State, reservation: Reservation) -> bool:
     """Return whether a reservation's booked rows can supply it now."""
-    made, fleet = reservation.made, state.fleet
-    for (kind, amount), supplier in zip(made.demand, made.suppliers, strict=True):
+    booking, fleet = reservation.event, state.fleet
+    for (kind, amount), supplier in zip(booking.demand, booking.suppliers, strict=True):
         row = fleet.row(supplier)
-        if row < 0 or fleet.states[row] not in SERVING:
+        if row < 0 or fleet.states[row] not in SERVING_STATES:
             return False
         if fleet.matrix.free[row, state.kinds.column(kind)] < amount:
             return False
-    node = fleet.row(made.node_id)
-    return all(int(fleet.device_free[node, int(d)]) >= amount for d, amount in made.devices)
+    node = fleet.row(booking.node_id)
+    return all(int(fleet.device_free[node, int(d)]) >= amount for d, amount in booking.devices)
 
 
-def open_window(state: State, reservation: Reservation) -> Generator[Event, None, None]:
+def open_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
     """Open a reservation, first relocating it if necessary. Failing that, it breaks."""
-    ident = reservation.made.reservation_id
-    if not can_hold(state, reservation):
-        yield from rebind(state, reservation)
-    if ident in state.reservations.by_id:
-        yield ReservationOpened(ident)
+    reservation_id = reservation.event.reservation_id
+    if not can_open(state, reservation):
+        yield from relocate_reservation(state, reservation)
+    if reservation_id in state.reservations.by_id:
+        yield ReservationOpened(reservation_id)
 
 
-def rebind(state: State, reservation: Reservation) -> Generator[Event, None, None]:
+def relocate_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
     """Move a reservation to other rows, or end it as `BROKEN` if open or unplaceable."""
-    made = reservation.made
+    booking = reservation.event
     placement = None
     if not reservation.open:
-        ask = compile_ask(state, made.demand, made.gpu_models, made.constraints, BEST_FIT)
-        assert isinstance(ask, Ask), "a reservation has an unknown resource kind"
-        start_ms = max(made.start_ms, state.now_ms)
-        placement = place_window(state, ask, start_ms, made.end_ms, moving_id=made.reservation_id)
+        demand = compile_demand(
+            state, booking.demand, booking.gpu_models, booking.constraints, BEST_FIT
+        )
+        assert isinstance(demand, Demand), "a reservation has an unknown resource kind"
+        start_ms = max(booking.start_ms, state.now_ms)
+        placement = place_reservation(
+            state, demand, start_ms, booking.end_ms, moving_id=booking.reservation_id
+        )
     if placement is None:
-        yield from end_window(state, reservation, BROKEN)
+        yield from end_reservation(state, reservation, BROKEN)
         return
-    yield ReservationMoved(made.reservation_id, *_names(state, made.demand, placement))
+    yield ReservationMoved(
+        booking.reservation_id, *_placement_ids(state, booking.demand, placement)
+    )
 
 
-def end_window(state: State, reservation: Reservation, reason: str) -> Generator[Event, None, None]:
+def end_reservation(
+    state: State, reservation: Reservation, reason: str
+) -> Generator[Event, None, None]:
     """End the allocations drawn from a reservation, then the reservation itself."""
-    made = reservation.made
-    for allocation_id in state.leases.drawn_from(made.reservation_id):
-        yield ended(state, state.leases.row(allocation_id), RESERVATION_ENDED)
-    yield ReservationEnded(made.reservation_id, reason, made.agent_id, made.workflow_id)
+    booking = reservation.event
+    for allocation_id in state.allocations.ids_in_reservation(booking.reservation_id):
+        yield build_ended_event(state, state.allocations.row(allocation_id), RESERVATION_ENDED)
+    yield ReservationEnded(booking.reservation_id, reason, booking.agent_id, booking.workflow_id)
 
 
-def complete_window(state: State, reservation: Reservation) -> Generator[Event, None, None]:
+def complete_reservation(state: State, reservation: Reservation) -> Generator[Event, None, None]:
     """End a reservation that has reached its end time."""
-    yield from end_window(state, reservation, COMPLETED)
+    yield from end_reservation(state, reservation, COMPLETED)
 
 
 def cancel_reservation(state: State, command: CancelReservation, origin: Origin) -> Decision:
     """End a reservation early at its owner's request."""
     reservation = state.reservations.by_id.get(command.reservation_id)
-    ident = str(command.reservation_id)
+    reservation_id = str(command.reservation_id)
     if reservation is None:
-        return Rejection(rejections.UNKNOWN_RESERVATION, "id", ident)
-    if reservation.made.principal != origin.principal:
-        return Rejection(rejections.WRONG_OWNER, "id", f"reservation {ident}")
-    yield from end_window(state, reservation, CANCELLED)
+        return Rejection(rejections.UNKNOWN_RESERVATION, "id", reservation_id)
+    if reservation.event.principal != origin.principal:
+        return Rejection(rejections.WRONG_OWNER, "id", f"reservation {reservation_id}")
+    yield from end_reservation(state, reservation, CANCELLED)
     return Outcome(DONE, command.reservation_id, 1)

@@ -20,30 +20,30 @@ from numpy.typing import NDArray
 
 from raftalloc.core.columnar.columns import (
     Column,
-    are_within,
-    column_of,
-    one_after_another,
+    all_in_range,
+    broadcast,
+    concat_columns,
+    is_broadcast,
     pack_numbers,
-    repeated,
-    says_one,
+    to_column,
     unpack_column,
 )
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.encoding.fields import Strings, picked
-from raftalloc.core.encoding.layout import ITEMS_MAX, Family, Field, Layout
-from raftalloc.core.model.commands import Asked, Command, Origin
+from raftalloc.core.encoding.fields import StringTableBuilder, select_strings
+from raftalloc.core.encoding.layout import ITEMS_MAX, Field, Layout, UnionLayout
+from raftalloc.core.model.commands import Command, CommandEnvelope, Origin
 
 Item = TypeVar("Item", covariant=True)
-COMMANDS = Family(get_args(Command))
+COMMANDS = UnionLayout(get_args(Command))
 ORIGINS = Layout(Origin)
 Streams = tuple[Column, ...]
 _ALL = slice(None)
-_SINGLE_COSTS = 4
+_SINGLE_ITEM_COST = 4
 """Cost of materializing one item alone, relative to one item in bulk."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Columns:
+class RecordColumns:
     """`count` records of one type, stored as integer streams per field (see `fields`).
 
     A field missing from `streams` has its default value. Strings are indices into `string_table`,
@@ -53,7 +53,7 @@ class Columns:
 
     layout: Layout
     count: int
-    texts: Sequence[str]
+    string_table: Sequence[str]
     streams: Mapping[str, Streams]
 
     def column(self, name: str) -> Column:
@@ -61,52 +61,54 @@ class Columns:
 
         The shape is (count,). A missing field yields its default if that is an integer, else -1.
         """
-        found = self.streams.get(name)
-        if found is not None:
-            return found[0]
+        field_streams = self.streams.get(name)
+        if field_streams is not None:
+            return field_streams[0]
         default = self.layout.field(name).default
-        return repeated(int(default) if isinstance(default, int) else -1, self.count)
+        return broadcast(int(default) if isinstance(default, int) else -1, self.count)
 
-    def translate(self, name: str, of: Callable[[str], int], among: slice = _ALL) -> Column:
+    def map_strings(
+        self, name: str, lookup: Callable[[str], int], selection: slice = _ALL
+    ) -> Column:
         """Map a string field to a new integer array, calling `lookup` once per string."""
-        found = self.streams.get(name)
-        if found is None:
-            count = len(range(self.count)[among])
-            return np.full(count, of(self.layout.field(name).default), np.int64)
-        return translated(found[0][among], self.texts, of)
+        field_streams = self.streams.get(name)
+        if field_streams is None:
+            count = len(range(self.count)[selection])
+            return np.full(count, lookup(self.layout.field(name).default), np.int64)
+        return map_string_indices(field_streams[0][selection], self.string_table, lookup)
 
-    def is_usual(self, name: str) -> NDArray[np.bool_]:
+    def default_mask(self, name: str) -> NDArray[np.bool_]:
         """Return a (count,) mask of the records in which the field has its default value."""
-        found, field = self.streams.get(name), self.layout.field(name)
-        if found is None or field.default is MISSING:
-            return np.full(self.count, found is None, np.bool_)
-        return _are_default(field, found[0], self.texts)
+        field_streams, field = self.streams.get(name), self.layout.field(name)
+        if field_streams is None or field.default is MISSING:
+            return np.full(self.count, field_streams is None, np.bool_)
+        return _default_mask(field, field_streams[0], self.string_table)
 
-    def says_nothing(self, name: str) -> bool:
+    def is_all_default(self, name: str) -> bool:
         """Return whether the field has its default value in every record."""
-        found, field = self.streams.get(name), self.layout.field(name)
-        if found is None or field.default is MISSING:
-            return found is None
-        if says_one(found[0]):
-            return _is_default(field, found[0].item(0), self.texts)
-        return bool(_are_default(field, found[0], self.texts).all())
+        field_streams, field = self.streams.get(name), self.layout.field(name)
+        if field_streams is None or field.default is MISSING:
+            return field_streams is None
+        if is_broadcast(field_streams[0]):
+            return _is_default(field, field_streams[0].item(0), self.string_table)
+        return bool(_default_mask(field, field_streams[0], self.string_table).all())
 
-    def take(self, places: Column) -> Columns:
+    def take(self, indices: Column) -> RecordColumns:
         """Select records by index, in the given order. Indices may repeat."""
         streams: dict[str, Streams] = {}
-        for name, found in self.streams.items():
+        for name, field_streams in self.streams.items():
             widths = self.layout.field(name).type.widths
-            lengths = _taken(found[0], places)
+            lengths = _take(field_streams[0], indices)
             streams[name] = (lengths,)
             if widths:
-                items = _items_of(found[0], places, lengths)
+                items = _item_indices(field_streams[0], indices, lengths)
                 streams[name] += tuple(
-                    _taken(stream, items)
+                    _take(stream, items)
                     if width == 1
                     else stream.reshape(-1, width)[items].reshape(-1)
-                    for stream, width in zip(found[1:], widths, strict=True)
+                    for stream, width in zip(field_streams[1:], widths, strict=True)
                 )
-        return Columns(self.layout, len(places), self.texts, streams)
+        return RecordColumns(self.layout, len(indices), self.string_table, streams)
 
     def records(self) -> list[Any]:
         """Materialize all records."""
@@ -116,80 +118,88 @@ class Columns:
             if streams is None:
                 values.append([field.default] * self.count)
             else:
-                values.append(field.type.join([each.tolist() for each in streams], self.texts))
+                values.append(
+                    field.type.join([each.tolist() for each in streams], self.string_table)
+                )
         return self.layout.build(values, self.count)
 
-    def record(self, place: int) -> Any:
+    def record(self, index: int) -> Any:
         """Materialize one record."""
         values = {}
         for name, (first, *items) in self.streams.items():
-            its_type, streams = self.layout.field(name).type, [[first.item(place)]]
+            field_type, streams = self.layout.field(name).type, [[first.item(index)]]
             if items:
-                begins = int(first[:place].sum())
-                ends = begins + streams[0][0]
-                for stream, width in zip(items, its_type.widths, strict=True):
-                    streams.append(stream[begins * width : ends * width].tolist())
-            values[name] = its_type.join(streams, self.texts)[0]
+                start = int(first[:index].sum())
+                stop = start + streams[0][0]
+                for stream, width in zip(items, field_type.widths, strict=True):
+                    streams.append(stream[start * width : stop * width].tolist())
+            values[name] = field_type.join(streams, self.string_table)[0]
         return self.layout.record_type(**values)
 
-    def pack(self, strings: Strings) -> list[Any]:
+    def pack(self, strings: StringTableBuilder) -> list[Any]:
         """Encode the records exactly as `Layout.pack` would."""
         fields = self.layout.fields
         used = len(fields)
-        while used and self.says_nothing(fields[used - 1].name):
+        while used and self.is_all_default(fields[used - 1].name):
             used -= 1
         return [self._pack_field(field, strings) for field in fields[:used]]
 
-    def _pack_field(self, field: Field, strings: Strings) -> Any:
-        found = self.streams.get(field.name)
-        if found is None:
-            packed = [pack_numbers(each) for each in _repeated(field, strings, self.count)]
+    def _pack_field(self, field: Field, strings: StringTableBuilder) -> Any:
+        field_streams = self.streams.get(field.name)
+        if field_streams is None:
+            packed = [pack_numbers(each) for each in _default_streams(field, strings, self.count)]
         elif not field.type.widths:
-            is_text = field.type.texts[0]
-            return pack_numbers(strings.renumbered(found[0], self.texts) if is_text else found[0])
+            is_string = field.type.is_string[0]
+            return pack_numbers(
+                strings.remap(field_streams[0], self.string_table)
+                if is_string
+                else field_streams[0]
+            )
         else:
             packed = [
-                pack_numbers(strings.renumbered(stream, self.texts) if is_text else stream)
-                for stream, is_text in zip(found, field.type.texts, strict=True)
+                pack_numbers(strings.remap(stream, self.string_table) if is_string else stream)
+                for stream, is_string in zip(field_streams, field.type.is_string, strict=True)
             ]
         return packed if field.type.widths else packed[0]
 
 
-def _are_default(field: Field, numbers: Column, texts: Sequence[str]) -> NDArray[np.bool_]:
+def _default_mask(field: Field, numbers: Column, string_table: Sequence[str]) -> NDArray[np.bool_]:
     """Return a mask of the values in a field's first stream that encode its default."""
     if field.type.widths:
         empty: NDArray[np.bool_] = numbers == 0
         return empty if field.default == () else np.zeros(len(numbers), np.bool_)
-    if not field.type.texts[0]:
-        usual: NDArray[np.bool_] = numbers == int(field.default)
-        return usual
+    if not field.type.is_string[0]:
+        mask: NDArray[np.bool_] = numbers == int(field.default)
+        return mask
 
-    used, places = distinct(numbers)
-    return np.array([_is_default(field, each, texts) for each in used], np.bool_)[places]
+    used, indices = distinct(numbers)
+    return np.array([_is_default(field, each, string_table) for each in used], np.bool_)[indices]
 
 
-def _is_default(field: Field, number: int, texts: Sequence[str]) -> bool:
+def _is_default(field: Field, number: int, string_table: Sequence[str]) -> bool:
     """Return whether one value of a field's first stream encodes its default."""
     if field.type.widths:
         return not number and field.default == ()
-    return bool(field.type.join([[number]], texts)[0] == field.default)
+    return bool(field.type.join([[number]], string_table)[0] == field.default)
 
 
-def _taken(numbers: Column, places: Column) -> Column:
-    return repeated(numbers.item(0), len(places)) if says_one(numbers) else numbers[places]
+def _take(numbers: Column, indices: Column) -> Column:
+    return broadcast(numbers.item(0), len(indices)) if is_broadcast(numbers) else numbers[indices]
 
 
-def _items_of(lengths: Column, places: Column, taken: Column) -> Column:
+def _item_indices(lengths: Column, indices: Column, selected_lengths: Column) -> Column:
     """Return the positions of the selected lists' items in the flattened item streams."""
-    if says_one(lengths):
+    if is_broadcast(lengths):
         length = lengths.item(0)
-        return (places[:, None] * length + np.arange(length)).reshape(-1)
-    before = np.repeat((lengths.cumsum() - lengths)[places], taken)
+        return (indices[:, None] * length + np.arange(length)).reshape(-1)
+    before = np.repeat((lengths.cumsum() - lengths)[indices], selected_lengths)
     items = before + np.arange(len(before))
-    return items - np.repeat(taken.cumsum() - taken, taken)
+    return items - np.repeat(selected_lengths.cumsum() - selected_lengths, selected_lengths)
 
 
-def unpacked(layout: Layout, packed: Sequence[Any], texts: Sequence[str], count: int) -> Columns:
+def unpack_record_columns(
+    layout: Layout, packed: Sequence[Any], string_table: Sequence[str], count: int
+) -> RecordColumns:
     """Invert `RecordColumns.pack`, validating eagerly so that `records` cannot fail.
 
     Raises the same errors as `Layout.unpack`.
@@ -197,22 +207,22 @@ def unpacked(layout: Layout, packed: Sequence[Any], texts: Sequence[str], count:
     layout.check(len(packed), count)
     streams: dict[str, Streams] = {}
     for field, column in zip(layout.fields, packed, strict=False):
-        streams[field.name] = found = _streams_of(field, column, count)
-        for stream, is_text in zip(found, field.type.texts, strict=True):
-            if is_text and not are_within(stream, 0, len(texts) - 1):
+        streams[field.name] = found = _unpack_streams(field, column, count)
+        for stream, is_string in zip(found, field.type.is_string, strict=True):
+            if is_string and not all_in_range(stream, 0, len(string_table) - 1):
                 raise ValueError(f"{field.name}: string index out of range")
         if field.type.is_parsed:
-            field.type.join([distinct(found[0])[0]], texts)
-    return Columns(layout, count, texts, streams)
+            field.type.join([distinct(found[0])[0]], string_table)
+    return RecordColumns(layout, count, string_table, streams)
 
 
-def _streams_of(field: Field, packed: Any, count: int) -> Streams:
+def _unpack_streams(field: Field, packed: Any, count: int) -> Streams:
     widths = field.type.widths
     if not widths:
         return (unpack_column(packed, count),)
     lengths = unpack_column(packed[0], count)
-    few = are_within(lengths, 0, ITEMS_MAX)
-    items = int(lengths.sum()) if few else ITEMS_MAX + 1
+    lengths_valid = all_in_range(lengths, 0, ITEMS_MAX)
+    items = int(lengths.sum()) if lengths_valid else ITEMS_MAX + 1
     if len(packed) != 1 + len(widths) or items > ITEMS_MAX:
         raise ValueError(f"malformed list column with {items} items")
     rest = zip(packed[1:], widths, strict=True)
@@ -220,146 +230,162 @@ def _streams_of(field: Field, packed: Any, count: int) -> Streams:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Rows:
+class MixedRecords:
     """Records of several types. `type_ids` gives their order; `columns` is keyed by type id."""
 
-    family: Family
-    numbers: bytes
-    columns: Mapping[int, Columns]
+    union: UnionLayout
+    type_ids: bytes
+    columns: Mapping[int, RecordColumns]
 
     @classmethod
-    def unpack(cls, family: Family, packed: Sequence[Any], texts: Sequence[str]) -> Rows:
+    def unpack(
+        cls, union: UnionLayout, packed: Sequence[Any], string_table: Sequence[str]
+    ) -> MixedRecords:
         """Decode like `UnionLayout.unpack`, with the same errors, but into columns."""
-        numbers, tables = packed
-        family.check(numbers, tables)
+        type_ids, tables = packed
+        union.check(type_ids, tables)
         columns = {
-            number: unpacked(family.layouts[number], table[1:], texts, table[0])
-            for number, table in tables.items()
+            type_id: unpack_record_columns(
+                union.layouts[type_id], table[1:], string_table, table[0]
+            )
+            for type_id, table in tables.items()
         }
-        if sum(each.count for each in columns.values()) != len(numbers):
+        if sum(each.count for each in columns.values()) != len(type_ids):
             raise ValueError("some records have no columns")
-        return cls(family, bytes(numbers), columns)
+        return cls(union, bytes(type_ids), columns)
 
     @classmethod
-    def of(cls, family: Family, records: Sequence[Any]) -> Rows:
+    def from_records(cls, union: UnionLayout, records: Sequence[Any]) -> MixedRecords:
         """Convert record objects to columns."""
-        numbers = bytes(family.numbers[type(record)] for record in records)
+        type_ids = bytes(union.type_ids[type(record)] for record in records)
         grouped: dict[int, list[Any]] = {}
-        for number, record in zip(numbers, records, strict=True):
-            grouped.setdefault(number, []).append(record)
-        columns = {n: of_records(family.layouts[n], group) for n, group in grouped.items()}
-        return cls(family, numbers, columns)
+        for type_id, record in zip(type_ids, records, strict=True):
+            grouped.setdefault(type_id, []).append(record)
+        columns = {n: records_to_columns(union.layouts[n], group) for n, group in grouped.items()}
+        return cls(union, type_ids, columns)
 
     @classmethod
-    def join(cls, parts: Sequence[Rows]) -> Rows:
+    def concat(cls, parts: Sequence[MixedRecords]) -> MixedRecords:
         """Concatenate batches in order."""
-        by_type: dict[int, list[Columns]] = {}
+        by_type: dict[int, list[RecordColumns]] = {}
         for part in parts:
-            for number, columns in part.columns.items():
-                by_type.setdefault(number, []).append(columns)
-        whole = {number: _one_after_another(found) for number, found in by_type.items()}
-        return cls(parts[0].family, b"".join(part.numbers for part in parts), whole)
+            for type_id, columns in part.columns.items():
+                by_type.setdefault(type_id, []).append(columns)
+        merged = {type_id: _concat_records(found) for type_id, found in by_type.items()}
+        return cls(parts[0].union, b"".join(part.type_ids for part in parts), merged)
 
     def records(self) -> list[Any]:
         """Materialize all records in order."""
-        queues = {number: iter(each.records()) for number, each in self.columns.items()}
-        return [next(queues[number]) for number in self.numbers]
+        queues = {type_id: iter(each.records()) for type_id, each in self.columns.items()}
+        return [next(queues[type_id]) for type_id in self.type_ids]
 
     def record(self, row: int) -> Any:
         """Materialize one record."""
-        number = self.numbers[row]
-        return self.columns[number].record(self.numbers.count(number, 0, row))
+        type_id = self.type_ids[row]
+        return self.columns[type_id].record(self.type_ids.count(type_id, 0, row))
 
-    def pack(self, strings: Strings) -> list[Any]:
+    def pack(self, strings: StringTableBuilder) -> list[Any]:
         """Encode the records exactly as `UnionLayout.pack` would."""
-        order = sorted(self.columns, key=self.numbers.index)
+        order = sorted(self.columns, key=self.type_ids.index)
         tables = {
-            number: [self.columns[number].count, *self.columns[number].pack(strings)]
-            for number in order
+            type_id: [self.columns[type_id].count, *self.columns[type_id].pack(strings)]
+            for type_id in order
         }
-        return [self.numbers, tables]
+        return [self.type_ids, tables]
 
 
-def _repeated(field: Field, strings: Strings, count: int) -> Streams:
+def _default_streams(field: Field, strings: StringTableBuilder, count: int) -> Streams:
     """Build the streams for `count` copies of a field's default value."""
     one = field.type.split([field.default], strings)
     return tuple(
-        repeated(each[0], count) if len(each) == 1 else np.tile(np.array(each, np.int64), count)
+        broadcast(each[0], count) if len(each) == 1 else np.tile(np.array(each, np.int64), count)
         for each in one
     )
 
 
-def of_records(layout: Layout, records: Sequence[Any]) -> Columns:
+def records_to_columns(layout: Layout, records: Sequence[Any]) -> RecordColumns:
     """Convert objects of one record type to columns."""
-    strings = Strings()
+    strings = StringTableBuilder()
     streams = {
-        field.name: tuple(map(column_of, field.type.split(values, strings)))
+        field.name: tuple(map(to_column, field.type.split(values, strings)))
         for field, values in zip(layout.fields, layout.values(records), strict=True)
         if not field.is_default(values)
     }
-    return Columns(layout, len(records), strings.texts, streams)
+    return RecordColumns(layout, len(records), strings.table, streams)
 
 
-def _one_after_another(parts: Sequence[Columns]) -> Columns:
+def _concat_records(parts: Sequence[RecordColumns]) -> RecordColumns:
     """Concatenate batches of one record type, merging their string tables."""
     if len(parts) == 1:
         return parts[0]
     # Default strings come first, then each table once: most parts share one.
-    layout, defaults = parts[0].layout, Strings()
+    layout, defaults = parts[0].layout, StringTableBuilder()
     names = dict.fromkeys(chain.from_iterable(part.streams for part in parts))
     found = {
         name: [
-            part.streams.get(name) or _repeated(layout.field(name), defaults, part.count)
+            part.streams.get(name) or _default_streams(layout.field(name), defaults, part.count)
             for part in parts
         ]
         for name in names
     }
-    texts, offsets = _one_table(defaults.texts, [part.texts for part in parts])
-    whole = {}
-    for name, its in found.items():
-        by = [
+    string_table, offsets = _merge_string_tables(
+        defaults.table, [part.string_table for part in parts]
+    )
+    merged = {}
+    for name, part_streams in found.items():
+        shift = [
             offset if name in part.streams else 0
             for part, offset in zip(parts, offsets, strict=True)
         ]
-        whole[name] = tuple(
-            one_after_another(list(map(_moved, each, by)) if is_text else each)
-            for each, is_text in zip(
-                zip(*its, strict=True), layout.field(name).type.texts, strict=True
+        merged[name] = tuple(
+            concat_columns(list(map(_shift_indices, each, shift)) if is_string else each)
+            for each, is_string in zip(
+                zip(*part_streams, strict=True), layout.field(name).type.is_string, strict=True
             )
         )
-    return Columns(layout, sum(part.count for part in parts), texts, whole)
+    return RecordColumns(layout, sum(part.count for part in parts), string_table, merged)
 
 
-def _one_table(texts: list[str], tables: Sequence[Sequence[str]]) -> tuple[list[str], list[int]]:
+def _merge_string_tables(
+    string_table: list[str], tables: Sequence[Sequence[str]]
+) -> tuple[list[str], list[int]]:
     """Append `tables` to `string_table`; return the result and each table's offset."""
     offsets: list[int] = []
     for at, table in enumerate(tables):
         # Parts that share a table are adjacent or separated by one slow-path part, so looking back
         # two is enough.
         same = [before for before in range(max(0, at - 2), at) if tables[before] is table]
-        offsets.append(offsets[same[0]] if same else len(texts))
+        offsets.append(offsets[same[0]] if same else len(string_table))
         if not same:
-            texts += table
-    return texts, offsets
+            string_table += table
+    return string_table, offsets
 
 
-def _moved(places: Column, by: int) -> Column:
-    if not by:
-        return places
-    return repeated(places.item(0) + by, len(places)) if says_one(places) else places + by
+def _shift_indices(indices: Column, shift: int) -> Column:
+    if not shift:
+        return indices
+    return (
+        broadcast(indices.item(0) + shift, len(indices))
+        if is_broadcast(indices)
+        else indices + shift
+    )
 
 
-def translated(numbers: Column, texts: Sequence[str], of: Callable[[str], int]) -> Column:
+def map_string_indices(
+    numbers: Column, string_table: Sequence[str], lookup: Callable[[str], int]
+) -> Column:
     """Map string indices to a new integer array, calling `lookup` once per distinct index."""
     if not len(numbers):
         return np.zeros(0, np.int64)
-    if says_one(numbers):
-        return repeated(of(texts[numbers.item(0)]), len(numbers)).copy()
-    used, places = distinct(numbers)
-    return np.fromiter(map(of, picked(texts, used)), np.int64, len(used))[places]
+    if is_broadcast(numbers):
+        return broadcast(lookup(string_table[numbers.item(0)]), len(numbers)).copy()
+    used, indices = distinct(numbers)
+    return np.fromiter(map(lookup, select_strings(string_table, used)), np.int64, len(used))[
+        indices
+    ]
 
 
-class Lazy(Sequence[Item], Generic[Item]):
+class LazySequence(Sequence[Item], Generic[Item]):
     """A sequence whose items are created on first access. Compares equal to a tuple."""
 
     __slots__ = ("_count", "_items", "_make", "_make_one", "_singles")
@@ -389,26 +415,30 @@ class Lazy(Sequence[Item], Generic[Item]):
         return self._count
 
     @overload
-    def __getitem__(self, place: int) -> Item: ...
+    def __getitem__(self, index: int) -> Item: ...
     @overload
-    def __getitem__(self, place: slice) -> Lazy[Item]: ...
-    def __getitem__(self, place: int | slice) -> Item | Lazy[Item]:
-        if isinstance(place, slice):  # Slices stay lazy.
-            places = range(self._count)[place]
-            return Lazy(len(places), lambda: [self[each] for each in places])
+    def __getitem__(self, index: slice) -> LazySequence[Item]: ...
+    def __getitem__(self, index: int | slice) -> Item | LazySequence[Item]:
+        if isinstance(index, slice):  # Slices stay lazy.
+            indices = range(self._count)[index]
+            return LazySequence(len(indices), lambda: [self[each] for each in indices])
         # Reading one Tick must not materialize the thousands of requests around it.
         singles = self._singles
-        if self._items is None and self._make_one and len(singles) * _SINGLE_COSTS < self._count:
-            if place not in singles:
-                singles[place] = self._make_one(range(self._count)[place])
-            return singles[place]
-        return self.items[place]
+        if (
+            self._items is None
+            and self._make_one
+            and len(singles) * _SINGLE_ITEM_COST < self._count
+        ):
+            if index not in singles:
+                singles[index] = self._make_one(range(self._count)[index])
+            return singles[index]
+        return self.items[index]
 
     def __iter__(self) -> Iterator[Item]:
         return iter(self.items)
 
     def __eq__(self, other: object) -> bool:
-        if isinstance(other, Lazy):
+        if isinstance(other, LazySequence):
             other = other.items
         return self.items == other if isinstance(other, tuple) else NotImplemented
 
@@ -416,40 +446,47 @@ class Lazy(Sequence[Item], Generic[Item]):
         return repr(self.items)
 
 
-class Asks(Lazy[Asked]):
+class CommandColumns(LazySequence[CommandEnvelope]):
     """The commands of a log entry and their origins, as columns of equal length."""
 
     __slots__ = ("commands", "origins")
 
-    def __init__(self, commands: Rows, origins: Columns) -> None:
+    def __init__(self, commands: MixedRecords, origins: RecordColumns) -> None:
         super().__init__(
-            len(commands.numbers),
-            lambda: list(map(Asked, commands.records(), origins.records())),
-            lambda row: Asked(commands.record(row), origins.record(row)),
+            len(commands.type_ids),
+            lambda: list(map(CommandEnvelope, commands.records(), origins.records())),
+            lambda row: CommandEnvelope(commands.record(row), origins.record(row)),
         )
         self.commands = commands
         self.origins = origins
 
     @classmethod
-    def of(cls, asked: Sequence[Asked]) -> Asks:
+    def from_envelopes(cls, envelopes: Sequence[CommandEnvelope]) -> CommandColumns:
         """Convert envelopes to columns, unless they are columnar already."""
-        if isinstance(asked, Asks):
-            return asked
-        commands = Rows.of(COMMANDS, [one.command for one in asked])
-        return cls(commands, of_records(ORIGINS, [one.origin for one in asked]))
+        if isinstance(envelopes, CommandColumns):
+            return envelopes
+        commands = MixedRecords.from_records(COMMANDS, [envelope.command for envelope in envelopes])
+        return cls(
+            commands, records_to_columns(ORIGINS, [envelope.origin for envelope in envelopes])
+        )
 
 
-def joined(parts: Sequence[Sequence[Asked]]) -> Sequence[Asked]:
+def concat_commands(parts: Sequence[Sequence[CommandEnvelope]]) -> Sequence[CommandEnvelope]:
     """Concatenate command sequences. The result is columnar if any part is."""
     if len(parts) == 1:
         return parts[0]
-    if not any(isinstance(part, Asks) for part in parts):
-        return tuple(asked for part in parts for asked in part)
-    found: list[Asks] = []
-    for are_columns, some in groupby(filter(None, parts), lambda part: isinstance(part, Asks)):
-        alike = list(some)
-        found += map(Asks.of, alike if are_columns else [tuple(chain.from_iterable(alike))])
-    return Asks(
-        Rows.join([each.commands for each in found]),
-        _one_after_another([each.origins for each in found]),
+    if not any(isinstance(part, CommandColumns) for part in parts):
+        return tuple(envelope for part in parts for envelope in part)
+    batches: list[CommandColumns] = []
+    for are_columns, group in groupby(
+        filter(None, parts), lambda part: isinstance(part, CommandColumns)
+    ):
+        adjacent = list(group)
+        batches += map(
+            CommandColumns.from_envelopes,
+            adjacent if are_columns else [tuple(chain.from_iterable(adjacent))],
+        )
+    return CommandColumns(
+        MixedRecords.concat([each.commands for each in batches]),
+        _concat_records([each.origins for each in batches]),
     )

@@ -16,18 +16,18 @@ from typing import Any
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column, Numbers, are_within, repeated, says_one
+from raftalloc.core.columnar.columns import Column, Numbers, all_in_range, broadcast, is_broadcast
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.model.adjustments import Reason
 from raftalloc.core.model.commands import OPERATOR_NAMES, Constraint
-from raftalloc.core.model.nested import nested_of_text, text_of_nested
-from raftalloc.core.model.placement_spec import Terms, Typical
+from raftalloc.core.model.nested import decode_nested, encode_nested
+from raftalloc.core.model.placement_spec import PlacementSpec, TypicalDemand
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
-from raftalloc.core.model.saved_request import Again, Wish
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.saved_request import RequeueSpec, SavedRequest
 
 
-class _Numbers(dict[str, int]):
+class _StringIndices(dict[str, int]):
     """Assigns the next index to each new string. Hits run no Python code."""
 
     __slots__ = ()
@@ -37,53 +37,59 @@ class _Numbers(dict[str, int]):
         return number
 
 
-def picked(texts: Sequence[str], places: Sequence[int]) -> Sequence[str]:
+def select_strings(string_table: Sequence[str], indices: Sequence[int]) -> Sequence[str]:
     """Select strings by index without a Python-level loop."""
-    return itemgetter(*places)(texts) if len(places) > 1 else [texts[place] for place in places]
+    return (
+        itemgetter(*indices)(string_table)
+        if len(indices) > 1
+        else [string_table[index] for index in indices]
+    )
 
 
-class Strings:
+class StringTableBuilder:
     """Interns the strings of a block in order of first use."""
 
-    __slots__ = ("_known", "_numbers", "number")
+    __slots__ = ("_indices", "_mappings", "intern")
 
     def __init__(self) -> None:
-        self._known: list[tuple[Sequence[str], Column]] = []
-        self._numbers = _Numbers()
-        self.number: Callable[[str], int] = self._numbers.__getitem__
+        self._mappings: list[tuple[Sequence[str], Column]] = []
+        self._indices = _StringIndices()
+        self.intern: Callable[[str], int] = self._indices.__getitem__
         """Return the index of a string, adding it if new."""
 
     @property
-    def texts(self) -> list[str]:
+    def table(self) -> list[str]:
         """All interned strings, in index order."""
-        return list(self._numbers)
+        return list(self._indices)
 
-    def renumbered(self, places: Column, texts: Sequence[str]) -> Column:
+    def remap(self, indices: Column, string_table: Sequence[str]) -> Column:
         """Translate indices from another table into this one, interning new strings in order.
 
         The mapping is cached, so `string_table` must not change afterwards.
         """
-        if not len(places):
-            return places
-        if says_one(places):
-            return repeated(self.number(texts[places.item(0)]), len(places))
-        known = self._of(texts)
-        found = known[places]
-        if are_within(found, 0):
-            return found
-        new, _ = distinct(places[found < 0])
+        if not len(indices):
+            return indices
+        if is_broadcast(indices):
+            return broadcast(self.intern(string_table[indices.item(0)]), len(indices))
+        mapping = self._mapping_for(string_table)
+        mapped = mapping[indices]
+        if all_in_range(mapped, 0):
+            return mapped
+        new, _ = distinct(indices[mapped < 0])
         # Intern without a Python-level loop: `map` reads the length just before each insertion.
-        following = iter(self._numbers.__len__, -1)
-        known[new] = list(map(self._numbers.setdefault, picked(texts, new), following))
-        return known[places]
+        next_indices = iter(self._indices.__len__, -1)
+        mapping[new] = list(
+            map(self._indices.setdefault, select_strings(string_table, new), next_indices)
+        )
+        return mapping[indices]
 
-    def _of(self, texts: Sequence[str]) -> Column:
+    def _mapping_for(self, string_table: Sequence[str]) -> Column:
         """Return the cached index mapping for another table, with -1 for unmapped strings."""
-        for others, known in self._known:
-            if others is texts:
-                return known
-        self._known.append((texts, np.full(len(texts), -1, np.int64)))
-        return self._known[-1][1]
+        for source, mapping in self._mappings:
+            if source is string_table:
+                return mapping
+        self._mappings.append((string_table, np.full(len(string_table), -1, np.int64)))
+        return self._mappings[-1][1]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -99,81 +105,91 @@ class FieldType:
         is_parsed: Whether the strings are serialized values, which may fail to parse.
     """
 
-    texts: tuple[bool, ...]
-    split: Callable[[Sequence[Any], Strings], list[Numbers]]
+    is_string: tuple[bool, ...]
+    split: Callable[[Sequence[Any], StringTableBuilder], list[Numbers]]
     join: Callable[[Sequence[list[int]], Sequence[str]], list[Any]]
     widths: tuple[int, ...] = ()
     is_parsed: bool = False
 
 
-def _texts_of(numbers: Sequence[int], texts: Sequence[str]) -> list[str]:
+def _lookup_strings(numbers: Sequence[int], string_table: Sequence[str]) -> list[str]:
     """Look up strings, rejecting the negative indices that Python would wrap around."""
     if numbers and min(numbers) < 0:
         raise ValueError(f"negative string index {min(numbers)}")
-    return [texts[number] for number in numbers]
+    return [string_table[number] for number in numbers]
 
 
-def _split_plain(values: Sequence[int], _strings: Strings) -> list[Numbers]:
+def _split_ints(values: Sequence[int], _strings: StringTableBuilder) -> list[Numbers]:
     return [values]
 
 
-def _join_ints(streams: Sequence[list[int]], _texts: Sequence[str]) -> list[int]:
+def _join_ints(streams: Sequence[list[int]], _string_table: Sequence[str]) -> list[int]:
     return streams[0]
 
 
-def _join_bools(streams: Sequence[list[int]], _texts: Sequence[str]) -> list[bool]:
+def _join_bools(streams: Sequence[list[int]], _string_table: Sequence[str]) -> list[bool]:
     return [value != 0 for value in streams[0]]
 
 
-def _split_texts(values: Sequence[str], strings: Strings) -> list[Numbers]:
-    return [list(map(strings.number, values))]
+def _split_strings(values: Sequence[str], strings: StringTableBuilder) -> list[Numbers]:
+    return [list(map(strings.intern, values))]
 
 
-def _join_texts(streams: Sequence[list[int]], texts: Sequence[str]) -> list[str]:
-    return _texts_of(streams[0], texts)
+def _join_strings(streams: Sequence[list[int]], string_table: Sequence[str]) -> list[str]:
+    return _lookup_strings(streams[0], string_table)
 
 
-def _in_lists(lengths: Sequence[int], items: Sequence[Any]) -> list[tuple[Any, ...]]:
+def _unflatten(lengths: Sequence[int], items: Sequence[Any]) -> list[tuple[Any, ...]]:
     """Split flattened items into one tuple per record."""
     rest = iter(items)
     return [tuple(islice(rest, length)) for length in lengths]
 
 
-def _split_vectors(values: Sequence[Vector], strings: Strings) -> list[Numbers]:
+def _split_vectors(values: Sequence[Vector], strings: StringTableBuilder) -> list[Numbers]:
     items = list(chain.from_iterable(values))
-    texts = [strings.number(text) for text, _ in items]
-    return [list(map(len, values)), texts, [amount for _, amount in items]]
+    kinds = [strings.intern(text) for text, _ in items]
+    return [list(map(len, values)), kinds, [amount for _, amount in items]]
 
 
-def _join_vectors(streams: Sequence[list[int]], texts: Sequence[str]) -> list[tuple[Any, ...]]:
+def _join_vectors(
+    streams: Sequence[list[int]], string_table: Sequence[str]
+) -> list[tuple[Any, ...]]:
     lengths, kinds, amounts = streams
-    return _in_lists(lengths, list(zip(_texts_of(kinds, texts), amounts, strict=True)))
+    return _unflatten(
+        lengths, list(zip(_lookup_strings(kinds, string_table), amounts, strict=True))
+    )
 
 
-def _split_text_tuples(values: Sequence[tuple[str, ...]], strings: Strings) -> list[Numbers]:
-    return [list(map(len, values)), list(map(strings.number, chain.from_iterable(values)))]
+def _split_string_tuples(
+    values: Sequence[tuple[str, ...]], strings: StringTableBuilder
+) -> list[Numbers]:
+    return [list(map(len, values)), list(map(strings.intern, chain.from_iterable(values)))]
 
 
-def _join_text_tuples(streams: Sequence[list[int]], texts: Sequence[str]) -> list[tuple[Any, ...]]:
-    return _in_lists(streams[0], _texts_of(streams[1], texts))
+def _join_string_tuples(
+    streams: Sequence[list[int]], string_table: Sequence[str]
+) -> list[tuple[Any, ...]]:
+    return _unflatten(streams[0], _lookup_strings(streams[1], string_table))
 
 
-def _split_text_pairs(
-    values: Sequence[tuple[tuple[str, str], ...]], strings: Strings
+def _split_string_pairs(
+    values: Sequence[tuple[tuple[str, str], ...]], strings: StringTableBuilder
 ) -> list[Numbers]:
     words = chain.from_iterable(chain.from_iterable(values))
-    return [list(map(len, values)), list(map(strings.number, words))]
+    return [list(map(len, values)), list(map(strings.intern, words))]
 
 
-def _join_text_pairs(streams: Sequence[list[int]], texts: Sequence[str]) -> list[tuple[Any, ...]]:
-    words = _texts_of(streams[1], texts)
-    return _in_lists(streams[0], list(zip(words[::2], words[1::2], strict=True)))
+def _join_string_pairs(
+    streams: Sequence[list[int]], string_table: Sequence[str]
+) -> list[tuple[Any, ...]]:
+    words = _lookup_strings(streams[1], string_table)
+    return _unflatten(streams[0], list(zip(words[::2], words[1::2], strict=True)))
 
 
 _OPERATORS = tuple(str(operator) for operator in OPERATOR_NAMES)
 
 
-def _constraints_text(constraints: tuple[Constraint, ...]) -> str:
+def _serialize_constraints(constraints: tuple[Constraint, ...]) -> str:
     """Serialize key, operator and values with length prefixes, which need no escaping."""
     parts: list[str] = []
     for constraint in constraints:
@@ -182,14 +198,14 @@ def _constraints_text(constraints: tuple[Constraint, ...]) -> str:
     return "".join(parts)
 
 
-def _constraints_of(text: str) -> tuple[Constraint, ...]:
+def _parse_constraints(text: str) -> tuple[Constraint, ...]:
     constraints: list[Constraint] = []
     position = 0
     while position < len(text):
-        count, position = _length_at(text, position)
+        count, position = _parse_length(text, position)
         words: list[str] = []
         for _ in range(count):
-            length, position = _length_at(text, position)
+            length, position = _parse_length(text, position)
             words.append(text[position : position + length])
             position += length
         if position > len(text) or len(words) < 2 or words[1] not in _OPERATORS:
@@ -198,7 +214,7 @@ def _constraints_of(text: str) -> tuple[Constraint, ...]:
     return tuple(constraints)
 
 
-def _length_at(text: str, position: int) -> tuple[int, int]:
+def _parse_length(text: str, position: int) -> tuple[int, int]:
     """Parse a length prefix; return it and the position after it."""
     colon = text.index(":", position)
     digits = text[position:colon]
@@ -207,38 +223,38 @@ def _length_at(text: str, position: int) -> tuple[int, int]:
     return int(digits), colon + 1
 
 
-def _as_text(to_text: Callable[[Any], str], of_text: Callable[[str], Any]) -> FieldType:
+def _serialized_type(serialize: Callable[[Any], str], parse: Callable[[str], Any]) -> FieldType:
     """Build a field type that stores each distinct value as one serialized string."""
 
-    def split(values: Sequence[Any], strings: Strings) -> list[Numbers]:
-        return _split_texts([to_text(value) for value in values], strings)
+    def split(values: Sequence[Any], strings: StringTableBuilder) -> list[Numbers]:
+        return _split_strings([serialize(value) for value in values], strings)
 
-    def join(streams: Sequence[list[int]], texts: Sequence[str]) -> list[Any]:
-        return [of_text(text) for text in _texts_of(streams[0], texts)]
+    def join(streams: Sequence[list[int]], string_table: Sequence[str]) -> list[Any]:
+        return [parse(text) for text in _lookup_strings(streams[0], string_table)]
 
     return FieldType((True,), split, join, is_parsed=True)
 
 
-def _nested(hint: Any) -> FieldType:
-    return _as_text(text_of_nested, lambda text: nested_of_text(hint, text))
+def _nested_type(hint: Any) -> FieldType:
+    return _serialized_type(encode_nested, lambda text: decode_nested(hint, text))
 
 
 FIELD_TYPES: dict[Any, FieldType] = {
-    int: FieldType((False,), _split_plain, _join_ints),
-    bool: FieldType((False,), _split_plain, _join_bools),
-    str: FieldType((True,), _split_texts, _join_texts),
+    int: FieldType((False,), _split_ints, _join_ints),
+    bool: FieldType((False,), _split_ints, _join_bools),
+    str: FieldType((True,), _split_strings, _join_strings),
     Vector: FieldType((False, True, False), _split_vectors, _join_vectors, (1, 1)),
-    tuple[str, ...]: FieldType((False, True), _split_text_tuples, _join_text_tuples, (1,)),
+    tuple[str, ...]: FieldType((False, True), _split_string_tuples, _join_string_tuples, (1,)),
     tuple[tuple[str, str], ...]: FieldType(
-        (False, True), _split_text_pairs, _join_text_pairs, (2,)
+        (False, True), _split_string_pairs, _join_string_pairs, (2,)
     ),
-    tuple[Constraint, ...]: _as_text(_constraints_text, _constraints_of),
-    Terms: _nested(Terms),
-    Again: _nested(Again),
-    tuple[Typical, ...]: _nested(tuple[Typical, ...]),
-    Wish: _nested(Wish),
-    Allowance: _nested(Allowance),
-    tuple[QuotaNode, ...]: _nested(tuple[QuotaNode, ...]),
-    tuple[Reason, ...]: _nested(tuple[Reason, ...]),
+    tuple[Constraint, ...]: _serialized_type(_serialize_constraints, _parse_constraints),
+    PlacementSpec: _nested_type(PlacementSpec),
+    RequeueSpec: _nested_type(RequeueSpec),
+    tuple[TypicalDemand, ...]: _nested_type(tuple[TypicalDemand, ...]),
+    SavedRequest: _nested_type(SavedRequest),
+    QuotaSpec: _nested_type(QuotaSpec),
+    tuple[QuotaNode, ...]: _nested_type(tuple[QuotaNode, ...]),
+    tuple[Reason, ...]: _nested_type(tuple[Reason, ...]),
 }
 """Supported field types, keyed by dataclass annotation."""

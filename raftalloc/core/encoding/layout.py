@@ -17,13 +17,13 @@ from typing import Any
 
 import msgpack
 
-from raftalloc.core.columnar.columns import LEAST, MOST, pack_numbers, unpack_numbers
-from raftalloc.core.encoding.fields import FIELD_TYPES, FieldType, Strings
+from raftalloc.core.columnar.columns import INT64_MAX, INT64_MIN, pack_numbers, unpack_numbers
+from raftalloc.core.encoding.fields import FIELD_TYPES, FieldType, StringTableBuilder
 
 FORMAT = 0
 """Version of all core encodings, pinned by golden files. Decoders reject newer versions."""
 
-DAMAGE = (AttributeError, IndexError, KeyError, OverflowError, StopIteration, TypeError)
+DECODE_ERRORS = (AttributeError, IndexError, KeyError, OverflowError, StopIteration, TypeError)
 """Exceptions that corrupt input can trigger. Decoders convert them to ValueError."""
 
 ITEMS_MAX = 1 << 20
@@ -32,7 +32,7 @@ ITEMS_MAX = 1 << 20
 RECORDS_MAX = 1 << 26
 """Maximum records per block. Input size is no bound: a constant column is always short."""
 
-_MANY = 8
+_BULK_BUILD_MIN = 8
 
 Record = Any
 """Any frozen dataclass with supported field types."""
@@ -46,7 +46,7 @@ class Field:
     type: FieldType
     default: Any
 
-    def pack(self, values: Sequence[Any], strings: Strings) -> Any:
+    def pack(self, values: Sequence[Any], strings: StringTableBuilder) -> Any:
         """Encode values for msgpack. A list field yields one packed column per stream."""
         streams = self.type.split(values, strings)
         if not self.type.widths:
@@ -93,14 +93,16 @@ class Layout:
         """Return a record's field values as a tuple."""
         self.field: Callable[[str], Field] = dict(zip(names, self.fields, strict=True)).__getitem__
         """Look up a field by name."""
-        self._needed = sum(field.default is dataclasses.MISSING for field in self.fields)
+        self._required_count = sum(field.default is dataclasses.MISSING for field in self.fields)
         self._hints = tuple(hints[field.name] for field in self.fields)
         self.defaults = tuple(field.default for field in self.fields)
-        self._from_last = self.defaults[::-1]
-        only_holds = hasattr(record_type, "__slots__") and not hasattr(record_type, "__post_init__")
-        self._setters = [getattr(record_type, name).__set__ for name in names if only_holds]
+        self._reversed_defaults = self.defaults[::-1]
+        can_bypass_init = hasattr(record_type, "__slots__") and not hasattr(
+            record_type, "__post_init__"
+        )
+        self._setters = [getattr(record_type, name).__set__ for name in names if can_bypass_init]
 
-    def pack(self, records: Sequence[Record], strings: Strings) -> list[Any]:
+    def pack(self, records: Sequence[Record], strings: StringTableBuilder) -> list[Any]:
         """Encode one column per field, omitting trailing columns that hold only defaults.
 
         An unused new field therefore leaves the bytes unchanged, and older builds can read them.
@@ -116,15 +118,15 @@ class Layout:
             for field, values in zip(self.fields[:used], columns, strict=False)
         ]
 
-    def _pack_one(self, record: Record, strings: Strings) -> list[Any]:
+    def _pack_one(self, record: Record, strings: StringTableBuilder) -> list[Any]:
         """Encode a single record, the common case, in which an integer is its own column."""
-        values, number = self.row(record), strings.number
-        says_more = map(ne, reversed(values), self._from_last)
-        used = next(compress(range(len(values), 0, -1), says_more), 0)
+        values, intern = self.row(record), strings.intern
+        non_default = map(ne, reversed(values), self._reversed_defaults)
+        used = next(compress(range(len(values), 0, -1), non_default), 0)
         return [
             value
-            if type(value) is int and LEAST <= value <= MOST
-            else number(value)
+            if type(value) is int and INT64_MIN <= value <= INT64_MAX
+            else intern(value)
             if type(value) is str
             else field.pack((value,), strings)
             for field, value in zip(self.fields[:used], values, strict=False)
@@ -148,7 +150,7 @@ class Layout:
     def _unpack_one(self, columns: Sequence[Any], strings: Sequence[str]) -> Record:
         values = [
             column
-            if hint is int and type(column) is int and LEAST <= column <= MOST
+            if hint is int and type(column) is int and INT64_MIN <= column <= INT64_MAX
             else strings[column]
             if hint is str and type(column) is int and column >= 0
             else field.unpack(column, strings, 1)[0]
@@ -163,14 +165,14 @@ class Layout:
             raise ValueError(f"{name} has fields that this build does not support")
         if not 0 <= count <= RECORDS_MAX:
             raise ValueError(f"invalid record count: {count}")
-        if columns < self._needed:
+        if columns < self._required_count:
             raise ValueError(f"{name}.{self.fields[columns].name} is missing and has no default")
 
     def build(self, values: Sequence[Sequence[Any]], count: int) -> list[Record]:
         """Construct records from one sequence of values per field."""
         if not values:
             return [self.record_type() for _ in range(count)]
-        if count < _MANY or not self._setters:
+        if count < _BULK_BUILD_MIN or not self._setters:
             return [self.record_type(*row) for row in zip(*values, strict=True)]
         # Set the slots column by column in C, bypassing the slow `__init__` of frozen dataclasses.
         records: list[Record] = list(map(object.__new__, repeat(self.record_type, count)))
@@ -179,7 +181,7 @@ class Layout:
         return records
 
 
-class Family:
+class UnionLayout:
     """Layouts of the record types that may share a block.
 
     A type's stored id is its position in `record_types`, so only append to that list.
@@ -187,38 +189,38 @@ class Family:
 
     def __init__(self, record_types: Sequence[type[Any]]) -> None:
         self.layouts = tuple(Layout(record_type) for record_type in record_types)
-        self.numbers = {record_type: n for n, record_type in enumerate(record_types)}
+        self.type_ids = {record_type: n for n, record_type in enumerate(record_types)}
 
-    def pack(self, records: Sequence[Record], strings: Strings) -> list[Any]:
+    def pack(self, records: Sequence[Record], strings: StringTableBuilder) -> list[Any]:
         """Encode records for msgpack as `[type ids, {type id: [count, *columns]}]`."""
-        numbers = [self.numbers[type(record)] for record in records]
+        type_ids = [self.type_ids[type(record)] for record in records]
         grouped: dict[int, list[Record]] = {}
-        for number, record in zip(numbers, records, strict=True):
-            grouped.setdefault(number, []).append(record)
+        for type_id, record in zip(type_ids, records, strict=True):
+            grouped.setdefault(type_id, []).append(record)
         tables = {
-            number: [len(group), *self.layouts[number].pack(group, strings)]
-            for number, group in grouped.items()
+            type_id: [len(group), *self.layouts[type_id].pack(group, strings)]
+            for type_id, group in grouped.items()
         }
-        return [bytes(numbers), tables]
+        return [bytes(type_ids), tables]
 
     def unpack(self, packed: Sequence[Any], strings: Sequence[str]) -> list[Record]:
         """Decode records in their original order. Raise ValueError if they are unreadable."""
-        numbers, tables = packed
-        self.check(numbers, tables)
+        type_ids, tables = packed
+        self.check(type_ids, tables)
         queues = {
-            number: iter(self.layouts[number].unpack(table[1:], strings, table[0]))
-            for number, table in tables.items()
+            type_id: iter(self.layouts[type_id].unpack(table[1:], strings, table[0]))
+            for type_id, table in tables.items()
         }
-        return [next(queues[number]) for number in numbers]
+        return [next(queues[type_id]) for type_id in type_ids]
 
-    def check(self, numbers: bytes, tables: Any) -> None:
+    def check(self, type_ids: bytes, tables: Any) -> None:
         """Raise ValueError if tables and type ids disagree. Call this before allocating."""
-        for number, table in tables.items():
-            if not 0 <= number < len(self.layouts):
-                raise ValueError(f"record type {number} is not supported by this build")
-            if table[0] != numbers.count(number):
+        for type_id, table in tables.items():
+            if not 0 <= type_id < len(self.layouts):
+                raise ValueError(f"record type {type_id} is not supported by this build")
+            if table[0] != type_ids.count(type_id):
                 raise ValueError(
-                    f"expected {numbers.count(number)} records of type {number}, got {table[0]}"
+                    f"expected {type_ids.count(type_id)} records of type {type_id}, got {table[0]}"
                 )
 
 
@@ -228,33 +230,33 @@ def pack(value: Any) -> bytes:
     return typing.cast("bytes", msgpack.Packer(buf_size=256).pack(value))
 
 
-def unpack(data: bytes, length: int, what: str) -> list[Any]:
+def unpack(data: bytes, length: int, label: str) -> list[Any]:
     """Decode a msgpack list of `length` fields that starts with a format version.
 
     Raises ValueError for corrupt input or a newer format.
     """
     try:
         fields = msgpack.unpackb(data, raw=False, strict_map_key=False)
-    except (msgpack.UnpackException, ValueError, *DAMAGE) as error:
-        raise ValueError(f"invalid {what}: {error!r}") from error
+    except (msgpack.UnpackException, ValueError, *DECODE_ERRORS) as error:
+        raise ValueError(f"invalid {label}: {error!r}") from error
     if not isinstance(fields, list) or not fields or not isinstance(fields[0], int):
-        raise ValueError(f"invalid {what}: missing format version")
+        raise ValueError(f"invalid {label}: missing format version")
     if not 0 <= fields[0] <= FORMAT:
-        raise ValueError(f"{what} has format {fields[0]}; this build reads up to {FORMAT}")
+        raise ValueError(f"{label} has format {fields[0]}; this build reads up to {FORMAT}")
     if len(fields) != length:
-        raise ValueError(f"corrupt {what}: expected {length} fields, got {len(fields)}")
+        raise ValueError(f"corrupt {label}: expected {length} fields, got {len(fields)}")
     return fields
 
 
-def check_types(what: str, *values: tuple[Any, type[Any]]) -> None:
+def check_types(label: str, *values: tuple[Any, type[Any]]) -> None:
     """Raise TypeError unless each value has exactly its paired type (bool is not int)."""
-    for value, wanted in values:
-        if type(value) is not wanted:
-            raise TypeError(f"{what}: expected {wanted.__name__}, got {value!r:.40}")
+    for value, expected in values:
+        if type(value) is not expected:
+            raise TypeError(f"{label}: expected {expected.__name__}, got {value!r:.40}")
 
 
-def check_list(what: str, values: Any, wanted: type[Any]) -> None:
+def check_list(label: str, values: Any, expected: type[Any]) -> None:
     """Raise TypeError unless `values` is a list of items of exactly the expected type."""
-    if type(values) is list and list(map(type, values)).count(wanted) == len(values):
+    if type(values) is list and list(map(type, values)).count(expected) == len(values):
         return
-    check_types(what, (values, list), *((value, wanted) for value in values))
+    check_types(label, (values, list), *((value, expected) for value in values))

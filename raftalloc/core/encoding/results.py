@@ -15,31 +15,33 @@ from typing import Any, get_args
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column, says_one
+from raftalloc.core.columnar.columns import Column, is_broadcast
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.encoding.blocks import Columns, Lazy, Rows
-from raftalloc.core.encoding.layout import Family
-from raftalloc.core.model.events import Event, Happened
+from raftalloc.core.encoding.blocks import LazySequence, MixedRecords, RecordColumns
+from raftalloc.core.encoding.layout import UnionLayout
+from raftalloc.core.model.events import Event, EventRecord
 from raftalloc.core.model.records import Outcome
 
-EVENTS = Family(get_args(Event))
+EVENTS = UnionLayout(get_args(Event))
 SETTLED = -1
 """The cause of events that come from `settle` rather than from a command."""
 
 
-class Happenings(Lazy[Happened]):
+class EventColumns(LazySequence[EventRecord]):
     """Events in columnar form. `causes` holds each event's command index within the entry."""
 
     __slots__ = ("causes", "rows")
 
-    def __init__(self, rows: Rows, causes: Column) -> None:
-        super().__init__(len(causes), lambda: list(map(Happened, rows.records(), causes.tolist())))
+    def __init__(self, rows: MixedRecords, causes: Column) -> None:
+        super().__init__(
+            len(causes), lambda: list(map(EventRecord, rows.records(), causes.tolist()))
+        )
         self.rows = rows
         self.causes = causes
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Answers:
+class OutcomeColumns:
     """Outcomes of successful fast-path commands: one (commands,) column per `Outcome` field.
 
     A DONE outcome is a renewal if it has a token, and a release otherwise.
@@ -52,19 +54,23 @@ class Answers:
     index: int
 
     @property
-    def spoken_of(self) -> Column | list[range]:
+    def allocation_ids(self) -> Column | list[range]:
         """The id each command granted or renewed, or 0; id ranges if there are job arrays."""
-        firsts = np.where(self.token != 0, self.subject, 0)
-        if says_one(self.count):
-            return firsts
+        starts = np.where(self.token != 0, self.subject, 0)
+        if is_broadcast(self.count):
+            return starts
         ends = np.where(self.token != 0, self.subject + self.count, 0)
-        return list(map(range, firsts.tolist(), ends.tolist()))
+        return list(map(range, starts.tolist(), ends.tolist()))
 
-    def part(self, first: int, end: int) -> Answers:
+    def subrange(self, first: int, end: int) -> OutcomeColumns:
         """Return the outcomes of commands [first, end)."""
-        its = slice(first, end)
-        return Answers(
-            self.status[its], self.subject[its], self.count[its], self.token[its], self.index
+        selection = slice(first, end)
+        return OutcomeColumns(
+            self.status[selection],
+            self.subject[selection],
+            self.count[selection],
+            self.token[selection],
+            self.index,
         )
 
     def outcomes(self) -> list[Outcome]:
@@ -78,29 +84,31 @@ class Answers:
         ]
 
 
-class Outcomes(Lazy[Outcome]):
+class Outcomes(LazySequence[Outcome]):
     """The outcomes of an entry, as one or more consecutive object lists or column batches."""
 
     __slots__ = ("parts",)
 
-    def __init__(self, parts: Sequence[list[Outcome] | Answers]) -> None:
-        sizes = (len(part.status) if isinstance(part, Answers) else len(part) for part in parts)
-        firsts = list(accumulate(sizes, initial=0))
+    def __init__(self, parts: Sequence[list[Outcome] | OutcomeColumns]) -> None:
+        sizes = (
+            len(part.status) if isinstance(part, OutcomeColumns) else len(part) for part in parts
+        )
+        starts = list(accumulate(sizes, initial=0))
 
         def one(row: int) -> Outcome:
-            at = bisect_right(firsts, row) - 1
-            part, place = parts[at], row - firsts[at]
+            at = bisect_right(starts, row) - 1
+            part, offset = parts[at], row - starts[at]
             return (
-                part.part(place, place + 1).outcomes()[0]
-                if isinstance(part, Answers)
-                else part[place]
+                part.subrange(offset, offset + 1).outcomes()[0]
+                if isinstance(part, OutcomeColumns)
+                else part[offset]
             )
 
         super().__init__(
-            firsts[-1],
+            starts[-1],
             lambda: list(
                 chain.from_iterable(
-                    part.outcomes() if isinstance(part, Answers) else part for part in parts
+                    part.outcomes() if isinstance(part, OutcomeColumns) else part for part in parts
                 )
             ),
             one,
@@ -108,54 +116,60 @@ class Outcomes(Lazy[Outcome]):
         self.parts = tuple(parts)
 
     @property
-    def alone(self) -> int:
+    def slow_path_count(self) -> int:
         """Number of commands decided on the slow path."""
         return sum(len(part) for part in self.parts if isinstance(part, list))
 
-    def part(self, first: int, end: int) -> Outcomes:
+    def subrange(self, first: int, end: int) -> Outcomes:
         """Return the outcomes of commands [first, end) without materializing them."""
         if end - first == len(self):
             return self
-        found: list[list[Outcome] | Answers] = []
+        found: list[list[Outcome] | OutcomeColumns] = []
         for part in self.parts:
-            count = len(part.status) if isinstance(part, Answers) else len(part)
+            count = len(part.status) if isinstance(part, OutcomeColumns) else len(part)
             if first < count and end > 0:
                 low, high = max(first, 0), min(end, count)
-                found.append(part.part(low, high) if isinstance(part, Answers) else part[low:high])
+                found.append(
+                    part.subrange(low, high) if isinstance(part, OutcomeColumns) else part[low:high]
+                )
             first, end = first - count, end - count
         return Outcomes(found)
 
 
-def of_types(happened: Iterable[Happened], *types: type[Event]) -> Iterator[Event]:
+def filter_by_type(events: Iterable[EventRecord], *types: type[Event]) -> Iterator[Event]:
     """Yield the events of the given types in order, without materializing the others."""
-    if not isinstance(happened, Happenings):
-        yield from (item.event for item in happened if isinstance(item.event, types))
+    if not isinstance(events, EventColumns):
+        yield from (item.event for item in events if isinstance(item.event, types))
         return
-    rows, wanted = happened.rows, [EVENTS.numbers[each] for each in types]
-    some = {
-        number: iter(rows.columns[number].records()) for number in wanted if number in rows.columns
+    rows, type_ids = events.rows, [EVENTS.type_ids[each] for each in types]
+    iterators = {
+        number: iter(rows.columns[number].records())
+        for number in type_ids
+        if number in rows.columns
     }
-    if some:
-        yield from (next(some[number]) for number in rows.numbers if number in some)
+    if iterators:
+        yield from (next(iterators[number]) for number in rows.type_ids if number in iterators)
 
 
-def count_types(happened: Iterable[Happened]) -> dict[type[Event], int]:
+def count_types(events: Iterable[EventRecord]) -> dict[type[Event], int]:
     """Count events by type, omitting types that do not occur."""
-    if isinstance(happened, Happenings):
-        return {each.layout.record_type: each.count for each in happened.rows.columns.values()}
+    if isinstance(events, EventColumns):
+        return {each.layout.record_type: each.count for each in events.rows.columns.values()}
     found: dict[type[Event], int] = {}
-    for item in happened:
+    for item in events:
         found[type(item.event)] = found.get(type(item.event), 0) + 1
     return found
 
 
-def only(
-    happened: Iterable[Happened], of: type[Event], name: str, values: Collection[object]
+def filter_by_field(
+    events: Iterable[EventRecord], event_type: type[Event], name: str, values: Collection[object]
 ) -> list[Any]:
     """Return events of one type whose field `name` is in `values`, decoding no others."""
-    if not isinstance(happened, Happenings):
-        return [event for event in of_types(happened, of) if getattr(event, name) in values]
-    columns = happened.rows.columns.get(EVENTS.numbers[of])
+    if not isinstance(events, EventColumns):
+        return [
+            event for event in filter_by_type(events, event_type) if getattr(event, name) in values
+        ]
+    columns = events.rows.columns.get(EVENTS.type_ids[event_type])
     if columns is None:
         return []
     decoded, indices = _decode_field(columns, name)
@@ -163,11 +177,11 @@ def only(
     return columns.take(np.flatnonzero(matches[indices])).records()
 
 
-def count_by(happened: Iterable[Happened], of: type[Event], name: str) -> dict[Any, int]:
+def count_by(events: Iterable[EventRecord], event_type: type[Event], name: str) -> dict[Any, int]:
     """Count the events of one type by the value of field `name`."""
-    if not isinstance(happened, Happenings):
-        return dict(Counter(getattr(event, name) for event in of_types(happened, of)))
-    columns = happened.rows.columns.get(EVENTS.numbers[of])
+    if not isinstance(events, EventColumns):
+        return dict(Counter(getattr(event, name) for event in filter_by_type(events, event_type)))
+    columns = events.rows.columns.get(EVENTS.type_ids[event_type])
     if columns is None:
         return {}
     counts: Counter[Any] = Counter()
@@ -177,7 +191,7 @@ def count_by(happened: Iterable[Happened], of: type[Event], name: str) -> dict[A
     return dict(counts)
 
 
-def _decode_field(columns: Columns, name: str) -> tuple[list[Any], Column]:
+def _decode_field(columns: RecordColumns, name: str) -> tuple[list[Any], Column]:
     """Return a field's values (possibly with duplicates) and each record's index into them.
 
     A raw column holds integers, string table indices or list lengths, so only the field's type can
@@ -187,69 +201,71 @@ def _decode_field(columns: Columns, name: str) -> tuple[list[Any], Column]:
     if streams is None:
         return [field.default], np.zeros(columns.count, np.int64)
     if field.type.widths:
-        lists = field.type.join([stream.tolist() for stream in streams], columns.texts)
+        lists = field.type.join([stream.tolist() for stream in streams], columns.string_table)
         return lists, np.arange(columns.count)
     numbers, indices = distinct(streams[0])
-    return field.type.join([numbers], columns.texts), indices
+    return field.type.join([numbers], columns.string_table), indices
 
 
-class Log:
+class ResultCollector:
     """Accumulates the events and outcomes of one entry, in order."""
 
-    __slots__ = ("_happened", "_outcomes")
+    __slots__ = ("_events", "_outcomes")
 
     def __init__(self) -> None:
-        self._happened: list[list[Happened] | Happenings] = []
-        self._outcomes: list[list[Outcome] | Answers] = []
+        self._events: list[list[EventRecord] | EventColumns] = []
+        self._outcomes: list[list[Outcome] | OutcomeColumns] = []
 
     def emit(self, event: Event, cause: int) -> None:
         """Append one event, caused by the command at index `cause`."""
-        if not self._happened or isinstance(self._happened[-1], Happenings):
-            self._happened.append([])
-        last = self._happened[-1]
+        if not self._events or isinstance(self._events[-1], EventColumns):
+            self._events.append([])
+        last = self._events[-1]
         assert isinstance(last, list), "the last part must be a list"
-        last.append(Happened(event, cause))
+        last.append(EventRecord(event, cause))
 
-    def answer(self, outcome: Outcome) -> None:
+    def add_outcome(self, outcome: Outcome) -> None:
         """Append the outcome of the next command."""
-        if not self._outcomes or isinstance(self._outcomes[-1], Answers):
+        if not self._outcomes or isinstance(self._outcomes[-1], OutcomeColumns):
             self._outcomes.append([])
         last = self._outcomes[-1]
         assert isinstance(last, list), "the last part must be a list"
         last.append(outcome)
 
-    def tell(self, happened: Happenings) -> None:
+    def emit_batch(self, events: EventColumns) -> None:
         """Append a batch of events without completing a command."""
-        self._happened.append(happened)
+        self._events.append(events)
 
-    def carry_on(self, happened: Happenings, answers: Answers) -> None:
+    def add_run(self, events: EventColumns, outcomes: OutcomeColumns) -> None:
         """Append the events and outcomes of a fast-path run."""
-        self.tell(happened)
-        if len(answers.status):  # Empty if the run started only part of a job array.
-            self._outcomes.append(answers)
+        self.emit_batch(events)
+        if len(outcomes.status):  # Empty if the run started only part of a job array.
+            self._outcomes.append(outcomes)
 
-    def happened(self) -> Sequence[Happened]:
+    def events(self) -> Sequence[EventRecord]:
         """Return all events in order."""
-        parts = self._happened
-        if len(parts) == 1 and isinstance(parts[0], Happenings):
+        parts = self._events
+        if len(parts) == 1 and isinstance(parts[0], EventColumns):
             return parts[0]
-        if not any(isinstance(part, Happenings) for part in parts):
+        if not any(isinstance(part, EventColumns) for part in parts):
             return tuple(chain.from_iterable(parts))
-        whole = [part if isinstance(part, Happenings) else _columns(part) for part in parts]
-        return Happenings(
-            Rows.join([part.rows for part in whole]),
-            np.concatenate([part.causes for part in whole]),
+        batches = [
+            part if isinstance(part, EventColumns) else _to_event_columns(part) for part in parts
+        ]
+        return EventColumns(
+            MixedRecords.concat([part.rows for part in batches]),
+            np.concatenate([part.causes for part in batches]),
         )
 
     def outcomes(self) -> Sequence[Outcome]:
         """Return one outcome per command."""
-        if not any(isinstance(part, Answers) for part in self._outcomes):
+        if not any(isinstance(part, OutcomeColumns) for part in self._outcomes):
             return tuple(
                 chain.from_iterable(part for part in self._outcomes if isinstance(part, list))
             )
         return Outcomes(self._outcomes)
 
 
-def _columns(happened: list[Happened]) -> Happenings:
-    rows = Rows.of(EVENTS, [item.event for item in happened])
-    return Happenings(rows, np.array([item.cause for item in happened], np.int64))
+def _to_event_columns(events: list[EventRecord]) -> EventColumns:
+    rows = MixedRecords.from_records(EVENTS, [item.event for item in events])
+    return EventColumns(rows, np.array([item.cause for item in events], np.int64))

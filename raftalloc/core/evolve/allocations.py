@@ -7,48 +7,48 @@ from collections.abc import Sequence
 import numpy as np
 
 from raftalloc.core.evolve import quotas
-from raftalloc.core.evolve.queue import leave_queue, order_changed, promise_dropped
-from raftalloc.core.evolve.quotas import charge_holder
+from raftalloc.core.evolve.queue import dequeue, drop_planned_start, on_order_changed
+from raftalloc.core.evolve.quotas import charge_agent
 from raftalloc.core.model.events import Ended, Granted, LeaderTook, Renewed, Resized
-from raftalloc.core.model.nested import text_of_nested
-from raftalloc.core.model.saved_request import NO_WISH, Wish
+from raftalloc.core.model.nested import encode_nested
+from raftalloc.core.model.saved_request import NO_SAVED_REQUEST, SavedRequest
 from raftalloc.core.placement import timeline
-from raftalloc.core.state.allocation_indexes import labels_of_text
-from raftalloc.core.state.allocations import Part, device_set
+from raftalloc.core.state.allocation_indexes import decode_labels
+from raftalloc.core.state.allocations import Part, pack_devices
 from raftalloc.core.state.reservations import Reservation
 from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import GAP_MS_MIN
-from raftalloc.core.state.strings import Names
+from raftalloc.core.state.strings import StringPool
 
 
-def granted(state: State, event: Granted) -> None:
+def apply_granted(state: State, event: Granted) -> None:
     """Add and charge an allocation, and advance its request if it was pending."""
     assert event.token == state.token + 1, "fencing tokens must be consecutive"
     state.token = event.token
     state.next_id = max(state.next_id, event.allocation_id + 1)
-    parts = _parts_of(state, event)
-    row = _fill(state, event, parts)
-    state.leases.link(row, parts)
-    state.labelled.add(row, event.labels)
-    if state.queue.lines.followers:
+    parts = _resolve_parts(state, event)
+    row = _insert_allocation(state, event, parts)
+    state.allocations.link(row, parts)
+    state.label_index.add(row, event.labels)
+    if state.queue.buckets.topology_request_count:
         state.freed.granted = True
     _charge(state, row, parts, +1)
-    state.leases.watch(row)
-    order_changed(state, event.agent_type)
-    waiting = state.queue.requests.get(event.request_id)
-    if waiting is not None:
-        claimed = event.request_id in state.promises.held
-        promise_dropped(state, event.request_id)
-        waiting.started += 1
-        if not waiting.left:
-            leave_queue(state, event.request_id)
-        elif claimed:
+    state.allocations.update_deadline(row)
+    on_order_changed(state, event.agent_type)
+    pending = state.queue.requests.get(event.request_id)
+    if pending is not None:
+        had_claim = event.request_id in state.planned_starts.held
+        drop_planned_start(state, event.request_id)
+        pending.started += 1
+        if not pending.remaining:
+            dequeue(state, event.request_id)
+        elif had_claim:
             # This member used the claim, so the next may search for victims immediately.
-            waiting.seek_ms = state.now_ms
-            state.watch_first(event.request_id)
+            pending.next_search_ms = state.now_ms
+            state.schedule_head_timers(event.request_id)
 
 
-def _parts_of(state: State, event: Granted | Resized) -> list[Part]:
+def _resolve_parts(state: State, event: Granted | Resized) -> list[Part]:
     """Convert an event's resources to (kind column, amount, supplier row) parts."""
     return [
         (state.kinds.column(kind), amount, state.fleet.row(supplier))
@@ -56,18 +56,18 @@ def _parts_of(state: State, event: Granted | Resized) -> list[Part]:
     ]
 
 
-def _fill(state: State, event: Granted, parts: Sequence[Part]) -> int:
+def _insert_allocation(state: State, event: Granted, parts: Sequence[Part]) -> int:
     """Insert an allocation into the table and return its row."""
-    leases, names, fleet = state.leases, state.names, state.fleet
-    row = leases.add(event.allocation_id)
-    _fill_parts(state, row, parts, event)
-    columns = leases.table.columns
+    allocations, strings, fleet = state.allocations, state.strings, state.fleet
+    row = allocations.add(event.allocation_id)
+    _write_parts(state, row, parts, event)
+    columns = allocations.table.columns
     for column, value in (
         ("request_id", event.request_id),
-        ("agent", names.acquire(event.agent_id)),
-        ("agent_type", names.acquire(event.agent_type)),
-        ("workflow", names.acquire(event.workflow_id)),
-        ("principal", names.acquire(event.principal)),
+        ("agent", strings.acquire(event.agent_id)),
+        ("agent_type", strings.acquire(event.agent_type)),
+        ("workflow", strings.acquire(event.workflow_id)),
+        ("principal", strings.acquire(event.principal)),
         ("quota", _quota_row(state, event.agent_type, event.reservation_id)),
         ("priority", event.priority),
         ("node", fleet.row(event.node_id) if event.node_id else -1),
@@ -79,9 +79,9 @@ def _fill(state: State, event: Granted, parts: Sequence[Part]) -> int:
         ("reservation_id", event.reservation_id),
         ("index", state.index),
         ("protected", event.protected),
-        ("labels", names.acquire(text_of_nested(event.labels)) if event.labels else 0),
-        ("again", names.acquire(text_of_nested(event.again)) if event.again.wait_ms else 0),
-        ("wish", _wish_number(names, event.wish)),
+        ("labels", strings.acquire(encode_nested(event.labels)) if event.labels else 0),
+        ("again", strings.acquire(encode_nested(event.again)) if event.again.wait_ms else 0),
+        ("wish", _intern_saved_request(strings, event.wish)),
         ("replaces", event.replaces),
     ):
         if value:  # New rows are zeroed.
@@ -89,30 +89,30 @@ def _fill(state: State, event: Granted, parts: Sequence[Part]) -> int:
     return row
 
 
-def _wish_number(names: Names, wish: Wish) -> int:
+def _intern_saved_request(strings: StringPool, saved_request: SavedRequest) -> int:
     """Return the string ID, or 0 for the default. The identity test is the common case."""
-    if wish is NO_WISH or wish == NO_WISH:
+    if saved_request is NO_SAVED_REQUEST or saved_request == NO_SAVED_REQUEST:
         return 0
-    return names.acquire(text_of_nested(wish))
+    return strings.acquire(encode_nested(saved_request))
 
 
-def _fill_parts(state: State, row: int, parts: Sequence[Part], event: Granted | Resized) -> None:
+def _write_parts(state: State, row: int, parts: Sequence[Part], event: Granted | Resized) -> None:
     """Write an allocation's resources into zeroed columns."""
-    columns = state.leases.table.columns
-    for place, (kind, amount, supplier) in enumerate(parts):
-        columns["kinds"][row, place] = kind
-        columns["amounts"][row, place] = amount
-        columns["suppliers"][row, place] = supplier
+    columns = state.allocations.table.columns
+    for position, (kind, amount, supplier) in enumerate(parts):
+        columns["kinds"][row, position] = kind
+        columns["amounts"][row, position] = amount
+        columns["suppliers"][row, position] = supplier
     columns["kind_count"][row] = len(parts)
     if event.devices:
-        columns["devices"][row] = device_set(int(device) for device, _ in event.devices)
+        columns["devices"][row] = pack_devices(int(device) for device, _ in event.devices)
         columns["device_amount"][row] = event.devices[0][1]
 
 
 def _quota_row(state: State, agent_type: str, reservation_id: int) -> int:
     """Return the quota to charge: the reservation's if there is one, else the agent type's."""
     if reservation_id:
-        agent_type = state.reservations.by_id[reservation_id].made.agent_type
+        agent_type = state.reservations.by_id[reservation_id].event.agent_type
     return state.quotas.row(agent_type)
 
 
@@ -121,44 +121,44 @@ def _charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
 
     An allocation from a reservation moves capacity between held and used.
     """
-    leases = state.leases
-    reservation = state.reservations.by_id.get(leases.get(row, "reservation_id"))
-    from_held = -sign if reservation is not None else 0
-    quota = leases.get(row, "quota")
+    allocations = state.allocations
+    reservation = state.reservations.by_id.get(allocations.get(row, "reservation_id"))
+    held_sign = -sign if reservation is not None else 0
+    quota = allocations.get(row, "quota")
     rows: dict[int, None] = {}
     for kind, amount, supplier in parts:
-        state.fleet.matrix.change(supplier, kind, used=sign * amount, held=from_held * amount)
-        state.quotas.change(quota, kind, used=sign * amount, held=from_held * amount)
+        state.fleet.matrix.change(supplier, kind, used=sign * amount, held=held_sign * amount)
+        state.quotas.change(quota, kind, used=sign * amount, held=held_sign * amount)
         rows[supplier] = None
         if reservation is not None:
             reservation.remaining[state.kinds.names[kind]] -= sign * amount
     _charge_devices(state, row, sign, reservation)
     state.quotas.count_allocation(quota, sign)
-    if state.quotas.holders.active:
-        charge_holder(state, row, sign)
+    if state.quotas.agent_usage.active:
+        charge_agent(state, row, sign)
     if state.budgets.by_row:
-        quotas.used(state, quota)
+        quotas.update_budget_rates(state, quota)
     if state.delegations.by_id:
         quotas.charge_delegation(state, row, sign)
-    forget_shares(state, quota)
+    invalidate_shares(state, quota)
     for supplier in rows:
         state.fleet.allocations[supplier] += sign
         if sign < 0:
             state.freed.rows[supplier] = None
-    if state.profiles or state.promises.by_id:
-        timeline.charged(state, row, rows, parts, sign)
+    if state.timeline_cache or state.planned_starts.by_id:
+        timeline.update_projections(state, row, rows, parts, sign)
     if sign < 0:
         state.freed.quotas.update(dict.fromkeys(state.quotas.chain(quota)))
 
 
-def forget_shares(state: State, quota: int) -> None:
+def invalidate_shares(state: State, quota: int) -> None:
     """Drop the cached shares of a quota and its ancestors."""
-    state.shares.forget(list(state.quotas.chain(quota)))
+    state.shares.invalidate(list(state.quotas.chain(quota)))
 
 
 def _charge_devices(state: State, row: int, sign: int, reservation: Reservation | None) -> None:
-    node, amount = state.leases.get(row, "node"), state.leases.get(row, "device_amount")
-    for device in state.leases.devices(row):
+    node, amount = state.allocations.get(row, "node"), state.allocations.get(row, "device_amount")
+    for device in state.allocations.devices(row):
         if reservation is None:
             state.fleet.change_device(node, device, used=sign * amount)
         else:
@@ -166,71 +166,73 @@ def _charge_devices(state: State, row: int, sign: int, reservation: Reservation 
             reservation.devices[device] -= sign * amount
 
 
-def ended(state: State, event: Ended) -> None:
+def apply_ended(state: State, event: Ended) -> None:
     """Free an allocation's resources and leave a tombstone."""
-    row = state.leases.row(event.allocation_id)
+    row = state.allocations.row(event.allocation_id)
     assert row >= 0, f"allocation {event.allocation_id} ended twice"
-    if not state.leases.known_end_ms(row):
-        state.hopeless.clear()
-    order_changed(state)
-    _charge(state, row, state.leases.parts(row), -1)
+    if not state.allocations.known_end_ms(row):
+        state.unplannable.clear()
+    on_order_changed(state)
+    _charge(state, row, state.allocations.parts(row), -1)
     if state.delegations.by_id:
         quotas.prune_delegation(state, row)
-    labels = state.leases.get(row, "labels")
+    labels = state.allocations.get(row, "labels")
     if labels:
-        state.labelled.remove(row, labels_of_text(state.names.text(labels)))
-        state.names.release(labels)
-    if state.leases.get(row, "again"):
-        state.names.release(state.leases.get(row, "again"))
-    wish = state.leases.get(row, "wish")
-    if wish:
-        state.names.release(wish)
+        state.label_index.remove(row, decode_labels(state.strings.text(labels)))
+        state.strings.release(labels)
+    if state.allocations.get(row, "again"):
+        state.strings.release(state.allocations.get(row, "again"))
+    saved_request = state.allocations.get(row, "wish")
+    if saved_request:
+        state.strings.release(saved_request)
     for column in ("agent", "agent_type", "workflow", "principal"):
-        state.names.release(state.leases.get(row, column))
-    state.leases.remove(row, event.reason, state.now_ms)
+        state.strings.release(state.allocations.get(row, column))
+    state.allocations.remove(row, event.reason, state.now_ms)
 
 
-def resized(state: State, event: Resized) -> None:
+def apply_resized(state: State, event: Resized) -> None:
     """Refund an allocation's old resources and charge the new ones."""
-    leases = state.leases
-    row = leases.row(event.allocation_id)
-    if not leases.get(row, "ends_ms"):
-        state.hopeless.clear()
-    order_changed(state)
-    _charge(state, row, leases.parts(row), -1)
-    leases.unlink(row)
-    leases.clear_parts(row)
-    parts = _parts_of(state, event)
-    _fill_parts(state, row, parts, event)
-    leases.link(row, parts)
+    allocations = state.allocations
+    row = allocations.row(event.allocation_id)
+    if not allocations.get(row, "ends_ms"):
+        state.unplannable.clear()
+    on_order_changed(state)
+    _charge(state, row, allocations.parts(row), -1)
+    allocations.unlink(row)
+    allocations.clear_parts(row)
+    parts = _resolve_parts(state, event)
+    _write_parts(state, row, parts, event)
+    allocations.link(row, parts)
     _charge(state, row, parts, +1)
 
 
-def renewed(state: State, event: Renewed) -> None:
+def apply_renewed(state: State, event: Renewed) -> None:
     """Update the lease and end time, charging any extension to the allocation's delegation."""
-    row = state.leases.row(event.allocation_id)
-    if state.leases.get(row, "ends_ms") != event.ends_ms:
-        for _, _, supplier in state.leases.parts(row):
-            state.forget_profile(supplier)
-    state.leases.set(row, "expires_ms", event.expires_ms)
-    longer = state.leases.get(row, "ends_ms") != event.ends_ms and bool(state.delegations.by_id)
-    if longer:
+    row = state.allocations.row(event.allocation_id)
+    if state.allocations.get(row, "ends_ms") != event.ends_ms:
+        for _, _, supplier in state.allocations.parts(row):
+            state.invalidate_timeline(supplier)
+    state.allocations.set(row, "expires_ms", event.expires_ms)
+    recharge = state.allocations.get(row, "ends_ms") != event.ends_ms and bool(
+        state.delegations.by_id
+    )
+    if recharge:
         quotas.charge_delegation(state, row, -1)
-    state.leases.set(row, "ends_ms", event.ends_ms)
-    if longer:
+    state.allocations.set(row, "ends_ms", event.ends_ms)
+    if recharge:
         quotas.charge_delegation(state, row, +1)
-    state.leases.watch(row)
+    state.allocations.update_deadline(row)
 
 
-def leader_took(state: State, event: LeaderTook) -> None:
+def apply_leader_change(state: State, event: LeaderTook) -> None:
     """Extend leases, sessions and keys by the outage. No lease outlasts its allocation."""
     if event.gap_ms >= GAP_MS_MIN:
-        state.sessions.give_back(event.gap_ms, state.now_ms)
+        state.sessions.extend_retention(event.gap_ms, state.now_ms)
     if not event.gap_ms:
         return
-    rows, columns = state.leases.live_rows(), state.leases.table.columns
+    rows, columns = state.allocations.live_rows(), state.allocations.table.columns
     rows = rows[columns["expires_ms"][rows] > 0]
-    state.leases.table.keep(rows)
-    later, ends = columns["expires_ms"][rows] + event.gap_ms, columns["ends_ms"][rows]
-    columns["expires_ms"][rows] = np.where(ends > 0, np.minimum(later, ends), later)
-    state.leases.due.note_all(rows)
+    state.allocations.table.before_write(rows)
+    extended, ends = columns["expires_ms"][rows] + event.gap_ms, columns["ends_ms"][rows]
+    columns["expires_ms"][rows] = np.where(ends > 0, np.minimum(extended, ends), extended)
+    state.allocations.deadline_index.refresh(rows)

@@ -11,29 +11,29 @@ from typing import assert_never
 
 from raftalloc.core.evolve import quotas
 from raftalloc.core.evolve.allocations import (
-    ended,
-    forget_shares,
-    granted,
-    leader_took,
-    renewed,
-    resized,
+    apply_ended,
+    apply_granted,
+    apply_leader_change,
+    apply_renewed,
+    apply_resized,
+    invalidate_shares,
 )
-from raftalloc.core.evolve.node_load import node_measured
+from raftalloc.core.evolve.node_load import apply_load_report
 from raftalloc.core.evolve.queue import (
-    ahead,
-    leave_queue,
-    moving,
-    order_changed,
-    past_reset,
-    remember,
-    time_passed,
+    advance_history,
+    apply_history_reset,
+    apply_history_settings,
+    apply_migration_event,
+    apply_scheduling_event,
+    dequeue,
+    on_order_changed,
 )
 from raftalloc.core.evolve.quotas import (
-    charge_window,
-    quota_adjusted,
-    quota_deleted,
-    quota_set,
-    quota_timed,
+    apply_adjustment_event,
+    apply_overrun_or_burst,
+    apply_quota_deleted,
+    apply_quota_set,
+    charge_reservation_agent,
 )
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.drains import DrainTried
@@ -84,36 +84,36 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaOverrun, QuotaPassed
 from raftalloc.core.model.records import EndedRecord
 from raftalloc.core.state import deadlines
-from raftalloc.core.state.queue import Waiting
+from raftalloc.core.state.queue import PendingRequest
 from raftalloc.core.state.reservations import Reservation
 from raftalloc.core.state.root import RULES_VERSION, NewerRules, State
 
 
-def begin(state: State, index: int, at_ms: int) -> None:
+def begin_entry(state: State, index: int, at_ms: int) -> None:
     """Advance the log index and the cluster clock. The clock never moves backward."""
     assert index > state.index, f"entry index {index} must be greater than {state.index}"
     state.index = index
     state.now_ms = max(state.now_ms, at_ms)
-    state.names.sweep()
-    if state.quotas.past.on:
-        time_passed(state)
+    state.strings.sweep()
+    if state.quotas.history.enabled:
+        advance_history(state)
 
 
 def evolve(state: State, event: Event) -> None:
     """Apply one event to the state."""
     match event:
         case Granted():
-            granted(state, event)
+            apply_granted(state, event)
         case Ended():
-            ended(state, event)
+            apply_ended(state, event)
         case Renewed():
-            renewed(state, event)
+            apply_renewed(state, event)
         case Resized():
-            resized(state, event)
+            apply_resized(state, event)
         case Queued():
-            _queued(state, event)
+            _apply_queued(state, event)
         case Withdrawn():
-            _withdrawn(state, event)
+            _apply_withdrawn(state, event)
         case Answered():
             state.sessions.record(event, state.index, state.now_ms)
         case SessionOpened():
@@ -124,34 +124,34 @@ def evolve(state: State, event: Event) -> None:
         case Refused() | EntrySkipped() | QuotaPassed():
             """These events are recorded but do not change the state."""
         case ReservationMade() | ReservationMoved() | ReservationOpened() | ReservationEnded():
-            _reservation(state, event)
+            _apply_reservation_event(state, event)
         case LeaderTook():
-            leader_took(state, event)
+            apply_leader_change(state, event)
         case RulesSwitched():
             if event.version > RULES_VERSION:
                 raise NewerRules(event.version)
             state.rules_version = event.version
         case QueueSet():
-            _queue_set(state, event)
+            _apply_queue_settings(state, event)
         case PastReset():
-            past_reset(state, event)
+            apply_history_reset(state, event)
         case Aged():
-            _aged(state, event)
+            _apply_aged(state, event)
         case Promised() | PromiseDropped() | Unpromised() | Sought() | Preempting() | Spared():
-            ahead(state, event)
+            apply_scheduling_event(state, event)
         case Migrating() | Stayed():
-            moving(state, event)
+            apply_migration_event(state, event)
         case WorkloadSet():
-            state.workload.set(event)
+            state.demand_mix.set(event)
         case NodeMeasured():
-            node_measured(state, event)
+            apply_load_report(state, event)
         case DrainTried():
-            _drain_tried(state, event)
+            _apply_drain_attempt(state, event)
         case _:
-            _fleet_or_quota(state, event)
+            _apply_fleet_or_quota_event(state, event)
 
 
-def _fleet_or_quota(
+def _apply_fleet_or_quota_event(
     state: State,
     event: KindDefined
     | WeightsSet
@@ -172,58 +172,58 @@ def _fleet_or_quota(
     match event:
         case KindDefined():
             state.kinds.define(event.kind)
-            state.fleet.matrix.make_room(0, len(state.kinds))
-            state.quotas.make_room(0, len(state.kinds))
-            state.queue.lines.make_room(len(state.kinds))
-            state.forget_profiles()  # Cached arrays have the old matrix width.
+            state.fleet.matrix.ensure_size(0, len(state.kinds))
+            state.quotas.ensure_size(0, len(state.kinds))
+            state.queue.buckets.ensure_kinds(len(state.kinds))
+            state.invalidate_timelines()  # Cached arrays have the old matrix width.
         case WeightsSet():
             state.fleet.matrix.set_weights(state.kinds.columns(event.weights))
         case NodeRegistered():
             capacity = state.kinds.columns(event.capacity)
             row = state.fleet.register(event, capacity, len(state.kinds))
-            state.forget_profiles()  # The GPU arrays may have been widened.
-            _forget_fleet(state, row)
+            state.invalidate_timelines()  # The GPU arrays may have been widened.
+            _invalidate_fleet_caches(state, row)
         case NodeStateChanged():
             row = state.fleet.row(event.node_id)
             state.fleet.set_state(row, event.state, event.deadline_ms)
             state.deadlines.push(event.deadline_ms, deadlines.DRAIN, event.node_id)
-            _forget_fleet(state, row)
+            _invalidate_fleet_caches(state, row)
         case NodeRemoved():
             row = state.fleet.row(event.node_id)
-            _forget_fleet(state, row)
+            _invalidate_fleet_caches(state, row)
             state.fleet.remove(row)
         case QuotaSet():
-            quota_set(state, event)
+            apply_quota_set(state, event)
         case QuotaDeleted():
-            quota_deleted(state, event)
+            apply_quota_deleted(state, event)
         case QuotaOverrun() | QuotaBurst():
-            quota_timed(state, event)
+            apply_overrun_or_burst(state, event)
         case QuotaAdjusted() | AdjustmentEnded():
-            quota_adjusted(state, event)
+            apply_adjustment_event(state, event)
         case BudgetReached() | BudgetRenewed():
-            quotas.told(state, event)
+            quotas.apply_budget_event(state, event)
         case BudgetDelegated() | DelegationEnded():
-            quotas.delegation_changed(state, event)
+            quotas.apply_delegation_event(state, event)
         case _:
             assert_never(event)
 
 
-def _drain_tried(state: State, event: DrainTried) -> None:
+def _apply_drain_attempt(state: State, event: DrainTried) -> None:
     row = state.fleet.row(event.node_id)
     if event.retry_ms:
         state.fleet.drains[row] = event
-        state.deadlines.push(event.retry_ms, deadlines.DRAIN_TRY, event.node_id)
+        state.deadlines.push(event.retry_ms, deadlines.DRAIN_RETRY, event.node_id)
     else:
         state.fleet.drains.pop(row, None)
 
 
-def _forget_fleet(state: State, row: int) -> None:
+def _invalidate_fleet_caches(state: State, row: int) -> None:
     """Drop the caches that depend on the fleet, and mark the row as freed if it is ready."""
-    state.forget_profile(row)
-    state.possible.clear()
+    state.invalidate_timeline(row)
+    state.feasibility_cache.clear()
     state.shares.clear()
-    state.hopeless.clear()
-    order_changed(state)
+    state.unplannable.clear()
+    on_order_changed(state)
     if state.fleet.is_ready[row]:
         state.freed.rows[row] = None
 
@@ -231,44 +231,46 @@ def _forget_fleet(state: State, row: int) -> None:
 # Queue events.
 
 
-def _queued(state: State, event: Queued) -> None:
+def _apply_queued(state: State, event: Queued) -> None:
     state.next_id = max(state.next_id, event.request_id + event.count)
-    node_needs, provider_needs = state.needs_of(event.demand)
-    waiting = Waiting(event, event.started, state.now_ms, state.index, seek_ms=state.now_ms)
-    if state.queue.add(waiting, node_needs, provider_needs):
-        state.watch_first(event.request_id)
-    if state.reservations.any_booked() or state.promises.by_id or state.tell_runs_apart:
+    node_needs, provider_needs = state.split_demand(event.demand)
+    pending = PendingRequest(
+        event, event.started, state.now_ms, state.index, next_search_ms=state.now_ms
+    )
+    if state.queue.add(pending, node_needs, provider_needs):
+        state.schedule_head_timers(event.request_id)
+    if state.reservations.any_upcoming() or state.planned_starts.by_id or state.has_budgets:
         # Retry the bucket: this request may be shorter than the others and so avoid their blocker.
-        state.queue.lines.forget(event)
+        state.queue.buckets.clear_blocker(event)
     state.deadlines.push(event.deadline_ms, deadlines.WAIT, event.request_id)
 
 
-def _withdrawn(state: State, event: Withdrawn) -> None:
+def _apply_withdrawn(state: State, event: Withdrawn) -> None:
     started = state.queue.requests[event.request_id].started
-    leave_queue(state, event.request_id)
+    dequeue(state, event.request_id)
     # A request shares its ID with its first member, which gets its own tombstone if it started.
     if not started:
-        state.leases.ended.add(EndedRecord(event.request_id, event.reason, state.now_ms))
+        state.allocations.tombstones.add(EndedRecord(event.request_id, event.reason, state.now_ms))
 
 
-def _aged(state: State, event: Aged) -> None:
+def _apply_aged(state: State, event: Aged) -> None:
     state.queue.age(event.request_id, event.level)
-    state.watch_first(event.request_id)
-    order_changed(state)
+    state.schedule_head_timers(event.request_id)
+    on_order_changed(state)
 
 
-def _queue_set(state: State, event: QueueSet) -> None:
-    state.queue.settings, state.queue.was_set = event, True
-    state.quotas.unchecked = True
-    for line in state.queue.lines.by_shape.values():
-        state.watch_first(line.first)
-    remember(state, event)
+def _apply_queue_settings(state: State, event: QueueSet) -> None:
+    state.queue.settings, state.queue.configured = event, True
+    state.quotas.needs_overrun_check = True
+    for bucket in state.queue.buckets.by_key.values():
+        state.schedule_head_timers(bucket.head)
+    apply_history_settings(state, event)
 
 
 # Reservation events.
 
 
-def _reservation(
+def _apply_reservation_event(
     state: State,
     event: ReservationMade | ReservationMoved | ReservationOpened | ReservationEnded,
 ) -> None:
@@ -276,56 +278,58 @@ def _reservation(
     match event:
         case ReservationMade():
             reservations.add(event, state.index)
-            ident = event.reservation_id
-            state.next_id = max(state.next_id, ident + 1)
-            state.deadlines.push(event.start_ms, deadlines.RESERVATION_START, ident)
-            state.deadlines.push(event.end_ms, deadlines.RESERVATION_END, ident)
+            reservation_id = event.reservation_id
+            state.next_id = max(state.next_id, reservation_id + 1)
+            state.deadlines.push(event.start_ms, deadlines.RESERVATION_START, reservation_id)
+            state.deadlines.push(event.end_ms, deadlines.RESERVATION_END, reservation_id)
         case ReservationMoved():
-            _forget_profiles(state, reservations.by_id[event.reservation_id])
-            _free_window(state, reservations.by_id[event.reservation_id])
+            _invalidate_timelines(state, reservations.by_id[event.reservation_id])
+            _mark_reservation_freed(state, reservations.by_id[event.reservation_id])
             reservations.move(event)
             state.freed.everything = True
         case ReservationOpened():
-            _hold(state, reservations.open(event.reservation_id), +1)
+            _hold_capacity(state, reservations.open(event.reservation_id), +1)
         case ReservationEnded():
             reservation = reservations.by_id[event.reservation_id]
             if reservation.open:
-                _hold(state, reservation, -1)
+                _hold_capacity(state, reservation, -1)
             reservations.remove(event.reservation_id)
-            _forget_profiles(state, reservation)
-            _free_window(state, reservation)
-            state.leases.ended.add(EndedRecord(event.reservation_id, event.reason, state.now_ms))
+            _invalidate_timelines(state, reservation)
+            _mark_reservation_freed(state, reservation)
+            state.allocations.tombstones.add(
+                EndedRecord(event.reservation_id, event.reason, state.now_ms)
+            )
             return
         case _:
             assert_never(event)
-    _forget_profiles(state, reservations.by_id[event.reservation_id])
+    _invalidate_timelines(state, reservations.by_id[event.reservation_id])
 
 
-def _hold(state: State, reservation: Reservation, sign: int) -> None:
+def _hold_capacity(state: State, reservation: Reservation, sign: int) -> None:
     """Hold (+1) or release (-1) an open reservation's unallocated capacity."""
-    made = reservation.made
-    quota = state.quotas.row(made.agent_type)
-    for (kind, _), supplier in zip(made.demand, made.suppliers, strict=True):
+    event = reservation.event
+    quota = state.quotas.row(event.agent_type)
+    for (kind, _), supplier in zip(event.demand, event.suppliers, strict=True):
         amount = sign * reservation.remaining[kind]
         column = state.kinds.column(kind)
         state.fleet.matrix.change(state.fleet.row(supplier), column, held=amount)
         state.quotas.change(quota, column, held=amount)
-    if state.quotas.holders.active:
-        charge_window(state, reservation, sign)
-    forget_shares(state, quota)
-    order_changed(state)
+    if state.quotas.agent_usage.active:
+        charge_reservation_agent(state, reservation, sign)
+    invalidate_shares(state, quota)
+    on_order_changed(state)
     for device, units in reservation.devices.items():
-        state.fleet.change_device(state.fleet.row(made.node_id), device, held=sign * units)
+        state.fleet.change_device(state.fleet.row(event.node_id), device, held=sign * units)
 
 
-def _free_window(state: State, reservation: Reservation) -> None:
+def _mark_reservation_freed(state: State, reservation: Reservation) -> None:
     """Mark a reservation's suppliers and quotas as freed, to retry the requests it blocked."""
-    made = reservation.made
-    for supplier in made.suppliers:
+    event = reservation.event
+    for supplier in event.suppliers:
         state.freed.rows[state.fleet.row(supplier)] = None
-    state.freed.quotas.update(dict.fromkeys(state.quotas.chain(state.quotas.row(made.agent_type))))
+    state.freed.quotas.update(dict.fromkeys(state.quotas.chain(state.quotas.row(event.agent_type))))
 
 
-def _forget_profiles(state: State, reservation: Reservation) -> None:
-    for supplier in reservation.made.suppliers:
-        state.forget_profile(state.fleet.row(supplier))
+def _invalidate_timelines(state: State, reservation: Reservation) -> None:
+    for supplier in reservation.event.suppliers:
+        state.invalidate_timeline(state.fleet.row(supplier))

@@ -7,13 +7,13 @@ from raftalloc.core.state import deadlines
 from raftalloc.core.state.root import State
 
 
-def node_measured(state: State, event: NodeMeasured) -> None:
+def apply_load_report(state: State, event: NodeMeasured) -> None:
     """Record a load report and schedule its expiry. An empty report clears the current one."""
-    row, measures = state.fleet.row(event.node_id), state.fleet.measures
+    row, reports = state.fleet.row(event.node_id), state.fleet.load_reports
     assert row >= 0, "load report for an unknown node"
     if not event.shares:
-        measures.forget(row)
+        reports.discard(row)
         return
     shape = state.fleet.matrix.free.shape
-    measures.keep(row, event, state.kinds.columns(event.beyond), shape)
-    state.deadlines.push(event.until_ms, deadlines.MEASURED, event.node_id)
+    reports.record(row, event, state.kinds.columns(event.beyond), shape)
+    state.deadlines.push(event.until_ms, deadlines.LOAD_REPORT, event.node_id)

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from raftalloc.core.evolve.queue import order_changed
+from raftalloc.core.evolve.queue import on_order_changed
 from raftalloc.core.model.adjustments import (
     BORROWING,
     LIMIT,
     NOMINAL,
-    OF_WEIGHT,
     WEIGHT,
+    WEIGHT_KEY,
+    Activation,
     AdjustmentEnded,
-    Force,
     QuotaAdjusted,
 )
 from raftalloc.core.model.events import (
@@ -23,14 +23,14 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaOverrun
 from raftalloc.core.quota import adjustment
-from raftalloc.core.quota.delegation import token_of
+from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.quotas import ROOT
 from raftalloc.core.state.reservations import Reservation
 from raftalloc.core.state.root import State
 
 
-def quota_set(state: State, event: QuotaSet) -> None:
+def apply_quota_set(state: State, event: QuotaSet) -> None:
     """Create or update a quota. If its parent changes, its usage moves with it."""
     quotas = state.quotas
     parent = quotas.row(event.parent) if event.name != ROOT else -1
@@ -40,223 +40,229 @@ def quota_set(state: State, event: QuotaSet) -> None:
     elif parent != quotas.parents[row]:
         # Different ancestors impose different limits, so recorded blockers are stale.
         state.freed.everything = True
-    quotas.adjustments.as_set.pop(row, None)
+    quotas.adjustments.configured.pop(row, None)
     if parent >= 0:
         quotas.set(row, parent, state.kinds.columns(event.limits), implicit=event.implicit)
     else:
         quotas.set_limits(row, state.kinds.columns(event.limits))
     quotas.weights[row] = event.weight
-    quotas.change_version(row, event.version)
-    before = quotas.holders.active
+    quotas.set_version(row, event.version)
+    had_agent_limits = quotas.agent_usage.active
     # One quota's lending or borrowing settings affect the headroom of the others.
-    had_specs = bool(quotas.allowances)
-    quotas.allow(row, event.allowance, state.kinds.columns)
-    if row in quotas.adjustments.forces:
-        hold_adjusted(state, row)
-    ruled(state, row)
-    if had_specs or quotas.allowances:
+    had_specs = bool(quotas.specs)
+    quotas.set_spec(row, event.allowance, state.kinds.columns)
+    if row in quotas.adjustments.activations:
+        update_effective_values(state, row)
+    sync_budgets(state, row)
+    if had_specs or quotas.specs:
         state.freed.everything = True
-    if quotas.holders.active != before:
-        agents_changed(state)
-    _amounts_changed(state, row)
+    if quotas.agent_usage.active != had_agent_limits:
+        on_agent_limits_toggled(state)
+    _invalidate_quota_caches(state, row)
 
 
-def _amounts_changed(state: State, row: int) -> None:
+def _invalidate_quota_caches(state: State, row: int) -> None:
     """Invalidate shares, queue order and overrun checks after a quota's settings change."""
     state.shares.clear()
-    order_changed(state)
+    on_order_changed(state)
     state.freed.quotas[row] = None
-    state.quotas.unchecked = True
-    state.quotas.adjustments.waits_version = -1
+    state.quotas.needs_overrun_check = True
+    state.quotas.adjustments.wait_stats_version = -1
 
 
-def quota_adjusted(state: State, event: QuotaAdjusted | AdjustmentEnded) -> None:
+def apply_adjustment_event(state: State, event: QuotaAdjusted | AdjustmentEnded) -> None:
     """Activate or revert an automatic adjustment."""
     adjustments, row = state.quotas.adjustments, state.quotas.row(event.quota)
     if isinstance(event, QuotaAdjusted):
-        force = Force(event.steps, event.until_ms, state.now_ms)
+        activation = Activation(event.steps, event.until_ms, state.now_ms)
     else:
-        before = adjustments.force(row, event.rule)
+        before = adjustments.activation(row, event.rule)
         assert before is not None, "cannot end an adjustment that never fired"
-        force = Force(0, 0, before.fired_ms)
-    adjustments.note(row, event.rule, force)
-    hold_adjusted(state, row)
+        activation = Activation(0, 0, before.fired_ms)
+    adjustments.set_activation(row, event.rule, activation)
+    update_effective_values(state, row)
     state.deadlines.push(adjustments.deadline_ms(row), deadlines.ADJUSTMENT, event.quota)
     state.freed.everything = True
-    _amounts_changed(state, row)
+    _invalidate_quota_caches(state, row)
 
 
-def hold_adjusted(state: State, row: int) -> None:
+def update_effective_values(state: State, row: int) -> None:
     """Recompute a quota's effective values from its configuration and active adjustments."""
     quotas, columns = state.quotas, state.kinds.columns
-    as_set = quotas.as_set(row)
+    configured = quotas.configured_values(row)
     limits, nominal, borrowing = (
-        columns(tuple(adjustment.amounts(state, row, target).items()))
+        columns(tuple(adjustment.effective_amounts(state, row, target).items()))
         for target in (LIMIT, NOMINAL, BORROWING)
     )
-    weight = adjustment.amounts(state, row, WEIGHT)[OF_WEIGHT]
-    quotas.adjustments.keep(row, as_set)
+    weight = adjustment.effective_amounts(state, row, WEIGHT)[WEIGHT_KEY]
+    quotas.adjustments.save_configured(row, configured)
     quotas.set_limits(row, limits)
     quotas.weights[row] = weight
-    if row in quotas.lending.ruled:
-        quotas.lend(row, nominal, borrowing, columns)
+    if row in quotas.lending.configured_rows:
+        quotas.set_lending(row, nominal, borrowing, columns)
 
 
-def quota_timed(state: State, event: QuotaOverrun | QuotaBurst) -> None:
+def apply_overrun_or_burst(state: State, event: QuotaOverrun | QuotaBurst) -> None:
     """Update a quota's overrun or burst status and schedule its timer."""
     quotas = state.quotas
     row = quotas.row(event.quota)
     if isinstance(event, QuotaOverrun):
-        quotas.overrun(row, event.deadline_ms)
+        quotas.set_overrun(row, event.deadline_ms)
         state.deadlines.push(event.deadline_ms, deadlines.OVERRUN, event.quota)
         return
     if event.until_ms or event.spent or event.full_ms:
         quotas.bursts[row] = event
     else:
         quotas.bursts.pop(row, None)
-    quotas.unchecked = True
+    quotas.needs_overrun_check = True
     state.deadlines.push(event.until_ms or event.full_ms, deadlines.BURST, event.quota)
     if not event.spent and not event.until_ms:
         state.freed.quotas[row] = None
 
 
-def quota_deleted(state: State, event: QuotaDeleted) -> None:
+def apply_quota_deleted(state: State, event: QuotaDeleted) -> None:
     """Remove a quota. Its pending requests fall back to `default`."""
     quotas = state.quotas
-    before = quotas.holders.active
+    had_agent_limits = quotas.agent_usage.active
     row = quotas.row(event.name)
     quotas.remove(row)
-    ruled(state, row)
-    quotas.change_version(-1, event.version)
-    quotas.adjustments.waits_version = -1
-    if quotas.holders.active != before:
-        agents_changed(state)
+    sync_budgets(state, row)
+    quotas.set_version(-1, event.version)
+    quotas.adjustments.wait_stats_version = -1
+    if quotas.agent_usage.active != had_agent_limits:
+        on_agent_limits_toggled(state)
     state.shares.clear()
-    order_changed(state)
+    on_order_changed(state)
     state.freed.everything = True
 
 
-def agents_changed(state: State) -> None:
+def on_agent_limits_toggled(state: State) -> None:
     """Rebuild usage and queue buckets when per-agent limits become active or inactive."""
-    holders = state.quotas.holders
-    if holders.active:
-        count_up(state)
-    state.queue.stand_anew(state.needs_of, len(state.kinds), apart=holders.active)
-    for line in state.queue.lines.by_shape.values():
-        state.watch_first(line.first)
-    state.hopeless.clear()
-    state.promises.touch_all()
+    agent_usage = state.quotas.agent_usage
+    if agent_usage.active:
+        rebuild_agent_usage(state)
+    state.queue.rebuild_buckets(state.split_demand, len(state.kinds), per_agent=agent_usage.active)
+    for bucket in state.queue.buckets.by_key.values():
+        state.schedule_head_timers(bucket.head)
+    state.unplannable.clear()
+    state.planned_starts.mark_all_unchecked()
     state.freed.everything = True
 
 
-def count_up(state: State) -> None:
+def rebuild_agent_usage(state: State) -> None:
     """Sum per-agent usage over all allocations and open reservations. O(allocations)."""
-    for row in state.leases.rows.values():
-        _hold_more(state, row, +1)
+    for row in state.allocations.rows.values():
+        _add_agent_usage(state, row, +1)
     for reservation in state.reservations.by_id.values():
         if reservation.open:
-            charge_window(state, reservation, +1)
+            charge_reservation_agent(state, reservation, +1)
 
 
-def charge_holder(state: State, row: int, sign: int) -> None:
+def charge_agent(state: State, row: int, sign: int) -> None:
     """Charge (+1) or refund (-1) an allocation to its agent.
 
     For an allocation from a reservation, the charge is transferred from the reservation's agent.
     """
-    amounts = _hold_more(state, row, sign)
-    reservation = state.reservations.by_id.get(state.leases.get(row, "reservation_id"))
+    amounts = _add_agent_usage(state, row, sign)
+    reservation = state.reservations.by_id.get(state.allocations.get(row, "reservation_id"))
     if reservation is not None:
-        back = {kind: -amount for kind, amount in amounts.items()}
-        quota = state.leases.get(row, "quota")
-        state.quotas.holders.change(reservation.made.agent_id, quota, back)
+        deltas = {kind: -amount for kind, amount in amounts.items()}
+        quota = state.allocations.get(row, "quota")
+        state.quotas.agent_usage.change(reservation.event.agent_id, quota, deltas)
 
 
-def _hold_more(state: State, row: int, sign: int) -> dict[int, int]:
-    leases = state.leases
-    amounts = {kind: sign * amount for kind, amount, _ in leases.parts(row)}
-    agent, quota = state.names.text(leases.get(row, "agent")), leases.get(row, "quota")
-    state.quotas.holders.change(agent, quota, amounts, allocations=sign)
+def _add_agent_usage(state: State, row: int, sign: int) -> dict[int, int]:
+    allocations = state.allocations
+    amounts = {kind: sign * amount for kind, amount, _ in allocations.parts(row)}
+    agent, quota = state.strings.text(allocations.get(row, "agent")), allocations.get(row, "quota")
+    state.quotas.agent_usage.change(agent, quota, amounts, allocations=sign)
     return amounts
 
 
-def charge_window(state: State, reservation: Reservation, sign: int) -> None:
+def charge_reservation_agent(state: State, reservation: Reservation, sign: int) -> None:
     """Charge (+1) or refund (-1) an open reservation's unallocated capacity to its agent."""
-    made, column = reservation.made, state.kinds.column
-    amounts = {column(kind): sign * reservation.remaining[kind] for kind, _ in made.demand}
-    quota = state.quotas.row(made.agent_type)
-    state.quotas.holders.change(made.agent_id, quota, amounts)
+    event, column = reservation.event, state.kinds.column
+    amounts = {column(kind): sign * reservation.remaining[kind] for kind, _ in event.demand}
+    quota = state.quotas.row(event.agent_type)
+    state.quotas.agent_usage.change(event.agent_id, quota, amounts)
 
 
-def told(state: State, event: BudgetReached | BudgetRenewed) -> None:
+def apply_budget_event(state: State, event: BudgetReached | BudgetRenewed) -> None:
     """Record a threshold or renewal. A renewal may unblock any pending request."""
-    state.budgets.told(state.quotas.row(event.quota), event, state.now_ms)
+    state.budgets.apply_event(state.quotas.row(event.quota), event, state.now_ms)
     if isinstance(event, BudgetRenewed):
         state.freed.everything = True
 
 
-def ruled(state: State, row: int) -> None:
+def sync_budgets(state: State, row: int) -> None:
     """Update accounts and spending rates after a quota is changed, moved or deleted."""
-    budgets, allowance = state.budgets, state.quotas.allowances.get(row)
-    wanted = allowance.budgets if allowance else ()
-    if wanted or row in budgets.by_row:
-        budgets.rule(row, wanted, state.kinds.column, state.now_ms)
+    budgets, spec = state.budgets, state.quotas.specs.get(row)
+    configured = spec.budgets if spec else ()
+    if configured or row in budgets.by_row:
+        budgets.set_budgets(row, configured, state.kinds.column, state.now_ms)
     for other in budgets.by_row:
-        budgets.use(other, state.quotas.used.item, state.now_ms)
+        budgets.update_rates(other, state.quotas.used.item, state.now_ms)
 
 
-def used(state: State, row: int) -> None:
+def update_budget_rates(state: State, row: int) -> None:
     """Update the spending rates of a quota and its ancestors after its usage changes."""
-    for above in state.quotas.chain(row):
-        state.budgets.use(above, state.quotas.used.item, state.now_ms)
+    for ancestor in state.quotas.chain(row):
+        state.budgets.update_rates(ancestor, state.quotas.used.item, state.now_ms)
 
 
-def delegation_changed(state: State, event: BudgetDelegated | DelegationEnded) -> None:
+def apply_delegation_event(state: State, event: BudgetDelegated | DelegationEnded) -> None:
     """Create a delegation and debit its parent, or close one and refund its balance."""
-    table, ident = state.delegations, event.delegation_id
+    table, delegation_id = state.delegations, event.delegation_id
     if isinstance(event, BudgetDelegated):
-        one = table.add(event)
-        table.give_back(event.parent, {kind: -amount for kind, amount in one.left.items()})
-        state.next_id = max(state.next_id, ident + 1)
-        state.deadlines.push(event.expires_ms, deadlines.DELEGATION, ident)
+        delegation = table.add(event)
+        table.credit(event.parent, {kind: -amount for kind, amount in delegation.remaining.items()})
+        state.next_id = max(state.next_id, delegation_id + 1)
+        state.deadlines.push(event.expires_ms, deadlines.DELEGATION, delegation_id)
         return
-    one = table.by_id[ident]
-    left, one.left, one.closed = one.left, dict.fromkeys(one.left, 0), True
-    table.give_back(one.made.parent, left)
-    table.forget_idle(ident)
+    delegation = table.by_id[delegation_id]
+    remaining, delegation.remaining, delegation.closed = (
+        delegation.remaining,
+        dict.fromkeys(delegation.remaining, 0),
+        True,
+    )
+    table.credit(delegation.event.parent, remaining)
+    table.prune(delegation_id)
     state.freed.everything = True
 
 
 def charge_delegation(state: State, row: int, sign: int) -> None:
     """Prepay (+1) or refund (-1) an allocation's remaining duration on its delegation."""
-    one = state.delegations.by_token.get(token_of(state, row))
-    ends_ms = state.leases.get(row, "ends_ms")
-    if one is None or not ends_ms:
+    delegation = state.delegations.by_token.get(get_budget_token(state, row))
+    ends_ms = state.allocations.get(row, "ends_ms")
+    if delegation is None or not ends_ms:
         return
-    span_ms, back = max(0, ends_ms - state.now_ms), dict[str, int]()
-    for column, amount, _ in state.leases.parts(row):
+    span_ms, deltas = max(0, ends_ms - state.now_ms), dict[str, int]()
+    for column, amount, _ in state.allocations.parts(row):
         kind = state.kinds.names[column]
-        if kind in one.left:
-            back[kind] = -sign * amount * span_ms
+        if kind in delegation.remaining:
+            deltas[kind] = -sign * amount * span_ms
     link_delegation(state, row, sign)
-    state.delegations.give_back(one.made.delegation_id, back)
+    state.delegations.credit(delegation.event.delegation_id, deltas)
 
 
 def prune_delegation(state: State, row: int) -> None:
     """Remove an ending allocation's delegation if it is closed and now unused."""
-    one = state.delegations.by_token.get(token_of(state, row))
-    if one is not None:
-        state.delegations.forget_idle(one.made.delegation_id)
+    delegation = state.delegations.by_token.get(get_budget_token(state, row))
+    if delegation is not None:
+        state.delegations.prune(delegation.event.delegation_id)
 
 
 def link_delegation(state: State, row: int, sign: int) -> None:
     """Add (+1) or remove (-1) an allocation in its delegation's derived totals."""
-    one = state.delegations.by_token.get(token_of(state, row))
-    ends_ms = state.leases.get(row, "ends_ms")
-    if one is None or not ends_ms:
+    delegation = state.delegations.by_token.get(get_budget_token(state, row))
+    ends_ms = state.allocations.get(row, "ends_ms")
+    if delegation is None or not ends_ms:
         return
-    one.holders += sign
-    for column, amount, _ in state.leases.parts(row):
+    delegation.allocation_count += sign
+    for column, amount, _ in state.allocations.parts(row):
         kind = state.kinds.names[column]
-        if kind in one.left:
-            one.rate[kind] = one.rate.get(kind, 0) + sign * amount
-            one.ends[kind] = one.ends.get(kind, 0) + sign * amount * ends_ms
+        if kind in delegation.remaining:
+            delegation.rate[kind] = delegation.rate.get(kind, 0) + sign * amount
+            delegation.weighted_ends[kind] = (
+                delegation.weighted_ends.get(kind, 0) + sign * amount * ends_ms
+            )

@@ -33,205 +33,205 @@ from itertools import accumulate
 
 from raftalloc.core.fairshare import fair_tree
 from raftalloc.core.fairshare.hierarchy import (
-    counted,
-    dominant,
+    blended_usage,
+    dominant_share,
     is_flat,
     is_group,
-    members_of,
-    parts_of,
-    path_of,
+    member_rows,
+    ranking_path,
+    usage_scale,
 )
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import NOTHING, Levels, Share, compare, greatest
+from raftalloc.core.state.shares import ZERO_SHARE, Share, SharePath, compare_share_paths, max_share
 
 ANY_KIND = -1
-Asker = tuple[str, int]
+Requester = tuple[str, int]
 """An agent type and the dominant kind of its demand, or `ANY_KIND` if that is irrelevant."""
 Member = tuple[int, dict[int, int]]
 """A member's weight in thousandths and its nonzero usage by kind."""
 
 
-def share_of(state: State, agent_type: str) -> Share:
+def quota_share(state: State, agent_type: str) -> Share:
     """Return the weighted dominant share of a quota's subtree."""
     row = state.quotas.row(agent_type)
     if row < 0:
-        return NOTHING
-    known = state.shares.own.get(row)
-    if known is None:
-        held, weight = counted(state, row), state.quotas.weights[row]
-        known = state.shares.own[row] = dominant(state, held, weight, parts_of(state))
-    return known
+        return ZERO_SHARE
+    cached = state.shares.by_row.get(row)
+    if cached is None:
+        held, weight = blended_usage(state, row), state.quotas.weights[row]
+        cached = state.shares.by_row[row] = dominant_share(state, held, weight, usage_scale(state))
+    return cached
 
 
-def shown_share(state: State, agent_type: str) -> Share:
+def display_share(state: State, agent_type: str) -> Share:
     """Return the share to display: historical under Fair Tree, current otherwise."""
-    if state.queue.by_tree():
-        return fair_tree.part_used(state, state.quotas.row(agent_type))
-    return share_of(state, agent_type)
+    if state.queue.uses_fair_tree():
+        return fair_tree.historical_share(state, state.quotas.row(agent_type))
+    return quota_share(state, agent_type)
 
 
-def levels_of(state: State, asker: Asker) -> Levels:
+def share_levels(state: State, requester: Requester) -> SharePath:
     """Return a requester's share at each level of the tree, from the top down."""
-    name, kind = asker
+    name, kind = requester
     row = state.quotas.row(name)
-    if state.queue.by_tree():
-        return fair_tree.levels_of(state, row)
+    if state.queue.uses_fair_tree():
+        return fair_tree.share_levels(state, row)
     if row < 0:
-        return (NOTHING,)
-    path = list(path_of(state, row))
+        return (ZERO_SHARE,)
+    path = list(ranking_path(state, row))
     if len(path) == 1 and not is_group(state, row):
-        return (share_of(state, name),)
-    below = state.shares.levels.setdefault(path[-1], {})
-    known = below.get((row, kind))
-    if known is None:
-        known = below[row, kind] = _levels(state, path, kind)
-    return known
+        return (quota_share(state, name),)
+    below = state.shares.paths.setdefault(path[-1], {})
+    cached = below.get((row, kind))
+    if cached is None:
+        cached = below[row, kind] = _compute_levels(state, path, kind)
+    return cached
 
 
-def named_levels(state: State, asker: Asker) -> list[tuple[str, Share]]:
+def named_levels(state: State, requester: Requester) -> list[tuple[str, Share]]:
     """Return `(quota name, share)` per level. A group appears again for its direct usage."""
-    row = state.quotas.row(asker[0])
+    row = state.quotas.row(requester[0])
     if row < 0:
-        return [(asker[0], NOTHING)]
-    if state.queue.by_tree():
+        return [(requester[0], ZERO_SHARE)]
+    if state.queue.uses_fair_tree():
         return fair_tree.named_levels(state, row)
-    names = [state.quotas.names[each] for each in path_of(state, row)]
+    names = [state.quotas.names[quota_row] for quota_row in ranking_path(state, row)]
     if is_group(state, row):
-        names.insert(0, asker[0])
-    return list(zip(reversed(names), levels_of(state, asker), strict=True))
+        names.insert(0, requester[0])
+    return list(zip(reversed(names), share_levels(state, requester), strict=True))
 
 
-def _levels(state: State, path: list[int], kind: int) -> Levels:
+def _compute_levels(state: State, path: list[int], kind: int) -> SharePath:
     row, *above = path
     if is_group(state, row):
-        share = dominant(state, _held_itself(state, row), WEIGHT_ONE, parts_of(state))
+        share = dominant_share(state, _direct_usage(state, row), WEIGHT_ONE, usage_scale(state))
         above = path
     else:
-        share = share_of(state, state.quotas.names[row])
+        share = quota_share(state, state.quotas.names[row])
     levels = [share]
-    for each in above:
-        levels.append(_group(state, each).share(levels[-1], kind))
+    for quota_row in above:
+        levels.append(_get_group(state, quota_row).share(levels[-1], kind))
     return tuple(reversed(levels))
 
 
-def stand_together(state: State, one: str, other: str) -> bool:
+def ranks_interact(state: State, first: str, second: str) -> bool:
     """Return whether a grant to one agent type can change the other's rank."""
-    if state.queue.by_tree():
+    if state.queue.uses_fair_tree():
         return True  # Any grant can create or break a tie.
-    return one == other or _top(state, one) == _top(state, other)
+    return first == second or _top_level_quota(state, first) == _top_level_quota(state, second)
 
 
-def _top(state: State, name: str) -> str | int:
+def _top_level_quota(state: State, name: str) -> str | int:
     row = state.quotas.row(name)
-    return name if row < 0 else list(path_of(state, row))[-1]
+    return name if row < 0 else list(ranking_path(state, row))[-1]
 
 
-def _group(state: State, row: int) -> Group:
-    known: Group | None = state.shares.groups.get(row)
-    if known is None:
+def _get_group(state: State, row: int) -> Group:
+    cached: Group | None = state.shares.groups.get(row)
+    if cached is None:
         weight, totals = state.quotas.weights[row], state.fleet.totals
-        known = state.shares.groups[row] = group_of(
-            weight, _members(state, row), totals, parts_of(state)
+        cached = state.shares.groups[row] = build_group(
+            weight, _members(state, row), totals, usage_scale(state)
         )
-    return known
+    return cached
 
 
 def _members(state: State, row: int) -> Iterator[Member]:
-    yield WEIGHT_ONE, _held_itself(state, row)
-    for each in members_of(state, row):
-        yield state.quotas.weights[each], counted(state, each)
+    yield WEIGHT_ONE, _direct_usage(state, row)
+    for quota_row in member_rows(state, row):
+        yield state.quotas.weights[quota_row], blended_usage(state, quota_row)
 
 
-def _held_itself(state: State, row: int) -> dict[int, int]:
+def _direct_usage(state: State, row: int) -> dict[int, int]:
     """Return the usage charged to a quota itself, excluding its descendants."""
-    held = counted(state, row)
-    for child in state.quotas.below.get(row, ()):
-        for kind, amount in counted(state, child).items():
+    held = blended_usage(state, row)
+    for child in state.quotas.child_rows.get(row, ()):
+        for kind, amount in blended_usage(state, child).items():
             held[kind] -= amount
     return {kind: amount for kind, amount in held.items() if amount}
 
 
-def minds_kinds(state: State) -> bool:
+def rank_depends_on_kind(state: State) -> bool:
     """Return whether a request's dominant kind affects its rank."""
-    return not (is_flat(state) or state.queue.by_tree())
+    return not (is_flat(state) or state.queue.uses_fair_tree())
 
 
-def asker_of(state: State, agent_type: str, demand: Vector) -> Asker:
+def requester_key(state: State, agent_type: str, demand: Vector) -> Requester:
     """Return the key by which a request is ranked."""
-    if not minds_kinds(state):
+    if not rank_depends_on_kind(state):
         return agent_type, ANY_KIND
-    known = state.shares.dominant.get(demand)
-    if known is None:
-        known = state.shares.dominant[demand] = _dominant_kind(state, demand)
-    return agent_type, known
+    cached = state.shares.dominant.get(demand)
+    if cached is None:
+        cached = state.shares.dominant[demand] = _dominant_kind(state, demand)
+    return agent_type, cached
 
 
 def _dominant_kind(state: State, demand: Vector) -> int:
     """Return the kind with the largest fraction of the fleet; the first wins a tie."""
-    found, most = ANY_KIND, NOTHING
+    best_kind, best_share = ANY_KIND, ZERO_SHARE
     for name, amount in demand:
         kind = state.kinds.column(name)
         share = (amount, (state.fleet.totals[kind] or amount) if kind >= 0 else amount)
-        if compare((most,), (share,)) < 0:
-            found, most = kind, share
-    return found
+        if compare_share_paths((best_share,), (share,)) < 0:
+            best_kind, best_share = kind, share
+    return best_kind
 
 
-def least_of(state: State, askers: Iterable[Asker]) -> list[Asker]:
+def lowest_share_requesters(state: State, requesters: Iterable[Requester]) -> list[Requester]:
     """Return all requesters tied for the lowest share."""
-    least: list[Asker] = []
-    lowest: Levels = (NOTHING,)
-    for asker in askers:
-        levels = levels_of(state, asker)
-        order = compare(levels, lowest) if least else -1
+    least: list[Requester] = []
+    lowest: SharePath = (ZERO_SHARE,)
+    for requester in requesters:
+        levels = share_levels(state, requester)
+        order = compare_share_paths(levels, lowest) if least else -1
         if order < 0:
-            least, lowest = [asker], levels
+            least, lowest = [requester], levels
         elif order == 0:
-            least.append(asker)
+            least.append(requester)
     return least
 
 
-def ranks_of(state: State, askers: Iterable[Asker]) -> dict[Asker, int]:
+def rank_requesters(state: State, requesters: Iterable[Requester]) -> dict[Requester, int]:
     """Return dense ranks starting at 0. Equal shares get equal ranks."""
-    found = [(levels_of(state, asker), asker) for asker in dict.fromkeys(askers)]
+    found = [(share_levels(state, requester), requester) for requester in dict.fromkeys(requesters)]
     found.sort(key=cmp_to_key(_compare))
-    ranks: dict[Asker, int] = {}
-    rank, before = 0, found[0][0] if found else (NOTHING,)
-    for levels, asker in found:
-        rank += compare(before, levels) < 0
-        ranks[asker], before = rank, levels
+    ranks: dict[Requester, int] = {}
+    rank, before = 0, found[0][0] if found else (ZERO_SHARE,)
+    for levels, requester in found:
+        rank += compare_share_paths(before, levels) < 0
+        ranks[requester], before = rank, levels
     return ranks
 
 
-def _compare(one: tuple[Levels, Asker], other: tuple[Levels, Asker]) -> int:
-    return compare(one[0], other[0])
+def _compare(first: tuple[SharePath, Requester], second: tuple[SharePath, Requester]) -> int:
+    return compare_share_paths(first[0], second[0])
 
 
 @dataclass(frozen=True, slots=True)
-class Column:
+class KindUsage:
     """The members' usage of one kind, sorted by usage / weight, with cumulative sums."""
 
     total: int
     amounts: list[int]
     weights: list[int]
-    before: list[int]
-    behind: list[int]
+    amount_prefix_sums: list[int]
+    weight_suffix_sums: list[int]
 
     @property
     def held(self) -> int:
         """The total usage of all members."""
-        return self.before[-1]
+        return self.amount_prefix_sums[-1]
 
-    def cut(self, most: Share) -> int:
+    def first_above(self, cap: Share) -> int:
         """Return the index of the first member whose share exceeds `cap`."""
-        part, whole = most
+        numerator, denominator = cap
         low, high = 0, len(self.amounts)
         while low < high:
             middle = (low + high) // 2
-            above = self.amounts[middle] * WEIGHT_ONE * whole
-            if above > part * self.total * self.weights[middle]:
+            above = self.amounts[middle] * WEIGHT_ONE * denominator
+            if above > numerator * self.total * self.weights[middle]:
                 high = middle
             else:
                 low = middle + 1
@@ -243,48 +243,49 @@ class Group:
     """A quota's weight, in thousandths, and its members' usage by kind."""
 
     weight: int
-    columns: dict[int, Column]
+    columns: dict[int, KindUsage]
 
-    def share(self, asks: Share, kind: int) -> Share:
+    def share(self, requester_share: Share, kind: int) -> Share:
         """Return the group's share for a requester with this share and dominant kind."""
-        return greatest(self._shares(asks, kind))
+        return max_share(self._shares(requester_share, kind))
 
-    def _shares(self, asks: Share, kind: int) -> Iterator[Share]:
-        part, whole = asks
+    def _shares(self, requester_share: Share, kind: int) -> Iterator[Share]:
+        numerator, denominator = requester_share
         for column_kind, column in self.columns.items():
-            if column_kind == kind or not whole:
+            if column_kind == kind or not denominator:
                 yield column.held * WEIGHT_ONE, column.total * self.weight
                 continue
-            cut = column.cut(asks)
-            held = column.before[cut] * WEIGHT_ONE * whole
-            held += part * column.total * column.behind[cut]
+            cut = column.first_above(requester_share)
+            held = column.amount_prefix_sums[cut] * WEIGHT_ONE * denominator
+            held += numerator * column.total * column.weight_suffix_sums[cut]
             if held:
-                yield held, whole * column.total * self.weight
+                yield held, denominator * column.total * self.weight
 
 
-def group_of(weight: int, members: Iterable[Member], totals: list[int], unit: int) -> Group:
+def build_group(weight: int, members: Iterable[Member], totals: list[int], unit: int) -> Group:
     """Index members' usage by kind. `totals * unit` is fleet capacity on the same scale."""
     by_kind: dict[int, list[tuple[int, int]]] = {}
-    for of_member, held in members:
+    for member_weight, held in members:
         for kind, amount in held.items():
-            by_kind.setdefault(kind, []).append((amount, of_member))
+            by_kind.setdefault(kind, []).append((amount, member_weight))
     return Group(
-        weight, {kind: _column(pairs, totals[kind] * unit) for kind, pairs in by_kind.items()}
+        weight,
+        {kind: _build_kind_usage(pairs, totals[kind] * unit) for kind, pairs in by_kind.items()},
     )
 
 
-def _by_weight(one: tuple[int, int], other: tuple[int, int]) -> int:
-    return one[0] * other[1] - other[0] * one[1]
+def _compare_weighted(first: tuple[int, int], second: tuple[int, int]) -> int:
+    return first[0] * second[1] - second[0] * first[1]
 
 
-def _column(pairs: list[tuple[int, int]], total: int) -> Column:
+def _build_kind_usage(pairs: list[tuple[int, int]], total: int) -> KindUsage:
     if all(weight == pairs[0][1] for _, weight in pairs):
         pairs.sort()
     else:
-        pairs.sort(key=cmp_to_key(_by_weight))
+        pairs.sort(key=cmp_to_key(_compare_weighted))
     amounts = [amount for amount, _ in pairs]
     weights = [weight for _, weight in pairs]
-    before = list(accumulate(amounts, initial=0))
-    behind = list(accumulate(reversed(weights), initial=0))[::-1]
+    prefix_sums = list(accumulate(amounts, initial=0))
+    suffix_sums = list(accumulate(reversed(weights), initial=0))[::-1]
     # A kind with no capacity left in the fleet counts as fully used.
-    return Column(total or before[-1], amounts, weights, before, behind)
+    return KindUsage(total or prefix_sums[-1], amounts, weights, prefix_sums, suffix_sums)

@@ -25,15 +25,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cmp_to_key
 
-from raftalloc.core.fairshare.hierarchy import past_use
+from raftalloc.core.fairshare.hierarchy import historical_usage
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.state.lending import UNSET
 from raftalloc.core.state.quotas import DEFAULT, NO_LIMIT, ROOT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import NOTHING, Share
+from raftalloc.core.state.shares import ZERO_SHARE, Share
 
-Want = tuple[int, int]
+WeightedDemand = tuple[int, int]
 """`(amount, weight)`. A demand of weight 0 receives only leftover capacity."""
 
 
@@ -43,9 +43,9 @@ class Member:
 
     row: int
     weight: int
-    wants: int
-    own: int = 0
-    itself: bool = False
+    demand: int
+    nominal: int = 0
+    is_direct: bool = False
 
 
 class Entitlements:
@@ -54,21 +54,21 @@ class Entitlements:
     def __init__(self, state: State, kind: int, waiting: dict[int, int]) -> None:
         """Compute entitlements. `waiting` maps quota rows to their direct pending demand."""
         self._state, self._kind, self._waiting = state, kind, waiting
-        self._own: dict[int, int] = {}
-        self._wants: dict[int, int] = {}
-        self._passes: dict[int, int] = {}
-        self._of: dict[int, Share] = {}
+        self._nominal: dict[int, int] = {}
+        self._demand: dict[int, int] = {}
+        self._shared_demand: dict[int, int] = {}
+        self._entitlement: dict[int, Share] = {}
         rows = _top_down(state)
         for row in reversed(rows):
-            self._look_at(row)
-        self._of[rows[0]] = (max(0, min(self._capacity(rows), self._wants[rows[0]])), 1)
+            self._aggregate(row)
+        self._entitlement[rows[0]] = (max(0, min(self._capacity(rows), self._demand[rows[0]])), 1)
         for row in rows:
-            self._share_out(row)
+            self._distribute(row)
 
-    def of(self, row: int) -> int:
+    def amount(self, row: int) -> int:
         """Return a quota's entitlement in canonical units, rounded down."""
-        part, whole = self._of[row]
-        return part // whole
+        numerator, denominator = self._entitlement[row]
+        return numerator // denominator
 
     def _capacity(self, rows: list[int]) -> int:
         """Return fleet capacity, capped by a closed root's quota, less idle private quota."""
@@ -76,126 +76,141 @@ class Entitlements:
         capacity = self._state.fleet.totals[kind]
         if not lending.active:
             return capacity
-        if lending.nominal[rows[0], kind] != UNSET and not lending.open_root:
-            capacity = min(capacity, self._own[rows[0]])
-        kept = (int(lending.private[row, kind]) - self._passes[row] for row in rows)
-        return capacity - sum(max(0, each) for each in kept)
+        if lending.nominal[rows[0], kind] != UNSET and not lending.soft_root:
+            capacity = min(capacity, self._nominal[rows[0]])
+        idle_private = (int(lending.private[row, kind]) - self._shared_demand[row] for row in rows)
+        return capacity - sum(max(0, each) for each in idle_private)
 
-    def _look_at(self, row: int) -> None:
+    def _aggregate(self, row: int) -> None:
         """Total a subtree's nominal quota, demand, and demand not met by private quota."""
         quotas, kind, lending = self._state.quotas, self._kind, self._state.quotas.lending
-        below = quotas.below.get(row, {})
-        wants = passes = self._at_itself(row)
-        wants += sum(self._wants[each] for each in below)
-        own, most = 0, quotas.limit.item(row, kind)
+        children = quotas.child_rows.get(row, {})
+        demand = shared_demand = self._direct_demand(row)
+        demand += sum(self._demand[child] for child in children)
+        nominal, cap = 0, quotas.limit.item(row, kind)
         if lending.active:
-            own = max(0, int(lending.nominal[row, kind])) + sum(self._own[each] for each in below)
+            nominal = max(0, int(lending.nominal[row, kind])) + sum(
+                self._nominal[child] for child in children
+            )
             if lending.borrowing[row, kind] != NO_LIMIT:
-                most = min(most, own + int(lending.borrowing[row, kind]))
-        for each in below:
-            private = int(lending.private[each, kind]) if lending.active else 0
-            passes += max(0, self._passes[each] - private)
-        self._own[row] = own
-        self._wants[row] = wants if row in quotas.soft else min(wants, most)
-        self._passes[row] = min(passes, self._wants[row])
+                cap = min(cap, nominal + int(lending.borrowing[row, kind]))
+        for child in children:
+            private = int(lending.private[child, kind]) if lending.active else 0
+            shared_demand += max(0, self._shared_demand[child] - private)
+        self._nominal[row] = nominal
+        self._demand[row] = demand if row in quotas.soft else min(demand, cap)
+        self._shared_demand[row] = min(shared_demand, self._demand[row])
 
-    def _at_itself(self, row: int) -> int:
+    def _direct_demand(self, row: int) -> int:
         quotas, kind = self._state.quotas, self._kind
-        below = sum(quotas.taken(each, kind) for each in quotas.below.get(row, ()))
-        return quotas.taken(row, kind) - below + self._waiting.get(row, 0)
+        child_usage = sum(quotas.charged(child, kind) for child in quotas.child_rows.get(row, ()))
+        return quotas.charged(row, kind) - child_usage + self._waiting.get(row, 0)
 
     def _members(self, row: int) -> list[Member]:
         """List a quota's members, replacing an unbounded `default` with its children."""
         quotas = self._state.quotas
-        found = [Member(row, WEIGHT_ONE, self._at_itself(row), itself=True)]
-        for each in quotas.below.get(row, ()):
-            if self._is_no_group(each):
-                found += self._members(each)
+        members = [Member(row, WEIGHT_ONE, self._direct_demand(row), is_direct=True)]
+        for child in quotas.child_rows.get(row, ()):
+            if self._is_transparent(child):
+                members += self._members(child)
                 continue
-            found.append(Member(each, quotas.weights[each], self._wants[each], self._own[each]))
-        return found
+            members.append(
+                Member(child, quotas.weights[child], self._demand[child], self._nominal[child])
+            )
+        return members
 
-    def _is_no_group(self, row: int) -> bool:
+    def _is_transparent(self, row: int) -> bool:
         quotas, kind = self._state.quotas, self._kind
         if quotas.names[row] != DEFAULT or quotas.limit.item(row, kind) != NO_LIMIT:
             return False
-        return not quotas.lending.active or row not in quotas.lending.ruled
+        return not quotas.lending.active or row not in quotas.lending.configured_rows
 
-    def _share_out(self, row: int) -> None:
+    def _distribute(self, row: int) -> None:
         """Divide a quota's entitlement among its members."""
-        if self._is_no_group(row):
+        if self._is_transparent(row):
             return  # Its members were handled with its parent's.
-        members, (part, whole) = self._members(row), self._of[row]
+        members, (numerator, denominator) = self._members(row), self._entitlement[row]
         # Scale by the entitlement's denominator to stay in integers.
-        own = [(min(each.own, each.wants) * whole, each.own) for each in members]
-        left = part - sum(amount for amount, _ in own)
-        if left <= 0:
-            given = fill(part, own)
+        nominal = [
+            (min(member.nominal, member.demand) * denominator, member.nominal) for member in members
+        ]
+        remaining = numerator - sum(amount for amount, _ in nominal)
+        if remaining <= 0:
+            shares = water_fill(numerator, nominal)
         else:
-            more = [
-                (each.wants * whole - got, each.weight)
-                for each, (got, _) in zip(members, own, strict=True)
+            unmet = [
+                (member.demand * denominator - guaranteed, member.weight)
+                for member, (guaranteed, _) in zip(members, nominal, strict=True)
             ]
-            more = self._by_past_use(members, more)
-            given = [
-                (got * parts + besides, parts)
-                for (got, _), (besides, parts) in zip(own, fill(left, more), strict=True)
+            unmet = self._reweight_by_history(members, unmet)
+            shares = [
+                (guaranteed * scale + extra, scale)
+                for (guaranteed, _), (extra, scale) in zip(
+                    nominal, water_fill(remaining, unmet), strict=True
+                )
             ]
-        for each, (amount, parts) in zip(members, given, strict=True):
-            self._give(row, each, (amount, parts * whole))
+        for member, (amount, scale) in zip(members, shares, strict=True):
+            self._assign(row, member, (amount, scale * denominator))
 
-    def _by_past_use(self, members: list[Member], more: list[Want]) -> list[Want]:
+    def _reweight_by_history(
+        self, members: list[Member], unmet: list[WeightedDemand]
+    ) -> list[WeightedDemand]:
         """Reduce the weights of members whose historical usage exceeds their share."""
         state, factor = self._state, self._state.queue.settings.past_weight
         fleet = state.fleet.totals[self._kind]
-        if not factor or not state.quotas.past.on or not fleet:
-            return more
-        weights = sum(weight for amount, weight in more if amount)
-        found = []
-        for each, (amount, weight) in zip(members, more, strict=True):
-            used, parts = self._used(each)
-            by_weight = (WEIGHT_ONE + factor) * weight * fleet * parts
-            found.append((amount, max(0, by_weight - factor * used * weights)))
-        return found
+        if not factor or not state.quotas.history.enabled or not fleet:
+            return unmet
+        weights = sum(weight for amount, weight in unmet if amount)
+        reweighted = []
+        for member, (amount, weight) in zip(members, unmet, strict=True):
+            used, scale = self._historical_usage(member)
+            by_weight = (WEIGHT_ONE + factor) * weight * fleet * scale
+            reweighted.append((amount, max(0, by_weight - factor * used * weights)))
+        return reweighted
 
-    def _used(self, member: Member) -> tuple[int, int]:
+    def _historical_usage(self, member: Member) -> tuple[int, int]:
         """Return a member's historical usage as `(numerator, denominator)`."""
-        amounts, parts = past_use(self._state, member.row)
+        amounts, scale = historical_usage(self._state, member.row)
         used = amounts.get(self._kind, 0)
-        if member.itself:
-            below = self._state.quotas.below.get(member.row, ())
-            used -= sum(past_use(self._state, each)[0].get(self._kind, 0) for each in below)
-        return used, parts
+        if member.is_direct:
+            children = self._state.quotas.child_rows.get(member.row, ())
+            used -= sum(
+                historical_usage(self._state, each)[0].get(self._kind, 0) for each in children
+            )
+        return used, scale
 
-    def _give(self, row: int, member: Member, share: Share) -> None:
-        if not member.itself:
-            self._of[member.row] = share
-        above = member.row if member.itself else self._state.quotas.parents[member.row]
+    def _assign(self, row: int, member: Member, share: Share) -> None:
+        if not member.is_direct:
+            self._entitlement[member.row] = share
+        above = member.row if member.is_direct else self._state.quotas.parents[member.row]
         if above != row:  # A transparent `default` gets the sum of its members.
-            part, whole = self._of.get(above, NOTHING)
-            self._of[above] = part * share[1] + share[0] * whole, whole * share[1]
+            numerator, denominator = self._entitlement.get(above, ZERO_SHARE)
+            self._entitlement[above] = (
+                numerator * share[1] + share[0] * denominator,
+                denominator * share[1],
+            )
 
 
 def _top_down(state: State) -> list[int]:
     """Return all quota rows, parents before children."""
     found = [state.quotas.row(ROOT)]
     for row in found:
-        found += state.quotas.below.get(row, ())
+        found += state.quotas.child_rows.get(row, ())
     return found
 
 
 def entitlements(state: State) -> dict[str, Vector]:
     """Return each quota's entitlement to every kind in use or requested, by quota name."""
     found: dict[str, dict[str, int]] = {name: {} for name in state.quotas.names if name}
-    for kind, waiting in _waiting(state).items():
+    for kind, waiting in _pending_demand(state).items():
         name = state.kinds.names[kind]
-        of_kind = Entitlements(state, kind, waiting)
+        kind_entitlements = Entitlements(state, kind, waiting)
         for row in state.quotas.rows_in_order():
-            found[state.quotas.names[row]][name] = of_kind.of(row)
+            found[state.quotas.names[row]][name] = kind_entitlements.amount(row)
     return {name: tuple(sorted(amounts.items())) for name, amounts in found.items()}
 
 
-def _waiting(state: State) -> dict[int, dict[int, int]]:
+def _pending_demand(state: State) -> dict[int, dict[int, int]]:
     """Return pending demand by kind and quota row, with an entry for every kind in use."""
     quotas = state.quotas
     taken = quotas.used[quotas.row(ROOT)] + quotas.held[quotas.row(ROOT)]
@@ -204,36 +219,42 @@ def _waiting(state: State) -> dict[int, dict[int, int]]:
         row = quotas.charged_row(waiting.queued.agent_type)
         for kind, amount in state.kinds.columns(waiting.queued.demand).items():
             rows = found.setdefault(kind, {})
-            rows[row] = rows.get(row, 0) + amount * waiting.left
+            rows[row] = rows.get(row, 0) + amount * waiting.remaining
     return found
 
 
-def fill(capacity: int, wants: Sequence[Want]) -> list[Share]:
+def water_fill(capacity: int, demands: Sequence[WeightedDemand]) -> list[Share]:
     """Divide a non-negative capacity by weighted max-min fairness in O(n log n)."""
-    given: list[Share] = [(0, 1)] * len(wants)
-    left = _share_out(capacity, wants, [p for p, (_, weight) in enumerate(wants) if weight], given)
+    shares: list[Share] = [(0, 1)] * len(demands)
+    remaining = _fill_subset(
+        capacity, demands, [p for p, (_, weight) in enumerate(demands) if weight], shares
+    )
     # Zero-weight demands share the remainder equally.
-    alike = [(amount, 1) for amount, _ in wants]
-    _share_out(left, alike, [p for p, (_, weight) in enumerate(wants) if not weight], given)
-    return given
+    equal_weights = [(amount, 1) for amount, _ in demands]
+    _fill_subset(
+        remaining, equal_weights, [p for p, (_, weight) in enumerate(demands) if not weight], shares
+    )
+    return shares
 
 
-def _share_out(left: int, wants: Sequence[Want], places: list[int], given: list[Share]) -> int:
+def _fill_subset(
+    remaining: int, demands: Sequence[WeightedDemand], indexes: list[int], shares: list[Share]
+) -> int:
     """Fill `shares` at `indexes` and return the remaining capacity."""
 
     def by_weight(one: int, other: int) -> int:
-        return wants[one][0] * wants[other][1] - wants[other][0] * wants[one][1]
+        return demands[one][0] * demands[other][1] - demands[other][0] * demands[one][1]
 
-    weights = sum(wants[place][1] for place in places)
+    weights = sum(demands[index][1] for index in indexes)
     # Sort by amount / weight: once one demand exceeds its share, all later ones do.
-    order = sorted(places, key=cmp_to_key(by_weight))
-    for number, place in enumerate(order):
-        amount, weight = wants[place]
-        if amount * weights > left * weight:
+    order = sorted(indexes, key=cmp_to_key(by_weight))
+    for number, index in enumerate(order):
+        amount, weight = demands[index]
+        if amount * weights > remaining * weight:
             for each in order[number:]:
-                given[each] = (left * wants[each][1], weights)
+                shares[each] = (remaining * demands[each][1], weights)
             return 0
-        given[place] = (amount, 1)
-        left -= amount
+        shares[index] = (amount, 1)
+        remaining -= amount
         weights -= weight
-    return left
+    return remaining

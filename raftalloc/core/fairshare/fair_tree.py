@@ -21,12 +21,18 @@ from functools import cmp_to_key
 from itertools import pairwise
 from typing import Final
 
-from raftalloc.core.fairshare.hierarchy import dominant, is_group, members_of, past_use, path_of
+from raftalloc.core.fairshare.hierarchy import (
+    dominant_share,
+    historical_usage,
+    is_group,
+    member_rows,
+    ranking_path,
+)
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.state.quotas import DEFAULT, ROOT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import NOTHING, Levels, Share, compare, is_less
-from raftalloc.core.state.usage_history import ONE, power_of_two
+from raftalloc.core.state.shares import ZERO_SHARE, Share, SharePath, compare_share_paths, is_less
+from raftalloc.core.state.usage_history import FIXED_ONE, power_of_two
 
 LAST: Final[Share] = (1, 0)
 """An infinite share, which ranks zero-weight quotas last regardless of usage."""
@@ -35,138 +41,142 @@ Member = tuple[int, int]
 """`(parent row, row)`. Equal rows denote usage charged directly to that quota."""
 
 
-def levels_of(state: State, row: int) -> Levels:
+def share_levels(state: State, row: int) -> SharePath:
     """Return U / S at each level down to an agent type. `row` is -1 for an unknown type."""
-    levels = tuple(_level(state, member) for member in _way_to(state, row)) or (NOTHING,)
-    return levels + _best_below(state, _tied(state, levels))
+    levels = tuple(_level(state, member) for member in _path_from_root(state, row)) or (ZERO_SHARE,)
+    return levels + _best_member_levels(state, _tied_groups(state, levels))
 
 
 def named_levels(state: State, row: int) -> list[tuple[str, Share]]:
     """Return `(quota name, U / S)` per level, without the tie-breaking levels."""
-    way = _way_to(state, row)
-    return [(state.quotas.names[member[1]], _level(state, member)) for member in way]
+    edges = _path_from_root(state, row)
+    return [(state.quotas.names[member[1]], _level(state, member)) for member in edges]
 
 
-def part_used(state: State, row: int) -> Share:
+def historical_share(state: State, row: int) -> Share:
     """Return a subtree's dominant historical usage as a fraction of the fleet."""
-    return _use(state, row) if row >= 0 else NOTHING
+    return _subtree_usage(state, row) if row >= 0 else ZERO_SHARE
 
 
-def shown_factors(state: State) -> dict[str, int]:
+def display_factors(state: State) -> dict[str, int]:
     """Return fair-share factors in millionths, or nothing if usage history is disabled."""
     quotas = state.quotas
-    if not quotas.past.on:
+    if not quotas.history.enabled:
         return {}
-    if state.queue.by_tree():
-        return factors(state)
+    if state.queue.uses_fair_tree():
+        return fair_tree_factors(state)
     rows = [row for row in quotas.rows_in_order() if quotas.names[row] not in (ROOT, DEFAULT)]
     return {quotas.names[row]: classic_factor(state, row) for row in rows}
 
 
-def factors(state: State) -> dict[str, int]:
+def fair_tree_factors(state: State) -> dict[str, int]:
     """Return each agent type's Fair Tree factor in millionths; the top rank has factor 1.
 
     Agent types are leaves and quotas with direct usage. O(quotas log quotas).
     """
-    found = [(levels_of(state, row), row) for row in _users(state)]
+    found = [(share_levels(state, row), row) for row in _agent_type_rows(state)]
     found.sort(key=cmp_to_key(_compare))
     ranked: dict[str, int] = {}
-    rank, before = len(found), (NOTHING,) if not found else found[0][0]
-    for place, (levels, row) in enumerate(found):
-        if compare(before, levels):
-            rank, before = len(found) - place, levels
+    rank, previous = len(found), (ZERO_SHARE,) if not found else found[0][0]
+    for index, (levels, row) in enumerate(found):
+        if compare_share_paths(previous, levels):
+            rank, previous = len(found) - index, levels
         ranked[state.quotas.names[row]] = rank * MILLION // len(found)
     return ranked
 
 
-def _compare(one: tuple[Levels, int], other: tuple[Levels, int]) -> int:
-    return compare(one[0], other[0])
+def _compare(first: tuple[SharePath, int], other: tuple[SharePath, int]) -> int:
+    return compare_share_paths(first[0], other[0])
 
 
-def _users(state: State) -> Iterator[int]:
+def _agent_type_rows(state: State) -> Iterator[int]:
     top = state.quotas.row(ROOT)
     rows = [top]
     for row in rows:
-        members = list(members_of(state, row))
+        members = list(member_rows(state, row))
         rows += members
-        if row != top and (not members or _own_use(state, row)[0]):
+        if row != top and (not members or _direct_usage(state, row)[0]):
             yield row
 
 
-def _way_to(state: State, row: int) -> list[Member]:
+def _path_from_root(state: State, row: int) -> list[Member]:
     if row < 0:
         return []
-    path = [*path_of(state, row), state.quotas.row(ROOT)]
-    way = [(above, each) for each, above in pairwise(path)]
-    return [*reversed(way), (row, row)] if is_group(state, row) else way[::-1]
+    path = [*ranking_path(state, row), state.quotas.row(ROOT)]
+    edges = [(parent, child) for child, parent in pairwise(path)]
+    return [*reversed(edges), (row, row)] if is_group(state, row) else edges[::-1]
 
 
 def _level(state: State, member: Member) -> Share:
-    above, row = member
-    weight = WEIGHT_ONE if above == row else state.quotas.weights[row]
+    parent, row = member
+    weight = WEIGHT_ONE if parent == row else state.quotas.weights[row]
     if not weight:
         return LAST
-    part, whole = _own_use(state, row) if above == row else _use(state, row)
-    if not part:
-        return NOTHING
-    most, of = _use(state, above)
-    return part * of * _weights(state, above), whole * most * weight
+    numerator, denominator = (
+        _direct_usage(state, row) if parent == row else _subtree_usage(state, row)
+    )
+    if not numerator:
+        return ZERO_SHARE
+    total, total_scale = _subtree_usage(state, parent)
+    return numerator * total_scale * _total_member_weight(
+        state, parent
+    ), denominator * total * weight
 
 
-def _use(state: State, row: int) -> Share:
+def _subtree_usage(state: State, row: int) -> Share:
     """Return a subtree's dominant historical usage, cached."""
-    known = state.shares.past.get(row)
-    if known is None:
-        amounts, parts = past_use(state, row)
-        known = state.shares.past[row] = dominant(state, amounts, WEIGHT_ONE, parts)
-    return known
+    cached = state.shares.historical.get(row)
+    if cached is None:
+        amounts, scale = historical_usage(state, row)
+        cached = state.shares.historical[row] = dominant_share(state, amounts, WEIGHT_ONE, scale)
+    return cached
 
 
-def _own_use(state: State, row: int) -> Share:
+def _direct_usage(state: State, row: int) -> Share:
     """Return the dominant historical usage charged directly to a quota, cached."""
-    known = state.shares.past.get(~row)
-    if known is None:
-        amounts, parts = past_use(state, row)
-        for each in members_of(state, row):
-            for kind, amount in past_use(state, each)[0].items():
+    cached = state.shares.historical.get(~row)
+    if cached is None:
+        amounts, scale = historical_usage(state, row)
+        for child in member_rows(state, row):
+            for kind, amount in historical_usage(state, child)[0].items():
                 amounts[kind] -= amount
-        known = state.shares.past[~row] = dominant(state, amounts, WEIGHT_ONE, parts)
-    return known
+        cached = state.shares.historical[~row] = dominant_share(state, amounts, WEIGHT_ONE, scale)
+    return cached
 
 
-def _weights(state: State, above: int) -> int:
-    known = state.shares.weights.get(above)
-    if known is None:
-        known = sum(state.quotas.weights[each] for each in members_of(state, above))
-        state.shares.weights[above] = known
-    return known
+def _total_member_weight(state: State, parent: int) -> int:
+    cached = state.shares.weights.get(parent)
+    if cached is None:
+        cached = sum(state.quotas.weights[child] for child in member_rows(state, parent))
+        state.shares.weights[parent] = cached
+    return cached
 
 
-def _tied(state: State, levels: Levels) -> list[int]:
+def _tied_groups(state: State, levels: SharePath) -> list[int]:
     """Return the groups whose path from the root has exactly these levels."""
     groups = [state.quotas.row(ROOT)]
     if len(levels) > _groups_depth(state):
         return []
     for level in levels:
-        groups = [each for above in groups for each in _groups_at(state, above, level)]
+        groups = [child for parent in groups for child in _groups_at(state, parent, level)]
     return groups
 
 
-def _groups_at(state: State, above: int, level: Share) -> list[int]:
+def _groups_at(state: State, parent: int, level: Share) -> list[int]:
     """Return the child groups with this U / S. The index is cached between grants."""
-    known = state.shares.groups_at.get(above)
-    if known is None:
-        known = state.shares.groups_at[above] = {}
-        for each in _groups_below(state, above):
-            found = _level(state, (above, each))
-            known.setdefault(_bucket(found), []).append((each, found))
-    return [each for each, other in known.get(_bucket(level), ()) if _is_equal(other, level)]
+    cached = state.shares.groups_by_level.get(parent)
+    if cached is None:
+        cached = state.shares.groups_by_level[parent] = {}
+        for child in _child_groups(state, parent):
+            found = _level(state, (parent, child))
+            cached.setdefault(_bucket(found), []).append((child, found))
+    return [child for child, other in cached.get(_bucket(level), ()) if _is_equal(other, level)]
 
 
 def _bucket(level: Share) -> int:
     """Hash a fraction so that equal values collide and unequal ones rarely do."""
-    part, whole = level
-    return part * ONE // whole if whole else -1
+    numerator, denominator = level
+    return numerator * FIXED_ONE // denominator if denominator else -1
 
 
 def _groups_depth(state: State) -> int:
@@ -175,23 +185,23 @@ def _groups_depth(state: State) -> int:
         depth, groups = -1, [state.quotas.row(ROOT)]
         while groups:
             depth += 1
-            groups = [each for above in groups for each in _groups_below(state, above)]
+            groups = [child for parent in groups for child in _child_groups(state, parent)]
         state.shares.groups_depth = depth
     return state.shares.groups_depth
 
 
-def _groups_below(state: State, above: int) -> list[int]:
-    known = state.shares.groups_below.get(above)
-    if known is None:
-        known = [each for each in members_of(state, above) if is_group(state, each)]
-        state.shares.groups_below[above] = known
-    return known
+def _child_groups(state: State, parent: int) -> list[int]:
+    cached = state.shares.child_groups.get(parent)
+    if cached is None:
+        cached = [child for child in member_rows(state, parent) if is_group(state, child)]
+        state.shares.child_groups[parent] = cached
+    return cached
 
 
-def _best_below(state: State, groups: list[int]) -> Levels:
+def _best_member_levels(state: State, groups: list[int]) -> SharePath:
     """Merge the groups' members and return the remaining levels of the best agent type."""
-    members = [(above, each) for above in groups for each in members_of(state, above)]
-    members += [(group, group) for group in groups if _own_use(state, group)[0]]
+    members = [(parent, child) for parent in groups for child in member_rows(state, parent)]
+    members += [(group, group) for group in groups if _direct_usage(state, group)[0]]
     if not members:
         return ()
     levels = [_level(state, member) for member in members]
@@ -200,14 +210,14 @@ def _best_below(state: State, groups: list[int]) -> Levels:
         least = level if is_less(level, least) else least
     best = [
         row
-        for (above, row), level in zip(members, levels, strict=True)
-        if above != row and is_group(state, row) and _is_equal(level, least)
+        for (parent, row), level in zip(members, levels, strict=True)
+        if parent != row and is_group(state, row) and _is_equal(level, least)
     ]
-    return (least, *_best_below(state, best))
+    return (least, *_best_member_levels(state, best))
 
 
-def _is_equal(one: Share, other: Share) -> bool:
-    return one[0] * other[1] == other[0] * one[1]
+def _is_equal(first: Share, other: Share) -> bool:
+    return first[0] * other[1] == other[0] * first[1]
 
 
 # Classic fair-share factor
@@ -215,40 +225,51 @@ def _is_equal(one: Share, other: Share) -> bool:
 
 def classic_factor(state: State, row: int) -> int:
     """Return 2^(-U / S) in rounded millionths, for effective usage U and normalized weight S."""
-    (part, whole), (share, of) = effective_use(state, row), _part_by_weight(state, row)
+    (numerator, denominator), (share, share_scale) = (
+        effective_usage(state, row),
+        _normalized_weight(state, row),
+    )
     if not share:
         return 0
-    power = power_of_two(part * of, whole * share)
-    return (MILLION * ONE + power // 2) // power
+    power = power_of_two(numerator * share_scale, denominator * share)
+    return (MILLION * FIXED_ONE + power // 2) // power
 
 
-def effective_use(state: State, row: int) -> Share:
+def effective_usage(state: State, row: int) -> Share:
     """Return normalized usage, pulled toward the parent's by the weight among siblings."""
-    parent, root = _parent_of(state, row), state.quotas.row(ROOT)
-    part, whole = _part_of_use(state, row)
+    parent, root = _parent_row(state, row), state.quotas.row(ROOT)
+    numerator, denominator = _normalized_usage(state, row)
     if parent == root:
-        return part, whole
-    above, of = effective_use(state, parent)
-    weight, weights = state.quotas.weights[row], _weights(state, parent) or 1
+        return numerator, denominator
+    parent_usage, parent_scale = effective_usage(state, parent)
+    weight, weights = state.quotas.weights[row], _total_member_weight(state, parent) or 1
     # U + (parent's U - U) * weight / weights
-    return part * of * (weights - weight) + above * whole * weight, whole * of * weights
+    return numerator * parent_scale * (
+        weights - weight
+    ) + parent_usage * denominator * weight, denominator * parent_scale * weights
 
 
-def _part_of_use(state: State, row: int) -> Share:
-    (part, whole), (most, of) = _use(state, row), _use(state, state.quotas.row(ROOT))
-    return (part * of, whole * most) if most else NOTHING
+def _normalized_usage(state: State, row: int) -> Share:
+    (numerator, denominator), (total, total_scale) = (
+        _subtree_usage(state, row),
+        _subtree_usage(state, state.quotas.row(ROOT)),
+    )
+    return (numerator * total_scale, denominator * total) if total else ZERO_SHARE
 
 
-def _part_by_weight(state: State, row: int) -> Share:
-    part, whole, root = 1, 1, state.quotas.row(ROOT)
+def _normalized_weight(state: State, row: int) -> Share:
+    numerator, denominator, root = 1, 1, state.quotas.row(ROOT)
     while row != root:
-        parent = _parent_of(state, row)
-        part, whole = part * state.quotas.weights[row], whole * (_weights(state, parent) or 1)
+        parent = _parent_row(state, row)
+        numerator, denominator = (
+            numerator * state.quotas.weights[row],
+            denominator * (_total_member_weight(state, parent) or 1),
+        )
         row = parent
-    return part, whole
+    return numerator, denominator
 
 
-def _parent_of(state: State, row: int) -> int:
+def _parent_row(state: State, row: int) -> int:
     """Return the parent row, skipping `default`."""
-    path = list(path_of(state, row))
+    path = list(ranking_path(state, row))
     return path[1] if len(path) > 1 else state.quotas.row(ROOT)

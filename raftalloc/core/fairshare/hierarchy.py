@@ -13,28 +13,28 @@ import numpy as np
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.state.quotas import DEFAULT, ROOT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import Share, greatest
+from raftalloc.core.state.shares import Share, max_share
 from raftalloc.core.state.usage_history import Amounts
 
 
-def path_of(state: State, row: int) -> Iterator[int]:
+def ranking_path(state: State, row: int) -> Iterator[int]:
     """Yield the quotas that determine a rank, from `row` up to the top level."""
     quotas = state.quotas
     root, default = quotas.row(ROOT), quotas.row(DEFAULT)
     if row in (root, default):
         yield row
         return
-    for each in quotas.chain(row):
-        if each not in (root, default):
-            yield each
+    for ancestor in quotas.chain(row):
+        if ancestor not in (root, default):
+            yield ancestor
 
 
-def members_of(state: State, row: int) -> Iterator[int]:
+def member_rows(state: State, row: int) -> Iterator[int]:
     """Yield a quota's children, replacing `default` with its own children."""
     default = state.quotas.row(DEFAULT)
-    for child in state.quotas.below.get(row, ()):
+    for child in state.quotas.child_rows.get(row, ()):
         if child == default:
-            yield from state.quotas.below.get(default, ())
+            yield from state.quotas.child_rows.get(default, ())
         else:
             yield child
 
@@ -43,65 +43,67 @@ def is_flat(state: State) -> bool:
     """Return whether the tree has no groups, so that one level of shares decides."""
     quotas = state.quotas
     root, default = quotas.row(ROOT), quotas.row(DEFAULT)
-    groups = len(quotas.below) - (root in quotas.below) - (default in quotas.below)
+    groups = len(quotas.child_rows) - (root in quotas.child_rows) - (default in quotas.child_rows)
     return groups == 0
 
 
 def is_group(state: State, row: int) -> bool:
     """Return whether a quota has children and is neither `root` nor `default`."""
     quotas = state.quotas
-    return row in quotas.below and row not in (quotas.row(ROOT), quotas.row(DEFAULT))
+    return row in quotas.child_rows and row not in (quotas.row(ROOT), quotas.row(DEFAULT))
 
 
-def charged(state: State, row: int) -> Amounts:
+def current_usage(state: State, row: int) -> Amounts:
     """Return a subtree's usage by kind, including amounts held by open reservations."""
     taken = state.quotas.used[row] + state.quotas.held[row]
     return {kind: int(taken[kind]) for kind in np.flatnonzero(taken).tolist()}
 
 
-def past_use(state: State, row: int) -> tuple[Amounts, int]:
+def historical_usage(state: State, row: int) -> tuple[Amounts, int]:
     """Return a subtree's historical usage for ordering, and its scale per canonical unit.
 
     Fall back to current usage if history is disabled.
     """
-    past, amounts = state.quotas.past, charged(state, row)
-    if not past.on:
+    history, amounts = state.quotas.history, current_usage(state, row)
+    if not history.enabled:
         return amounts, 1
-    at_ms = past.looks_ms()
-    return past.all_used(row, amounts, at_ms), past.weight(at_ms)
+    at_ms = history.next_sample_ms()
+    return history.scaled_usage(row, amounts, at_ms), history.weight(at_ms)
 
 
-def used_until_now(state: State, row: int) -> Amounts:
+def average_usage(state: State, row: int) -> Amounts:
     """Return a subtree's average usage up to now, in canonical units rounded down."""
-    past = state.quotas.past
-    weight = past.weight(state.now_ms)
-    used = past.all_used(row, charged(state, row), state.now_ms) if weight else {}
+    history = state.quotas.history
+    weight = history.weight(state.now_ms)
+    used = history.scaled_usage(row, current_usage(state, row), state.now_ms) if weight else {}
     return {kind: amount // weight for kind, amount in used.items()}
 
 
-def counted(state: State, row: int) -> Amounts:
+def blended_usage(state: State, row: int) -> Amounts:
     """Return current plus `past_weight` times historical usage, scaled by `usage_scale`."""
-    part = state.queue.settings.past_weight
-    if not part or not state.quotas.past.on:
-        return charged(state, row)
-    used, unit = past_use(state, row)
-    held = charged(state, row)
-    return {kind: held.get(kind, 0) * unit * WEIGHT_ONE + part * used[kind] for kind in used}
+    history_weight = state.queue.settings.past_weight
+    if not history_weight or not state.quotas.history.enabled:
+        return current_usage(state, row)
+    used, unit = historical_usage(state, row)
+    held = current_usage(state, row)
+    return {
+        kind: held.get(kind, 0) * unit * WEIGHT_ONE + history_weight * used[kind] for kind in used
+    }
 
 
-def parts_of(state: State) -> int:
+def usage_scale(state: State) -> int:
     """Return the value of one canonical unit in `blended_usage`."""
-    past = state.quotas.past
-    if not state.queue.settings.past_weight or not past.on:
+    history = state.quotas.history
+    if not state.queue.settings.past_weight or not history.enabled:
         return 1
-    return WEIGHT_ONE * past.weight(past.looks_ms())
+    return WEIGHT_ONE * history.weight(history.next_sample_ms())
 
 
-def dominant(state: State, amounts: Amounts, weight: int, parts: int) -> Share:
+def dominant_share(state: State, amounts: Amounts, weight: int, scale: int) -> Share:
     """Return the largest fleet fraction of `amounts / scale` over `weight` (thousandths)."""
     totals = state.fleet.totals
     # A kind with no capacity left in the fleet counts as fully used.
-    return greatest(
-        (amount * WEIGHT_ONE, (totals[kind] * parts or amount) * weight)
+    return max_share(
+        (amount * WEIGHT_ONE, (totals[kind] * scale or amount) * weight)
         for kind, amount in amounts.items()
     )

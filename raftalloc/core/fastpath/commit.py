@@ -13,25 +13,25 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from raftalloc.core.columnar.columns import Column, repeated, says_one
+from raftalloc.core.columnar.columns import Column, broadcast, is_broadcast
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.encoding.blocks import Columns, Rows, translated
-from raftalloc.core.encoding.results import EVENTS, Answers, Happenings
+from raftalloc.core.encoding.blocks import MixedRecords, RecordColumns, map_string_indices
+from raftalloc.core.encoding.results import EVENTS, EventColumns, OutcomeColumns
 from raftalloc.core.fastpath.eligibility import Batch
-from raftalloc.core.fastpath.kernel_arrays import Asked, Told
-from raftalloc.core.fastpath.strings import Wording
+from raftalloc.core.fastpath.kernel_arrays import KernelInput, KernelOutput
+from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.events import RELEASED, Answered, Ended, Granted
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import State
-from raftalloc.core.state.sessions import Run as Attempts
+from raftalloc.core.state.sessions import OutcomeBatch as Attempts
 
-_GRANTED, _ENDED, _ANSWERED = (EVENTS.numbers[each] for each in (Granted, Ended, Answered))
-_NAMES = ("agent", "agent_type", "workflow", "principal")
+_GRANTED, _ENDED, _ANSWERED = (EVENTS.type_ids[each] for each in (Granted, Ended, Answered))
+_STRING_COLUMNS = ("agent", "agent_type", "workflow", "principal")
 """The allocation table's string columns, in interning order."""
-_NOTHING = np.zeros(0, np.int64)
+_EMPTY = np.zeros(0, np.int64)
 
-Numbered = NDArray[np.uint8]
+TypeIds = NDArray[np.uint8]
 """The type id of each event, shape (events,)."""
 
 
@@ -44,94 +44,119 @@ class Run:
 
     batch: Batch
     row: int
-    grants: slice
-    given: slice
-    asked: Asked
-    told: Told
+    grant_slice: slice
+    release_slice: slice
+    inputs: KernelInput
+    outputs: KernelOutput
 
     @property
-    def releases(self) -> Mask:
+    def is_release(self) -> Mask:
         """Mask of the commands that are releases, shape (commands,)."""
-        releases: Mask = self.asked.releases
+        releases: Mask = self.inputs.is_release
         return releases
 
-    def first(self, count: int) -> Run:
+    def prefix(self, count: int) -> Run:
         """Return a view of the first `count` commands."""
-        if count == len(self.releases):
+        if count == len(self.is_release):
             return self
-        back = int(self.releases[:count].sum())
-        grants = count - back
-        parts = self.asked.starts[grants]
-        of_asked = (count, *[back] * 4, *[grants] * 4, grants + 1, parts, parts)
-        of_told = (count, count, *[grants] * 4, parts, *[back] * 3)
+        release_count = int(self.is_release[:count].sum())
+        grants = count - release_count
+        parts = self.inputs.starts[grants]
+        input_lengths = (count, *[release_count] * 4, *[grants] * 4, grants + 1, parts, parts)
+        output_lengths = (count, count, *[grants] * 4, parts, *[release_count] * 3)
         return Run(
             self.batch,
             self.row,
-            slice(self.grants.start, self.grants.start + grants),
-            slice(self.given.start, self.given.start + back),
-            Asked(*(column[:end] for column, end in zip(self.asked, of_asked, strict=True))),
-            Told(*(column[:end] for column, end in zip(self.told, of_told, strict=True))),
+            slice(self.grant_slice.start, self.grant_slice.start + grants),
+            slice(self.release_slice.start, self.release_slice.start + release_count),
+            KernelInput(
+                *(column[:end] for column, end in zip(self.inputs, input_lengths, strict=True))
+            ),
+            KernelOutput(
+                *(column[:end] for column, end in zip(self.outputs, output_lengths, strict=True))
+            ),
         )
 
 
-def carry_on(state: State, run: Run, count: int) -> tuple[Happenings, Answers]:
+def finish_run(state: State, run: Run, count: int) -> tuple[EventColumns, OutcomeColumns]:
     """Finish the `count` commands that the kernel applied; return events and outcomes."""
-    run = run.first(count)
-    caused, events, answers = change(state, run)
-    everyone = slice(run.row, run.row + count)
-    answered = keep_answers(state, run.batch, everyone, answers)
-    return tell(run.batch, everyone, caused, events, answered), answers
+    run = run.prefix(count)
+    type_ids, events, outcomes = update_state(state, run)
+    selection = slice(run.row, run.row + count)
+    answered = record_outcomes(state, run.batch, selection, outcomes)
+    return interleave_events(run.batch, selection, type_ids, events, answered), outcomes
 
 
-def change(state: State, run: Run) -> tuple[Numbered, dict[int, Columns], Answers]:
+def update_state(
+    state: State, run: Run
+) -> tuple[TypeIds, dict[int, RecordColumns], OutcomeColumns]:
     """Update all but the sessions; return event type ids, events by type, and outcomes."""
-    told, releases, wording = run.told, run.releases, run.batch.wording
+    outputs, releases, strings = run.outputs, run.is_release, run.batch.strings
     # Resolve node ids in one call, because the three lists mostly name the same nodes.
-    nodes = wording.add(np.concatenate([told.left, told.nodes, told.suppliers]), state.fleet.ids_of)
-    back, events = len(told.left), {}
-    if len(told.rows):
-        events[_GRANTED] = _granted(state, run, nodes[back : len(releases)], nodes[len(releases) :])
-    if back:
-        agents = wording.field(run.batch.release, "agent_id", run.given)
-        reasons = wording.same(RELEASED, back)
-        events[_ENDED] = ended(
-            state, run.asked.idents, told, wording, reasons, agents, nodes[:back]
+    nodes = strings.add(
+        np.concatenate([outputs.released_nodes, outputs.nodes, outputs.suppliers]),
+        state.fleet.ids_for_rows,
+    )
+    release_count, events = len(outputs.released_nodes), {}
+    if len(outputs.rows):
+        events[_GRANTED] = _finish_grants(
+            state, run, nodes[release_count : len(releases)], nodes[len(releases) :]
+        )
+    if release_count:
+        agents = strings.remap_field(run.batch.release, "agent_id", run.release_slice)
+        reasons = strings.add_constant(RELEASED, release_count)
+        events[_ENDED] = finish_releases(
+            state,
+            run.inputs.allocation_ids,
+            outputs,
+            strings,
+            reasons,
+            agents,
+            nodes[:release_count],
         )
     status = np.where(releases, DONE, GRANTED)
-    answers = Answers(status, told.subjects, repeated(1, len(releases)), told.tokens, state.index)
-    return np.where(releases, np.uint8(_ENDED), np.uint8(_GRANTED)), events, answers
+    outcomes = OutcomeColumns(
+        status, outputs.subjects, broadcast(1, len(releases)), outputs.tokens, state.index
+    )
+    return np.where(releases, np.uint8(_ENDED), np.uint8(_GRANTED)), events, outcomes
 
 
-def _columns(
-    number: int, count: int, wording: Wording, **streams: Column | tuple[Column, ...]
-) -> Columns:
+def _build_events(
+    type_id: int, count: int, strings: EventStrings, **streams: Column | tuple[Column, ...]
+) -> RecordColumns:
     """Build events of one type. A bare column stands for a one-stream field."""
-    whole = {name: each if isinstance(each, tuple) else (each,) for name, each in streams.items()}
-    return Columns(EVENTS.layouts[number], count, wording.texts, whole)
+    normalized = {
+        name: each if isinstance(each, tuple) else (each,) for name, each in streams.items()
+    }
+    return RecordColumns(EVENTS.layouts[type_id], count, strings.table, normalized)
 
 
-def ended(
+def finish_releases(
     state: State,
     ids: Column,
-    told: Told,
-    wording: Wording,
+    outputs: KernelOutput,
+    strings: EventStrings,
     reasons: Column,
     agents: Column,
     nodes: Column,
-) -> Columns:
+) -> RecordColumns:
     """Release the strings of ended allocations, add tombstones and return `Ended` events.
 
     `reasons`, `agents` and `nodes` hold one index into `strings` per id.
     """
-    leases, names = state.leases, told.names
-    workflows = wording.add(names[:, _NAMES.index("workflow")], state.names.texts)
-    state.names.release_all(names.reshape(-1))
-    leases.ending -= int(np.count_nonzero(told.was_to_end_ms))
-    leases.ended.add_run(ids, translated(reasons, wording.texts, leases.ended.reason), state.now_ms)
-    return _columns(
+    allocations, names = state.allocations, outputs.names
+    workflows = strings.add(names[:, _STRING_COLUMNS.index("workflow")], state.strings.texts)
+    state.strings.release_all(names.reshape(-1))
+    allocations.timed_count -= int(np.count_nonzero(outputs.released_ends_ms))
+    allocations.tombstones.add_batch(
+        ids,
+        map_string_indices(reasons, strings.table, allocations.tombstones.intern_reason),
+        state.now_ms,
+    )
+    return _build_events(
         _ENDED,
         len(ids),
-        wording,
+        strings,
         allocation_id=ids,
         reason=reasons,
         agent_id=agents,
@@ -140,32 +165,33 @@ def ended(
     )
 
 
-def _granted(state: State, run: Run, nodes: Column, suppliers: Column) -> Columns:
+def _finish_grants(state: State, run: Run, nodes: Column, suppliers: Column) -> RecordColumns:
     """Intern the strings of new allocations, advance counters and return `Granted` events.
 
     `nodes` and `suppliers` are indices into the batch's strings.
     """
-    batch, grants, asked, told = run.batch, run.grants, run.asked, run.told
-    allocate, wording, count = batch.allocate, batch.wording, len(nodes)
+    batch, grants, inputs, outputs = run.batch, run.grant_slice, run.inputs, run.outputs
+    allocate, strings, count = batch.allocate, batch.strings, len(nodes)
     agents, types, workflows = (
-        wording.field(allocate, name, grants) for name in ("agent_id", "agent_type", "workflow_id")
+        strings.remap_field(allocate, name, grants)
+        for name in ("agent_id", "agent_type", "workflow_id")
     )
-    principals = wording.field(
-        batch.origins, "principal", slice(run.row, run.row + len(run.releases))
+    principals = strings.remap_field(
+        batch.origins, "principal", slice(run.row, run.row + len(run.is_release))
     )
-    principals = principals[:count] if says_one(principals) else principals[~run.releases]
-    _name(state, told.rows, wording, (agents, types, workflows, principals))
+    principals = principals[:count] if is_broadcast(principals) else principals[~run.is_release]
+    _intern_strings(state, outputs.rows, strings, (agents, types, workflows, principals))
     ids = np.arange(state.next_id, state.next_id + count)
     tokens = np.arange(state.token + 1, state.token + 1 + count)
     state.next_id += count
     state.token += count
-    state.leases.ending += int(np.count_nonzero(told.ends_ms))
+    state.allocations.timed_count += int(np.count_nonzero(outputs.ends_ms))
     lengths, kinds, _ = allocate.streams["demand"]
-    lengths, zeros = lengths[grants], repeated(0, count)
-    return _columns(
+    lengths, zeros = lengths[grants], broadcast(0, count)
+    return _build_events(
         _GRANTED,
         count,
-        wording,
+        strings,
         allocation_id=ids,
         request_id=ids,
         agent_id=agents,
@@ -173,51 +199,63 @@ def _granted(state: State, run: Run, nodes: Column, suppliers: Column) -> Column
         workflow_id=workflows,
         principal=principals,
         priority=allocate.column("priority")[grants],
-        demand=(lengths, wording.keep(kinds[batch.parts(grants)], allocate.texts), asked.amounts),
+        demand=(
+            lengths,
+            strings.remap(kinds[batch.demand_slice(grants)], allocate.string_table),
+            inputs.amounts,
+        ),
         node_id=nodes,
         suppliers=(lengths, suppliers),
-        devices=(zeros, _NOTHING, _NOTHING),
+        devices=(zeros, _EMPTY, _EMPTY),
         token=tokens,
-        expires_ms=told.expires_ms,
-        ends_ms=told.ends_ms,
+        expires_ms=outputs.expires_ms,
+        ends_ms=outputs.ends_ms,
         lease_ttl_ms=allocate.column("lease_ttl_ms")[grants],
         reservation_id=zeros,
         waited_ms=zeros,
     )
 
 
-def _name(state: State, rows: Column, wording: Wording, named: Sequence[Column]) -> None:
+def _intern_strings(
+    state: State, rows: Column, strings: EventStrings, string_columns: Sequence[Column]
+) -> None:
     """Intern strings in row order, so that they get the same ids as on the slow path."""
-    numbers = state.names.acquire_all(wording.texts, np.array(named).T.reshape(-1))
-    for place, name in enumerate(_NAMES):
-        state.leases.table.columns[name][rows] = numbers[place :: len(_NAMES)]
+    numbers = state.strings.acquire_all(strings.table, np.array(string_columns).T.reshape(-1))
+    for position, name in enumerate(_STRING_COLUMNS):
+        state.allocations.table.columns[name][rows] = numbers[position :: len(_STRING_COLUMNS)]
 
 
-def keep_answers(state: State, batch: Batch, among: slice, answers: Answers) -> Columns:
+def record_outcomes(
+    state: State, batch: Batch, selection: slice, outcomes: OutcomeColumns
+) -> RecordColumns:
     """Cache the outcomes of commands that have a session; return their `Answered` events."""
-    sessions, sequences = (batch.origins.column(name)[among] for name in ("session", "sequence"))
-    told = (answers.status, answers.subject, answers.count, answers.token)
-    kept = [sequences, batch.digests()[among], *told]
-    idents, _ = distinct(sessions[::-1])
-    if 0 in idents:
-        idents.remove(0)
-        named = sessions != 0
-        sessions, kept = sessions[named], [column[named] for column in kept]
-    for ident in reversed(idents):  # The most recently used session goes last.
-        its: list[Any] = kept
-        if len(idents) > 1:
-            (rows,) = (sessions == ident).nonzero()
-            its = [column[rows] for column in kept]
-        state.sessions.record_run(Attempts(ident, state.index, *its), state.now_ms)
-    sequences, digests, status, subject, count, token = kept
-    return Columns(
+    sessions, sequences = (
+        batch.origins.column(name)[selection] for name in ("session", "sequence")
+    )
+    outputs = (outcomes.status, outcomes.subject, outcomes.count, outcomes.token)
+    cached = [sequences, batch.digests()[selection], *outputs]
+    session_ids, _ = distinct(sessions[::-1])
+    if 0 in session_ids:
+        session_ids.remove(0)
+        has_session = sessions != 0
+        sessions, cached = sessions[has_session], [column[has_session] for column in cached]
+    for session_id in reversed(session_ids):  # The most recently used session goes last.
+        session_columns: list[Any] = cached
+        if len(session_ids) > 1:
+            (rows,) = (sessions == session_id).nonzero()
+            session_columns = [column[rows] for column in cached]
+        state.sessions.record_batch(
+            Attempts(session_id, state.index, *session_columns), state.now_ms
+        )
+    sequences, digests, status, subject, count, token = cached
+    return RecordColumns(
         EVENTS.layouts[_ANSWERED],
         len(sessions),
         ("",),
         {
             "session": (sessions,),
             "sequence": (sequences,),
-            "key": (repeated(0, len(sessions)),),
+            "key": (broadcast(0, len(sessions)),),
             "digest": (digests,),
             "status": (status,),
             "subject": (subject,),
@@ -227,21 +265,25 @@ def keep_answers(state: State, batch: Batch, among: slice, answers: Answers) -> 
     )
 
 
-def tell(
-    batch: Batch, among: slice, caused: Numbered, events: Mapping[int, Columns], answered: Columns
-) -> Happenings:
+def interleave_events(
+    batch: Batch,
+    selection: slice,
+    type_ids: TypeIds,
+    events: Mapping[int, RecordColumns],
+    answered: RecordColumns,
+) -> EventColumns:
     """Order the events: each command's own event, then its `Answered` event if it has one.
 
     `type_ids` gives each command's event type, and `events` the columns of each type.
     """
-    numbers = np.full(2 * len(caused), _ANSWERED, np.uint8)
-    numbers[::2] = caused
-    causes = np.arange(2 * among.start, 2 * among.stop) >> 1
-    if answered.count < len(caused):
-        there = np.ones(2 * len(caused), np.bool_)
-        there[1::2] = batch.origins.column("session")[among] != 0
-        numbers, causes = numbers[there], causes[there]
-    some = {number: each for number, each in events.items() if each.count}
+    numbers = np.full(2 * len(type_ids), _ANSWERED, np.uint8)
+    numbers[::2] = type_ids
+    causes = np.arange(2 * selection.start, 2 * selection.stop) >> 1
+    if answered.count < len(type_ids):
+        present = np.ones(2 * len(type_ids), np.bool_)
+        present[1::2] = batch.origins.column("session")[selection] != 0
+        numbers, causes = numbers[present], causes[present]
+    by_type = {type_id: each for type_id, each in events.items() if each.count}
     if answered.count:
-        some[_ANSWERED] = answered
-    return Happenings(Rows(EVENTS, numbers.tobytes(), some), causes)
+        by_type[_ANSWERED] = answered
+    return EventColumns(MixedRecords(EVENTS, numbers.tobytes(), by_type), causes)

@@ -15,21 +15,26 @@ from typing import Final
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.columnar.jit import Loop, Room
+from raftalloc.core.columnar.jit import JitLoop, OutputColumn
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.encoding.blocks import COMMANDS, Asks, Columns, translated
-from raftalloc.core.encoding.fields import Strings
-from raftalloc.core.encoding.fingerprints import fingerprints, hashes_of
-from raftalloc.core.fastpath.strings import Wording
+from raftalloc.core.encoding.blocks import (
+    COMMANDS,
+    CommandColumns,
+    RecordColumns,
+    map_string_indices,
+)
+from raftalloc.core.encoding.fields import StringTableBuilder
+from raftalloc.core.encoding.fingerprints import fingerprints, hash_strings
+from raftalloc.core.fastpath.strings import EventStrings
 from raftalloc.core.model.commands import Allocate, Release, Renew
 from raftalloc.core.model.quantities import GPU
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import State
 
-_ALLOCATE: Final = COMMANDS.numbers[Allocate]
-_RELEASE: Final = COMMANDS.numbers[Release]
-_RENEW: Final = COMMANDS.numbers[Renew]
-ALLOCATE: Final = (
+_ALLOCATE: Final = COMMANDS.type_ids[Allocate]
+_RELEASE: Final = COMMANDS.type_ids[Release]
+_RENEW: Final = COMMANDS.type_ids[Renew]
+SUPPORTED_FIELDS: Final = (
     "agent_id",
     "agent_type",
     "workflow_id",
@@ -43,7 +48,7 @@ ALLOCATE: Final = (
 """Allocate fields that the fast path supports. `wait_ms` is safe because a request that does not
 fit falls back to the slow path, which queues it.
 """
-LEASE: Final = (
+SLOW_PATH_COLUMNS: Final = (
     "devices",
     "reservation_id",
     "preemptor",
@@ -57,10 +62,10 @@ LEASE: Final = (
 """Allocation columns that must all be 0 for the kernel to release the row."""
 
 
-PAUSE_MAX: Final = 256
-LOOK_MIN: Final = 32
-_ANYBODY: Final = -1
-_NOBODY: Final = -2
+BACKOFF_MAX: Final = 256
+WINDOW_MIN: Final = 32
+_NO_SESSION: Final = -1
+_UNKNOWN_SESSION: Final = -2
 """Owner sentinels for commands with no session and with an unknown session."""
 
 
@@ -79,145 +84,160 @@ class Batch:
         partial_array: (row, members started) of a job array that the slow path must finish.
     """
 
-    def __init__(self, asks: Asks) -> None:
-        columns = asks.commands.columns
-        numbers = np.frombuffer(asks.commands.numbers, np.uint8)
-        self.grants, self.releases = numbers == _ALLOCATE, numbers == _RELEASE
-        self.renewals = numbers == _RENEW
-        self.allocate = columns.get(_ALLOCATE) or _none_of(_ALLOCATE)
-        self.release = columns.get(_RELEASE) or _none_of(_RELEASE)
-        self.renew = columns.get(_RENEW) or _none_of(_RENEW)
-        self.origins = asks.origins
-        self.wording = Wording(self.allocate.texts or self.release.texts)
+    def __init__(self, envelopes: CommandColumns) -> None:
+        columns = envelopes.commands.columns
+        type_ids = np.frombuffer(envelopes.commands.type_ids, np.uint8)
+        self.is_grant, self.is_release = type_ids == _ALLOCATE, type_ids == _RELEASE
+        self.is_renewal = type_ids == _RENEW
+        self.allocate = columns.get(_ALLOCATE) or _empty_columns(_ALLOCATE)
+        self.release = columns.get(_RELEASE) or _empty_columns(_RELEASE)
+        self.renew = columns.get(_RENEW) or _empty_columns(_RENEW)
+        self.origins = envelopes.origins
+        self.strings = EventStrings(self.allocate.string_table or self.release.string_table)
         self.parts_before = np.zeros(self.allocate.count + 1, np.int64)
         self.sizes: Column | None = None
-        plain = self.releases.copy()
+        eligible = self.is_release.copy()
         if self.allocate.count:
-            plain[self.grants] = plain_requests(self.allocate)
+            eligible[self.is_grant] = eligible_requests(self.allocate)
             self.allocate.column("demand").cumsum(out=self.parts_before[1:])
-            if not self.allocate.says_nothing("count"):
-                self.sizes = np.ones(len(numbers), np.int64)
-                self.sizes[self.grants] = self.allocate.column("count")
+            if not self.allocate.is_all_default("count"):
+                self.sizes = np.ones(len(type_ids), np.int64)
+                self.sizes[self.is_grant] = self.allocate.column("count")
         if self.renew.count:
-            plain[self.renewals] = self.renew.is_usual("extension_ms")
-        if not self.origins.says_nothing("key"):
-            plain &= self.origins.is_usual("key")
-        found = np.zeros((3, len(numbers) + 1), np.int64)
-        self.grants_before, self.releases_before, self.until = found[0], found[1], found[2]
-        sort_out.run(
-            self.grants, self.releases, plain, self.grants_before, self.releases_before, self.until
+            eligible[self.is_renewal] = self.renew.default_mask("extension_ms")
+        if not self.origins.is_all_default("key"):
+            eligible &= self.origins.default_mask("key")
+        buffers = np.zeros((3, len(type_ids) + 1), np.int64)
+        self.grants_before, self.releases_before, self.run_end = buffers[0], buffers[1], buffers[2]
+        find_runs.run(
+            self.is_grant,
+            self.is_release,
+            eligible,
+            self.grants_before,
+            self.releases_before,
+            self.run_end,
         )
-        self.most = len(numbers)
-        self.alone = self.pause = 0
-        self.started = (0, 0)
+        self.window = len(type_ids)
+        self.slow_until = self.backoff = 0
+        self.partial_array = (0, 0)
         self._digests: Column | None = None
 
-    def go_alone(self, row: int, least: int, done: int = 0) -> None:
+    def back_off(self, row: int, min_rows: int, done: int = 0) -> None:
         """Send at least `min_rows` commands from `row` on to the slow path.
 
         Exponential backoff bounds the preparation wasted on, say, a retried batch or a full fleet.
         It resets when `done`, the length of the run just applied, reaches `WINDOW_MIN`.
         """
-        if done < LOOK_MIN:
-            self.pause, self.most = 2 * self.pause, self.most // 2
+        if done < WINDOW_MIN:
+            self.backoff, self.window = 2 * self.backoff, self.window // 2
         else:
-            self.pause, self.most = 0, 2 * done
-        self.pause, self.most = min(max(least, self.pause), PAUSE_MAX), max(self.most, LOOK_MIN)
-        self.alone = row + self.pause
+            self.backoff, self.window = 0, 2 * done
+        self.backoff, self.window = (
+            min(max(min_rows, self.backoff), BACKOFF_MAX),
+            max(self.window, WINDOW_MIN),
+        )
+        self.slow_until = row + self.backoff
 
-    def started_at(self, row: int) -> int:
+    def members_started(self, row: int) -> int:
         """Return how many members of the job array at `row` have already started."""
-        return self.started[1] if self.started[0] == row else 0
+        return self.partial_array[1] if self.partial_array[0] == row else 0
 
-    def parts(self, grants: slice) -> slice:
+    def demand_slice(self, grants: slice) -> slice:
         """Return the slice of the `demand` item streams that belongs to these requests."""
         return slice(self.parts_before[grants.start], self.parts_before[grants.stop])
 
-    def translate_kinds(self, grants: slice, of: Callable[[str], int]) -> Column:
+    def map_kinds(self, grants: slice, lookup: Callable[[str], int]) -> Column:
         """Map the resource kind of each demand part of these requests through `lookup`."""
         _, kinds, _ = self.allocate.streams["demand"]
-        return translated(kinds[self.parts(grants)], self.allocate.texts, of)
+        return map_string_indices(
+            kinds[self.demand_slice(grants)], self.allocate.string_table, lookup
+        )
 
     def digests(self) -> Column:
         """Return the idempotency fingerprints of eligible commands, shape (commands,)."""
         if self._digests is None:
-            self._digests = np.zeros(len(self.grants), np.int64)
-            texts: Sequence[str] | None = None
+            self._digests = np.zeros(len(self.is_grant), np.int64)
+            string_table: Sequence[str] | None = None
             for columns, rows in (
-                (self.allocate, self.grants),
-                (self.release, self.releases),
-                (self.renew, self.renewals),
+                (self.allocate, self.is_grant),
+                (self.release, self.is_release),
+                (self.renew, self.is_renewal),
             ):
                 if columns.count:
-                    if columns.texts is not texts:  # Usually all share the entry's table.
-                        texts, hashes = columns.texts, hashes_of(columns.texts)
+                    if (
+                        columns.string_table is not string_table
+                    ):  # Usually all share the entry's table.
+                        string_table, hashes = (
+                            columns.string_table,
+                            hash_strings(columns.string_table),
+                        )
                     self._digests[rows] = fingerprints(columns, hashes).view(np.int64)
         return self._digests
 
 
-@Loop
-def sort_out(
+@JitLoop
+def find_runs(
     grants: Mask,
     releases: Mask,
-    plain: Mask,
-    grants_before: Room,
-    releases_before: Room,
-    until: Room,
+    eligible: Mask,
+    grants_before: OutputColumn,
+    releases_before: OutputColumn,
+    run_end: OutputColumn,
 ) -> None:
     """Fill in the prefix counts and run ends of a `Batch`.
 
     An eligible command that is neither a grant nor a release is a renewal.
     """
-    for row in range(len(plain)):
+    for row in range(len(eligible)):
         grants_before[row + 1] = grants_before[row] + grants[row]
         releases_before[row + 1] = releases_before[row] + releases[row]
-    end, renewing = len(plain), False
-    for row in range(len(plain) - 1, -1, -1):
+    end, renewing = len(eligible), False
+    for row in range(len(eligible) - 1, -1, -1):
         renews = not (grants[row] or releases[row])
-        if not plain[row]:
+        if not eligible[row]:
             end = row
         elif renews != renewing:
             end = row + 1
-        until[row], renewing = end, renews
+        run_end[row], renewing = end, renews
 
 
 @cache
-def _none_of(number: int) -> Columns:
-    layout, nothing = COMMANDS.layouts[number], np.zeros(0, np.int64)
-    streams = {field.name: (nothing,) * len(field.type.texts) for field in layout.fields}
-    return Columns(layout, 0, (), streams)
+def _empty_columns(type_id: int) -> RecordColumns:
+    layout, empty = COMMANDS.layouts[type_id], np.zeros(0, np.int64)
+    streams = {field.name: (empty,) * len(field.type.is_string) for field in layout.fields}
+    return RecordColumns(layout, 0, (), streams)
 
 
-def is_plain(state: State) -> bool:
+def is_state_eligible(state: State) -> bool:
     """Return whether only capacity, `quota_guard` and `queue_guard` can affect a command.
 
     Call this after `settle`. Soft taints, soft borrowing rules, bursts that a release could end and
     any work that is still due require the slow path.
     """
-    return ends_plainly(state) and not (
-        state.promises.unchecked
-        or state.budgets.to_look
+    return can_batch_releases(state) and not (
+        state.planned_starts.unchecked
+        or state.budgets.dirty_rows
         or (state.budgets.by_row and state.budgets.deadlines.due(state.now_ms))
-        or state.fleet.is_tainted(soft=True)
-        or not state.quotas.soft.keys().isdisjoint(state.quotas.lending.ruled)
-        or (state.quotas.soft and state.quotas.adjustments.forces)
+        or state.fleet.has_taints(soft=True)
+        or not state.quotas.soft.keys().isdisjoint(state.quotas.lending.configured_rows)
+        or (state.quotas.soft and state.quotas.adjustments.activations)
         or any(burst.until_ms or burst.spent for burst in state.quotas.bursts.values())
         or state.deadlines.due(state.now_ms) is not None
     )
 
 
-def ends_plainly(state: State) -> bool:
+def can_batch_releases(state: State) -> bool:
     """Return whether ending an allocation affects only its suppliers and quota usage.
 
     This is false while there are victims, migrations, delegated budgets or quota overruns.
     """
     return not (
-        state.leases.victims
-        or state.leases.bereft
+        state.allocations.victims
+        or state.allocations.orphaned_migrations
         or state.delegations.by_id
         or state.quotas.overruns
         # The usage period expired while idle; the next charge starts a new one.
-        or 0 < state.quotas.past.ends_ms <= state.now_ms
+        or 0 < state.quotas.history.ends_ms <= state.now_ms
     )
 
 
@@ -226,56 +246,63 @@ def is_settled(state: State) -> bool:
     return not (
         state.deadlines.due(state.now_ms) is not None
         or state.freed.any()
-        or state.promises.unchecked
-        or state.budgets.to_look
+        or state.planned_starts.unchecked
+        or state.budgets.dirty_rows
     )
 
 
-def plain_requests(allocates: Columns) -> Mask:
+def eligible_requests(allocates: RecordColumns) -> Mask:
     """Return a mask of the requests that use only supported fields and no GPUs."""
-    plain = allocates.column("count") > 0
+    eligible = allocates.column("count") > 0
     for name in allocates.streams:
-        if name not in ALLOCATE and not allocates.says_nothing(name):
-            plain &= allocates.is_usual(name)
+        if name not in SUPPORTED_FIELDS and not allocates.is_all_default(name):
+            eligible &= allocates.default_mask(name)
     lengths, kinds, _ = allocates.streams["demand"]
-    plain &= lengths > 0
-    if GPU in allocates.texts:
-        gpu = np.array([text == GPU for text in allocates.texts], np.bool_)
-        plain[np.repeat(np.arange(allocates.count), lengths)[gpu[kinds]]] = False
-    return plain
+    eligible &= lengths > 0
+    if GPU in allocates.string_table:
+        gpu = np.array([text == GPU for text in allocates.string_table], np.bool_)
+        eligible[np.repeat(np.arange(allocates.count), lengths)[gpu[kinds]]] = False
+    return eligible
 
 
-def new_attempts(state: State, batch: Batch, row: int, stop: int) -> int:
+def count_new_attempts(state: State, batch: Batch, row: int, stop: int) -> int:
     """Count the leading commands that have no session, or are new to their sender's session."""
-    origins, among = batch.origins, slice(row, stop)
-    idents, places = distinct(origins.column("session")[among])
-    if not any(idents):
+    origins, selection = batch.origins, slice(row, stop)
+    session_ids, inverse = distinct(origins.column("session")[selection])
+    if not any(session_ids):
         return stop - row
-    sessions = list(map(state.sessions.sessions.get, idents))
-    number = Strings().number
-    principals = origins.translate("principal", number, among)
+    sessions = list(map(state.sessions.sessions.get, session_ids))
+    intern = StringTableBuilder().intern
+    principals = origins.map_strings("principal", intern, selection)
     owners = [
-        number(each.principal) if each else _NOBODY if ident else _ANYBODY
-        for ident, each in zip(idents, sessions, strict=True)
+        intern(stored.principal) if stored else _UNKNOWN_SESSION if session_id else _NO_SESSION
+        for session_id, stored in zip(session_ids, sessions, strict=True)
     ]
-    floors = np.array([each.floor if each else 0 for each in sessions])
-    sequences, firsts = origins.column("sequence")[among], np.zeros(len(idents), np.int64)
-    count = count_rising.run(places, sequences, principals, np.array(owners), floors, firsts)
-    for place, (session, first) in enumerate(zip(sessions, firsts.tolist(), strict=True)):
-        if session is not None and 0 < first <= session.outcomes.latest:  # Reordered or retried.
-            (its,) = (places == place).nonzero()
-            count = int(its[session.outcomes.knows(sequences[its])].min(initial=count))
+    floors = np.array([stored.floor if stored else 0 for stored in sessions])
+    sequences, first_sequences = (
+        origins.column("sequence")[selection],
+        np.zeros(len(session_ids), np.int64),
+    )
+    count = count_in_sequence.run(
+        inverse, sequences, principals, np.array(owners), floors, first_sequences
+    )
+    for index, (session, first) in enumerate(zip(sessions, first_sequences.tolist(), strict=True)):
+        if (
+            session is not None and 0 < first <= session.outcomes.max_sequence
+        ):  # Reordered or retried.
+            (rows,) = (inverse == index).nonzero()
+            count = int(rows[session.outcomes.contains(sequences[rows])].min(initial=count))
     return count
 
 
-@Loop
-def count_rising(
+@JitLoop
+def count_in_sequence(
     sessions: Column,
     sequences: Column,
     principals: Column,
     owners: Column,
-    floors: Room,
-    firsts: Room,
+    floors: OutputColumn,
+    first_sequences: OutputColumn,
 ) -> int:
     """Count the leading commands sent by their session's owner in increasing sequence.
 
@@ -285,11 +312,11 @@ def count_rising(
     """
     for row in range(len(sessions)):
         session = sessions[row]
-        if owners[session] == _ANYBODY:
+        if owners[session] == _NO_SESSION:
             continue
         if principals[row] != owners[session] or sequences[row] <= floors[session]:
             return row
         floors[session] = sequences[row]
-        if firsts[session] == 0:
-            firsts[session] = sequences[row]
+        if first_sequences[session] == 0:
+            first_sequences[session] = sequences[row]
     return len(sessions)

@@ -14,21 +14,21 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.encoding.blocks import COMMANDS, Asks, Columns, Rows
-from raftalloc.core.encoding.results import EVENTS, Answers, Happenings
+from raftalloc.core.encoding.blocks import COMMANDS, CommandColumns, MixedRecords, RecordColumns
+from raftalloc.core.encoding.results import EVENTS, EventColumns, OutcomeColumns
 from raftalloc.core.fastpath import commit
 from raftalloc.core.fastpath.eligibility import Batch
-from raftalloc.core.model.commands import Allocate, Asked, Release
+from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release
 from raftalloc.core.model.events import Answered, Granted
 from raftalloc.core.state.root import State
 
-_ALLOCATE: Final = COMMANDS.numbers[Allocate]
-_RELEASE: Final = COMMANDS.numbers[Release]
-_GRANTED: Final = EVENTS.numbers[Granted]
-_ANSWERED: Final = EVENTS.numbers[Answered]
+_ALLOCATE: Final = COMMANDS.type_ids[Allocate]
+_RELEASE: Final = COMMANDS.type_ids[Release]
+_GRANTED: Final = EVENTS.type_ids[Granted]
+_ANSWERED: Final = EVENTS.type_ids[Answered]
 
 
-class Members(NamedTuple):
+class Expansion(NamedTuple):
     """The commands of `batch` from `row` on, with job arrays expanded.
 
     Attributes:
@@ -40,77 +40,85 @@ class Members(NamedTuple):
     batch: Batch
     row: int
     sizes: Column
-    before: int
-    apart: Batch
+    already_started: int
+    expanded: Batch
 
 
-def wanted(asked: Sequence[Asked]) -> int:
+def count_requested(envelopes: Sequence[CommandEnvelope]) -> int:
     """Return the total number of allocations that the commands request."""
-    if isinstance(asked, Asks):
-        requests = asked.commands.columns.get(_ALLOCATE)
+    if isinstance(envelopes, CommandColumns):
+        requests = envelopes.commands.columns.get(_ALLOCATE)
         return int(requests.column("count").sum()) if requests is not None else 0
-    commands = (each.command for each in asked)
+    commands = (each.command for each in envelopes)
     return sum(command.count for command in commands if isinstance(command, Allocate))
 
 
-def members_of(batch: Batch, row: int, sizes: Column, before: int = 0) -> Members:
+def expand(batch: Batch, row: int, sizes: Column, already_started: int = 0) -> Expansion:
     """Expand `len(sizes)` commands into single-allocation requests and releases."""
     stop = row + len(sizes)
     grants, releases = (
-        np.arange(earlier[row], earlier[stop])
-        for earlier in (batch.grants_before, batch.releases_before)
+        np.arange(prefix_counts[row], prefix_counts[stop])
+        for prefix_counts in (batch.grants_before, batch.releases_before)
     )
-    are_grants = batch.grants[row:stop]
-    numbers = np.where(are_grants, np.uint8(_ALLOCATE), np.uint8(_RELEASE))
+    are_grants = batch.is_grant[row:stop]
+    type_ids = np.where(are_grants, np.uint8(_ALLOCATE), np.uint8(_RELEASE))
     allocate = batch.allocate.take(np.repeat(grants, sizes[are_grants]))
-    columns = {_ALLOCATE: _without(allocate, "count"), _RELEASE: batch.release.take(releases)}
-    commands = Rows(COMMANDS, np.repeat(numbers, sizes).tobytes(), columns)
+    columns = {_ALLOCATE: _reset_fields(allocate, "count"), _RELEASE: batch.release.take(releases)}
+    commands = MixedRecords(COMMANDS, np.repeat(type_ids, sizes).tobytes(), columns)
     origins = batch.origins.take(np.repeat(np.arange(row, stop), sizes))
-    apart = Batch(Asks(commands, _without(origins, "session", "sequence")))
-    return Members(batch, row, sizes, before, apart)
+    expanded = Batch(CommandColumns(commands, _reset_fields(origins, "session", "sequence")))
+    return Expansion(batch, row, sizes, already_started, expanded)
 
 
-def _without(columns: Columns, *names: str) -> Columns:
+def _reset_fields(columns: RecordColumns, *names: str) -> RecordColumns:
     """Return a copy with the named fields reset to their defaults."""
     streams = {name: each for name, each in columns.streams.items() if name not in names}
     return replace(columns, streams=streams)
 
 
-def carry_on(
-    state: State, members: Members, run: commit.Run, started: int
-) -> tuple[Happenings, Answers]:
+def finish_run(
+    state: State, expansion: Expansion, run: commit.Run, started: int
+) -> tuple[EventColumns, OutcomeColumns]:
     """Finish the first `started` members, which the kernel has applied.
 
     Return their events, and outcomes for the commands that completed in full.
     """
-    batch, row, sizes = members.batch, members.row, members.sizes
-    run = run.first(started)
-    caused, events, each = commit.change(state, run)
+    batch, row, sizes = expansion.batch, expansion.row, expansion.sizes
+    run = run.prefix(started)
+    member_types, events, member_outcomes = commit.update_state(state, run)
     ends = sizes.cumsum()
     starts = ends - sizes
-    whole = int(np.searchsorted(ends, started, "right"))
-    of_command = np.repeat(np.arange(len(sizes)), sizes)[:started]
-    requests = each.subject[starts[: of_command[-1] + 1]]
-    requests[0] -= members.before
+    completed = int(np.searchsorted(ends, started, "right"))
+    command_indices = np.repeat(np.arange(len(sizes)), sizes)[:started]
+    request_ids = member_outcomes.subject[starts[: command_indices[-1] + 1]]
+    request_ids[0] -= expansion.already_started
     if _GRANTED in events:
-        events[_GRANTED] = _of_requests(state, run, events[_GRANTED], requests[of_command])
+        events[_GRANTED] = _assign_request_ids(
+            state, run, events[_GRANTED], request_ids[command_indices]
+        )
 
-    firsts, among = starts[:whole], slice(row, row + whole)
-    answers = Answers(
-        each.status[firsts], requests[:whole], sizes[:whole], each.token[firsts], state.index
+    first_members, selection = starts[:completed], slice(row, row + completed)
+    outcomes = OutcomeColumns(
+        member_outcomes.status[first_members],
+        request_ids[:completed],
+        sizes[:completed],
+        member_outcomes.token[first_members],
+        state.index,
     )
-    answered = commit.keep_answers(state, batch, among, answers)
-    named = np.flatnonzero(batch.origins.column("session")[among])
-    numbers = np.insert(caused, ends[named], np.uint8(_ANSWERED))
-    causes = row + np.insert(of_command, ends[named], named)
-    some = {number: found for number, found in events.items() if found.count}
+    answered = commit.record_outcomes(state, batch, selection, outcomes)
+    with_session = np.flatnonzero(batch.origins.column("session")[selection])
+    type_ids = np.insert(member_types, ends[with_session], np.uint8(_ANSWERED))
+    causes = row + np.insert(command_indices, ends[with_session], with_session)
+    by_type = {number: found for number, found in events.items() if found.count}
     if answered.count:
-        some[_ANSWERED] = answered
-    return Happenings(Rows(EVENTS, numbers.tobytes(), some), causes), answers
+        by_type[_ANSWERED] = answered
+    return EventColumns(MixedRecords(EVENTS, type_ids.tobytes(), by_type), causes), outcomes
 
 
-def _of_requests(state: State, run: commit.Run, granted: Columns, requests: Column) -> Columns:
+def _assign_request_ids(
+    state: State, run: commit.Run, granted: RecordColumns, requests: Column
+) -> RecordColumns:
     """Set each member's request id, in both the allocation table and its `Granted` event."""
-    grants = ~run.releases
-    state.leases.table.columns["request_id"][run.told.rows] = requests[grants]
+    grants = ~run.is_release
+    state.allocations.table.columns["request_id"][run.outputs.rows] = requests[grants]
     return replace(granted, streams={**granted.streams, "request_id": (requests[grants],)})

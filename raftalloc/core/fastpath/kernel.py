@@ -18,313 +18,353 @@ from typing import Any, Final, Protocol
 import numpy as np
 
 from raftalloc.core.columnar import columns, hash_index, unique, varints
-from raftalloc.core.columnar.deadline_index import forget, note
-from raftalloc.core.columnar.hash_index import find, home_of, put, refill, take
-from raftalloc.core.columnar.jit import Loop
+from raftalloc.core.columnar.deadline_index import add_deadline, remove_deadline
+from raftalloc.core.columnar.hash_index import find_row, home_slot, insert_row, rehash, remove_row
+from raftalloc.core.columnar.jit import JitLoop
 from raftalloc.core.fastpath import eligibility
 from raftalloc.core.fastpath.kernel_arrays import (
-    NOBODY,
-    Asked,
-    Limits,
-    Live,
-    Next,
-    Onlookers,
-    Promised,
-    Supply,
-    Told,
-    giving_back,
-    live_of,
-    nothing_told,
+    EMPTY_GUARD,
+    AllocationArrays,
+    Counters,
+    FleetArrays,
+    KernelInput,
+    KernelOutput,
+    PlannedNodes,
+    QueueGuard,
+    QuotaArrays,
+    allocate_output,
+    build_allocation_arrays,
+    build_release_input,
 )
-from raftalloc.core.fastpath.kernel_queue import beside_promises, helps, makes_room, passes, reckon
-from raftalloc.core.fastpath.quota_guard import allowed, charge_quotas, limits_of
+from raftalloc.core.fastpath.kernel_queue import (
+    consider_planned_nodes,
+    fits_after_release,
+    may_affect_plans,
+    may_unblock_pending,
+    update_spare_capacity,
+)
+from raftalloc.core.fastpath.quota_guard import build_quota_arrays, charge_quotas, fits_quotas
 from raftalloc.core.state import node_index
-from raftalloc.core.state.allocation_indexes import hang, unhang
-from raftalloc.core.state.lending import passed_on
+from raftalloc.core.state.allocation_indexes import link_part, unlink_part
+from raftalloc.core.state.lending import parent_load_delta
 from raftalloc.core.state.node_index import (
-    NOT_RANKED,
-    Ranked,
-    came,
-    changed,
-    demand_of,
+    EMPTY_NODE_TREE,
+    NodeTree,
+    demand_fits,
     first_fit,
-    has_room,
-    is_same,
-    put_right,
-    spread_anew,
-    take_next,
+    intern_demand,
+    mark_stale,
+    matches_demand,
+    rebalance_leaves,
+    reindex_stale,
+    set_best_node,
+    update_demand_cache,
 )
 from raftalloc.core.state.root import State
 
-LOOPS: Final[Sequence[Loop[..., Any]]] = (
+LOOPS: Final[Sequence[JitLoop[..., Any]]] = (
     columns.extent,
-    unique.tell_apart,
+    unique.factorize_into,
     hash_index.find_all,
-    eligibility.sort_out,
-    eligibility.count_rising,
+    eligibility.find_runs,
+    eligibility.count_in_sequence,
     varints.read_into,
     varints.write_into,
 )
 """Helper loops that are compiled together with the kernel."""
 
 
-class Run(Protocol):
+class KernelFunction(Protocol):
     """Signature of the kernel, compiled or interpreted."""
 
     def __call__(
         self,
-        asked: Asked,
-        told: Told,
-        live: Live,
-        following: Next,
-        supply: Supply,
-        limits: Limits,
-        leaves: Ranked,
-        onlookers: Onlookers,
+        inputs: KernelInput,
+        outputs: KernelOutput,
+        table: AllocationArrays,
+        counters: Counters,
+        supply: FleetArrays,
+        limits: QuotaArrays,
+        ranking: NodeTree,
+        guard: QueueGuard,
     ) -> tuple[int, int, int]:
         """See `run`."""
 
 
 def run(
-    asked: Asked,
-    told: Told,
-    live: Live,
-    following: Next,
-    supply: Supply,
-    limits: Limits,
-    leaves: Ranked,
-    onlookers: Onlookers,
+    inputs: KernelInput,
+    outputs: KernelOutput,
+    table: AllocationArrays,
+    counters: Counters,
+    supply: FleetArrays,
+    limits: QuotaArrays,
+    ranking: NodeTree,
+    guard: QueueGuard,
 ) -> tuple[int, int, int]:
     """Apply commands in order until one fails or could affect a pending request.
 
     Return the number applied and the table's new free count and high-water mark.
     """
-    free, high, grant, back = live.free_count, live.high, 0, 0
-    refill(live.outgrown, live.ids, live.slots)
-    if leaves.in_use[0] == 0:
-        spread_anew(supply.serial, leaves)
-    done, until = 0, len(asked.releases)
+    free, high_water, grant, release = table.free_count, table.high_water, 0, 0
+    rehash(table.old_slots, table.ids, table.slots)
+    if ranking.leaf_count[0] == 0:
+        rebalance_leaves(supply.serial, ranking)
+    done, stop = 0, len(inputs.is_release)
     while True:
         # Skip reindexing between releases, which mostly hit the same few nodes. Keep a single call
         # site: this is the largest function, and the compiler inlines it.
-        if done == until or not asked.releases[done]:
-            put_right(supply.score, supply.serial, supply.free, leaves)
-        if done == until:
-            return done, free, high
-        if asked.releases[done]:
-            sign, row = -1, given_back(back, asked, live)
-            goes = row >= 0 and not helps(row, live, supply, limits, onlookers)
+        if done == stop or not inputs.is_release[done]:
+            reindex_stale(supply.score, supply.serial, supply.free, ranking)
+        if done == stop:
+            return done, free, high_water
+        if inputs.is_release[done]:
+            sign, row = -1, find_releasable(release, inputs, table)
+            accepted = row >= 0 and not may_unblock_pending(row, table, supply, limits, guard)
         else:
-            sign, row = 1, live.free[free - 1] if free > 0 else high
-            goes = (
-                allowed(grant, asked, limits)
-                and placed(grant, asked, told, following.now_ms, supply, leaves, onlookers.promised)
-                and not passes(grant, asked, told, onlookers)
+            sign, row = 1, table.free[free - 1] if free > 0 else high_water
+            accepted = (
+                fits_quotas(grant, inputs, limits)
+                and try_place(
+                    grant, inputs, outputs, counters.now_ms, supply, ranking, guard.planned
+                )
+                and not may_affect_plans(grant, inputs, outputs, guard)
             )
-        if not goes:
-            until = done
+        if not accepted:
+            stop = done
             continue
         if sign > 0:
-            free, high = (free - 1, high) if free > 0 else (free, high + 1)
-            begin(grant, row, asked, told, live, following)
-            told.tokens[done] = live.token[row]
+            free, high_water = (free - 1, high_water) if free > 0 else (free, high_water + 1)
+            insert_allocation(grant, row, inputs, outputs, table, counters)
+            outputs.tokens[done] = table.token[row]
             grant += 1
-        told.subjects[done] = live.ids[row]
-        charge(row, sign, live, supply, limits, leaves)
-        reckon(row, sign, live, onlookers.promised)
+        outputs.subjects[done] = table.ids[row]
+        charge(row, sign, table, supply, limits, ranking)
+        update_spare_capacity(row, sign, table, guard.planned)
         if sign < 0:
-            end(back, row, live, told)
-            live.free[free] = row
-            free, back = free + 1, back + 1
+            delete_allocation(release, row, table, outputs)
+            table.free[free] = row
+            free, release = free + 1, release + 1
         done += 1
 
 
-def given_back(back: int, asked: Asked, live: Live) -> int:
+def find_releasable(release: int, inputs: KernelInput, table: AllocationArrays) -> int:
     """Return the row to release, or -1 if unknown, ineligible or not held by the caller."""
-    row = find(asked.idents[back], live.ids, live.slots)
-    if row < 0 or live.token[row] != asked.tokens[back]:
+    row = find_row(inputs.allocation_ids[release], table.ids, table.slots)
+    if row < 0 or table.token[row] != inputs.tokens[release]:
         return -1
-    if live.agent[row] != asked.agents[back] or live.principal[row] != asked.principals[back]:
+    if (
+        table.agent[row] != inputs.agents[release]
+        or table.principal[row] != inputs.principals[release]
+    ):
         return -1
-    for column in live.unusual:
+    for column in table.slow_path_columns:
         if column[row] != 0:
             return -1
     return row
 
 
-def placed(
+def try_place(
     grant: int,
-    asked: Asked,
-    told: Told,
+    inputs: KernelInput,
+    outputs: KernelOutput,
     now_ms: int,
-    supply: Supply,
-    leaves: Ranked,
-    promised: Promised,
+    supply: FleetArrays,
+    ranking: NodeTree,
+    planned: PlannedNodes,
 ) -> bool:
     """Choose a supplier for each part. Return False if none fits or a plan may conflict."""
-    begins, ends = asked.starts[grant], asked.starts[grant + 1]
+    parts_start, parts_end = inputs.starts[grant], inputs.starts[grant + 1]
     needs_node = False
-    for p in range(begins, ends):
-        if supply.on_node[asked.kinds[p]]:
+    for p in range(parts_start, parts_end):
+        if supply.on_node[inputs.kinds[p]]:
             needs_node = True
             continue
-        told.suppliers[p] = provider_for(asked.kinds[p], asked.amounts[p], supply)
-        if told.suppliers[p] < 0:
+        outputs.suppliers[p] = best_provider(inputs.kinds[p], inputs.amounts[p], supply)
+        if outputs.suppliers[p] < 0:
             return False
-    told.nodes[grant] = -1
+    outputs.nodes[grant] = -1
     if needs_node:
-        if len(leaves.sizes) > 0:
-            node = first_fit(begins, ends, asked, supply, leaves)
+        if len(ranking.sizes) > 0:
+            node = first_fit(parts_start, parts_end, inputs, supply, ranking)
         else:
-            node = node_for(begins, ends, asked, supply)
-        if len(promised.nodes) > 0:
-            node = beside_promises(node, grant, asked, now_ms, supply, promised)
+            node = best_node(parts_start, parts_end, inputs, supply)
+        if len(planned.nodes) > 0:
+            node = consider_planned_nodes(node, grant, inputs, now_ms, supply, planned)
         if node < 0:
             return False
-        told.nodes[grant] = node
-        for p in range(begins, ends):
-            if supply.on_node[asked.kinds[p]]:
-                told.suppliers[p] = node
+        outputs.nodes[grant] = node
+        for p in range(parts_start, parts_end):
+            if supply.on_node[inputs.kinds[p]]:
+                outputs.suppliers[p] = node
     return True
 
 
-def provider_for(kind: int, amount: int, supply: Supply) -> int:
+def best_provider(kind: int, amount: int, supply: FleetArrays) -> int:
     """Return the provider with the least free capacity that suffices, or -1."""
     best = -1
     for row in supply.providers:
-        left = supply.free[row, kind]
-        if left >= amount and (best < 0 or left < supply.free[best, kind]):
+        available = supply.free[row, kind]
+        if available >= amount and (best < 0 or available < supply.free[best, kind]):
             best = row
     return best
 
 
-def node_for(begins: int, ends: int, asked: Asked, supply: Supply) -> int:
+def best_node(parts_start: int, parts_end: int, inputs: KernelInput, supply: FleetArrays) -> int:
     """Return the lowest-scoring node that fits all node-scoped parts, or -1."""
-    best, least, first = -1, 0, 0
+    best, best_score, best_serial = -1, 0, 0
     for row in range(supply.nodes):
         score = supply.score[row]
-        if best >= 0 and (score > least or (score == least and supply.serial[row] > first)):
+        if best >= 0 and (
+            score > best_score or (score == best_score and supply.serial[row] > best_serial)
+        ):
             continue
-        fits = supply.standing[row]
-        for p in range(begins, ends):
-            kind = asked.kinds[p]
-            if supply.on_node[kind] and supply.free[row, kind] < asked.amounts[p]:
+        fits = supply.schedulable[row]
+        for p in range(parts_start, parts_end):
+            kind = inputs.kinds[p]
+            if supply.on_node[kind] and supply.free[row, kind] < inputs.amounts[p]:
                 fits = False
         if fits:
-            best, least, first = row, score, supply.serial[row]
+            best, best_score, best_serial = row, score, supply.serial[row]
     return best
 
 
-def begin(grant: int, row: int, asked: Asked, told: Told, live: Live, following: Next) -> None:
+def insert_allocation(
+    grant: int,
+    row: int,
+    inputs: KernelInput,
+    outputs: KernelOutput,
+    table: AllocationArrays,
+    counters: Counters,
+) -> None:
     """Write and index a new allocation. `commit` interns its strings after the run."""
-    ident, now_ms = following.ident + grant, following.now_ms
-    duration_ms, ttl_ms = asked.duration_ms[grant], asked.lease_ttl_ms[grant]
+    allocation_id, now_ms = counters.next_id + grant, counters.now_ms
+    duration_ms, ttl_ms = inputs.duration_ms[grant], inputs.lease_ttl_ms[grant]
     ends_ms = now_ms + duration_ms if duration_ms > 0 else 0
     expires_ms = now_ms + ttl_ms if ttl_ms > 0 else 0
     if ends_ms > 0 and expires_ms > ends_ms:
         expires_ms = ends_ms
-    told.rows[grant], told.expires_ms[grant], told.ends_ms[grant] = row, expires_ms, ends_ms
-    live.ids[row] = live.request_ids[row] = ident
-    live.quota[row], live.priority[row] = asked.quotas[grant], asked.priority[grant]
-    live.node[row] = told.nodes[grant]
-    live.token[row] = following.token + grant
-    live.granted_ms[row] = now_ms
-    live.expires_ms[row] = expires_ms
-    live.ends_ms[row] = ends_ms
-    live.lease_ttl_ms[row] = ttl_ms
-    live.indices[row] = following.at_index
-    begins = asked.starts[grant]
-    live.kind_count[row] = asked.starts[grant + 1] - begins
-    for place in range(live.kind_count[row]):
-        live.kinds[row, place] = asked.kinds[begins + place]
-        live.amounts[row, place] = asked.amounts[begins + place]
-        live.suppliers[row, place] = told.suppliers[begins + place]
-    put(row, ident, live.slots)
+    outputs.rows[grant], outputs.expires_ms[grant], outputs.ends_ms[grant] = (
+        row,
+        expires_ms,
+        ends_ms,
+    )
+    table.ids[row] = table.request_ids[row] = allocation_id
+    table.quota[row], table.priority[row] = inputs.quotas[grant], inputs.priority[grant]
+    table.node[row] = outputs.nodes[grant]
+    table.token[row] = counters.token + grant
+    table.granted_ms[row] = now_ms
+    table.expires_ms[row] = expires_ms
+    table.ends_ms[row] = ends_ms
+    table.lease_ttl_ms[row] = ttl_ms
+    table.indices[row] = counters.at_index
+    parts_start = inputs.starts[grant]
+    table.kind_count[row] = inputs.starts[grant + 1] - parts_start
+    for part in range(table.kind_count[row]):
+        table.kinds[row, part] = inputs.kinds[parts_start + part]
+        table.amounts[row, part] = inputs.amounts[parts_start + part]
+        table.suppliers[row, part] = outputs.suppliers[parts_start + part]
+    insert_row(row, allocation_id, table.slots)
     if ends_ms > 0 or expires_ms > 0:
         due_ms = expires_ms if expires_ms > 0 else ends_ms  # A lease never outlasts the duration.
-        note(row, due_ms, live.times_ms, live.firsts, live.least_ms)
+        add_deadline(row, due_ms, table.bounds_ms, table.first_ids, table.earliest_ms)
 
 
-def end(back: int, row: int, live: Live, told: Told) -> None:
+def delete_allocation(
+    release: int, row: int, table: AllocationArrays, outputs: KernelOutput
+) -> None:
     """Unindex and zero a row, first copying the fields that its event needs to `outputs`."""
-    take(row, live.ids, live.slots)
-    forget(row, live.ids[row], live.firsts)
-    told.left[back], told.was_to_end_ms[back] = live.node[row], live.ends_ms[row]
-    told.names[back, 0], told.names[back, 1] = live.agent[row], live.agent_type[row]
-    told.names[back, 2], told.names[back, 3] = live.workflow[row], live.principal[row]
-    for place in range(live.kind_count[row]):
-        live.kinds[row, place] = live.amounts[row, place] = live.suppliers[row, place] = 0
-    live.ids[row] = live.request_ids[row] = live.token[row] = live.indices[row] = 0
-    live.agent[row] = live.agent_type[row] = live.workflow[row] = live.principal[row] = 0
-    live.quota[row] = live.priority[row] = live.node[row] = live.kind_count[row] = 0
-    live.granted_ms[row] = live.expires_ms[row] = live.ends_ms[row] = live.lease_ttl_ms[row] = 0
-    if live.protected[row] > 0:
-        live.protected[row] = 0
+    remove_row(row, table.ids, table.slots)
+    remove_deadline(row, table.ids[row], table.first_ids)
+    outputs.released_nodes[release], outputs.released_ends_ms[release] = (
+        table.node[row],
+        table.ends_ms[row],
+    )
+    outputs.names[release, 0], outputs.names[release, 1] = table.agent[row], table.agent_type[row]
+    outputs.names[release, 2], outputs.names[release, 3] = table.workflow[row], table.principal[row]
+    for part in range(table.kind_count[row]):
+        table.kinds[row, part] = table.amounts[row, part] = table.suppliers[row, part] = 0
+    table.ids[row] = table.request_ids[row] = table.token[row] = table.indices[row] = 0
+    table.agent[row] = table.agent_type[row] = table.workflow[row] = table.principal[row] = 0
+    table.quota[row] = table.priority[row] = table.node[row] = table.kind_count[row] = 0
+    table.granted_ms[row] = table.expires_ms[row] = table.ends_ms[row] = table.lease_ttl_ms[row] = 0
+    if table.protected[row] > 0:
+        table.protected[row] = 0
 
 
-def charge(row: int, sign: int, live: Live, supply: Supply, limits: Limits, leaves: Ranked) -> None:
+def charge(
+    row: int,
+    sign: int,
+    table: AllocationArrays,
+    supply: FleetArrays,
+    limits: QuotaArrays,
+    ranking: NodeTree,
+) -> None:
     """Add (`sign` 1) or remove (-1) an allocation's usage on its suppliers and quotas."""
-    for place in range(live.kind_count[row]):
-        kind, supplier = live.kinds[row, place], live.suppliers[row, place]
-        amount = sign * live.amounts[row, place]
+    for part in range(table.kind_count[row]):
+        kind, supplier = table.kinds[row, part], table.suppliers[row, part]
+        amount = sign * table.amounts[row, part]
         before = supply.free[supplier, kind]
         supply.free[supplier, kind] = before - amount
         supply.used[supplier, kind] += amount
         gained = max(before - amount, 0) - max(before, 0)
         supply.score[supplier] += gained * supply.weights[kind]
-        charge_quotas(live.quota[row], kind, amount, limits)
-    quota = live.quota[row]
+        charge_quotas(table.quota[row], kind, amount, limits)
+    quota = table.quota[row]
     while quota >= 0:
         limits.allocations[quota] += sign
         quota = limits.parents[quota]
-    for place in range(live.kind_count[row]):
-        if is_first(row, place, live):
-            list_under(row, place, sign, live, supply)
-            changed(live.suppliers[row, place], leaves)
+    for part in range(table.kind_count[row]):
+        if is_first_on_supplier(row, part, table):
+            update_supplier_list(row, part, sign, table, supply)
+            mark_stale(table.suppliers[row, part], ranking)
 
 
-def is_first(row: int, place: int, live: Live) -> bool:
+def is_first_on_supplier(row: int, part: int, table: AllocationArrays) -> bool:
     """Return whether no earlier part of the allocation has the same supplier."""
-    for earlier in range(place):  # noqa: SIM110 - numba lacks `all`
-        if live.suppliers[row, earlier] == live.suppliers[row, place]:
+    for earlier in range(part):  # noqa: SIM110 - numba lacks `all`
+        if table.suppliers[row, earlier] == table.suppliers[row, part]:
             return False
     return True
 
 
-def list_under(row: int, place: int, sign: int, live: Live, supply: Supply) -> None:
+def update_supplier_list(
+    row: int, part: int, sign: int, table: AllocationArrays, supply: FleetArrays
+) -> None:
     """Link an allocation into its supplier's list, or unlink it if `sign` is negative."""
-    supplier = live.suppliers[row, place]
+    supplier = table.suppliers[row, part]
     if sign > 0:
-        hang(row, place, supplier, live.first, live.after, live.before)
+        link_part(row, part, supplier, table.list_head, table.list_next, table.list_prev)
     else:
-        unhang(row, place, supplier, live.first, live.after, live.before)
+        unlink_part(row, part, supplier, table.list_head, table.list_next, table.list_prev)
     supply.allocations[supplier] += sign
     supply.changed[supplier] = supply.changes
 
 
-def _try_out(loop: Run) -> None:
+def _warm_up(loop: KernelFunction) -> None:
     """Trigger compilation with an empty run that has the same array types as a real one."""
-    none, state = np.zeros(0, np.int64), State()
+    empty, state = np.zeros(0, np.int64), State()
     by_column, mask = np.zeros((2, 2), np.int64, order="F"), np.zeros(0, np.bool_)
-    standing = np.zeros(2, np.bool_)
-    standing.flags.writeable = False
-    leases = state.leases
+    schedulable = np.zeros(2, np.bool_)
+    schedulable.flags.writeable = False
+    allocations = state.allocations
     loop(
-        giving_back([none] * 4),
-        nothing_told(0, 0, 0),
-        live_of(leases, leases.lookup.slots[:0]),
-        Next(1, 1, 1, 1),
-        Supply(0, standing, none, none, mask, by_column, by_column, none, none, none, none, 1),
-        limits_of(state),
-        NOT_RANKED,
-        NOBODY,
+        build_release_input([empty] * 4),
+        allocate_output(0, 0, 0),
+        build_allocation_arrays(allocations, allocations.id_index.slots[:0]),
+        Counters(1, 1, 1, 1),
+        FleetArrays(
+            0, schedulable, empty, empty, mask, by_column, by_column, empty, empty, empty, empty, 1
+        ),
+        build_quota_arrays(state),
+        EMPTY_NODE_TREE,
+        EMPTY_GUARD,
     )
 
 
-def mark_of(parts: Sequence[Callable[..., Any]]) -> str:
+def hash_code(functions: Sequence[Callable[..., Any]]) -> str:
     """Hash the functions' bytecode and the integer globals that they read."""
     digest = blake2b(digest_size=16)
-    for part in parts:
+    for part in functions:
         code = part.__code__
         numbers = [part.__globals__.get(name) for name in code.co_names]
         read = [number for number in numbers if isinstance(number, int)]
@@ -334,24 +374,24 @@ def mark_of(parts: Sequence[Callable[..., Any]]) -> str:
     return digest.hexdigest()
 
 
-def _marked(mark: str) -> Run:
+def _with_version(version: str) -> KernelFunction:
     """Wrap `run` in a closure over `version`, so that edits invalidate numba's cache.
 
     The cache tracks one source file and closure contents, but the kernel spans several files.
     """
 
     def marked(
-        asked: Asked,
-        told: Told,
-        live: Live,
-        following: Next,
-        supply: Supply,
-        limits: Limits,
-        leaves: Ranked,
-        onlookers: Onlookers,
+        inputs: KernelInput,
+        outputs: KernelOutput,
+        table: AllocationArrays,
+        counters: Counters,
+        supply: FleetArrays,
+        limits: QuotaArrays,
+        ranking: NodeTree,
+        guard: QueueGuard,
     ) -> tuple[int, int, int]:
-        assert len(mark) > 0, "the closure must capture the version"
-        return run(asked, told, live, following, supply, limits, leaves, onlookers)
+        assert len(version) > 0, "the closure must capture the version"
+        return run(inputs, outputs, table, counters, supply, limits, ranking, guard)
 
     return marked
 
@@ -360,7 +400,7 @@ class Kernel:
     """Holds the loaded kernel. While `run` is None, all commands take the slow path."""
 
     def __init__(self) -> None:
-        self.run: Run | None = None
+        self.run: KernelFunction | None = None
 
     def load(self) -> bool:
         """Compile the kernel or load it from the disk cache. Return False without numba.
@@ -374,20 +414,64 @@ class Kernel:
                 from numba.extending import register_jitable
             except ImportError:
                 return False
-            of_demands = (demand_of, is_same, has_room, came, take_next)
-            of_table = (given_back, begin, end, is_first, list_under)
-            of_leases = (*of_table, home_of, find, put, refill, take, hang, unhang, note, forget)
-            of_onlookers = (helps, makes_room, passes, beside_promises, reckon)
-            of_supply = (allowed, placed, provider_for, node_for, charge, charge_quotas, passed_on)
-            parts = (run, *of_supply, *of_onlookers, *of_leases, *node_index.COMPILED, *of_demands)
+            demand_helpers = (
+                intern_demand,
+                matches_demand,
+                demand_fits,
+                update_demand_cache,
+                set_best_node,
+            )
+            table_helpers = (
+                find_releasable,
+                insert_allocation,
+                delete_allocation,
+                is_first_on_supplier,
+                update_supplier_list,
+            )
+            allocation_helpers = (
+                *table_helpers,
+                home_slot,
+                find_row,
+                insert_row,
+                rehash,
+                remove_row,
+                link_part,
+                unlink_part,
+                add_deadline,
+                remove_deadline,
+            )
+            queue_helpers = (
+                may_unblock_pending,
+                fits_after_release,
+                may_affect_plans,
+                consider_planned_nodes,
+                update_spare_capacity,
+            )
+            placement_helpers = (
+                fits_quotas,
+                try_place,
+                best_provider,
+                best_node,
+                charge,
+                charge_quotas,
+                parent_load_delta,
+            )
+            functions = (
+                run,
+                *placement_helpers,
+                *queue_helpers,
+                *allocation_helpers,
+                *node_index.COMPILED,
+                *demand_helpers,
+            )
             # The kernel allocates no arrays, so disable numba's costly per-call reference counting.
-            bare: dict[str, Any] = {"_nrt": False, "forceinline": True}
-            for part in parts:
-                register_jitable(**bare)(part)
-            compiled = numba.njit(cache=True, **bare)(_marked(mark_of(parts)))
-            _try_out(compiled)  # Compile now, not during the first batch.
-            for each in LOOPS:
-                each.compile(numba)
+            options: dict[str, Any] = {"_nrt": False, "forceinline": True}
+            for part in functions:
+                register_jitable(**options)(part)
+            compiled = numba.njit(cache=True, **options)(_with_version(hash_code(functions)))
+            _warm_up(compiled)  # Compile now, not during the first batch.
+            for loop in LOOPS:
+                loop.compile(numba)
             self.run = compiled
         return True
 

@@ -13,14 +13,14 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.fastpath.eligibility import LEASE
-from raftalloc.core.state.allocations import Leases
+from raftalloc.core.fastpath.eligibility import SLOW_PATH_COLUMNS
+from raftalloc.core.state.allocations import AllocationTable
 
 Mask = Any
 """Boolean, shape (n,). Typed `Any` because numba distinguishes read-only from writable masks."""
 
 
-class Asked(NamedTuple):
+class KernelInput(NamedTuple):
     """The commands of a run, in order. `is_release` separates releases from grants.
 
     Per release: `allocation_ids`, `tokens`, and the interned `agents` and `principals`.
@@ -28,8 +28,8 @@ class Asked(NamedTuple):
     Grant i owns the parts `starts[i]:starts[i + 1]` of `kinds` and `amounts`.
     """
 
-    releases: Mask
-    idents: Column
+    is_release: Mask
+    allocation_ids: Column
     tokens: Column
     agents: Column
     principals: Column
@@ -42,13 +42,13 @@ class Asked(NamedTuple):
     amounts: Column
 
 
-def giving_back(holders: Sequence[Column]) -> Asked:
+def build_release_input(holders: Sequence[Column]) -> KernelInput:
     """Build a release-only input from columns of ids, tokens, agents and principals."""
     releases, starts = np.ones(len(holders[0]), np.bool_), np.zeros(1, np.int64)
-    return Asked._make([releases, *holders, *[_NONE] * 4, starts, _NONE, _NONE])
+    return KernelInput._make([releases, *holders, *[_EMPTY] * 4, starts, _EMPTY, _EMPTY])
 
 
-class Told(NamedTuple):
+class KernelOutput(NamedTuple):
     """The results of a run. A node is -1 for an allocation without one.
 
     Per command: `subjects` (allocation ids) and `tokens` (0 for a release).
@@ -64,18 +64,18 @@ class Told(NamedTuple):
     expires_ms: Column
     ends_ms: Column
     suppliers: Column
-    left: Column
-    was_to_end_ms: Column
+    released_nodes: Column
+    released_ends_ms: Column
     names: Column
 
 
-def nothing_told(grants: int, parts: int, releases: int) -> Told:
+def allocate_output(grants: int, parts: int, releases: int) -> KernelOutput:
     """Allocate zeroed output arrays."""
     shapes = (*[grants + releases] * 2, *[grants] * 4, parts, releases, releases, (releases, 4))
-    return Told._make([np.zeros(shape, np.int64) for shape in shapes])
+    return KernelOutput._make([np.zeros(shape, np.int64) for shape in shapes])
 
 
-class Live(NamedTuple):
+class AllocationArrays(NamedTuple):
     """The columns and indexes of the `AllocationTable`.
 
     Attributes:
@@ -86,15 +86,15 @@ class Live(NamedTuple):
 
     free: Column
     free_count: int
-    high: int
-    outgrown: Column
+    high_water: int
+    old_slots: Column
     slots: Column
-    first: Column
-    after: Column
-    before: Column
-    times_ms: Column
-    firsts: Column
-    least_ms: Column
+    list_head: Column
+    list_next: Column
+    list_prev: Column
+    bounds_ms: Column
+    first_ids: Column
+    earliest_ms: Column
     ids: Column
     request_ids: Column
     agent: Column
@@ -115,19 +115,19 @@ class Live(NamedTuple):
     lease_ttl_ms: Column
     indices: Column
     protected: Column
-    unusual: tuple[Column, ...]
+    slow_path_columns: tuple[Column, ...]
 
 
-class Next(NamedTuple):
+class Counters(NamedTuple):
     """The first grant's id and token (each rises by one), and the entry's index and time."""
 
-    ident: int
+    next_id: int
     token: int
     at_index: int
     now_ms: int
 
 
-class Supply(NamedTuple):
+class FleetArrays(NamedTuple):
     """The fleet's columns, indexed by fleet row.
 
     Attributes:
@@ -137,7 +137,7 @@ class Supply(NamedTuple):
     """
 
     nodes: int
-    standing: Mask
+    schedulable: Mask
     serial: Column
     providers: Column
     on_node: Mask
@@ -150,7 +150,7 @@ class Supply(NamedTuple):
     changes: int
 
 
-class Limits(NamedTuple):
+class QuotaArrays(NamedTuple):
     """The quota tree's columns. Charges propagate through `parents` until it gives -1.
 
     Attributes:
@@ -165,8 +165,8 @@ class Limits(NamedTuple):
     held: Column
     booked: Column
     allocations: Column
-    most: Column
-    lends: bool
+    allocations_max: Column
+    lending_active: bool
     nominal: Column
     borrowing: Column
     quota: Column
@@ -174,7 +174,7 @@ class Limits(NamedTuple):
     load: Column
 
 
-class Promised(NamedTuple):
+class PlannedNodes(NamedTuple):
     """Nodes with planned starts or reservations, excluded from `FleetArrays.schedulable`.
 
     Attributes:
@@ -186,12 +186,12 @@ class Promised(NamedTuple):
 
     nodes: Column
     behind: Mask
-    places: Column
+    node_indices: Column
     starts: Column
-    left: Column
+    spare: Column
 
 
-class Onlookers(NamedTuple):
+class QueueGuard(NamedTuple):
     """Conditions that stop a run because a pending request may be affected.
 
     Attributes:
@@ -204,35 +204,35 @@ class Onlookers(NamedTuple):
         stop_untimed_releases: Stop at any release of an allocation without an end time.
     """
 
-    closed: Mask
-    helpful: Mask
-    refusing: Mask
+    no_grant: Mask
+    no_release: Mask
+    blocking_quotas: Mask
     kinds: Column
     needs: Column
-    unknown: bool
-    lasting: bool
-    hopeless: bool
-    promised: Promised
+    stop_all_releases: bool
+    stop_timed_grants: bool
+    stop_untimed_releases: bool
+    planned: PlannedNodes
 
 
-_NO_ROWS: Final = np.zeros(0, np.bool_)
-_NONE: Final = np.zeros(0, np.int64)
-_NO_TABLE: Final = np.zeros((0, 0), np.int64)
-NOTHING_PROMISED: Final = Promised(_NONE, _NO_ROWS, _NONE, _NONE, _NO_TABLE)
-NOBODY: Final = Onlookers(
-    closed=_NO_ROWS,
-    helpful=_NO_ROWS,
-    refusing=_NO_ROWS,
-    kinds=_NONE,
-    needs=_NO_TABLE,
-    unknown=False,
-    lasting=False,
-    hopeless=False,
-    promised=NOTHING_PROMISED,
+_EMPTY_MASK: Final = np.zeros(0, np.bool_)
+_EMPTY: Final = np.zeros(0, np.int64)
+_EMPTY_MATRIX: Final = np.zeros((0, 0), np.int64)
+NO_PLANNED_NODES: Final = PlannedNodes(_EMPTY, _EMPTY_MASK, _EMPTY, _EMPTY, _EMPTY_MATRIX)
+EMPTY_GUARD: Final = QueueGuard(
+    no_grant=_EMPTY_MASK,
+    no_release=_EMPTY_MASK,
+    blocking_quotas=_EMPTY_MASK,
+    kinds=_EMPTY,
+    needs=_EMPTY_MATRIX,
+    stop_all_releases=False,
+    stop_timed_grants=False,
+    stop_untimed_releases=False,
+    planned=NO_PLANNED_NODES,
 )
 """The guard for an empty queue."""
 
-_LIVE = itemgetter(
+_TABLE_COLUMNS = itemgetter(
     "id",
     "request_id",
     "agent",
@@ -255,25 +255,30 @@ _LIVE = itemgetter(
     "protected",
 )
 """Selects table columns in the field order of `AllocationArrays`."""
-_UNUSUAL = itemgetter(*LEASE)
+_SLOW_PATH_COLUMNS = itemgetter(*SLOW_PATH_COLUMNS)
 
 
-def live_of(leases: Leases, outgrown: Column) -> Live:
+def build_allocation_arrays(allocations: AllocationTable, old_slots: Column) -> AllocationArrays:
     """Collect the table's current arrays. They become stale when the table grows."""
-    table, lookup, served, due = leases.table, leases.lookup, leases.served, leases.due
-    found = (
-        table.latest_free,
-        table.free_count,
-        table.high,
-        outgrown,
-        lookup.slots,
-        served.first,
-        served.after,
-        served.before,
-        due.times_ms,
-        due.firsts,
-        due.least_ms,
-        *_LIVE(table.columns),
-        _UNUSUAL(table.columns),
+    table, lookup, by_supplier, deadlines = (
+        allocations.table,
+        allocations.id_index,
+        allocations.supplier_index,
+        allocations.deadline_index,
     )
-    return Live._make(found)
+    arrays = (
+        table.free_stack,
+        table.free_count,
+        table.high_water,
+        old_slots,
+        lookup.slots,
+        by_supplier.heads,
+        by_supplier.next_links,
+        by_supplier.prev_links,
+        deadlines.bounds_ms,
+        deadlines.first_ids,
+        deadlines.earliest_ms,
+        *_TABLE_COLUMNS(table.columns),
+        _SLOW_PATH_COLUMNS(table.columns),
+    )
+    return AllocationArrays._make(arrays)

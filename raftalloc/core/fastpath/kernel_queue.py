@@ -6,67 +6,78 @@
 from __future__ import annotations
 
 from raftalloc.core.fastpath.kernel_arrays import (
-    Asked,
-    Limits,
-    Live,
-    Onlookers,
-    Promised,
-    Supply,
-    Told,
+    AllocationArrays,
+    FleetArrays,
+    KernelInput,
+    KernelOutput,
+    PlannedNodes,
+    QueueGuard,
+    QuotaArrays,
 )
 
 
-def helps(row: int, live: Live, supply: Supply, limits: Limits, onlookers: Onlookers) -> bool:
+def may_unblock_pending(
+    row: int, table: AllocationArrays, supply: FleetArrays, limits: QuotaArrays, guard: QueueGuard
+) -> bool:
     """Return whether a release might let a pending request start or get a planned start."""
-    if len(onlookers.helpful) == 0:
+    if len(guard.no_release) == 0:
         return False
-    if onlookers.unknown or (onlookers.hopeless and live.ends_ms[row] == 0):
+    if guard.stop_all_releases or (guard.stop_untimed_releases and table.ends_ms[row] == 0):
         return True
-    quota = live.quota[row]
+    quota = table.quota[row]
     while quota >= 0:
-        if onlookers.refusing[quota]:
+        if guard.blocking_quotas[quota]:
             return True
         quota = limits.parents[quota]
-    for place in range(live.kind_count[row]):
-        if onlookers.helpful[live.suppliers[row, place]]:
+    for part in range(table.kind_count[row]):
+        if guard.no_release[table.suppliers[row, part]]:
             return True
-    if live.node[row] >= 0:
-        for line in range(len(onlookers.needs)):
-            if makes_room(row, line, live, supply, onlookers):
+    if table.node[row] >= 0:
+        for bucket in range(len(guard.needs)):
+            if fits_after_release(row, bucket, table, supply, guard):
                 return True
     return False
 
 
-def makes_room(row: int, line: int, live: Live, supply: Supply, onlookers: Onlookers) -> bool:
+def fits_after_release(
+    row: int, bucket: int, table: AllocationArrays, supply: FleetArrays, guard: QueueGuard
+) -> bool:
     """Return whether a bucket's demand would fit on the node after this release."""
-    node = live.node[row]
-    for at in range(len(onlookers.kinds)):
-        kind, need = onlookers.kinds[at], onlookers.needs[line, at]
+    node = table.node[row]
+    for index in range(len(guard.kinds)):
+        kind, need = guard.kinds[index], guard.needs[bucket, index]
         if need <= max(supply.free[node, kind], 0):
             continue
         free = supply.free[node, kind]
-        for place in range(live.kind_count[row]):
-            if live.kinds[row, place] == kind and live.suppliers[row, place] == node:
-                free += live.amounts[row, place]
+        for part in range(table.kind_count[row]):
+            if table.kinds[row, part] == kind and table.suppliers[row, part] == node:
+                free += table.amounts[row, part]
         if need > free:
             return False
     return True
 
 
-def passes(grant: int, asked: Asked, told: Told, onlookers: Onlookers) -> bool:
+def may_affect_plans(
+    grant: int, inputs: KernelInput, outputs: KernelOutput, guard: QueueGuard
+) -> bool:
     """Return whether a grant might take planned capacity or enable a new planned start."""
-    if len(onlookers.closed) == 0:
+    if len(guard.no_grant) == 0:
         return False
-    if onlookers.lasting and asked.duration_ms[grant] > 0:
+    if guard.stop_timed_grants and inputs.duration_ms[grant] > 0:
         return True
-    for p in range(asked.starts[grant], asked.starts[grant + 1]):  # noqa: SIM110 - numba lacks `any`
-        if onlookers.closed[told.suppliers[p]]:
+    for p in range(inputs.starts[grant], inputs.starts[grant + 1]):  # noqa: SIM110 - numba lacks `any`
+        if guard.no_grant[outputs.suppliers[p]]:
             return True
     return False
 
 
-def beside_promises(
-    best: int, grant: int, asked: Asked, now_ms: int, supply: Supply, promised: Promised
+def consider_planned_nodes(
+    best: int,
+    grant: int,
+    inputs: KernelInput,
+    now_ms: int,
+    supply: FleetArrays,
+    planned: PlannedNodes,
 ) -> int:
     """Return the best node overall, given `best` among the nodes without planned starts.
 
@@ -74,9 +85,9 @@ def beside_promises(
     conflict, queue order decides: the node is skipped if the grant certainly ranks behind. Return
     -1 if that order is uncertain or no node fits.
     """
-    duration_ms = asked.duration_ms[grant]
-    for place in range(len(promised.nodes)):
-        row = promised.nodes[place]
+    duration_ms = inputs.duration_ms[grant]
+    for candidate in range(len(planned.nodes)):
+        row = planned.nodes[candidate]
         if best >= 0 and (
             supply.score[row] > supply.score[best]
             or (
@@ -84,29 +95,35 @@ def beside_promises(
             )
         ):
             continue
-        has_room = is_left = True
-        for p in range(asked.starts[grant], asked.starts[grant + 1]):
-            kind, amount = asked.kinds[p], asked.amounts[p]
+        fits_now = fits_later = True
+        for p in range(inputs.starts[grant], inputs.starts[grant + 1]):
+            kind, amount = inputs.kinds[p], inputs.amounts[p]
             if not supply.on_node[kind]:
                 continue
-            has_room = has_room and supply.free[row, kind] >= amount
-            for at in range(len(promised.places)):
-                lasts = duration_ms == 0 or now_ms + duration_ms > promised.starts[at]
-                if promised.places[at] == place and lasts and promised.left[at, kind] < amount:
-                    is_left = False
-        if has_room and is_left:
+            fits_now = fits_now and supply.free[row, kind] >= amount
+            for index in range(len(planned.node_indices)):
+                overlaps = duration_ms == 0 or now_ms + duration_ms > planned.starts[index]
+                if (
+                    planned.node_indices[index] == candidate
+                    and overlaps
+                    and planned.spare[index, kind] < amount
+                ):
+                    fits_later = False
+        if fits_now and fits_later:
             best = row
-        elif has_room and not promised.behind[grant]:
+        elif fits_now and not planned.behind[grant]:
             return -1
     return best
 
 
-def reckon(row: int, sign: int, live: Live, promised: Promised) -> None:
+def update_spare_capacity(
+    row: int, sign: int, table: AllocationArrays, planned: PlannedNodes
+) -> None:
     """Update the spare capacity at each planned start after a grant or release."""
-    for at in range(len(promised.places)):
-        if 0 < live.ends_ms[row] <= promised.starts[at]:
+    for index in range(len(planned.node_indices)):
+        if 0 < table.ends_ms[row] <= planned.starts[index]:
             continue  # The allocation ends before this start.
-        for part in range(live.kind_count[row]):
-            if live.suppliers[row, part] == promised.nodes[promised.places[at]]:
-                kind = live.kinds[row, part]
-                promised.left[at, kind] -= sign * live.amounts[row, part]
+        for part in range(table.kind_count[row]):
+            if table.suppliers[row, part] == planned.nodes[planned.node_indices[index]]:
+                kind = table.kinds[row, part]
+                planned.spare[index, kind] -= sign * table.amounts[row, part]

@@ -25,7 +25,12 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import drf
 from raftalloc.core.fastpath.commit import Run
-from raftalloc.core.fastpath.kernel_arrays import NOBODY, NOTHING_PROMISED, Onlookers, Promised
+from raftalloc.core.fastpath.kernel_arrays import (
+    EMPTY_GUARD,
+    NO_PLANNED_NODES,
+    PlannedNodes,
+    QueueGuard,
+)
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
 from raftalloc.core.placement import timeline
@@ -34,278 +39,307 @@ from raftalloc.core.state import queue_buckets
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.queue import OVERDUE
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import Shares, compare
+from raftalloc.core.state.shares import ShareCache, compare_share_paths
 
-LINES_MAX: Final = 512
+BUCKETS_MAX: Final = 512
 """Maximum queue buckets blocked on capacity. Every release is checked against each."""
-PROMISED_MAX: Final = 64
+PLANNED_NODES_MAX: Final = 64
 """Maximum nodes with planned starts or reservations. Every grant checks each."""
 
 
-def may_look_on(state: State) -> bool:
+def queue_allows_fast_path(state: State) -> bool:
     """Return whether the queue permits a fast-path run. Call this after `settle`.
 
     It does not if freed capacity may still admit a request, if a pending request depends on the
     placement of others or holds capacity freed by its victims, or if a release might let one
     request overtake another's planned start.
     """
-    queue, promises = state.queue, state.promises
-    if len(_spoken_for(state)) > PROMISED_MAX:
+    queue, plans = state.queue, state.planned_starts
+    if len(_reserved_rows(state)) > PLANNED_NODES_MAX:
         return False
     if not queue.requests:
-        return not promises.by_id
+        return not plans.by_id
     return not (
         state.freed.any()
-        or promises.held
-        or queue.lines.followers
-        or np.count_nonzero(queue.lines.status == queue_buckets.ROOM) > LINES_MAX
-        or _let_others_past(state)
+        or plans.held
+        or queue.buckets.topology_request_count
+        or np.count_nonzero(queue.buckets.status == queue_buckets.CAPACITY) > BUCKETS_MAX
+        or _pending_fits_planned_capacity(state)
     )
 
 
-def _let_others_past(state: State) -> bool:
+def _pending_fits_planned_capacity(state: State) -> bool:
     """Return whether a pending request would fit on capacity planned for another.
 
     Any change in shares could then reorder the two. A newly queued request did not fit elsewhere,
     and cannot until something is released.
     """
-    if not state.promises.by_id:
+    if not state.planned_starts.by_id:
         return False
-    table, fleet, requests = state.queue.lines, state.fleet, state.queue.requests
-    for slot in np.flatnonzero(table.unknown()).tolist():
-        if not requests[table.at(slot).first].queued.terms.is_plain:
+    buckets, fleet, requests = state.queue.buckets, state.fleet, state.queue.requests
+    for slot in np.flatnonzero(buckets.unknown()).tolist():
+        if not requests[buckets.at(slot).head].queued.terms.is_simple:
             return True  # Its placement spec may let it fit in another way.
-    for row in _promised_rows(state):
+    for row in _planned_rows(state):
         if not fleet.is_node[row]:
-            found = table.helped_by_provider(fleet.matrix.capacity[row]) | table.unknown()
+            found = buckets.unblocked_by_provider(fleet.matrix.capacity[row]) | buckets.unknown()
         else:
-            found = table.fitting(
-                fleet.matrix.free[row], (table.status == queue_buckets.ROOM) | table.unknown()
+            found = buckets.filter_fitting(
+                fleet.matrix.free[row],
+                (buckets.status == queue_buckets.CAPACITY) | buckets.unknown(),
             )
         if found.any():
             return True
     return False
 
 
-def _promised_rows(state: State) -> list[int]:
+def _planned_rows(state: State) -> list[int]:
     """Return the rows of nodes and providers with a planned start."""
-    names = {name: None for each in state.promises.by_id.values() for name in each.takes}
+    names = {name: None for each in state.planned_starts.by_id.values() for name in each.amounts}
     return [state.fleet.row(name) for name in names]
 
 
-def _spoken_for(state: State) -> list[int]:
+def _reserved_rows(state: State) -> list[int]:
     """Return the rows of nodes and providers with a planned start or future reservation."""
-    if not state.promises.by_id and not state.reservations.any_booked():
+    if not state.planned_starts.by_id and not state.reservations.any_upcoming():
         return []
-    booked = map(state.fleet.row, state.reservations.booked_rows())
-    return [row for row in dict.fromkeys((*_promised_rows(state), *booked)) if row >= 0]
+    booked = map(state.fleet.row, state.reservations.upcoming_suppliers())
+    return [row for row in dict.fromkeys((*_planned_rows(state), *booked)) if row >= 0]
 
 
-def standing(state: State) -> Mask:
+def unreserved_nodes(state: State) -> Mask:
     """Return a mask of the schedulable nodes that have no planned start or reservation.
 
     The same array is returned until its inputs change, because the node index is cached by its
     identity.
     """
-    mask, promises = state.fleet.standing_mask((), ()), state.promises
-    rows = _spoken_for(state)
+    mask, plans = state.fleet.eligible_mask((), ()), state.planned_starts
+    rows = _reserved_rows(state)
     if not rows:
         return mask
-    known = promises.standing
-    if known is None or known[0] != rows or known[1] is not mask:
-        without = mask.copy()
-        without[rows] = False
-        without.flags.writeable = False
-        known = promises.standing = rows, mask, without
-    return known[2]
+    cached = plans.mask_cache
+    if cached is None or cached[0] != rows or cached[1] is not mask:
+        unreserved = mask.copy()
+        unreserved[rows] = False
+        unreserved.flags.writeable = False
+        cached = plans.mask_cache = rows, mask, unreserved
+    return cached[2]
 
 
-def onlookers(state: State, run: Run) -> Onlookers:
+def build_queue_guard(state: State, run: Run) -> QueueGuard:
     """Build the kernel's stop conditions. Requires `queue_allows_fast_path`."""
     if not state.queue.requests:
-        if not state.reservations.any_booked():
-            return NOBODY
-        return NOBODY._replace(closed=_closed(state), promised=_promised(state, run))
-    table, fleet = state.queue.lines, state.fleet
-    closed, helpful = _closed(state), np.zeros(len(fleet.ids), np.bool_)
+        if not state.reservations.any_upcoming():
+            return EMPTY_GUARD
+        return EMPTY_GUARD._replace(
+            no_grant=_contended_providers(state), planned=_build_planned_nodes(state, run)
+        )
+    buckets, fleet = state.queue.buckets, state.fleet
+    no_grant, no_release = _contended_providers(state), np.zeros(len(fleet.ids), np.bool_)
     for row in fleet.providers():
-        helpful[row] = closed[row] or table.helped_by_provider(fleet.matrix.capacity[row]).any()
-    refusing = np.zeros(len(state.quotas.parents), np.bool_)
-    refusing[table.quota_row[table.status == queue_buckets.QUOTA]] = True
-    kinds, needs = table.short_of_room()
-    return Onlookers(
-        closed,
-        helpful,
-        refusing,
+        no_release[row] = (
+            no_grant[row] or buckets.unblocked_by_provider(fleet.matrix.capacity[row]).any()
+        )
+    blocking_quotas = np.zeros(len(state.quotas.parents), np.bool_)
+    blocking_quotas[buckets.quota_row[buckets.status == queue_buckets.QUOTA]] = True
+    kinds, needs = buckets.capacity_blocked_demands()
+    return QueueGuard(
+        no_grant,
+        no_release,
+        blocking_quotas,
         kinds,
         needs,
-        bool(table.unknown().any()),
-        backfill.has_nothing_to_go_by(state),
-        bool(state.hopeless),
-        _promised(state, run),
+        bool(buckets.unknown().any()),
+        backfill.lacks_end_times(state),
+        bool(state.unplannable),
+        _build_planned_nodes(state, run),
     )
 
 
-def _closed(state: State) -> Mask:
+def _contended_providers(state: State) -> Mask:
     """Return a mask of reserved providers and of providers that share a kind with them.
 
     The best fit among those depends on time, which the kernel does not model.
     """
     fleet, capacity = state.fleet, state.fleet.matrix.capacity
-    closed, providers = np.zeros(len(fleet.ids), np.bool_), list(fleet.providers())
-    rows = [row for row in _spoken_for(state) if not fleet.is_node[row]]
+    no_grant, providers = np.zeros(len(fleet.ids), np.bool_), list(fleet.providers())
+    rows = [row for row in _reserved_rows(state) if not fleet.is_node[row]]
     if rows:
-        closed[providers] = capacity[providers][:, capacity[rows].any(axis=0)].any(axis=1)
-        closed[rows] = True
-    return closed
+        no_grant[providers] = capacity[providers][:, capacity[rows].any(axis=0)].any(axis=1)
+        no_grant[rows] = True
+    return no_grant
 
 
-def _promised(state: State, run: Run) -> Promised:
+def _build_planned_nodes(state: State, run: Run) -> PlannedNodes:
     """Compute each reserved node's spare capacity at every planned or reserved start time."""
-    fleet, stands = state.fleet, state.fleet.standing_mask((), ())
-    nodes = [row for row in _spoken_for(state) if stands[row]]
+    fleet, schedulable = state.fleet, state.fleet.eligible_mask((), ())
+    nodes = [row for row in _reserved_rows(state) if schedulable[row]]
     if not nodes:
-        return NOTHING_PROMISED
-    places, starts, left = [], [], []
-    for place, row in enumerate(nodes):
-        there = state.promises.on(fleet.ids[row])
-        moments = [window.made.start_ms for window in state.reservations.booked_on(fleet.ids[row])]
-        for start_ms in dict.fromkeys(moments + [promise.made.start_ms for promise in there]):
-            free = timeline.known_at(state, row, start_ms)[0].copy()
-            for promise in there:
-                if promise.is_active(start_ms):
-                    for kind, amount in promise.takes[fleet.ids[row]].items():
+        return NO_PLANNED_NODES
+    indices, starts, spare = [], [], []
+    for index, row in enumerate(nodes):
+        node_plans = state.planned_starts.on_supplier(fleet.ids[row])
+        reservation_starts = [
+            window.event.start_ms for window in state.reservations.upcoming_on(fleet.ids[row])
+        ]
+        for start_ms in dict.fromkeys(
+            reservation_starts + [plan.event.start_ms for plan in node_plans]
+        ):
+            free = timeline.project_row_cached(state, row, start_ms)[0].copy()
+            for plan in node_plans:
+                if plan.is_active(start_ms):
+                    for kind, amount in plan.amounts[fleet.ids[row]].items():
                         free[state.kinds.column(kind)] -= amount
-            places.append(place)
+            indices.append(index)
             starts.append(start_ms)
-            left.append(free)
-    return Promised(
-        np.array(nodes), behind(state, run), np.array(places), np.array(starts), np.array(left)
+            spare.append(free)
+    return PlannedNodes(
+        np.array(nodes),
+        ranks_behind_planned(state, run),
+        np.array(indices),
+        np.array(starts),
+        np.array(spare),
     )
 
 
-def overtaking(state: State, run: Run) -> int:
+def count_before_overtaking(state: State, run: Run) -> int:
     """Count the commands before the first that might overtake a request owed a planned start."""
-    owed = backfill.owed(state) if state.queue.requests else []
-    grants = np.flatnonzero(~run.releases)
+    owed = backfill.unplanned_heads(state) if state.queue.requests else []
+    grants = np.flatnonzero(~run.is_release)
     if not owed or not len(grants):
-        return len(run.releases)
-    order = _Order(state, run)
-    ahead = _of_each(
+        return len(run.is_release)
+    order = _OrderBounds(state, run)
+    ahead = _evaluate_per_grant(
         run, lambda quota, priority: all(order.is_ahead(quota, priority, each) for each in owed)
     )
-    return len(run.releases) if ahead.all() else int(grants[ahead.argmin()])
+    return len(run.is_release) if ahead.all() else int(grants[ahead.argmin()])
 
 
-def behind(state: State, run: Run) -> Mask:
+def ranks_behind_planned(state: State, run: Run) -> Mask:
     """Return a mask of grants that certainly rank behind all requests with planned starts."""
-    if not state.promises.by_id:
-        return np.ones(len(run.asked.quotas), np.bool_)
-    order, requests = _Order(state, run), state.queue.requests
-    holders = [requests[ident].queued for ident in state.promises.by_id]
-    return _of_each(
+    if not state.planned_starts.by_id:
+        return np.ones(len(run.inputs.quotas), np.bool_)
+    order, requests = _OrderBounds(state, run), state.queue.requests
+    holders = [requests[request_id].queued for request_id in state.planned_starts.by_id]
+    return _evaluate_per_grant(
         run, lambda quota, priority: all(order.is_behind(quota, priority, each) for each in holders)
     )
 
 
-def _of_each(run: Run, holds: Callable[[int, int], bool]) -> Mask:
+def _evaluate_per_grant(run: Run, predicate: Callable[[int, int], bool]) -> Mask:
     """Return a mask over grants, evaluating `predicate` once per (quota, priority)."""
-    keys = run.asked.quotas * OVERDUE + run.asked.priority
-    distinct, places = np.unique(keys, return_inverse=True)
-    found = [holds(key // OVERDUE, key % OVERDUE) for key in distinct.tolist()]
-    return np.array(found, np.bool_)[places]
+    keys = run.inputs.quotas * OVERDUE + run.inputs.priority
+    distinct, indices = np.unique(keys, return_inverse=True)
+    found = [predicate(key // OVERDUE, key % OVERDUE) for key in distinct.tolist()]
+    return np.array(found, np.bool_)[indices]
 
 
-class _Order:
+class _OrderBounds:
     """Conservative queue order comparisons that hold throughout a run."""
 
     def __init__(self, state: State, run: Run) -> None:
         self._state, self._run = state, run
         self._kinds = [drf.ANY_KIND]
-        if drf.minds_kinds(state):
-            self._kinds = np.unique(run.asked.kinds).tolist()
+        if drf.rank_depends_on_kind(state):
+            self._kinds = np.unique(run.inputs.kinds).tolist()
 
-    def is_ahead(self, quota: int, priority: int, waits: Queued) -> bool:
+    def is_ahead(self, quota: int, priority: int, pending: Queued) -> bool:
         """Return whether any request with this quota and priority certainly outranks `pending`."""
-        mine, theirs = self._classes(priority, waits)
-        if waits.behind or mine != theirs:
-            return not waits.behind and mine > theirs
-        if mine == OVERDUE or not self._tells_by_share:
+        new_rank, pending_rank = self._classes(priority, pending)
+        if pending.behind or new_rank != pending_rank:
+            return not pending.behind and new_rank > pending_rank
+        if new_rank == OVERDUE or not self._has_monotonic_shares:
             return False
-        return all(each < 0 for each in self._compared(quota, self._most, waits, self._least))
+        return all(
+            each < 0
+            for each in self._compare_shares(
+                quota, self._max_usage_state, pending, self._min_usage_state
+            )
+        )
 
-    def is_behind(self, quota: int, priority: int, waits: Queued) -> bool:
+    def is_behind(self, quota: int, priority: int, pending: Queued) -> bool:
         """Return whether it certainly ranks behind `pending`, which wins ties by arrival."""
-        mine, theirs = self._classes(priority, waits)
-        if waits.behind or mine != theirs:
-            return not waits.behind and mine < theirs
-        if mine == OVERDUE or not self._state.queue.by_share():
+        new_rank, pending_rank = self._classes(priority, pending)
+        if pending.behind or new_rank != pending_rank:
+            return not pending.behind and new_rank < pending_rank
+        if new_rank == OVERDUE or not self._state.queue.uses_shares():
             return True
-        if self._kinds == [drf.ANY_KIND] and quota == self._state.quotas.row(waits.agent_type):
+        if self._kinds == [drf.ANY_KIND] and quota == self._state.quotas.row(pending.agent_type):
             return True
-        if not self._tells_by_share:
+        if not self._has_monotonic_shares:
             return False
-        return all(each >= 0 for each in self._compared(quota, self._least, waits, self._most))
+        return all(
+            each >= 0
+            for each in self._compare_shares(
+                quota, self._min_usage_state, pending, self._max_usage_state
+            )
+        )
 
-    def _classes(self, priority: int, waits: Queued) -> tuple[int, int]:
-        state, waiting = self._state, self._state.queue.requests[waits.request_id]
-        classes = ordering.class_of
-        return classes(state, priority, None), classes(state, waits.priority, waiting)
+    def _classes(self, priority: int, pending: Queued) -> tuple[int, int]:
+        state, waiting = self._state, self._state.queue.requests[pending.request_id]
+        classes = ordering.priority_class
+        return classes(state, priority, None), classes(state, pending.priority, waiting)
 
     @cached_property
-    def _tells_by_share(self) -> bool:
+    def _has_monotonic_shares(self) -> bool:
         """Whether the order uses shares that are monotonic in usage, unlike historical ones."""
-        if sum(self._run.asked.amounts.tolist()) > FLEET_AMOUNT_MAX:
+        if sum(self._run.inputs.amounts.tolist()) > FLEET_AMOUNT_MAX:
             return False  # The amounts are still unchecked, and their sum could overflow int64.
         queue = self._state.queue
-        return queue.by_share() and not queue.by_tree() and not self._state.quotas.past.on
+        return (
+            queue.uses_shares()
+            and not queue.uses_fair_tree()
+            and not self._state.quotas.history.enabled
+        )
 
-    def _compared(
-        self, quota: int, state: State, waits: Queued, other_state: State
+    def _compare_shares(
+        self, quota: int, state: State, pending: Queued, other_state: State
     ) -> Iterator[int]:
         """Compare shares for each requested kind; negative if the new request's is lower."""
-        theirs = drf.levels_of(other_state, ordering.asker_of(self._state, waits))
+        pending_rank = drf.share_levels(other_state, ordering.requester_key(self._state, pending))
         name = self._state.quotas.names[quota]
         for kind in self._kinds:
-            yield compare(drf.levels_of(state, (name, kind)), theirs)
+            yield compare_share_paths(drf.share_levels(state, (name, kind)), pending_rank)
 
     @cached_property
-    def _most(self) -> State:
+    def _max_usage_state(self) -> State:
         """The state with all of the run's grants charged."""
-        asked = self._run.asked
-        quotas = np.repeat(asked.quotas, np.diff(asked.starts)).tolist()
-        return _as_if(
-            self._state, zip(quotas, asked.kinds.tolist(), asked.amounts.tolist(), strict=True), +1
+        inputs = self._run.inputs
+        quotas = np.repeat(inputs.quotas, np.diff(inputs.starts)).tolist()
+        return _with_usage(
+            self._state,
+            zip(quotas, inputs.kinds.tolist(), inputs.amounts.tolist(), strict=True),
+            +1,
         )
 
     @cached_property
-    def _least(self) -> State:
+    def _min_usage_state(self) -> State:
         """The state with all of the run's releases applied."""
-        leases = self._state.leases
+        allocations = self._state.allocations
         # Clients may send the same release twice.
-        once = dict.fromkeys(self._run.asked.idents.tolist())
-        rows = [row for row in map(leases.row, once) if row >= 0]
-        given = (
-            (leases.get(row, "quota"), kind, amount)
+        unique_ids = dict.fromkeys(self._run.inputs.allocation_ids.tolist())
+        rows = [row for row in map(allocations.row, unique_ids) if row >= 0]
+        released = (
+            (allocations.get(row, "quota"), kind, amount)
             for row in rows
-            for kind, amount, _ in leases.parts(row)
+            for kind, amount, _ in allocations.parts(row)
         )
-        return _as_if(self._state, given, -1)
+        return _with_usage(self._state, released, -1)
 
 
-def _as_if(state: State, parts: Iterable[tuple[int, int, int]], sign: int) -> State:
+def _with_usage(state: State, parts: Iterable[tuple[int, int, int]], sign: int) -> State:
     """Return a shallow copy with (quota, kind, amount) parts added or subtracted.
 
     The copy is valid only for computing shares.
     """
     used: Column = state.quotas.used.copy()
-    own: dict[tuple[int, int], int] = {}
+    totals: dict[tuple[int, int], int] = {}
     for quota, kind, amount in parts:
-        own[quota, kind] = own.get((quota, kind), 0) + amount
-    for (quota, kind), amount in own.items():
+        totals[quota, kind] = totals.get((quota, kind), 0) + amount
+    for (quota, kind), amount in totals.items():
         for row in state.quotas.chain(quota):
             used[row, kind] += sign * amount
-    found = copy(state)
-    found.quotas, found.shares = copy(state.quotas), Shares()
-    found.quotas.used = used
-    return found
+    hypothetical = copy(state)
+    hypothetical.quotas, hypothetical.shares = copy(state.quotas), ShareCache()
+    hypothetical.quotas.used = used
+    return hypothetical

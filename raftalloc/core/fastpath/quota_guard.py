@@ -23,30 +23,30 @@ import numpy as np
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.evolve import quotas
 from raftalloc.core.fastpath.commit import Run
-from raftalloc.core.fastpath.kernel_arrays import Asked, Limits
-from raftalloc.core.model.quota_spec import ANY_NUMBER
+from raftalloc.core.fastpath.kernel_arrays import KernelInput, QuotaArrays
+from raftalloc.core.model.quota_spec import UNLIMITED_COUNT
 from raftalloc.core.quota import checks
-from raftalloc.core.state.lending import NO_LIMIT, UNSET, passed_on
+from raftalloc.core.state.lending import NO_LIMIT, UNSET, parent_load_delta
 from raftalloc.core.state.root import State
 
-_NONE: Final = np.zeros(0, np.int64)
-_NO_TABLE: Final = np.zeros((0, 0), np.int64)
+_EMPTY: Final = np.zeros(0, np.int64)
+_EMPTY_MATRIX: Final = np.zeros((0, 0), np.int64)
 
 
-def limits_of(state: State) -> Limits:
+def build_quota_arrays(state: State) -> QuotaArrays:
     """Collect the current quota arrays in O(reservations + quotas with count limits)."""
-    quotas, lending, most = state.quotas, state.quotas.lending, _NONE
+    quotas, lending, limit = state.quotas, state.quotas.lending, _EMPTY
     if quotas.allocations_max:
-        most = np.full(len(quotas.parents), ANY_NUMBER)
-        most[list(quotas.allocations_max)] = list(quotas.allocations_max.values())
-    return Limits(
+        limit = np.full(len(quotas.parents), UNLIMITED_COUNT)
+        limit[list(quotas.allocations_max)] = list(quotas.allocations_max.values())
+    return QuotaArrays(
         np.asarray(quotas.parents),
         quotas.limit,
         quotas.used,
         quotas.held,
-        _booked(state) if state.reservations.any_booked() else _NO_TABLE,
+        _sum_reservations(state) if state.reservations.any_upcoming() else _EMPTY_MATRIX,
         np.asarray(quotas.allocations),
-        most,
+        limit,
         lending.active,
         lending.nominal,
         lending.borrowing,
@@ -56,40 +56,43 @@ def limits_of(state: State) -> Limits:
     )
 
 
-def _booked(state: State) -> Column:
+def _sum_reservations(state: State) -> Column:
     quotas = state.quotas
     booked = np.zeros(quotas.used.shape, np.int64)
-    for window in state.reservations.booked():
-        for kind, amount in window.made.demand:
+    for reservation in state.reservations.upcoming():
+        for kind, amount in reservation.event.demand:
             column = state.kinds.column(kind)
-            for row in quotas.chain(quotas.row(window.made.agent_type)):
+            for row in quotas.chain(quotas.row(reservation.event.agent_type)):
                 booked[row, column] = min(booked.item(row, column) + amount, NO_LIMIT)
     return booked
 
 
-def allowed(grant: int, asked: Asked, limits: Limits) -> bool:
+def fits_quotas(grant: int, inputs: KernelInput, limits: QuotaArrays) -> bool:
     """Return whether the grant fits the count and resource limits from its quota to the root."""
-    for p in range(asked.starts[grant], asked.starts[grant + 1]):
-        quota, kind, spare = asked.quotas[grant], asked.kinds[p], 0
+    for p in range(inputs.starts[grant], inputs.starts[grant + 1]):
+        quota, kind, spare = inputs.quotas[grant], inputs.kinds[p], 0
         while quota >= 0:
-            wanted = asked.amounts[p] + (limits.booked[quota, kind] if len(limits.booked) else 0)
-            most = limits.limit[quota, kind]
+            required = inputs.amounts[p] + (limits.booked[quota, kind] if len(limits.booked) else 0)
+            limit = limits.limit[quota, kind]
             if (
-                most != NO_LIMIT
-                and most - limits.used[quota, kind] - limits.held[quota, kind] < wanted
+                limit != NO_LIMIT
+                and limit - limits.used[quota, kind] - limits.held[quota, kind] < required
             ):
                 return False
-            if len(limits.most) > 0 and limits.allocations[quota] >= limits.most[quota]:
+            if (
+                len(limits.allocations_max) > 0
+                and limits.allocations[quota] >= limits.allocations_max[quota]
+            ):
                 return False
-            if limits.lends:
+            if limits.lending_active:
                 # Mirrors `state.lending`. `spare` is the unused private quota further down the
                 # path, which needs no borrowing.
-                load, beyond = limits.load[quota, kind], limits.borrowing[quota, kind]
+                load, borrow_limit = limits.load[quota, kind], limits.borrowing[quota, kind]
                 if limits.parents[quota] < 0:
-                    beyond = NO_LIMIT if limits.nominal[quota, kind] == UNSET else 0
+                    borrow_limit = NO_LIMIT if limits.nominal[quota, kind] == UNSET else 0
                 if (
-                    beyond != NO_LIMIT
-                    and limits.quota[quota, kind] + beyond - load + spare < wanted
+                    borrow_limit != NO_LIMIT
+                    and limits.quota[quota, kind] + borrow_limit - load + spare < required
                 ):
                     return False
                 spare += max(0, limits.private[quota, kind] - load)
@@ -97,20 +100,20 @@ def allowed(grant: int, asked: Asked, limits: Limits) -> bool:
     return True
 
 
-def charge_quotas(quota: int, kind: int, amount: int, limits: Limits) -> None:
+def charge_quotas(quota: int, kind: int, amount: int, limits: QuotaArrays) -> None:
     """Add a signed amount to the usage of a quota and its ancestors, as the slow path does."""
-    passed = amount if limits.lends else 0
+    propagated = amount if limits.lending_active else 0
     while quota >= 0:
         limits.used[quota, kind] += amount
-        if passed != 0:
+        if propagated != 0:
             load = limits.load[quota, kind]
-            limits.load[quota, kind] = load + passed
-            passed = passed_on(load, passed, limits.private[quota, kind])
+            limits.load[quota, kind] = load + propagated
+            propagated = parent_load_delta(load, propagated, limits.private[quota, kind])
         quota = limits.parents[quota]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Use:
+class UsageDelta:
     """One command's change to an agent's usage, by kind column; negative for a release."""
 
     agent_id: str
@@ -120,102 +123,111 @@ class Use:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Wanted:
+class _Candidate:
     """A request to check. `chain` lists the quotas with per-agent limits, leaf first."""
 
-    use: Use
+    delta: UsageDelta
     charge: checks.Charge
     chain: list[int]
 
 
-def is_on(state: State) -> bool:
+def has_agent_limits_or_budgets(state: State) -> bool:
     """Return whether any quota has per-agent limits or budgets."""
-    return state.quotas.holders.active or bool(state.budgets.by_row)
+    return state.quotas.agent_usage.active or bool(state.budgets.by_row)
 
 
-def admit(state: State, run: Run) -> list[Use]:
+def admit(state: State, run: Run) -> list[UsageDelta]:
     """Tentatively charge agents, stopping at the first command that a rule affects.
 
     The caller must pass the returned deltas to `reconcile`.
     """
-    wanted, given = _requests(state, run), given_back(state, state.leases.rows_of(run.asked.idents))
-    admitted: list[Use] = []
-    for is_release in run.releases.tolist():
-        use = next(given, None) if is_release else _allowed(state, next(wanted))
-        if use is None:
+    candidates, releases = (
+        _build_candidates(state, run),
+        release_deltas(state, state.allocations.find_rows(run.inputs.allocation_ids)),
+    )
+    admitted: list[UsageDelta] = []
+    for is_release in run.is_release.tolist():
+        delta = next(releases, None) if is_release else _check_agent_limits(state, next(candidates))
+        if delta is None:
             break
-        hold(state, use)
-        admitted.append(use)
+        apply_delta(state, delta)
+        admitted.append(delta)
     return admitted
 
 
-def conclude(state: State, admitted: Sequence[Use], done: int) -> None:
+def reconcile(state: State, admitted: Sequence[UsageDelta], done: int) -> None:
     """Roll back all but the first `done` deltas, and update budgets for those applied."""
-    for use in admitted[done:]:
-        back = {column: -amount for column, amount in use.amounts.items()}
-        hold(state, Use(use.agent_id, use.quota, back, -use.allocations))
+    for delta in admitted[done:]:
+        negated = {column: -amount for column, amount in delta.amounts.items()}
+        apply_delta(state, UsageDelta(delta.agent_id, delta.quota, negated, -delta.allocations))
     if state.budgets.by_row:
-        for quota in dict.fromkeys(use.quota for use in admitted[:done]):
-            quotas.used(state, quota)
+        for quota in dict.fromkeys(delta.quota for delta in admitted[:done]):
+            quotas.update_budget_rates(state, quota)
 
 
-def hold(state: State, use: Use) -> None:
+def apply_delta(state: State, delta: UsageDelta) -> None:
     """Update the agent's usage, if per-agent usage is tracked."""
-    holders = state.quotas.holders
-    if holders.active:
-        holders.change(use.agent_id, use.quota, use.amounts, allocations=use.allocations)
-
-
-def given_back(state: State, rows: Column) -> Iterator[Use]:
-    """Yield the delta for releasing each allocation row, stopping at the first -1."""
-    columns = state.leases.table.columns
-    found = [columns[name][rows].tolist() for name in ("agent", "quota", "kind_count", "kinds")]
-    for row, agent, quota, count, kinds, amounts in zip(
-        rows.tolist(), *found, (-columns["amounts"][rows]).tolist(), strict=True
-    ):
-        if row < 0:
-            return
-        yield Use(
-            state.names.text(agent), quota, dict(zip(kinds[:count], amounts, strict=False)), -1
+    agent_usage = state.quotas.agent_usage
+    if agent_usage.active:
+        agent_usage.change(
+            delta.agent_id, delta.quota, delta.amounts, allocations=delta.allocations
         )
 
 
-def _requests(state: State, run: Run) -> Iterator[_Wanted | None]:
+def release_deltas(state: State, rows: Column) -> Iterator[UsageDelta]:
+    """Yield the delta for releasing each allocation row, stopping at the first -1."""
+    columns = state.allocations.table.columns
+    values = [columns[name][rows].tolist() for name in ("agent", "quota", "kind_count", "kinds")]
+    for row, agent, quota, count, kinds, amounts in zip(
+        rows.tolist(), *values, (-columns["amounts"][rows]).tolist(), strict=True
+    ):
+        if row < 0:
+            return
+        yield UsageDelta(
+            state.strings.text(agent), quota, dict(zip(kinds[:count], amounts, strict=False)), -1
+        )
+
+
+def _build_candidates(state: State, run: Run) -> Iterator[_Candidate | None]:
     """Build a candidate for each request of a run, evaluating identical requests once."""
-    asked, allocate = run.asked, run.batch.allocate
-    parts = tuple(zip(asked.kinds.tolist(), asked.amounts.tolist(), strict=True))
+    inputs, allocate = run.inputs, run.batch.allocate
+    parts = tuple(zip(inputs.kinds.tolist(), inputs.amounts.tolist(), strict=True))
     return map(
-        cache(partial(_wanted, state)),
-        map(allocate.texts.__getitem__, allocate.column("agent_id")[run.grants].tolist()),
-        asked.quotas.tolist(),
-        (parts[start:end] for start, end in pairwise(asked.starts.tolist())),
-        asked.duration_ms.tolist(),
+        cache(partial(_build_candidate, state)),
+        map(
+            allocate.string_table.__getitem__, allocate.column("agent_id")[run.grant_slice].tolist()
+        ),
+        inputs.quotas.tolist(),
+        (parts[start:end] for start, end in pairwise(inputs.starts.tolist())),
+        inputs.duration_ms.tolist(),
     )
 
 
-def _wanted(
+def _build_candidate(
     state: State, agent_id: str, quota: int, parts: tuple[tuple[int, int], ...], duration_ms: int
-) -> _Wanted | None:
+) -> _Candidate | None:
     """Return None if a budget rejects the request or a soft rule may emit an event."""
-    quotas, holders, until_ms = (
+    quotas, agent_usage, until_ms = (
         state.quotas,
-        state.quotas.holders,
+        state.quotas.agent_usage,
         duration_ms and state.now_ms + duration_ms,
     )
     charge = checks.Charge(quotas.names[quota], agent_id, parts, 1, until_ms)
     chain = list(quotas.chain(quota))
-    limiting = [row for row in chain if row in holders.limits or row in holders.counts]
-    paying = [row for row in chain if row in state.budgets.by_row]
-    if not quotas.soft.keys().isdisjoint(limiting + paying) or (
-        paying and any(checks.over_budget(state, charge, paying))
+    limiting = [
+        row for row in chain if row in agent_usage.limits or row in agent_usage.count_limits
+    ]
+    budgeted = [row for row in chain if row in state.budgets.by_row]
+    if not quotas.soft.keys().isdisjoint(limiting + budgeted) or (
+        budgeted and any(checks.check_budgets(state, charge, budgeted))
     ):
         return None
-    return _Wanted(Use(agent_id, quota, dict(parts), 1), charge, limiting)
+    return _Candidate(UsageDelta(agent_id, quota, dict(parts), 1), charge, limiting)
 
 
-def _allowed(state: State, wanted: _Wanted | None) -> Use | None:
-    if wanted is None or (
-        wanted.chain and any(checks.too_much_for_an_agent(state, wanted.charge, wanted.chain))
+def _check_agent_limits(state: State, candidate: _Candidate | None) -> UsageDelta | None:
+    if candidate is None or (
+        candidate.chain and any(checks.check_agent_limits(state, candidate.charge, candidate.chain))
     ):
         return None
-    return wanted.use
+    return candidate.delta

@@ -19,18 +19,28 @@ from typing import Final
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column, are_within
-from raftalloc.core.encoding.blocks import Asks
-from raftalloc.core.encoding.results import Happenings, Log
+from raftalloc.core.columnar.columns import Column, all_in_range
+from raftalloc.core.encoding.blocks import CommandColumns
+from raftalloc.core.encoding.results import EventColumns, ResultCollector
 from raftalloc.core.fastpath import commit, job_arrays, kernel_arrays, quota_guard, renewals
-from raftalloc.core.fastpath.eligibility import Batch, is_plain, is_settled, new_attempts
-from raftalloc.core.fastpath.gangs import all_fit
+from raftalloc.core.fastpath.eligibility import (
+    Batch,
+    count_new_attempts,
+    is_settled,
+    is_state_eligible,
+)
+from raftalloc.core.fastpath.gangs import gang_fits
 from raftalloc.core.fastpath.kernel import KERNEL
-from raftalloc.core.fastpath.queue_guard import may_look_on, onlookers, overtaking, standing
-from raftalloc.core.fastpath.quota_guard import limits_of
-from raftalloc.core.model.commands import COUNT_MAX, Allocate, Asked, Command, Origin
-from raftalloc.core.model.quantities import NODE, scope_of
-from raftalloc.core.state.node_index import NOT_RANKED, Ranked
+from raftalloc.core.fastpath.queue_guard import (
+    build_queue_guard,
+    count_before_overtaking,
+    queue_allows_fast_path,
+    unreserved_nodes,
+)
+from raftalloc.core.fastpath.quota_guard import build_quota_arrays
+from raftalloc.core.model.commands import COUNT_MAX, Allocate, Command, CommandEnvelope, Origin
+from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.state.node_index import EMPTY_NODE_TREE, NodeTree
 from raftalloc.core.state.quotas import Quotas
 from raftalloc.core.state.root import State
 
@@ -40,286 +50,316 @@ RANKED_MIN: Final = 64
 """Minimum number of both requests and nodes for which the sorted node index pays off."""
 
 
-def is_batch(asked: Sequence[Asked]) -> bool:
+def is_batch(envelopes: Sequence[CommandEnvelope]) -> bool:
     """Return whether an entry is columnar or contains a large job array or gang."""
-    return isinstance(asked, Asks) or any(has_many(one.command) for one in asked)
+    return isinstance(envelopes, CommandColumns) or any(
+        has_many_members(envelope.command) for envelope in envelopes
+    )
 
 
-def has_many(command: Command) -> bool:
+def has_many_members(command: Command) -> bool:
     """Return whether a request has enough members to be batched on its own."""
     if not isinstance(command, Allocate) or command.reservation_id:
         return False
     return command.count > RUN_MIN
 
 
-def batch_of(asked: Sequence[Asked]) -> Batch | None:
+def build_batch(envelopes: Sequence[CommandEnvelope]) -> Batch | None:
     """Classify an entry's commands; return None if it is too small or no kernel is loaded."""
-    return Batch(Asks.of(asked)) if KERNEL.run is not None and is_batch(asked) else None
+    return (
+        Batch(CommandColumns.from_envelopes(envelopes))
+        if KERNEL.run is not None and is_batch(envelopes)
+        else None
+    )
 
 
-def carry_out(state: State, batch: Batch, row: int, log: Log) -> int:
+def apply_run(state: State, batch: Batch, row: int, results: ResultCollector) -> int:
     """Apply commands from `row` on and return the count; 0 means take the slow path.
 
     Call this after `settle`. A run includes only commands between which `settle` would do nothing.
     """
-    if row < batch.alone:
+    if row < batch.slow_until:
         return 0
-    if batch.renewals[row]:
-        return _renew(state, batch, row, log)
-    stop = min(batch.until.item(row), row + batch.most)
+    if batch.is_renewal[row]:
+        return _apply_renewals(state, batch, row, results)
+    stop = min(batch.run_end.item(row), row + batch.window)
     if batch.sizes is not None and (batch.sizes[row:stop] > 1).any():
-        return _carry_out_arrays(state, batch, row, batch.sizes[row:stop], log)
-    if stop - row < RUN_MIN or not is_plain(state):
+        return _apply_job_arrays(state, batch, row, batch.sizes[row:stop], results)
+    if stop - row < RUN_MIN or not is_state_eligible(state):
         return 0
-    if not may_look_on(state):
-        batch.go_alone(row, 1)
+    if not queue_allows_fast_path(state):
+        batch.back_off(row, 1)
         return 0
-    run = prepared(state, batch, row, stop)
-    together = going_together(state, run)
-    if together < RUN_MIN:
-        batch.go_alone(row, RUN_MIN)
+    run = prepare_run(state, batch, row, stop)
+    eligible = count_eligible(state, run)
+    if eligible < RUN_MIN:
+        batch.back_off(row, RUN_MIN)
         return 0
-    run, stop = run.first(together), row + together
-    done = decide(state, run)
+    run, stop = run.prefix(eligible), row + eligible
+    done = execute_run(state, run)
     if done == stop - row:
-        batch.most, batch.pause = 2 * batch.most, 0
+        batch.window, batch.backoff = 2 * batch.window, 0
     else:
-        batch.go_alone(row + done, 1, done)
+        batch.back_off(row + done, 1, done)
     if done:
-        log.carry_on(*commit.carry_on(state, run, done))
+        results.add_run(*commit.finish_run(state, run, done))
     return done
 
 
-def goes_together(state: State) -> bool:
+def is_fast_path_allowed(state: State) -> bool:
     """Return whether requests and releases can take the fast path in this state."""
-    return is_plain(state) and may_look_on(state)
+    return is_state_eligible(state) and queue_allows_fast_path(state)
 
 
-def _renew(state: State, batch: Batch, row: int, log: Log) -> int:
+def _apply_renewals(state: State, batch: Batch, row: int, results: ResultCollector) -> int:
     if not is_settled(state):
         return 0
-    stop = min(batch.until.item(row), row + batch.most)
+    stop = min(batch.run_end.item(row), row + batch.window)
     if stop - row < RUN_MIN:
         return 0
-    done = renewals.carry_out(state, batch, row, stop, log)
+    done = renewals.apply_run(state, batch, row, stop, results)
     if done == stop - row:
-        batch.most, batch.pause = 2 * batch.most, 0
+        batch.window, batch.backoff = 2 * batch.window, 0
     else:
-        batch.go_alone(row + done, 1, done)
+        batch.back_off(row + done, 1, done)
     return done
 
 
-def _carry_out_arrays(state: State, batch: Batch, row: int, sizes: Column, log: Log) -> int:
+def _apply_job_arrays(
+    state: State, batch: Batch, row: int, sizes: Column, results: ResultCollector
+) -> int:
     """Apply a run with job arrays and return the number of completed commands.
 
     The next command may be left partly started.
     """
     # Each member takes an input row, so cap the total at the size of the largest job array.
     sizes = sizes[: np.searchsorted(sizes.cumsum(), COUNT_MAX, "right")]
-    if sizes.sum() < RUN_MIN or not goes_together(state):
+    if sizes.sum() < RUN_MIN or not is_fast_path_allowed(state):
         return 0
-    new = new_attempts(state, batch, row, row + len(sizes))
-    its = job_arrays.members_of(batch, row, sizes[:new])
-    run, started = _decided(state, its)
+    new = count_new_attempts(state, batch, row, row + len(sizes))
+    expansion = job_arrays.expand(batch, row, sizes[:new])
+    run, started = _execute_members(state, expansion)
     done = 0
     if started:
-        happened, answers = job_arrays.carry_on(state, its, run, started)
-        log.carry_on(happened, answers)
-        done = len(answers.status)
+        events, outcomes = job_arrays.finish_run(state, expansion, run, started)
+        results.add_run(events, outcomes)
+        done = len(outcomes.status)
     if done == len(sizes):
-        batch.most, batch.pause = 2 * batch.most, 0
+        batch.window, batch.backoff = 2 * batch.window, 0
     else:
-        batch.go_alone(row + done, RUN_MIN if started < RUN_MIN else 1)
-        batch.started = row + done, started - int(its.sizes[:done].sum())
+        batch.back_off(row + done, RUN_MIN if started < RUN_MIN else 1)
+        batch.partial_array = row + done, started - int(expansion.sizes[:done].sum())
     return done
 
 
-def start_others(state: State, asked: Asked, row: int, before: int, log: Log) -> int:
+def start_remaining_members(
+    state: State,
+    envelope: CommandEnvelope,
+    row: int,
+    already_started: int,
+    results: ResultCollector,
+) -> int:
     """Start further members of a job array until one does not fit; return the count.
 
     The slow path has just started the first `already_started`, which may have created the quota or
     used up the capacity. `row` is the command's index in its entry.
     """
-    its = _members_behind(state, asked, before)
-    if its is None:
+    expansion = _expand_remaining(state, envelope, already_started)
+    if expansion is None:
         return 0
-    run, started = _decided(state, its)
+    run, started = _execute_members(state, expansion)
     if started:
-        happened, _ = job_arrays.carry_on(state, its, run, started)
-        log.tell(Happenings(happened.rows, happened.causes + row))
+        events, _ = job_arrays.finish_run(state, expansion, run, started)
+        results.emit_batch(EventColumns(events.rows, events.causes + row))
     return started
 
 
-def start_gang(state: State, asked: Asked, row: int, log: Log) -> bool:
+def start_gang(state: State, envelope: CommandEnvelope, row: int, results: ResultCollector) -> bool:
     """Start all members of a gang or none, and return whether they started."""
-    its = _members_behind(state, asked, 0)
-    if its is None:
+    expansion = _expand_remaining(state, envelope, 0)
+    if expansion is None:
         return False
-    run = prepared(state, its.apart, 0, len(its.apart.grants))
-    count = len(run.releases)
-    if going_together(state, run) < count or not all_fit(state, run):
+    run = prepare_run(state, expansion.expanded, 0, len(expansion.expanded.is_grant))
+    count = len(run.is_release)
+    if count_eligible(state, run) < count or not gang_fits(state, run):
         return False
-    started = decide(state, run)
+    started = execute_run(state, run)
     assert started == count, "the kernel started only part of a gang"
-    happened, _ = job_arrays.carry_on(state, its, run, started)
-    log.tell(Happenings(happened.rows, happened.causes + row))
+    events, _ = job_arrays.finish_run(state, expansion, run, started)
+    results.emit_batch(EventColumns(events.rows, events.causes + row))
     return True
 
 
-def _members_behind(state: State, asked: Asked, before: int) -> job_arrays.Members | None:
+def _expand_remaining(
+    state: State, envelope: CommandEnvelope, already_started: int
+) -> job_arrays.Expansion | None:
     """Expand a request's unstarted members, or return None if they are ineligible."""
-    assert isinstance(asked.command, Allocate), "only Allocate has members"
-    if not goes_together(state):
+    assert isinstance(envelope.command, Allocate), "only Allocate has members"
+    if not is_fast_path_allowed(state):
         return None
-    alone = replace(asked.command, gang=False)
-    batch = Batch(Asks.of([Asked(alone, Origin(asked.origin.principal))]))
-    if not batch.until[0]:
+    as_array = replace(envelope.command, gang=False)
+    batch = Batch(
+        CommandColumns.from_envelopes(
+            [CommandEnvelope(as_array, Origin(envelope.origin.principal))]
+        )
+    )
+    if not batch.run_end[0]:
         return None
-    return job_arrays.members_of(batch, 0, np.array([alone.count - before]), before)
+    return job_arrays.expand(
+        batch, 0, np.array([as_array.count - already_started]), already_started
+    )
 
 
-def _decided(state: State, its: job_arrays.Members) -> tuple[commit.Run, int]:
+def _execute_members(state: State, expansion: job_arrays.Expansion) -> tuple[commit.Run, int]:
     """Run the kernel on expanded members; return the run and the number applied."""
-    run = prepared(state, its.apart, 0, len(its.apart.grants))
-    run = run.first(going_together(state, run))
-    return run, decide(state, run) if len(run.releases) else 0
+    run = prepare_run(state, expansion.expanded, 0, len(expansion.expanded.is_grant))
+    run = run.prefix(count_eligible(state, run))
+    return run, execute_run(state, run) if len(run.is_release) else 0
 
 
-def prepared(state: State, batch: Batch, row: int, stop: int) -> commit.Run:
+def prepare_run(state: State, batch: Batch, row: int, stop: int) -> commit.Run:
     """Convert commands [row, stop) to the writable arrays that the kernel requires."""
     grants = slice(batch.grants_before.item(row), batch.grants_before.item(stop))
-    given = slice(batch.releases_before.item(row), batch.releases_before.item(stop))
-    releases = batch.releases[row:stop].copy()
-    find, release, allocate = state.names.finding, batch.release, batch.allocate
-    principals = batch.origins.translate("principal", find, slice(row, stop))
-    parts = batch.parts(grants)
-    asked = kernel_arrays.Asked(
+    release_slice = slice(batch.releases_before.item(row), batch.releases_before.item(stop))
+    releases = batch.is_release[row:stop].copy()
+    find, release, allocate = state.strings.fast_find, batch.release, batch.allocate
+    principals = batch.origins.map_strings("principal", find, slice(row, stop))
+    parts = batch.demand_slice(grants)
+    inputs = kernel_arrays.KernelInput(
         releases,
-        release.column("allocation_id")[given].copy(),
-        release.column("token")[given].copy(),
-        release.translate("agent_id", find, given),
+        release.column("allocation_id")[release_slice].copy(),
+        release.column("token")[release_slice].copy(),
+        release.map_strings("agent_id", find, release_slice),
         principals[releases],
-        allocate.translate("agent_type", partial(_quota_of, state.quotas), grants),
+        allocate.map_strings("agent_type", partial(_find_quota_row, state.quotas), grants),
         allocate.column("priority")[grants].copy(),
         allocate.column("duration_ms")[grants].copy(),
         allocate.column("lease_ttl_ms")[grants].copy(),
         batch.parts_before[grants.start : grants.stop + 1] - parts.start,
-        batch.translate_kinds(grants, state.kinds.column),
+        batch.map_kinds(grants, state.kinds.column),
         allocate.streams["demand"][2][parts].copy(),
     )
-    told = kernel_arrays.nothing_told(len(asked.quotas), len(asked.kinds), len(asked.idents))
-    return commit.Run(batch, row, grants, given, asked, told)
+    outputs = kernel_arrays.allocate_output(
+        len(inputs.quotas), len(inputs.kinds), len(inputs.allocation_ids)
+    )
+    return commit.Run(batch, row, grants, release_slice, inputs, outputs)
 
 
-def _quota_of(quotas: Quotas, agent_type: str) -> int:
+def _find_quota_row(quotas: Quotas, agent_type: str) -> int:
     """Return the quota row, or -1 if it is missing, or is implicit where that is forbidden."""
     row = quotas.row(agent_type)
-    return -1 if row >= 0 and quotas.implicit[row] and quotas.refuses_unknown() else row
+    return -1 if row >= 0 and quotas.implicit[row] and quotas.rejects_unknown() else row
 
 
-def going_together(state: State, run: commit.Run) -> int:
+def count_eligible(state: State, run: commit.Run) -> int:
     """Count the leading commands that pass every check possible before the kernel runs."""
-    together = new_attempts(state, run.batch, run.row, run.row + len(run.releases))
-    quotas, kinds, starts = run.asked.quotas, run.asked.kinds, run.asked.starts
-    if not (are_within(quotas, 0) and are_within(kinds, 0)):
+    eligible = count_new_attempts(state, run.batch, run.row, run.row + len(run.is_release))
+    quotas, kinds, starts = run.inputs.quotas, run.inputs.kinds, run.inputs.starts
+    if not (all_in_range(quotas, 0) and all_in_range(kinds, 0)):
         known = quotas >= 0
         known[np.repeat(np.arange(len(known)), np.diff(starts))[kinds < 0]] = False
-        together = min(together, np.flatnonzero(~run.releases).item(known.argmin()))
-    return overtaking(state, run.first(together)) if together and state.queue.requests else together
+        eligible = min(eligible, np.flatnonzero(~run.is_release).item(known.argmin()))
+    return (
+        count_before_overtaking(state, run.prefix(eligible))
+        if eligible and state.queue.requests
+        else eligible
+    )
 
 
-def decide(state: State, run: commit.Run) -> int:
+def execute_run(state: State, run: commit.Run) -> int:
     """Run the kernel within per-agent limits and budgets; return the number applied."""
-    waiting = onlookers(state, run)
-    if not quota_guard.is_on(state):
-        return run_kernel(state, run.asked, run.told, waiting)
+    guard = build_queue_guard(state, run)
+    if not quota_guard.has_agent_limits_or_budgets(state):
+        return run_kernel(state, run.inputs, run.outputs, guard)
     admitted = quota_guard.admit(state, run)
-    run = run.first(len(admitted))
-    done = run_kernel(state, run.asked, run.told, waiting) if admitted else 0
-    quota_guard.conclude(state, admitted, done)
+    run = run.prefix(len(admitted))
+    done = run_kernel(state, run.inputs, run.outputs, guard) if admitted else 0
+    quota_guard.reconcile(state, admitted, done)
     return done
 
 
 def run_kernel(
     state: State,
-    asked: kernel_arrays.Asked,
-    told: kernel_arrays.Told,
-    waiting: kernel_arrays.Onlookers,
+    inputs: kernel_arrays.KernelInput,
+    outputs: kernel_arrays.KernelOutput,
+    guard: kernel_arrays.QueueGuard,
 ) -> int:
     """Call the kernel and update counters and caches; return the number of commands applied."""
     assert KERNEL.run is not None, "the kernel is not loaded"
-    leases, matrix, quotas = state.leases, state.fleet.matrix, state.quotas
+    allocations, matrix, quotas = state.allocations, state.fleet.matrix, state.quotas
     # Save rows for open snapshots first: growing may leave the hash index empty until the kernel
     # rehashes it.
-    leases.keep_run(asked.idents)
-    outgrown = leases.make_room(len(asked.quotas), len(state.fleet.ids))
-    supply = _supply(state)
-    leaves = _leaves(state, supply, asked)
-    before = quotas.used.copy() if quotas.past.on else None
-    following = kernel_arrays.Next(state.next_id, state.token + 1, state.index, state.now_ms)
+    allocations.preserve_batch(inputs.allocation_ids)
+    old_slots = allocations.reserve(len(inputs.quotas), len(state.fleet.ids))
+    supply = _build_fleet_arrays(state)
+    index = _get_node_index(state, supply, inputs)
+    used_before = quotas.used.copy() if quotas.history.enabled else None
+    counters = kernel_arrays.Counters(state.next_id, state.token + 1, state.index, state.now_ms)
     done, free_count, high = KERNEL.run(
-        asked,
-        told,
-        kernel_arrays.live_of(leases, outgrown),
-        following,
+        inputs,
+        outputs,
+        kernel_arrays.build_allocation_arrays(allocations, old_slots),
+        counters,
         supply,
-        limits_of(state),
-        leaves,
-        waiting,
+        build_quota_arrays(state),
+        index,
+        guard,
     )
-    matrix.changes = supply.changes
-    if leaves is not NOT_RANKED:
-        state.fleet.ranking.end(matrix)
-    leases.carried_on(free_count, high)
+    matrix.version = supply.changes
+    if index is not EMPTY_NODE_TREE:
+        state.fleet.node_index.finish_batch(matrix)
+    allocations.sync_counts(free_count, high)
     if done:
         state.shares.clear()
-        state.profiles.clear()
-    if done and before is not None:
-        _remember(quotas, before)
+        state.timeline_cache.clear()
+    if done and used_before is not None:
+        _record_usage_history(quotas, used_before)
     return done
 
 
-def _leaves(state: State, supply: kernel_arrays.Supply, asked: kernel_arrays.Asked) -> Ranked:
+def _get_node_index(
+    state: State, supply: kernel_arrays.FleetArrays, inputs: kernel_arrays.KernelInput
+) -> NodeTree:
     """Return the node index, building it once linear scans have cost about as much as a sort."""
-    fleet, ranking = state.fleet, state.fleet.ranking
+    fleet, ranking = state.fleet, state.fleet.node_index
     if fleet.node_count < RANKED_MIN:
-        return NOT_RANKED
-    leaves = ranking.resume(supply.standing, fleet.matrix, asked.kinds)
-    if leaves is not None:
-        return leaves
-    ranking.unranked += len(asked.quotas)
-    if ranking.unranked < RANKED_MIN:
-        return NOT_RANKED
-    return ranking.sort(supply.standing, supply.serial, fleet.matrix, asked.kinds)
+        return EMPTY_NODE_TREE
+    index = ranking.resume(supply.schedulable, fleet.matrix, inputs.kinds)
+    if index is not None:
+        return index
+    ranking.full_scans += len(inputs.quotas)
+    if ranking.full_scans < RANKED_MIN:
+        return EMPTY_NODE_TREE
+    return ranking.rebuild(supply.schedulable, supply.serial, fleet.matrix, inputs.kinds)
 
 
 @lru_cache(maxsize=8)
-def _on_node(kinds: tuple[str, ...]) -> kernel_arrays.Mask:
-    return np.array([scope_of(kind) == NODE for kind in kinds], np.bool_)
+def _node_scoped_mask(kinds: tuple[str, ...]) -> kernel_arrays.Mask:
+    return np.array([kind_scope(kind) == NODE for kind in kinds], np.bool_)
 
 
-def _remember(quotas: Quotas, before: Column) -> None:
+def _record_usage_history(quotas: Quotas, used_before: Column) -> None:
     """Add the run's net change per quota and kind to historical usage, at one timestamp."""
-    for row, kind in np.argwhere(quotas.used != before).tolist():
-        more = quotas.used.item(row, kind) - before.item(row, kind)
-        quotas.past.charge((row,), kind, more)
-    quotas.renew_past()
+    for row, kind in np.argwhere(quotas.used != used_before).tolist():
+        delta = quotas.used.item(row, kind) - used_before.item(row, kind)
+        quotas.history.charge((row,), kind, delta)
+    quotas.rescale_history()
 
 
-def _supply(state: State) -> kernel_arrays.Supply:
+def _build_fleet_arrays(state: State) -> kernel_arrays.FleetArrays:
     fleet, matrix = state.fleet, state.fleet.matrix
     ready = [row for row in fleet.providers() if fleet.is_ready[row]]
-    return kernel_arrays.Supply(
+    return kernel_arrays.FleetArrays(
         len(fleet.ids),
-        standing(state),
+        unreserved_nodes(state),
         fleet.serial,
         np.array(ready, np.int64),
-        _on_node(tuple(state.kinds.names)),
+        _node_scoped_mask(tuple(state.kinds.names)),
         matrix.free,
         matrix.used,
         matrix.score,
         matrix.weights,
         np.asarray(fleet.allocations),
-        matrix.changed,
-        matrix.changes + 1,
+        matrix.row_versions,
+        matrix.version + 1,
     )

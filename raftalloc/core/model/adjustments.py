@@ -16,9 +16,9 @@ from typing import Final
 
 from raftalloc.core.model.quantities import AMOUNT_MAX, Vector
 
-WAITS: Final = 1
+OLDEST_WAIT: Final = 1
 """Metric: wait time of the oldest pending request in the quota's subtree, in ms."""
-WAITING: Final = 2
+PENDING_COUNT: Final = 2
 """Metric: number of pending requests in the quota's subtree."""
 FLEET: Final = 3
 """Metric: fleet utilization, in thousandths."""
@@ -30,8 +30,8 @@ NOMINAL: Final = 5
 BORROWING: Final = 6
 WEIGHT: Final = 7
 MEASURE_NAMES: Final = {
-    WAITS: "waits",
-    WAITING: "waiting",
+    OLDEST_WAIT: "waits",
+    PENDING_COUNT: "waiting",
     FLEET: "fleet",
     LIMIT: "limit",
     NOMINAL: "nominal",
@@ -42,11 +42,11 @@ TARGET_NAMES: Final = {
     BORROWING: "borrowing_limit",
     WEIGHT: "weight",
 }
-OF_WEIGHT: Final = "weight"
+WEIGHT_KEY: Final = "weight"
 """Used in place of a resource kind when the target is the weight."""
 
-ONE: Final = 1000
-BY_MAX: Final = 10 * ONE
+PERMILLE: Final = 1000
+RELATIVE_STEP_MAX: Final = 10 * PERMILLE
 """Largest relative step: ten times the configured value."""
 STEPS_MAX: Final = 100
 COOLDOWN_MS_MIN: Final = 10_000
@@ -154,7 +154,7 @@ class AdjustmentEnded:
 
 
 @dataclass(frozen=True, slots=True)
-class Force:
+class Activation:
     """A rule's active steps (0 if inactive), their expiry, and the time it last fired."""
 
     steps: int
@@ -163,7 +163,7 @@ class Force:
 
 
 @dataclass(frozen=True, slots=True)
-class AsSet:
+class ConfiguredValues:
     """A quota's limits (by kind column) and weight, before adjustments."""
 
     limits: Mapping[int, int]
@@ -177,14 +177,14 @@ class Adjustments:
     for one version of the queue.
     """
 
-    __slots__ = ("as_set", "forces", "rules", "waits", "waits_version")
+    __slots__ = ("activations", "configured", "rules", "wait_stats", "wait_stats_version")
 
     def __init__(self) -> None:
         self.rules: dict[int, tuple[Adjustment, ...]] = {}
-        self.forces: dict[int, dict[str, Force]] = {}
-        self.as_set: dict[int, AsSet] = {}
-        self.waits: dict[int, tuple[int, int]] = {}
-        self.waits_version = -1
+        self.activations: dict[int, dict[str, Activation]] = {}
+        self.configured: dict[int, ConfiguredValues] = {}
+        self.wait_stats: dict[int, tuple[int, int]] = {}
+        self.wait_stats_version = -1
 
     def count(self) -> int:
         """Return the number of rules in the whole tree."""
@@ -196,85 +196,96 @@ class Adjustments:
             for rule in self.rules[row]:
                 yield row, rule
 
-    def force(self, row: int, name: str) -> Force | None:
+    def activation(self, row: int, name: str) -> Activation | None:
         """Return a rule's activation, or None if it has never fired."""
-        return self.forces.get(row, {}).get(name)
+        return self.activations.get(row, {}).get(name)
 
     def deadline_ms(self, row: int) -> int:
         """Return the earliest expiry of a quota's active adjustments, or 0 if none."""
-        forces = self.forces.get(row, {}).values()
-        return min((one.until_ms for one in forces if one.steps and one.until_ms), default=0)
+        activations = self.activations.get(row, {}).values()
+        return min(
+            (
+                activation.until_ms
+                for activation in activations
+                if activation.steps and activation.until_ms
+            ),
+            default=0,
+        )
 
     def replace(self, row: int, rules: tuple[Adjustment, ...]) -> None:
         """Replace a quota's rules, keeping the activations of unchanged rules."""
-        kept = [rule.name for rule in rules if rule in self.rules.get(row, ())]
-        forces = {name: one for name, one in self.forces.pop(row, {}).items() if name in kept}
+        unchanged = [rule.name for rule in rules if rule in self.rules.get(row, ())]
+        activations = {
+            name: activation
+            for name, activation in self.activations.pop(row, {}).items()
+            if name in unchanged
+        }
         self.rules.pop(row, None)
         if rules:
             self.rules[row] = rules
-        if forces:
-            self.forces[row] = forces
+        if activations:
+            self.activations[row] = activations
 
-    def parts(self) -> list[list[object]]:
+    def to_snapshot(self) -> list[list[object]]:
         """Serialize the activations."""
         return [
-            [row, name, force.steps, force.until_ms, force.fired_ms]
-            for row, forces in sorted(self.forces.items())
-            for name, force in sorted(forces.items())
+            [row, name, activation.steps, activation.until_ms, activation.fired_ms]
+            for row, activations in sorted(self.activations.items())
+            for name, activation in sorted(activations.items())
         ]
 
-    def keep(self, row: int, as_set: AsSet) -> None:
+    def save_configured(self, row: int, configured: ConfiguredValues) -> None:
         """Keep a quota's configured values while it has an active adjustment."""
-        self.as_set.pop(row, None)
-        if any(force.steps for force in self.forces.get(row, {}).values()):
-            self.as_set[row] = as_set
+        self.configured.pop(row, None)
+        if any(activation.steps for activation in self.activations.get(row, {}).values()):
+            self.configured[row] = configured
 
-    def note(self, row: int, name: str, force: Force) -> None:
-        self.forces.setdefault(row, {})[name] = force
+    def set_activation(self, row: int, name: str, activation: Activation) -> None:
+        self.activations.setdefault(row, {})[name] = activation
 
-    def in_force(
-        self, row: int, target: int, other: Mapping[str, int]
+    def active_rules(
+        self, row: int, target: int, step_overrides: Mapping[str, int]
     ) -> list[tuple[Adjustment, int]]:
         """Return (rule, steps) for the active rules on a target.
 
         `step_overrides` substitutes hypothetical step counts, by rule name.
         """
-        forces = self.forces.get(row, {}).items()
-        steps = {**{name: force.steps for name, force in forces}, **other}
+        activations = self.activations.get(row, {}).items()
+        steps = {**{name: activation.steps for name, activation in activations}, **step_overrides}
         rules = (rule for rule in self.rules.get(row, ()) if rule.target == target)
         return [(rule, steps[rule.name]) for rule in rules if steps.get(rule.name)]
 
 
-def adjusted(
-    amounts: Mapping[str, int], rules: Iterable[tuple[Adjustment, int]], most: int = AMOUNT_MAX
+def apply_adjustments(
+    amounts: Mapping[str, int], rules: Iterable[tuple[Adjustment, int]], maximum: int = AMOUNT_MAX
 ) -> dict[str, int]:
     """Apply the rules' steps in order. `maximum` caps rules that have no bound."""
-    found = dict(amounts)
+    result = dict(amounts)
     for rule, steps in rules:
         bounds = dict(rule.bounds)
         for kind in (rule.kind,) if rule.kind else tuple(amounts):
-            if kind in found:
-                change = _change(rule, amounts[kind]) * steps
-                found[kind] = _moved(found[kind], change, bounds.get(kind), most)
-    return found
+            if kind in result:
+                change = _step_size(rule, amounts[kind]) * steps
+                result[kind] = _add_bounded(result[kind], change, bounds.get(kind), maximum)
+    return result
 
 
-def _change(rule: Adjustment, amount: int) -> int:
+def _step_size(rule: Adjustment, amount: int) -> int:
     """Return the size of one step, rounding relative steps toward zero."""
     if not rule.share:
         return rule.by
-    whole = amount * abs(rule.by) // ONE
-    return whole if rule.by > 0 else -whole
+    magnitude = amount * abs(rule.by) // PERMILLE
+    return magnitude if rule.by > 0 else -magnitude
 
 
-def _moved(now: int, change: int, bound: int | None, most: int) -> int:
+def _add_bounded(current: int, change: int, bound: int | None, maximum: int) -> int:
     """Add `change`, stopping at the bound. A value already past the bound is unchanged."""
     if change > 0:
-        return max(now, min(now + change, most if bound is None else bound))
-    return min(now, max(now + change, 0 if bound is None else bound))
+        return max(current, min(current + change, maximum if bound is None else bound))
+    return min(current, max(current + change, 0 if bound is None else bound))
 
 
-def differing(before: Mapping[str, int], after: Mapping[str, int]) -> tuple[Vector, Vector]:
+def changed_amounts(before: Mapping[str, int], after: Mapping[str, int]) -> tuple[Vector, Vector]:
     """Return `before` and `after`, restricted to the kinds that differ."""
     kinds: Sequence[str] = sorted(kind for kind in after if before[kind] != after[kind])
     return tuple((kind, before[kind]) for kind in kinds), tuple(

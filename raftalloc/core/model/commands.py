@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftalloc.core.model.placement_spec import NO_TERMS, Terms
+from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import QuotaNode
 
@@ -76,11 +76,11 @@ LOWER_PRIORITY: Final = 2
 PREEMPTIONS: Final = (NO_PREEMPTION, LOWER_PRIORITY)
 PREEMPTION_NAMES: Final = {NO_PREEMPTION: "none", LOWER_PRIORITY: "lower_priority"}
 NO_RECLAIM: Final = 1
-OWN: Final = 2
-FAIR: Final = 3
-RECLAIMS: Final = (NO_RECLAIM, OWN, FAIR)
-RECLAIM_NAMES: Final = {NO_RECLAIM: "none", OWN: "own", FAIR: "fair"}
-LEAVE: Final = -1
+RECLAIM_NOMINAL: Final = 2
+RECLAIM_FAIR: Final = 3
+RECLAIMS: Final = (NO_RECLAIM, RECLAIM_NOMINAL, RECLAIM_FAIR)
+RECLAIM_NAMES: Final = {NO_RECLAIM: "none", RECLAIM_NOMINAL: "own", RECLAIM_FAIR: "fair"}
+UNCHANGED: Final = -1
 """Leaves a `SetQueue` setting unchanged."""
 WEIGHT_ONE: Final = 1000
 """The default quota weight, in thousandths."""
@@ -149,7 +149,7 @@ class Allocate:
     policy: int = BEST_FIT
     reservation_id: int = 0
     protected: bool = False
-    terms: Terms = NO_TERMS
+    terms: PlacementSpec = NO_PLACEMENT_SPEC
     requeue: bool = False
 
 
@@ -325,18 +325,18 @@ class SetQueue:
     """
 
     initial: bool = False
-    order: int = LEAVE
-    ageing_ms: int = LEAVE
-    backfill: int = LEAVE
-    depth: int = LEAVE
-    preemption: int = LEAVE
-    grace_ms: int = LEAVE
-    min_run_ms: int = LEAVE
-    per_hour: int = LEAVE
-    half_life_ms: int = LEAVE
-    reset: int = LEAVE
-    past_weight: int = LEAVE
-    reclaim: int = LEAVE
+    order: int = UNCHANGED
+    ageing_ms: int = UNCHANGED
+    backfill: int = UNCHANGED
+    depth: int = UNCHANGED
+    preemption: int = UNCHANGED
+    grace_ms: int = UNCHANGED
+    min_run_ms: int = UNCHANGED
+    per_hour: int = UNCHANGED
+    half_life_ms: int = UNCHANGED
+    reset: int = UNCHANGED
+    past_weight: int = UNCHANGED
+    reclaim: int = UNCHANGED
 
 
 @dataclass(frozen=True, slots=True)
@@ -447,7 +447,7 @@ Command = (
 
 
 @dataclass(frozen=True, slots=True)
-class Asked:
+class CommandEnvelope:
     """A command together with its origin."""
 
     command: Command
@@ -460,4 +460,4 @@ class Entry:
 
     at_ms: int
     proposer: str
-    asked: Sequence[Asked]
+    envelopes: Sequence[CommandEnvelope]

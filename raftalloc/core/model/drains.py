@@ -31,9 +31,11 @@ class DrainTried:
     wait_ms: int = 0
 
 
-def next_try(node_id: str, now_ms: int, waited_ms: int, *, moved: int, left: int) -> DrainTried:
+def schedule_drain_retry(
+    node_id: str, now_ms: int, waited_ms: int, *, moved: int, remaining: int
+) -> DrainTried:
     """Schedule a retry if allocations remain. `waited_ms` is the previous delay, initially 0."""
-    if not left:
+    if not remaining:
         return DrainTried(node_id)
     wait_ms = RETRY_MS if moved or not waited_ms else min(2 * waited_ms, RETRY_MS_MAX)
     return DrainTried(node_id, now_ms + wait_ms, wait_ms)

@@ -23,16 +23,26 @@ from raftalloc.core.model.commands import (
     Constraint,
 )
 from raftalloc.core.model.drains import DrainTried
-from raftalloc.core.model.placement_spec import NO_TERMS, Label, Terms, Typical
+from raftalloc.core.model.placement_spec import (
+    NO_PLACEMENT_SPEC,
+    Label,
+    PlacementSpec,
+    TypicalDemand,
+)
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import (
-    NO_ALLOWANCE,
-    Allowance,
+    NO_QUOTA_SPEC,
     QuotaBurst,
     QuotaOverrun,
     QuotaPassed,
+    QuotaSpec,
 )
-from raftalloc.core.model.saved_request import NO_WISH, NOT_AGAIN, Again, Wish
+from raftalloc.core.model.saved_request import (
+    NO_REQUEUE,
+    NO_SAVED_REQUEST,
+    RequeueSpec,
+    SavedRequest,
+)
 
 HOUR_MS: Final = 3_600_000
 
@@ -319,7 +329,7 @@ class QuotaSet:
     limits: Vector
     implicit: bool = False
     weight: int = WEIGHT_ONE
-    allowance: Allowance = NO_ALLOWANCE
+    allowance: QuotaSpec = NO_QUOTA_SPEC
     version: int = 0
 
 
@@ -383,7 +393,7 @@ class Queued:
     deadline_ms: int
     started: int = 0
     protected: bool = False
-    terms: Terms = NO_TERMS
+    terms: PlacementSpec = NO_PLACEMENT_SPEC
     requeue: bool = False
     again_of: int = 0
     behind: int = 0
@@ -439,8 +449,8 @@ class Granted:
     protected: bool = False
     labels: tuple[Label, ...] = ()
     alternative: int = 0
-    again: Again = NOT_AGAIN
-    wish: Wish = NO_WISH
+    again: RequeueSpec = NO_REQUEUE
+    wish: SavedRequest = NO_SAVED_REQUEST
     replaces: int = 0
 
 
@@ -659,7 +669,7 @@ class WorkloadSet:
     """
 
     live: int
-    shapes: tuple[Typical, ...]
+    shapes: tuple[TypicalDemand, ...]
     declared: bool = False
 
 
@@ -929,7 +939,7 @@ Event = (
 
 
 @dataclass(frozen=True, slots=True)
-class Happened:
+class EventRecord:
     """An event and its cause: the command's position in the entry, or -1 for `settle`."""
 
     event: Event

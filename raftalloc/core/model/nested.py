@@ -13,19 +13,19 @@ import typing
 from functools import lru_cache
 from typing import Any
 
-_KEPT_MAX = 1024
+_CACHE_SIZE = 1024
 """Caching pays off because an agent's requests are mostly alike and each is encoded several times."""
 
 
-@lru_cache(_KEPT_MAX)
-def text_of_nested(value: Any) -> str:
+@lru_cache(_CACHE_SIZE)
+def encode_nested(value: Any) -> str:
     """Encode a record or tuple. An empty or all-default value becomes the empty string."""
-    plain = _plain(value)
-    return json.dumps(plain, separators=(",", ":"), ensure_ascii=False) if plain else ""
+    lists = _to_lists(value)
+    return json.dumps(lists, separators=(",", ":"), ensure_ascii=False) if lists else ""
 
 
-@lru_cache(_KEPT_MAX)
-def nested_of_text(hint: Any, text: str) -> Any:
+@lru_cache(_CACHE_SIZE)
+def decode_nested(hint: Any, text: str) -> Any:
     """Decode a value of type `hint`. Raise `ValueError` if the text is malformed."""
     try:
         return _build(hint, json.loads(text) if text else [])
@@ -33,15 +33,15 @@ def nested_of_text(hint: Any, text: str) -> Any:
         raise ValueError("record is nested too deeply") from error
 
 
-def _plain(value: Any) -> Any:
+def _to_lists(value: Any) -> Any:
     if isinstance(value, tuple):
-        return [_plain(item) for item in value]
+        return [_to_lists(item) for item in value]
     if not dataclasses.is_dataclass(value):
         return value
     fields = [(field, getattr(value, field.name)) for field in dataclasses.fields(value)]
     while fields and fields[-1][1] == fields[-1][0].default:
         fields.pop()
-    return [_plain(each) for _, each in fields]
+    return [_to_lists(item) for _, item in fields]
 
 
 def _build(hint: Any, value: Any) -> Any:
@@ -53,13 +53,13 @@ def _build(hint: Any, value: Any) -> Any:
         raise ValueError(f"expected a list, got {value!r:.40}")
     if dataclasses.is_dataclass(hint):
         return _build_record(hint, value)
-    inner = typing.get_args(hint)
+    item_types = typing.get_args(hint)
     assert isinstance(hint, types.GenericAlias), "unsupported nested field type"
-    if len(inner) == 2 and inner[1] is Ellipsis:
-        return tuple(_build(inner[0], item) for item in value)
-    if len(inner) != len(value):
-        raise ValueError(f"expected {len(inner)} items, got {len(value)}")
-    return tuple(map(_build, inner, value))
+    if len(item_types) == 2 and item_types[1] is Ellipsis:
+        return tuple(_build(item_types[0], item) for item in value)
+    if len(item_types) != len(value):
+        raise ValueError(f"expected {len(item_types)} items, got {len(value)}")
+    return tuple(map(_build, item_types, value))
 
 
 def _build_record(record_type: Any, values: list[Any]) -> Any:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftalloc.core.model.calendars import DAILY, DAY_MS, MONTHLY, WEEKLY, next_start
-from raftalloc.core.model.quantities import base_of, scale_of
+from raftalloc.core.model.calendars import DAILY, DAY_MS, MONTHLY, WEEKLY, next_period_start
+from raftalloc.core.model.quantities import base_kind, unit_scale
 
 DAY: Final = DAILY
 WEEK: Final = WEEKLY
@@ -21,56 +21,56 @@ PERIOD_NAMES: Final = {DAY: "day", WEEK: "week", MONTH: "month", ROLLING: "rolli
 
 _WEEK_MS: Final = 7 * DAY_MS
 _MONTH_MS_MAX: Final = 31 * DAY_MS
-STEPS: Final = 24
+ROLLING_STEPS: Final = 24
 """Number of steps into which a rolling window is divided."""
 ROLLING_MS_MIN: Final = 60_000
 ROLLING_MS_MAX: Final = 366 * DAY_MS
 
-ALL: Final = 1000
+EXHAUSTED: Final = 1000
 """The threshold at which a budget is fully spent, in thousandths."""
-WARNINGS: Final = (800, 950)
+DEFAULT_WARNINGS: Final = (800, 950)
 """Default warning thresholds, in thousandths of a budget."""
 AMOUNT_S_MAX: Final = 1 << 60
 """Largest budget, in unit-seconds."""
 
 HOUR_S: Final = 3600
-_COUNTED: Final = {"api_quota": (60, "requests"), "query_capacity": (1, "queries")}
+_RATE_KINDS: Final = {"api_quota": (60, "requests"), "query_capacity": (1, "queries")}
 """For each rate kind: the rate's time base in seconds, and the name of the items counted."""
 
 
-def end_after(period: int, length_ms: int, at_ms: int) -> int:
+def period_end_ms(period: int, length_ms: int, at_ms: int) -> int:
     """Return the end of the period containing `at_ms`, or of a rolling step starting then."""
     if period != ROLLING:
-        return next_start(period, at_ms)
+        return next_period_start(period, at_ms)
     return at_ms + step_ms(length_ms)
 
 
 def step_ms(length_ms: int) -> int:
     """Return a rolling window's step size, rounded up so that the steps cover the window."""
-    return -(-length_ms // STEPS)
+    return -(-length_ms // ROLLING_STEPS)
 
 
-def longest_ms(period: int, length_ms: int) -> int:
+def max_period_ms(period: int, length_ms: int) -> int:
     """Return the longest possible duration of a period."""
     return {DAY: DAY_MS, WEEK: _WEEK_MS, MONTH: _MONTH_MS_MAX}.get(period, length_ms)
 
 
-def measure_of(kind: str) -> tuple[int, str]:
+def budget_unit(kind: str) -> tuple[int, str]:
     """Return (unit-seconds per display unit, unit name). The name is empty for unit-hours."""
-    seconds, counted = _COUNTED.get(base_of(kind), (HOUR_S, ""))
-    return seconds * scale_of(kind), counted
+    seconds, unit_name = _RATE_KINDS.get(base_kind(kind), (HOUR_S, ""))
+    return seconds * unit_scale(kind), unit_name
 
 
-def text_of_time(kind: str, unit_s: int) -> str:
+def format_unit_seconds(kind: str, unit_s: int) -> str:
     """Format unit-seconds, truncated to three decimals: `1.5h`, `60000`."""
-    one, counted = measure_of(kind)
+    scale, unit_name = budget_unit(kind)
     sign, magnitude = ("-", -unit_s) if unit_s < 0 else ("", unit_s)
-    whole, rest = divmod(magnitude * 1000 // one, 1000)
+    whole, rest = divmod(magnitude * 1000 // scale, 1000)
     digits = f".{rest:03}".rstrip("0") if rest else ""
-    return f"{sign}{whole}{digits}{'' if counted else 'h'}"
+    return f"{sign}{whole}{digits}{'' if unit_name else 'h'}"
 
 
-def name_of(period: int, length_ms: int) -> str:
+def format_period(period: int, length_ms: int) -> str:
     """Format a period as its name (`month`) or its rolling duration (`5h`)."""
     if period != ROLLING:
         return PERIOD_NAMES[period]

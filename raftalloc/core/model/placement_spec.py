@@ -80,7 +80,7 @@ class Alternative:
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class PlacementSpec:
     """A request's optional placement requirements.
 
     Attributes:
@@ -108,21 +108,21 @@ class Terms:
     budget: str = ""
 
     @property
-    def follows_others(self) -> bool:
+    def has_topology_rules(self) -> bool:
         """Whether placement depends on the locations of other allocations."""
         return bool(self.spread or self.affinity)
 
     @property
-    def is_plain(self) -> bool:
+    def is_simple(self) -> bool:
         """Whether only capacity or quota for a single demand can block the request."""
         return not (self.spread or self.affinity or self.alternatives)
 
 
-NO_TERMS: Final = Terms()
+NO_PLACEMENT_SPEC: Final = PlacementSpec()
 
 
 @dataclass(frozen=True, slots=True)
-class Typical:
+class TypicalDemand:
     """A common demand and the number of active allocations that have it."""
 
     demand: Vector

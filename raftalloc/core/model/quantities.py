@@ -64,12 +64,12 @@ DURATION_MS_MAX: Final = 10 * 366 * 86_400_000
 """Ten years, which cannot overflow when added to a timestamp."""
 
 
-def base_of(kind: str) -> str:
+def base_kind(kind: str) -> str:
     """Strip the subtype: `disk.nvme` becomes `disk`."""
     return kind.partition(".")[0]
 
 
-def is_kind(kind: str) -> bool:
+def is_valid_kind(kind: str) -> bool:
     """Check for a base name with an optional `.[a-z0-9_-]{1,64}`. GPUs have no subtypes."""
     base, dot, subtype = kind.partition(".")
     if base not in BASE_KINDS:
@@ -81,25 +81,25 @@ def is_kind(kind: str) -> bool:
     return all(c in "abcdefghijklmnopqrstuvwxyz0123456789_-" for c in subtype)
 
 
-def scale_of(kind: str) -> int:
+def unit_scale(kind: str) -> int:
     """Return canonical units per display unit: 1024 for memory and disk, otherwise 1000."""
-    return _SCALE_OF_BASE.get(base_of(kind), 1000)
+    return _SCALE_OF_BASE.get(base_kind(kind), 1000)
 
 
-def unit_of(kind: str) -> str:
+def display_unit(kind: str) -> str:
     """Return the name of the display unit, such as `GB` or `cores`."""
-    return UNIT_OF_BASE[base_of(kind)]
+    return UNIT_OF_BASE[base_kind(kind)]
 
 
 @lru_cache(1024)
-def scope_of(kind: str) -> int:
+def kind_scope(kind: str) -> int:
     """Return `NODE` or `PROVIDER`."""
-    return PROVIDER if base_of(kind) in _PROVIDER_BASES else NODE
+    return PROVIDER if base_kind(kind) in _PROVIDER_BASES else NODE
 
 
-def text_of(kind: str, amount: int) -> str:
+def format_quantity(kind: str, amount: int) -> str:
     """Format canonical units exactly in display units: 1536 of memory is `1.5`."""
-    scale = scale_of(kind)
+    scale = unit_scale(kind)
     sign, magnitude = ("-", -amount) if amount < 0 else ("", amount)
     whole, rest = divmod(magnitude, scale)
     if not rest:

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftalloc.core.model.adjustments import Adjustment
-from raftalloc.core.model.periods import MONTH, WARNINGS, longest_ms
+from raftalloc.core.model.periods import DEFAULT_WARNINGS, MONTH, max_period_ms
 from raftalloc.core.model.quantities import Vector
 
-NO_COUNT: Final = -1
+NO_COUNT_LIMIT: Final = -1
 """No limit on the number of allocations."""
 GRACE_UNSET: Final = -1
 """Inherit the parent's grace period. The root defaults to `GRACE_MS`."""
@@ -21,7 +21,7 @@ ANY_VERSION: Final = -1
 """Skip the version check."""
 SAME_WEIGHT: Final = -1
 """Leave the weight unchanged."""
-ANY_NUMBER: Final = 1 << 50
+UNLIMITED_COUNT: Final = 1 << 50
 """Larger than any possible allocation count."""
 
 REFUSE: Final = 1
@@ -50,7 +50,7 @@ class Budget:
     period: int = MONTH
     length_ms: int = 0
     at_zero: int = REFUSE
-    warnings: tuple[int, ...] = WARNINGS
+    warnings: tuple[int, ...] = DEFAULT_WARNINGS
 
     @property
     def key(self) -> tuple[str, int, int]:
@@ -58,18 +58,18 @@ class Budget:
         return self.kind, self.period, self.length_ms
 
     @property
-    def total(self) -> int:
+    def total_unit_ms(self) -> int:
         """The budget size in unit-milliseconds."""
         return self.amount * SECOND_MS
 
     @property
     def longest_ms(self) -> int:
         """The longest period, which caps the run time that admission checks against the budget."""
-        return longest_ms(self.period, self.length_ms)
+        return max_period_ms(self.period, self.length_ms)
 
 
 @dataclass(frozen=True, slots=True)
-class Allowance:
+class QuotaSpec:
     """A quota's settings other than its limits and weight. Omitted kinds are unset.
 
     Attributes:
@@ -93,8 +93,8 @@ class Allowance:
     borrowing: Vector = ()
     lending: Vector = ()
     agent_limits: Vector = ()
-    allocations_max: int = NO_COUNT
-    agent_allocations_max: int = NO_COUNT
+    allocations_max: int = NO_COUNT_LIMIT
+    agent_allocations_max: int = NO_COUNT_LIMIT
     soft: bool = False
     refuse_unknown: bool = False
     budgets: tuple[Budget, ...] = ()
@@ -112,7 +112,7 @@ class Allowance:
         return tuple(dict.fromkeys((*(kind for kind, _ in named), *budgets)))
 
 
-NO_ALLOWANCE: Final = Allowance()
+NO_QUOTA_SPEC: Final = QuotaSpec()
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +130,7 @@ class QuotaNode:
     parent: str
     limits: Vector = ()
     weight: int = SAME_WEIGHT
-    allowance: Allowance = NO_ALLOWANCE
+    allowance: QuotaSpec = NO_QUOTA_SPEC
     version: int = ANY_VERSION
 
 

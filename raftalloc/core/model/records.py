@@ -11,7 +11,7 @@ from typing import Final
 
 from raftalloc.core.model.commands import Constraint
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import NO_ALLOWANCE, Allowance, Budget
+from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, Budget, QuotaSpec
 from raftalloc.core.model.rejections import Rejection
 
 GRANTED: Final = 1
@@ -40,7 +40,7 @@ class Outcome:
     index: int = 0
     replayed: bool = False
 
-    def at(self, index: int) -> Outcome:
+    def with_index(self, index: int) -> Outcome:
         """Return a copy with the given log index."""
         return Outcome(
             self.status, self.subject, self.count, self.token, self.rejection, index, self.replayed
@@ -87,7 +87,7 @@ class Allocation:
 
 
 @dataclass(frozen=True, slots=True)
-class Waiting:
+class PendingRequestView:
     """A request with pending members, queued at log `index`. Position 1 is next."""
 
     request_id: int
@@ -125,10 +125,10 @@ class QueueRow:
         claim: Whether victims are being preempted for this request.
     """
 
-    request: Waiting
-    standing: int
+    request: PendingRequestView
+    priority_class: int
     share_millionths: int
-    promised_ms: int
+    planned_start_ms: int
     claim: bool
 
 
@@ -195,7 +195,7 @@ class DelegationUse:
 
 
 @dataclass(frozen=True, slots=True)
-class AdjustmentUse:
+class AdjustmentStatus:
     """An adjustment rule's status. `due_ms` is its next firing time if nothing else changes."""
 
     name: str
@@ -230,7 +230,7 @@ class Quota:
     allocations: int
     weight: int
     share_millionths: int
-    allowance: Allowance = NO_ALLOWANCE
+    spec: QuotaSpec = NO_QUOTA_SPEC
     version: int = 0
     own: Vector = ()
     borrowed: Vector = ()
@@ -244,9 +244,9 @@ class Quota:
     burst_until_ms: int = 0
     burst_left_ms: int = 0
     delegations: tuple[DelegationUse, ...] = ()
-    limits_now: Vector = ()
-    weight_now: int = 0
-    adjusted: tuple[AdjustmentUse, ...] = ()
+    effective_limits: Vector = ()
+    effective_weight: int = 0
+    adjusted: tuple[AdjustmentStatus, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -318,7 +318,7 @@ class Blocker:
     code: str
     subject: str
     kind: str
-    asked: int
+    requested: int
     available: int
     alternative: int = 0
     rule: str = ""
@@ -349,7 +349,7 @@ class Explanation:
     alternative: int = 0
     levels: tuple[tuple[str, int], ...] = ()
     bursts: tuple[tuple[str, int], ...] = ()
-    rules: tuple[tuple[str, AdjustmentUse], ...] = ()
+    rules: tuple[tuple[str, AdjustmentStatus], ...] = ()
     never: Rejection | None = None
 
 
@@ -389,7 +389,7 @@ class Change:
 
 
 @dataclass(frozen=True, slots=True)
-class Certificate:
+class BlockerSets:
     """Independently verifiable evidence that a request cannot start now.
 
     Attributes:

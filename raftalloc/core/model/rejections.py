@@ -10,8 +10,8 @@ import re
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from raftalloc.core.model.periods import measure_of, text_of_time
-from raftalloc.core.model.quantities import PROVIDER, scope_of, text_of, unit_of
+from raftalloc.core.model.periods import budget_unit, format_unit_seconds
+from raftalloc.core.model.quantities import PROVIDER, display_unit, format_quantity, kind_scope
 
 
 @dataclass(frozen=True, slots=True)
@@ -649,12 +649,12 @@ def describe(rejection: Rejection) -> str:
         values[name] = _format_number(name, kind, number)
         if kind:
             values["kind"] = kind
-    values["supplier"] = "provider" if scope_of(rejection.subject) == PROVIDER else "node"
+    values["supplier"] = "provider" if kind_scope(rejection.subject) == PROVIDER else "node"
     template, _ = _select_wording(rejection)
     return _PLURAL_AFTER_ONE.sub(r"1 \1", template.format_map(values))
 
 
-def remedy_of(rejection: Rejection, *, may_wait: bool = False) -> str:
+def suggest_remedy(rejection: Rejection, *, may_wait: bool = False) -> str:
     """Suggest a fix. Set `may_wait` if the rejected call has a `wait` option."""
     _, remedy = _select_wording(rejection)
     if _exceeds_whole_limit(rejection):
@@ -694,9 +694,9 @@ def _format_number(name: str, kind: str, number: int) -> str:
     if not kind:
         return _format_duration(number) if name.endswith("_ms") else str(number)
     if name.endswith("_time"):
-        _, counted_unit = measure_of(kind)
-        return f"{text_of_time(kind, number)} {counted_unit}".rstrip()
-    return f"{text_of(kind, number)} {unit_of(kind)}"
+        _, counted_unit = budget_unit(kind)
+        return f"{format_unit_seconds(kind, number)} {counted_unit}".rstrip()
+    return f"{format_quantity(kind, number)} {display_unit(kind)}"
 
 
 def _format_duration(duration_ms: int) -> str:
@@ -717,6 +717,6 @@ def _exceeds_whole_limit(rejection: Rejection) -> bool:
     """Return whether the request exceeds even an unused quota or budget, so that waiting cannot help."""
     numbers = {name.partition(".")[0]: value for name, value in rejection.numbers}
     return any(
-        numbers.get(asked, 0) > numbers.get(allowed, NUMBER_MAX)
-        for asked, allowed in (("asked", "limit"), ("asked_time", "budget_time"))
+        numbers.get(requested, 0) > numbers.get(allowed, NUMBER_MAX)
+        for requested, allowed in (("asked", "limit"), ("asked_time", "budget_time"))
     )

@@ -9,13 +9,13 @@ from dataclasses import dataclass, replace
 from typing import Final, cast
 
 from raftalloc.core.model.commands import BEST_FIT, Constraint
-from raftalloc.core.model.nested import nested_of_text
-from raftalloc.core.model.placement_spec import NO_TERMS, Terms
+from raftalloc.core.model.nested import decode_nested
+from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.quantities import Vector
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class SavedRequest:
     """The placement requirements of a granted demand. Most allocations have none.
 
     `terms` omits labels, which the allocation stores itself, and alternatives, since one has been
@@ -25,14 +25,14 @@ class Wish:
     gpu_models: tuple[str, ...] = ()
     constraints: tuple[Constraint, ...] = ()
     policy: int = BEST_FIT
-    terms: Terms = NO_TERMS
+    terms: PlacementSpec = NO_PLACEMENT_SPEC
 
 
-NO_WISH: Final = Wish()
+NO_SAVED_REQUEST: Final = SavedRequest()
 
 
 @dataclass(frozen=True, slots=True)
-class Again:
+class RequeueSpec:
     """The request to resubmit after preemption. A `wait_ms` of 0 disables requeueing."""
 
     wait_ms: int = 0
@@ -41,23 +41,26 @@ class Again:
     constraints: tuple[Constraint, ...] = ()
     policy: int = 0
     duration_ms: int = 0
-    terms: Terms = NO_TERMS
+    terms: PlacementSpec = NO_PLACEMENT_SPEC
 
 
-NOT_AGAIN: Final = Again()
+NO_REQUEUE: Final = RequeueSpec()
 
 
-def wish_of(
-    gpu_models: tuple[str, ...], constraints: tuple[Constraint, ...], policy: int, terms: Terms
-) -> Wish:
+def build_saved_request(
+    gpu_models: tuple[str, ...],
+    constraints: tuple[Constraint, ...],
+    policy: int,
+    terms: PlacementSpec,
+) -> SavedRequest:
     """Build the record to save with a grant, reusing `NO_SAVED_REQUEST` for the defaults."""
-    if terms is not NO_TERMS and terms != NO_TERMS:
+    if terms is not NO_PLACEMENT_SPEC and terms != NO_PLACEMENT_SPEC:
         terms = replace(terms, labels=(), alternatives=())
     elif not gpu_models and not constraints and policy == BEST_FIT:
-        return NO_WISH
-    return Wish(gpu_models, constraints, policy, terms)
+        return NO_SAVED_REQUEST
+    return SavedRequest(gpu_models, constraints, policy, terms)
 
 
-def wish_of_text(text: str) -> Wish:
+def decode_saved_request(text: str) -> SavedRequest:
     """Decode the interned string stored in the allocation table."""
-    return cast("Wish", nested_of_text(Wish, text))
+    return cast("SavedRequest", decode_nested(SavedRequest, text))

@@ -13,7 +13,7 @@ from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 
-FAR = 1 << 40
+INFEASIBLE = 1 << 40
 """A shortfall larger than any node's GPU capacity."""
 Devices = tuple[tuple[int, int], ...]
 """`(device number, units)` for each selected device."""
@@ -30,17 +30,19 @@ def fits_devices(device_free: Column, models: Mask, gpu: int) -> Mask:
     return fits
 
 
-def short_of_devices(device_free: Column, models: Mask, gpu: int) -> Column:
+def device_shortfall(device_free: Column, models: Mask, gpu: int) -> Column:
     """Return the fewest GPU units that each node must free, shape `(rows,)`.
 
     Nodes with too few matching devices get `INFEASIBLE`.
     """
-    each, count = (gpu, 1) if gpu < DEVICE_UNITS else (DEVICE_UNITS, gpu // DEVICE_UNITS)
+    per_device, count = (gpu, 1) if gpu < DEVICE_UNITS else (DEVICE_UNITS, gpu // DEVICE_UNITS)
     if count > device_free.shape[1]:
-        return np.full(len(device_free), FAR, np.int64)
-    short = np.sort(np.where(models, np.maximum(each - device_free, 0), FAR), axis=1)
-    total: Column = short[:, :count].sum(axis=1)
-    return np.minimum(total, FAR)
+        return np.full(len(device_free), INFEASIBLE, np.int64)
+    shortfall = np.sort(
+        np.where(models, np.maximum(per_device - device_free, 0), INFEASIBLE), axis=1
+    )
+    total: Column = shortfall[:, :count].sum(axis=1)
+    return np.minimum(total, INFEASIBLE)
 
 
 def choose_devices(free: NDArray[np.int64], models: Mask, gpu: int) -> Devices | None:

@@ -12,86 +12,90 @@ import numpy as np
 
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.quantities import DEVICE_UNITS
-from raftalloc.core.placement.demand import Ask
+from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import fits_devices
-from raftalloc.core.placement.free_capacity import Room
-from raftalloc.core.placement.topology import standing, topology_filters
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.topology import eligible_nodes, topology_filters
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import CACHE_MAX, State
 
 
-def filters(state: State, room: Room, ask: Ask) -> Iterator[tuple[str, Mask]]:
+def node_filters(
+    state: State, capacity: FreeCapacity, demand: Demand
+) -> Iterator[tuple[str, Mask]]:
     """Lazily yield each filter's name and `(rows,)` mask of passing nodes."""
-    yield from _standing_filters(state, ask)
-    yield from _room_filters(state, room, ask)
+    yield from _eligibility_filters(state, demand)
+    yield from _usage_filters(state, capacity, demand)
 
 
-def feasible(state: State, room: Room, ask: Ask) -> Mask:
+def feasible_nodes(state: State, capacity: FreeCapacity, demand: Demand) -> Mask:
     """Return a `(rows,)` mask of nodes that can fit one member now."""
-    mask = standing(state, ask).copy()
-    for _, passes in _room_filters(state, room, ask):
+    mask = eligible_nodes(state, demand).copy()
+    for _, passes in _usage_filters(state, capacity, demand):
         mask &= passes
     return mask
 
 
-def _standing_filters(state: State, ask: Ask) -> Iterator[tuple[str, Mask]]:
+def _eligibility_filters(state: State, demand: Demand) -> Iterator[tuple[str, Mask]]:
     """Yield the usage-independent filters, whose conjunction is `eligible_nodes`."""
     fleet = state.fleet
     yield "state", fleet.is_ready
-    if ask.terms.pool:
-        yield "pool", fleet.constraint_mask((Constraint("pool", IN, (ask.terms.pool,)),))
-    yield "constraint", fleet.constraint_mask(ask.constraints)
-    minded = fleet.taints_minded(ask.terms.tolerations)
-    if minded.any():
-        yield "taint", minded == 0
+    if demand.spec.pool:
+        yield "pool", fleet.constraint_mask((Constraint("pool", IN, (demand.spec.pool,)),))
+    yield "constraint", fleet.constraint_mask(demand.constraints)
+    untolerated = fleet.count_untolerated_taints(demand.spec.tolerations)
+    if untolerated.any():
+        yield "taint", untolerated == 0
 
 
-def _room_filters(state: State, room: Room, ask: Ask) -> Iterator[tuple[str, Mask]]:
+def _usage_filters(
+    state: State, capacity: FreeCapacity, demand: Demand
+) -> Iterator[tuple[str, Mask]]:
     """Yield the capacity, device and topology filters."""
-    for column, amount in ask.node_parts:
-        yield f"capacity.{state.kinds.names[column]}", room.free[:, column] >= amount
-    if ask.gpu:
-        models = state.fleet.model_mask(ask.models)
-        yield "device", fits_devices(room.device_free, models, ask.gpu)
-    if ask.terms.follows_others:
-        yield from topology_filters(state, room, ask, standing(state, ask))
+    for column, amount in demand.node_parts:
+        yield f"capacity.{state.kinds.names[column]}", capacity.free[:, column] >= amount
+    if demand.gpu:
+        models = state.fleet.model_mask(demand.models)
+        yield "device", fits_devices(capacity.device_free, models, demand.gpu)
+    if demand.spec.has_topology_rules:
+        yield from topology_filters(state, capacity, demand, eligible_nodes(state, demand))
 
 
-def possible_members(state: State, ask: Ask) -> int:
+def max_members_when_empty(state: State, demand: Demand) -> int:
     """Count the members that an empty fleet could hold, including cordoned and lost nodes.
 
     The count is exact because members are identical.
     """
-    key = (ask.demand, ask.models, ask.constraints, ask.terms)
-    known = state.possible.get(key)
-    if known is not None:
-        assert isinstance(known, int), "the member count cache contains an unexpected type"
-        return known
+    key = (demand.resources, demand.models, demand.constraints, demand.spec)
+    cached = state.feasibility_cache.get(key)
+    if cached is not None:
+        assert isinstance(cached, int), "the member count cache contains an unexpected type"
+        return cached
     fleet = state.fleet
     counts = [
         sum(int(fleet.matrix.capacity[row, column]) // amount for row in fleet.providers())
-        for column, amount in ask.provider_parts
+        for column, amount in demand.provider_parts
     ]
-    if ask.node_parts:
-        counts.append(_possible_on_nodes(state, ask))
-    if len(state.possible) >= CACHE_MAX:
-        state.possible.clear()
-    state.possible[key] = min(counts)
+    if demand.node_parts:
+        counts.append(_max_members_on_nodes(state, demand))
+    if len(state.feasibility_cache) >= CACHE_MAX:
+        state.feasibility_cache.clear()
+    state.feasibility_cache[key] = min(counts)
     return min(counts)
 
 
-def _possible_on_nodes(state: State, ask: Ask) -> int:
+def _max_members_on_nodes(state: State, demand: Demand) -> int:
     fleet = state.fleet
-    mask = fleet.is_node & fleet.constraint_mask(ask.constraints_and_pool)
-    mask &= fleet.taints_minded(ask.terms.tolerations) == 0
+    mask = fleet.is_node & fleet.constraint_mask(demand.constraints_and_pool)
+    mask &= fleet.count_untolerated_taints(demand.spec.tolerations) == 0
     rows = np.flatnonzero(mask)
     members = np.full(len(rows), 1 << 40, np.int64)
-    for column, amount in ask.node_parts:
+    for column, amount in demand.node_parts:
         members = np.minimum(members, fleet.matrix.capacity[rows, column] // amount)
-    if ask.gpu:
-        devices = fleet.model_mask(ask.models)[rows].sum(axis=1)
-        if ask.gpu < DEVICE_UNITS:
-            members = np.minimum(members, devices * (DEVICE_UNITS // ask.gpu))
+    if demand.gpu:
+        devices = fleet.model_mask(demand.models)[rows].sum(axis=1)
+        if demand.gpu < DEVICE_UNITS:
+            members = np.minimum(members, devices * (DEVICE_UNITS // demand.gpu))
         else:
-            members = np.minimum(members, devices // (ask.gpu // DEVICE_UNITS))
+            members = np.minimum(members, devices // (demand.gpu // DEVICE_UNITS))
     return sum(members.tolist())

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftalloc.core.placement.demand import Ask
-from raftalloc.core.state.matrix import score_of
-from raftalloc.core.state.planned_starts import NOTHING_PROMISED, Keeping
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.state.matrix import weighted_score
+from raftalloc.core.state.planned_starts import NO_PLANNED_STARTS, ProtectedStarts
 from raftalloc.core.state.root import State
 
 
@@ -27,10 +27,10 @@ class Placement:
     alternative: int = 0
 
 
-class Room:
+class FreeCapacity:
     """A view of the fleet's free capacity, or a mutable copy for tentative placements."""
 
-    __slots__ = ("ahead", "device_free", "free", "nodes", "planned", "score", "weights")
+    __slots__ = ("device_free", "free", "nodes", "planned", "planned_starts", "score", "weights")
 
     def __init__(self, state: State) -> None:
         """Reference the state's arrays without copying them.
@@ -38,7 +38,7 @@ class Room:
         `planned_starts` holds the starts that a placement must not delay. None means that the
         arrays already account for reservations and planned starts.
         """
-        self.ahead: Keeping | None = NOTHING_PROMISED
+        self.planned_starts: ProtectedStarts | None = NO_PLANNED_STARTS
         self.free = state.fleet.matrix.free
         self.score = state.fleet.matrix.score
         self.weights = state.fleet.matrix.weights
@@ -48,26 +48,26 @@ class Room:
         # The node of each tentatively placed member.
         self.nodes: list[int] = []
 
-    def copy(self) -> Room:
+    def copy(self) -> FreeCapacity:
         """Return a copy that is safe to modify."""
-        twin = object.__new__(Room)
-        twin.ahead = self.ahead
-        twin.free = self.free.copy(order="F")
-        twin.score = self.score.copy()
-        twin.weights = self.weights
-        twin.device_free = self.device_free.copy()
-        twin.planned = dict(self.planned)
-        twin.nodes = list(self.nodes)
-        return twin
+        clone = object.__new__(FreeCapacity)
+        clone.planned_starts = self.planned_starts
+        clone.free = self.free.copy(order="F")
+        clone.score = self.score.copy()
+        clone.weights = self.weights
+        clone.device_free = self.device_free.copy()
+        clone.planned = dict(self.planned)
+        clone.nodes = list(self.nodes)
+        return clone
 
-    def take(self, ask: Ask, placement: Placement) -> None:
+    def take(self, demand: Demand, placement: Placement) -> None:
         """Subtract a placement. Call this only on a copy."""
-        for column, amount in ask.parts:
+        for column, amount in demand.parts:
             self.free[placement.suppliers[column], column] -= amount
             self.planned[column] = self.planned.get(column, 0) + amount
         if placement.node >= 0:
             row = placement.node
             self.nodes.append(row)
-            self.score[row] = score_of(self.free[row], self.weights)
+            self.score[row] = weighted_score(self.free[row], self.weights)
             for device, amount in placement.devices:
                 self.device_free[row, device] -= amount

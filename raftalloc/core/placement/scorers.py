@@ -30,16 +30,16 @@ from raftalloc.core.model.commands import (
     SPREAD,
     WORST_FIT,
 )
-from raftalloc.core.model.quantities import GPU, NODE, scope_of
-from raftalloc.core.placement.demand import Ask
-from raftalloc.core.placement.fragmentation import FREQUENCY_BITS, fragments_more
-from raftalloc.core.placement.free_capacity import Room
-from raftalloc.core.placement.stranding import SHARE_BITS, stranded_more
+from raftalloc.core.model.quantities import GPU, NODE, kind_scope
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.fragmentation import FREQUENCY_BITS, fragmentation_delta
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.stranding import SHARE_BITS, stranding_delta
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import State
 
-Scorer = Callable[[State, Room, Ask, Column], Column]
+Scorer = Callable[[State, FreeCapacity, Demand, Column], Column]
 """Maps `(state, capacity, demand, rows)` to a cost per row. Lower is better."""
 
 UNIT_BITS = 20
@@ -65,110 +65,116 @@ _SIGMOID = (
 _STEPS = np.array([*(-gain for gain in reversed(_SIGMOID)), 0, *_SIGMOID], np.int64)
 
 
-def cost_of(state: State, room: Room, ask: Ask, rows: Column) -> Column:
+def score_nodes(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
     """Return each node's cost under the demand's scorers, shape `(rows,)`."""
-    scorers = ask.scorers
+    scorers = demand.scorers
     if len(scorers) == 1:
-        return SCORERS[scorers[0][0]](state, room, ask, rows)
+        return SCORERS[scorers[0][0]](state, capacity, demand, rows)
     cost = np.zeros(len(rows), np.int64)
     for policy, weight in scorers:
-        cost += weight * _stretched(SCORERS[policy](state, room, ask, rows))
+        cost += weight * _normalize(SCORERS[policy](state, capacity, demand, rows))
     return cost
 
 
-def best_of(state: State, rows: Column, cost: Column) -> int:
+def cheapest_row(state: State, rows: Column, cost: Column) -> int:
     """Return the cheapest of the non-empty `rows`; the earliest registered wins a tie."""
     best = rows[cost == cost[cost.argmin()]]
     return int(best[state.fleet.serial[best].argmin()] if len(best) > 1 else best[0])
 
 
-def _stretched(cost: Column) -> Column:
+def _normalize(cost: Column) -> Column:
     """Rescale costs to the range 0..2^20."""
-    over: Column = cost - cost.min()
-    most = int(over.max())
-    if not most:
-        return over
+    offset: Column = cost - cost.min()
+    maximum = int(offset.max())
+    if not maximum:
+        return offset
     # Costs are below 2^62. Reduce them to 42 bits so that scaling cannot overflow.
-    shift = max(0, most.bit_length() - 42)
-    stretched: Column = ((over >> shift) << UNIT_BITS) // (most >> shift)
-    return stretched
+    shift = max(0, maximum.bit_length() - 42)
+    normalized: Column = ((offset >> shift) << UNIT_BITS) // (maximum >> shift)
+    return normalized
 
 
-def _best_fit(_state: State, room: Room, _ask: Ask, rows: Column) -> Column:
-    return room.score.take(rows)
+def _best_fit(_state: State, capacity: FreeCapacity, _ask: Demand, rows: Column) -> Column:
+    return capacity.score.take(rows)
 
 
-def _worst_fit(state: State, room: Room, _ask: Ask, rows: Column) -> Column:
-    score = room.score.take(rows)
-    measures = state.fleet.measures
+def _worst_fit(state: State, capacity: FreeCapacity, _ask: Demand, rows: Column) -> Column:
+    score = capacity.score.take(rows)
+    measures = state.fleet.load_reports
     for column in measures.columns:
-        free = room.free[:, column].take(rows)
-        idle = np.maximum(free - measures.beyond(room.free.shape)[:, column].take(rows), 0)
-        score -= (np.maximum(free, 0) - idle) * room.weights[column]
+        free = capacity.free[:, column].take(rows)
+        idle = np.maximum(free - measures.excess(capacity.free.shape)[:, column].take(rows), 0)
+        score -= (np.maximum(free, 0) - idle) * capacity.weights[column]
     return -score
 
 
-def _first_fit(_state: State, _room: Room, _ask: Ask, rows: Column) -> Column:
+def _first_fit(_state: State, _room: FreeCapacity, _ask: Demand, rows: Column) -> Column:
     return np.zeros(len(rows), np.int64)
 
 
-def _spread(state: State, room: Room, ask: Ask, rows: Column) -> Column:
+def _spread(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
     return reduce(
-        np.maximum, (share for share, _ in _in_use(state, room, ask, rows, measured=True))
+        np.maximum,
+        (share for share, _ in _utilization_after(state, capacity, demand, rows, measured=True)),
     )
 
 
-def _balanced(state: State, room: Room, ask: Ask, rows: Column) -> Column:
-    uses = list(_in_use(state, room, ask, rows))
-    kinds = reduce(np.add, (there.astype(np.int64) for _, there in uses))
-    total = reduce(np.add, (share for share, _ in uses))
+def _balanced(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
+    utilizations = list(_utilization_after(state, capacity, demand, rows))
+    kinds = reduce(np.add, (has_kind.astype(np.int64) for _, has_kind in utilizations))
+    total = reduce(np.add, (share for share, _ in utilizations))
     # Scale deviations by the number of kinds to stay in integers, then divide by it twice.
-    deviations = reduce(np.add, (np.abs(share * kinds - total) * there for share, there in uses))
+    deviations = reduce(
+        np.add, (np.abs(share * kinds - total) * has_kind for share, has_kind in utilizations)
+    )
     cost: Column = (deviations << 10) // (kinds * kinds)
     return cost
 
 
-def _fgd(state: State, room: Room, ask: Ask, rows: Column) -> Column:
-    more, _ = fragments_more(state, room, ask, rows)
-    gain = -more >> (FREQUENCY_BITS - 10)
+def _fgd(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
+    delta, _ = fragmentation_delta(state, capacity, demand, rows)
+    gain = -delta >> (FREQUENCY_BITS - 10)
     return -np.searchsorted(_STEPS, gain, side="right").astype(np.int64)
 
 
-def _least_waste(state: State, room: Room, ask: Ask, rows: Column) -> Column:
-    more, level = fragments_more(state, room, ask, rows)
+def _least_waste(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
+    delta, level = fragmentation_delta(state, capacity, demand, rows)
     # Convert device thousandths to a fleet share. Shift both factors to stay within int64.
-    weight = int(room.weights[state.kinds.column(GPU)]) >> 8
-    fragmented = ((more >> 10) * weight) >> (FREQUENCY_BITS - 10)
-    wasted = fragmented + STRANDING_WEIGHT * stranded_more(state, room, ask, rows)
+    weight = int(capacity.weights[state.kinds.column(GPU)]) >> 8
+    fragmented = ((delta >> 10) * weight) >> (FREQUENCY_BITS - 10)
+    wasted = fragmented + STRANDING_WEIGHT * stranding_delta(state, capacity, demand, rows)
     grain = max(1, (1 << SHARE_BITS) // (_GRAINS_PER_NODE * max(1, state.fleet.node_count)))
     # Break ties toward the fullest device. The level is at most 1000.
     return ((wasted // grain) << 10) + level
 
 
-def _in_use(
-    state: State, room: Room, ask: Ask, rows: Column, *, measured: bool = False
+def _utilization_after(
+    state: State, capacity: FreeCapacity, demand: Demand, rows: Column, *, measured: bool = False
 ) -> Iterator[tuple[Column, Mask]]:
     """Yield, per kind, utilization after placement and a mask of nodes that have the kind.
 
     Both are `(rows,)`, and utilization is a 20-bit fraction. `measured` adds load above the granted
     amount, up to twice the capacity. Iterating by kind suits the column-major matrix.
     """
-    asked, fleet = dict(ask.node_parts), state.fleet
-    busy = fleet.measures.columns if measured else ()
+    requested, fleet = dict(demand.node_parts), state.fleet
+    measured_columns = fleet.load_reports.columns if measured else ()
     for column, kind in enumerate(state.kinds.names):
         # Skip kinds that no node offers.
-        if not fleet.totals[column] or scope_of(kind) != NODE:
+        if not fleet.totals[column] or kind_scope(kind) != NODE:
             continue
-        within = fleet.matrix.capacity[:, column].take(rows)
-        there = within > 0
-        used = within - room.free[:, column].take(rows) + asked.get(column, 0)
-        if column in busy:
-            used += fleet.measures.beyond(room.free.shape)[:, column].take(rows)
+        node_total = fleet.matrix.capacity[:, column].take(rows)
+        has_kind = node_total > 0
+        used = node_total - capacity.free[:, column].take(rows) + requested.get(column, 0)
+        if column in measured_columns:
+            used += fleet.load_reports.excess(capacity.free.shape)[:, column].take(rows)
         if fleet.totals[column] >= _LARGE:
-            large = within >= _LARGE
-            used, within = np.where(large, used >> 9, used), np.where(large, within >> 9, within)
-        most = within << 1 if measured else within
-        yield (np.minimum(used, most) << UNIT_BITS) // np.maximum(within, 1), there
+            large = node_total >= _LARGE
+            used, node_total = (
+                np.where(large, used >> 9, used),
+                np.where(large, node_total >> 9, node_total),
+            )
+        maximum = node_total << 1 if measured else node_total
+        yield (np.minimum(used, maximum) << UNIT_BITS) // np.maximum(node_total, 1), has_kind
 
 
 SCORERS: dict[int, Scorer] = {

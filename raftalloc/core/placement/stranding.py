@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from raftalloc.core.model.quantities import NODE, scope_of
-from raftalloc.core.placement.demand import Ask
-from raftalloc.core.placement.free_capacity import Room
+from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.quotas import ROOT
 from raftalloc.core.state.root import State
@@ -29,49 +29,50 @@ _ROW_MAX = 1 << (SHARE_BITS + 1)
 """Cap on a row's share, needed because weights lag when the fleet grows within one log entry."""
 
 
-def stranded_more(state: State, room: Room, ask: Ask, rows: Column) -> Column:
+def stranding_delta(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
     """Return the signed change in stranded capacity from placing a member, `(rows,)`.
 
     O(rows * kinds). The values before and after share one `(2, rows)` array, updated in place,
     because NumPy's call overhead is significant at this size.
     """
-    mix = mix_of(state, room)
-    asked, weights = dict(ask.node_parts), room.weights.tolist()
+    mix = current_mix(state, capacity)
+    requested, weights = dict(demand.node_parts), capacity.weights.tolist()
     free, stranded = np.empty((2, len(rows)), np.int64), np.zeros((2, len(rows)), np.int64)
-    holds = np.full((2, len(rows)), np.iinfo(np.int64).max)
+    mix_units = np.full((2, len(rows)), np.iinfo(np.int64).max)
     for column, proportion in mix.items():
-        room.free[:, column].take(rows, out=free[0])
-        np.subtract(free[0], asked.get(column, 0), out=free[1])
-        share = _share(free, weights[column])
+        capacity.free[:, column].take(rows, out=free[0])
+        np.subtract(free[0], requested.get(column, 0), out=free[1])
+        share = _fleet_share(free, weights[column])
         stranded += share
         share <<= _MIX_BITS
         share //= proportion
-        np.minimum(holds, share, out=holds)
+        np.minimum(mix_units, share, out=mix_units)
     for proportion in mix.values():
-        taken = holds * proportion
+        taken = mix_units * proportion
         taken >>= _MIX_BITS
         stranded -= taken
-    more: Column = stranded[1] - stranded[0]
-    return more
+    delta: Column = stranded[1] - stranded[0]
+    return delta
 
 
-def mix_of(state: State, room: Room) -> dict[int, int]:
+def current_mix(state: State, capacity: FreeCapacity) -> dict[int, int]:
     """Return each column's nonzero proportion, scaled so that the largest is 2^20."""
     weights = state.fleet.matrix.weights.tolist()
-    columns = [c for c, kind in enumerate(state.kinds.names) if scope_of(kind) == NODE]
+    columns = [c for c, kind in enumerate(state.kinds.names) if kind_scope(kind) == NODE]
     root = state.quotas.row(ROOT)
     taken = {
-        column: weights[column] * (state.quotas.taken(root, column) + room.planned.get(column, 0))
+        column: weights[column]
+        * (state.quotas.charged(root, column) + capacity.planned.get(column, 0))
         for column in columns
     }
     if not any(taken.values()):
         taken = {column: weights[column] * state.fleet.totals[column] for column in columns}
-    most = max(taken.values(), default=0)
+    largest = max(taken.values(), default=0)
     used = [column for column in columns if taken[column] > 0]
-    return {column: max(1, (taken[column] << _MIX_BITS) // most) for column in used}
+    return {column: max(1, (taken[column] << _MIX_BITS) // largest) for column in used}
 
 
-def _share(free: Column, weight: int) -> Column:
+def _fleet_share(free: Column, weight: int) -> Column:
     """Convert free amounts of one kind to shares of fleet capacity.
 
     Kinds are processed separately because NumPy divides faster by a scalar than by an array.

@@ -11,113 +11,129 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from raftalloc.core.model.placement_spec import IMPLIED_LABELS, Affinity, Label, Spread, Terms
-from raftalloc.core.placement.demand import Ask
-from raftalloc.core.placement.free_capacity import Room
+from raftalloc.core.model.placement_spec import (
+    IMPLIED_LABELS,
+    Affinity,
+    Label,
+    PlacementSpec,
+    Spread,
+)
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import State
 
 
 def topology_filters(
-    state: State, room: Room, ask: Ask, eligible: Mask
+    state: State, capacity: FreeCapacity, demand: Demand, eligible: Mask
 ) -> Iterator[tuple[str, Mask]]:
     """Yield the name and `(rows,)` mask of passing nodes for each hard rule."""
-    for spread in ask.terms.spread:
+    for spread in demand.spec.spread:
         if not spread.soft:
-            yield f"spread.{spread.key}", _within_skew(state, room, ask, spread, eligible)
-    for affinity in ask.terms.affinity:
+            yield f"spread.{spread.key}", _within_skew(state, capacity, demand, spread, eligible)
+    for affinity in demand.spec.affinity:
         if not affinity.soft:
             name = "anti_affinity" if affinity.anti else "affinity"
-            yield f"{name}.{affinity.key}", _stands_well(state, room, ask, affinity)
+            yield f"{name}.{affinity.key}", _satisfies_affinity(state, capacity, demand, affinity)
 
 
-def displeasure(state: State, room: Room, ask: Ask, rows: Column) -> Column | None:
+def count_soft_violations(
+    state: State, capacity: FreeCapacity, demand: Demand, rows: Column
+) -> Column | None:
     """Count violated soft rules and soft taints as `(rows,)`, or return None if none apply."""
-    soft_rules = any(rule.soft for rule in ask.terms.spread + ask.terms.affinity)
-    if not soft_rules and not state.fleet.is_tainted(soft=True):
+    soft_rules = any(rule.soft for rule in demand.spec.spread + demand.spec.affinity)
+    if not soft_rules and not state.fleet.has_taints(soft=True):
         return None
-    broken: Column = state.fleet.taints_minded(ask.terms.tolerations, soft=True)[rows]
+    violations: Column = state.fleet.count_untolerated_taints(demand.spec.tolerations, soft=True)[
+        rows
+    ]
     if not soft_rules:
-        return broken if broken.any() else None
-    eligible = standing(state, ask)
-    for spread in ask.terms.spread:
+        return violations if violations.any() else None
+    eligible = eligible_nodes(state, demand)
+    for spread in demand.spec.spread:
         if spread.soft:
-            broken += ~_within_skew(state, room, ask, spread, eligible)[rows]
-    for affinity in ask.terms.affinity:
+            violations += ~_within_skew(state, capacity, demand, spread, eligible)[rows]
+    for affinity in demand.spec.affinity:
         if affinity.soft:
-            broken += ~_stands_well(state, room, ask, affinity)[rows]
-    return broken
+            violations += ~_satisfies_affinity(state, capacity, demand, affinity)[rows]
+    return violations
 
 
-def standing(state: State, ask: Ask) -> Mask:
+def eligible_nodes(state: State, demand: Demand) -> Mask:
     """Return a `(rows,)` mask by node state, attributes and taints, ignoring capacity."""
-    return state.fleet.standing_mask(ask.constraints_and_pool, ask.terms.tolerations)
+    return state.fleet.eligible_mask(demand.constraints_and_pool, demand.spec.tolerations)
 
 
-def unknown_attributes(state: State, terms: Terms) -> tuple[str, ...]:
+def unknown_attributes(state: State, spec: PlacementSpec) -> tuple[str, ...]:
     """Return the attributes that a hard rule requires but no node has."""
-    keys = [rule.key for rule in terms.spread if not rule.soft]
-    keys += [rule.key for rule in terms.affinity if not (rule.soft or rule.anti)]
+    keys = [rule.key for rule in spec.spread if not rule.soft]
+    keys += [rule.key for rule in spec.affinity if not (rule.soft or rule.anti)]
     named = (key for key in dict.fromkeys(keys) if key)
     return tuple(key for key in named if state.fleet.domains(key).max(initial=-1) < 0)
 
 
-def is_alone(state: State, terms: Terms) -> bool:
+def lacks_affinity_target(state: State, spec: PlacementSpec) -> bool:
     """Return whether a hard affinity matches no allocation, which no fleet change can fix."""
     return any(
         not rule.anti
         and not rule.soft
-        and rule.label not in terms.labels
-        and not len(_rows_with(state, rule.label))
-        for rule in terms.affinity
+        and rule.label not in spec.labels
+        and not len(_rows_with_label(state, rule.label))
+        for rule in spec.affinity
     )
 
 
-def _within_skew(state: State, room: Room, ask: Ask, spread: Spread, eligible: Mask) -> Mask:
+def _within_skew(
+    state: State, capacity: FreeCapacity, demand: Demand, spread: Spread, eligible: Mask
+) -> Mask:
     domains = state.fleet.domains(spread.key)
-    there = np.unique(domains[eligible & (domains >= 0)])
-    if not len(there):
+    eligible_domains = np.unique(domains[eligible & (domains >= 0)])
+    if not len(eligible_domains):
         return np.zeros(len(domains), np.bool_)
-    counts = _counts(state, room, ask, spread.label, domains)
-    own = spread.label in ask.terms.labels
-    least = int(counts[there].min())
-    within: Mask = (domains >= 0) & (counts[domains] + own - least <= spread.max_skew)
+    counts = _domain_counts(state, capacity, demand, spread.label, domains)
+    matches_self = spread.label in demand.spec.labels
+    min_count = int(counts[eligible_domains].min())
+    within: Mask = (domains >= 0) & (counts[domains] + matches_self - min_count <= spread.max_skew)
     return within
 
 
-def _stands_well(state: State, room: Room, ask: Ask, affinity: Affinity) -> Mask:
+def _satisfies_affinity(
+    state: State, capacity: FreeCapacity, demand: Demand, affinity: Affinity
+) -> Mask:
     domains = state.fleet.domains(affinity.key)
-    counts = _counts(state, room, ask, affinity.label, domains)
-    inside: Mask = domains >= 0
+    counts = _domain_counts(state, capacity, demand, affinity.label, domains)
+    has_domain: Mask = domains >= 0
     if not len(counts):
-        return ~inside if affinity.anti else inside
+        return ~has_domain if affinity.anti else has_domain
     if affinity.anti:
-        away: Mask = ~inside | (counts[domains] == 0)
-        return away
-    if not counts.any() and affinity.label in ask.terms.labels:
-        return inside
-    met: Mask = inside & (counts[domains] > 0)
-    return met
+        no_match: Mask = ~has_domain | (counts[domains] == 0)
+        return no_match
+    if not counts.any() and affinity.label in demand.spec.labels:
+        return has_domain
+    has_match: Mask = has_domain & (counts[domains] > 0)
+    return has_match
 
 
-def _counts(state: State, room: Room, ask: Ask, label: Label, domains: Column) -> Column:
+def _domain_counts(
+    state: State, capacity: FreeCapacity, demand: Demand, label: Label, domains: Column
+) -> Column:
     """Count the allocations with a label in each domain, shape `(domains,)`."""
-    nodes = state.leases.table.columns["node"][_rows_with(state, label)]
-    if label in ask.terms.labels and room.nodes:
-        nodes = np.concatenate([nodes, np.array(room.nodes, np.int64)])
+    nodes = state.allocations.table.columns["node"][_rows_with_label(state, label)]
+    if label in demand.spec.labels and capacity.nodes:
+        nodes = np.concatenate([nodes, np.array(capacity.nodes, np.int64)])
     found = domains[nodes[nodes >= 0]]
     counts: Column = np.bincount(found[found >= 0], minlength=int(domains.max(initial=-1)) + 1)
     return counts
 
 
-def _rows_with(state: State, label: Label) -> Column:
+def _rows_with_label(state: State, label: Label) -> Column:
     """Return the allocation rows with a label. O(live allocations) for implied labels."""
     key, value = label
     if key not in IMPLIED_LABELS:
-        return np.array(state.labelled.rows(label), np.int64)
-    table = state.leases.table
-    number = state.names.find(value)
-    named = table.columns[key][: table.high] == number
-    live: Column = np.flatnonzero(named & (table.columns["kind_count"][: table.high] > 0))
+        return np.array(state.label_index.rows(label), np.int64)
+    table = state.allocations.table
+    number = state.strings.find(value)
+    named = table.columns[key][: table.high_water] == number
+    live: Column = np.flatnonzero(named & (table.columns["kind_count"][: table.high_water] > 0))
     return live

@@ -20,112 +20,112 @@ import numpy as np
 
 from raftalloc.core.model.commands import WEIGHT_ONE
 from raftalloc.core.model.events import Queued
-from raftalloc.core.placement.demand import Ask
+from raftalloc.core.placement.demand import Demand
 from raftalloc.core.quota.checks import booked_until
-from raftalloc.core.state.lending import NO_LIMIT, Headroom, passed_on
+from raftalloc.core.state.lending import NO_LIMIT, Headroom, parent_load_delta
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.quotas import DEFAULT, ROOT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import NOTHING, Levels, Share, compare, greatest
+from raftalloc.core.state.shares import ZERO_SHARE, Share, SharePath, compare_share_paths, max_share
 
-Place = tuple[int, bool]
+TreePosition = tuple[int, bool]
 """`(quota row, is_direct)`. A direct position excludes the usage of descendants."""
-Way = tuple[Place, ...]
+TreePath = tuple[TreePosition, ...]
 Parts = Iterable[tuple[int, int]]
 """`(column, amount)` pairs."""
 
 
-class Borrowing:
+class BorrowingOverlay:
     """An overlay of hypothetical charges on the quota tree."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._loads: dict[tuple[int, int], int] = {}
-        self._shares: dict[Place, Levels] = {}
+        self._shares: dict[TreePosition, SharePath] = {}
         self._lendable: dict[tuple[int, int], int] = {}
-        self._ways: dict[int, Way] = {}
+        self._paths: dict[int, TreePath] = {}
 
-    def fork(self) -> Borrowing:
+    def fork(self) -> BorrowingOverlay:
         """Return an independent copy of the overlay."""
-        twin = Borrowing(self._state)
-        twin._loads, twin._shares = dict(self._loads), dict(self._shares)
-        twin._lendable, twin._ways = self._lendable, self._ways
-        return twin
+        clone = BorrowingOverlay(self._state)
+        clone._loads, clone._shares = dict(self._loads), dict(self._shares)
+        clone._lendable, clone._paths = self._lendable, self._paths
+        return clone
 
     # Tree paths
 
-    def way(self, row: int) -> Way:
+    def path(self, row: int) -> TreePath:
         """Return the positions from the top of the tree down to a quota."""
-        known = self._ways.get(row)
-        if known is None:
-            known = self._ways[row] = tuple(reversed(list(self._upwards(row))))
-        return known
+        cached = self._paths.get(row)
+        if cached is None:
+            cached = self._paths[row] = tuple(reversed(list(self._path_to_root(row))))
+        return cached
 
-    def _upwards(self, row: int) -> Iterator[Place]:
+    def _path_to_root(self, row: int) -> Iterator[TreePosition]:
         quotas = self._state.quotas
         root, default = quotas.row(ROOT), quotas.row(DEFAULT)
-        no_groups = (root,) if default in quotas.lending.ruled else (root, default)
-        if row in quotas.below or row in no_groups:
+        transparent = (root,) if default in quotas.lending.configured_rows else (root, default)
+        if row in quotas.child_rows or row in transparent:
             yield row, True
-        for above in quotas.chain(row):
-            if above not in no_groups:
-                yield above, False
+        for ancestor in quotas.chain(row):
+            if ancestor not in transparent:
+                yield ancestor, False
 
     # Usage and shares
 
     def load(self, row: int, kind: int) -> int:
         """Return a quota's load, as defined in `state.lending`."""
-        known = self._loads.get((row, kind))
-        if known is not None:
-            return known
+        cached = self._loads.get((row, kind))
+        if cached is not None:
+            return cached
         quotas = self._state.quotas
         if quotas.lending.active:
             return quotas.lending.load.item(row, kind)
-        return quotas.taken(row, kind)
+        return quotas.charged(row, kind)
 
-    def beyond(self, place: Place, kind: int) -> int:
+    def borrowed(self, position: TreePosition, kind: int) -> int:
         """Return usage minus nominal quota, which is negative if some quota is unused."""
-        row, itself = place
+        row, is_direct = position
         lending = self._state.quotas.lending
-        if not itself:
+        if not is_direct:
             return self.load(row, kind) - lending.quota.item(row, kind)
-        passed = 0
-        for child in self._state.quotas.below.get(row, ()):
-            passed += max(0, self.load(child, kind) - lending.private.item(child, kind))
-        return self.load(row, kind) - passed
+        child_load = 0
+        for child in self._state.quotas.child_rows.get(row, ()):
+            child_load += max(0, self.load(child, kind) - lending.private.item(child, kind))
+        return self.load(row, kind) - child_load
 
-    def share(self, place: Place) -> Levels:
+    def share(self, position: TreePosition) -> SharePath:
         """Return the weighted borrowing share and the tie-breaker for zero weights."""
-        known = self._shares.get(place)
-        if known is None:
-            row, itself = place
-            weight = WEIGHT_ONE if itself else self._state.quotas.weights[row]
-            weighted = self._dominant(place, weight)
-            plain = NOTHING if weight else self._dominant(place, WEIGHT_ONE)
-            known = self._shares[place] = (weighted, plain)
-        return known
+        cached = self._shares.get(position)
+        if cached is None:
+            row, is_direct = position
+            weight = WEIGHT_ONE if is_direct else self._state.quotas.weights[row]
+            weighted = self._dominant(position, weight)
+            unweighted = ZERO_SHARE if weight else self._dominant(position, WEIGHT_ONE)
+            cached = self._shares[position] = (weighted, unweighted)
+        return cached
 
-    def _dominant(self, place: Place, weight: int) -> Share:
-        row, itself = place
-        lender = row if itself else self._state.quotas.parents[row]
+    def _dominant(self, position: TreePosition, weight: int) -> Share:
+        row, is_direct = position
+        lender = row if is_direct else self._state.quotas.parents[row]
         kinds = range(len(self._state.kinds))
-        over = [(kind, amount) for kind in kinds if (amount := self.beyond(place, kind)) > 0]
-        return greatest(
-            (amount * WEIGHT_ONE, (self._could_have(lender, kind) or amount) * weight)
+        over = [(kind, amount) for kind in kinds if (amount := self.borrowed(position, kind)) > 0]
+        return max_share(
+            (amount * WEIGHT_ONE, (self._potential(lender, kind) or amount) * weight)
             for kind, amount in over
         )
 
-    def _could_have(self, row: int, kind: int) -> int:
+    def _potential(self, row: int, kind: int) -> int:
         """Return a quota's headroom in an idle tree, or fleet capacity if unbounded."""
-        known = self._lendable.get((row, kind))
-        if known is None:
+        cached = self._lendable.get((row, kind))
+        if cached is None:
             quotas = self._state.quotas
             found = quotas.lending.potential(list(quotas.chain(row)), kind).amount
-            known = self._state.fleet.totals[kind] if found >= NO_LIMIT else found
-            self._lendable[row, kind] = known
-        return known
+            cached = self._state.fleet.totals[kind] if found >= NO_LIMIT else found
+            self._lendable[row, kind] = cached
+        return cached
 
-    def left(self, row: int, kind: int, until_ms: int, request_id: int) -> Headroom:
+    def headroom(self, row: int, kind: int, until_ms: int, request_id: int) -> Headroom:
         """Return a request's headroom until `until_ms` and the quota that bounds it."""
         quotas = self._state.quotas
         if not quotas.lending.active:
@@ -133,7 +133,7 @@ class Borrowing:
         booked = booked_until(self._state, kind, until_ms, request_id)
         chain = list(quotas.chain(row))
         return quotas.lending.available_with(
-            chain, kind, lambda above: self.load(above, kind), booked
+            chain, kind, lambda ancestor: self.load(ancestor, kind), booked
         )
 
     # Hypothetical changes
@@ -144,87 +144,92 @@ class Borrowing:
         chain = list(quotas.chain(row))
         for kind, amount in parts:
             change = sign * amount
-            for above in chain:
-                load, private = self.load(above, kind), quotas.lending.private.item(above, kind)
-                self._loads[above, kind] = load + change
-                change = passed_on(load, change, private)
+            for ancestor in chain:
+                load, private = (
+                    self.load(ancestor, kind),
+                    quotas.lending.private.item(ancestor, kind),
+                )
+                self._loads[ancestor, kind] = load + change
+                change = parent_load_delta(load, change, private)
                 if not change:
                     break
-        for above in chain:
-            self._shares.pop((above, False), None)
-            self._shares.pop((above, True), None)
+        for ancestor in chain:
+            self._shares.pop((ancestor, False), None)
+            self._shares.pop((ancestor, True), None)
 
-    def foresee(self, request_id: int, sign: int = +1) -> None:
+    def apply_pending_preemptions(self, request_id: int, sign: int = +1) -> None:
         """Treat other requests' preemptions as complete. A `sign` of -1 undoes this.
 
         Their victims are removed and the preemptors charged. Otherwise nominal quota already
         claimed by another preemptor would appear unused.
         """
         state = self._state
-        for preemptor in state.promises.held:
+        for preemptor in state.planned_starts.held:
             if preemptor == request_id:
                 continue
-            made = state.promises.by_id[preemptor].made
+            event = state.planned_starts.by_id[preemptor].event
             agent_type = state.queue.requests[preemptor].queued.agent_type
-            parts = [(state.kinds.column(kind), n * made.members) for kind, n in made.demand]
+            parts = [(state.kinds.column(kind), n * event.members) for kind, n in event.demand]
             self.charge(state.quotas.charged_row(agent_type), parts, sign)
-            for victim in state.leases.victims.get(preemptor, ()):
-                held = [(kind, amount) for kind, amount, _ in state.leases.parts(victim)]
-                self.charge(state.leases.get(victim, "quota"), held, -sign)
+            for victim in state.allocations.victims.get(preemptor, ()):
+                held = [(kind, amount) for kind, amount, _ in state.allocations.parts(victim)]
+                self.charge(state.allocations.get(victim, "quota"), held, -sign)
 
 
-def parting(one: Sequence[Place], other: Sequence[Place]) -> int:
+def common_prefix_length(first: Sequence[TreePosition], second: Sequence[TreePosition]) -> int:
     count = 0
-    for mine, theirs in zip(one, other, strict=False):
-        if mine != theirs:
+    for a, b in zip(first, second, strict=False):
+        if a != b:
             break
         count += 1
     return count
 
 
-class Givers:
+class BorrowerHeap:
     """Victim candidates grouped by quota, highest borrowing share first.
 
     Shares only fall as victims are taken, so heap entries can be refreshed lazily.
     """
 
-    def __init__(self, borrowing: Borrowing, quotas: Column, rows: Iterable[int]) -> None:
+    def __init__(self, borrowing: BorrowingOverlay, quotas: Column, rows: Iterable[int]) -> None:
         """Group `rows` using `quotas`, the quota column of the allocation table."""
         self._rows: dict[int, deque[int]] = {}
         for row in rows:
             self._rows.setdefault(quotas.item(row), deque()).append(row)
-        self._heap = [_Standing(borrowing, quota, at) for at, quota in enumerate(self._rows)]
+        self._heap = [
+            _HeapEntry(borrowing, quota, sequence) for sequence, quota in enumerate(self._rows)
+        ]
         heapify(self._heap)
 
-    def quotas(self, borrowing: Borrowing) -> Iterator[tuple[int, deque[int]]]:
+    def quotas(self, borrowing: BorrowingOverlay) -> Iterator[tuple[int, deque[int]]]:
         """Repeatedly yield the top borrower's row and candidates, until none remain."""
         while self._heap:
             first = heappop(self._heap)
-            now = _Standing(borrowing, first.quota, first.at)
-            if self._heap and self._heap[0] < now:
-                heappush(self._heap, now)
+            refreshed = _HeapEntry(borrowing, first.quota, first.sequence)
+            if self._heap and self._heap[0] < refreshed:
+                heappush(self._heap, refreshed)
                 continue
             yield first.quota, self._rows[first.quota]
             if self._rows[first.quota]:
-                heappush(self._heap, _Standing(borrowing, first.quota, first.at))
+                heappush(self._heap, _HeapEntry(borrowing, first.quota, first.sequence))
 
 
-class _Standing:
+class _HeapEntry:
     """A heap entry ordered by descending share, compared from the root down."""
 
-    def __init__(self, borrowing: Borrowing, quota: int, at: int) -> None:
-        self.quota, self.at = quota, at
-        self.shares: Levels = tuple(
-            share for each in borrowing.way(quota) for share in borrowing.share(each)
+    def __init__(self, borrowing: BorrowingOverlay, quota: int, sequence: int) -> None:
+        self.quota, self.sequence = quota, sequence
+        self.shares: SharePath = tuple(
+            share for position in borrowing.path(quota) for share in borrowing.share(position)
         )
 
-    def __lt__(self, other: _Standing) -> bool:
-        order = compare(other.shares, self.shares)
-        return order < 0 or (order == 0 and self.at < other.at)
+    def __lt__(self, other: _HeapEntry) -> bool:
+        order = compare_share_paths(other.shares, self.shares)
+        return order < 0 or (order == 0 and self.sequence < other.sequence)
 
 
-def spare_owners(
-    state: State, queued: Queued, ask: Ask, rows: Column, *, all_at_once: bool = False
+def filter_borrowed(
+    state: State, queued: Queued, demand: Demand, rows: Column, *, cumulative: bool = False
 ) -> Column:
     """Drop candidates whose loss would put another quota below its nominal amount.
 
@@ -233,46 +238,60 @@ def spare_owners(
     with `preserves_nominal_quotas`. With `cumulative`, they are taken lowest priority and youngest
     first, and all results can be preempted together.
     """
-    borrowing, quota = Borrowing(state), state.quotas.charged_row(queued.agent_type)
-    borrowing.foresee(queued.request_id)
-    kept: list[int] = []
-    for row in _in_order(state, rows):
-        parts, places = _parts(state, row, ask), _apart(state, borrowing, quota, row)
-        if all(borrowing.beyond(each, kind) >= amount for kind, amount in parts for each in places):
-            kept.append(row)
-            if all_at_once:
-                borrowing.charge(state.leases.get(row, "quota"), parts, -1)
-    return np.array(sorted(kept), np.int64)
+    borrowing, quota = BorrowingOverlay(state), state.quotas.charged_row(queued.agent_type)
+    borrowing.apply_pending_preemptions(queued.request_id)
+    eligible: list[int] = []
+    for row in _sort_candidates(state, rows):
+        parts, positions = (
+            _requested_parts(state, row, demand),
+            _divergent_path(state, borrowing, quota, row),
+        )
+        if all(
+            borrowing.borrowed(position, kind) >= amount
+            for kind, amount in parts
+            for position in positions
+        ):
+            eligible.append(row)
+            if cumulative:
+                borrowing.charge(state.allocations.get(row, "quota"), parts, -1)
+    return np.array(sorted(eligible), np.int64)
 
 
-def is_safe(state: State, queued: Queued, ask: Ask, victims: Sequence[int]) -> bool:
+def preserves_nominal_quotas(
+    state: State, queued: Queued, demand: Demand, victims: Sequence[int]
+) -> bool:
     """Return whether other quotas keep their nominal amount of every requested kind."""
-    borrowing, quota = Borrowing(state), state.quotas.charged_row(queued.agent_type)
-    borrowing.foresee(queued.request_id)
+    borrowing, quota = BorrowingOverlay(state), state.quotas.charged_row(queued.agent_type)
+    borrowing.apply_pending_preemptions(queued.request_id)
     for row in victims:
-        borrowing.charge(state.leases.get(row, "quota"), _parts(state, row, ask), -1)
+        borrowing.charge(
+            state.allocations.get(row, "quota"), _requested_parts(state, row, demand), -1
+        )
     return all(
-        borrowing.beyond(place, kind) >= 0
+        borrowing.borrowed(position, kind) >= 0
         for row in victims
-        for kind, _ in _parts(state, row, ask)
-        for place in _apart(state, borrowing, quota, row)
+        for kind, _ in _requested_parts(state, row, demand)
+        for position in _divergent_path(state, borrowing, quota, row)
     )
 
 
-def _in_order(state: State, rows: Column) -> list[int]:
-    columns = state.leases.table.columns
+def _sort_candidates(state: State, rows: Column) -> list[int]:
+    columns = state.allocations.table.columns
     keys = (-columns["id"][rows], -columns["granted_ms"][rows], columns["priority"][rows])
     ordered: list[int] = rows[np.lexsort(keys)].tolist()
     return ordered
 
 
-def _apart(state: State, borrowing: Borrowing, quota: int, row: int) -> Way:
+def _divergent_path(state: State, borrowing: BorrowingOverlay, quota: int, row: int) -> TreePath:
     """Return the part of an allocation's quota path that it does not share with `quota`."""
-    mine, theirs = borrowing.way(quota), borrowing.way(state.leases.get(row, "quota"))
-    return theirs[parting(mine, theirs) :]
+    requester_path, victim_path = (
+        borrowing.path(quota),
+        borrowing.path(state.allocations.get(row, "quota")),
+    )
+    return victim_path[common_prefix_length(requester_path, victim_path) :]
 
 
-def _parts(state: State, row: int, ask: Ask) -> list[tuple[int, int]]:
+def _requested_parts(state: State, row: int, demand: Demand) -> list[tuple[int, int]]:
     """Return an allocation's `(column, amount)` pairs for the requested kinds."""
-    asked = dict(ask.parts)
-    return [(kind, amount) for kind, amount, _ in state.leases.parts(row) if kind in asked]
+    requested = dict(demand.parts)
+    return [(kind, amount) for kind, amount, _ in state.allocations.parts(row) if kind in requested]

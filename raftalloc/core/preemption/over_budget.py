@@ -16,80 +16,82 @@ from collections.abc import Generator, Sequence
 import numpy as np
 
 from raftalloc.core.model.events import Event
-from raftalloc.core.preemption.priority import preempting, spared
+from raftalloc.core.preemption.priority import build_preempting_event, build_spared_event
 from raftalloc.core.state.root import State
 
-CUT_MAX = 1_000
+VICTIMS_MAX = 1_000
 """Maximum victims per settle. The rest continue in the next log entry."""
 
 
-def tell(state: State) -> Generator[Event, None, None]:
+def emit_due_events(state: State) -> Generator[Event, None, None]:
     """Emit the threshold and end-of-period events that are due."""
     budgets = state.budgets
     while (item := budgets.deadlines.due(state.now_ms)) is not None:
         row = item[2]
         assert isinstance(row, int), "a budget deadline must be keyed by quota row"
-        yield from budgets.due(row, state.quotas.names[row], state.now_ms)
+        yield from budgets.due_events(row, state.quotas.names[row], state.now_ms)
 
 
-def cut(state: State) -> Generator[Event, None, None]:
+def enforce_budgets(state: State) -> Generator[Event, None, None]:
     """Spare victims whose budget has recovered, then preempt for exhausted budgets.
 
     This consumes the derived set of quotas to check. Sparing comes first because it can add to that
     set: another quota may need to preempt the same allocation.
     """
     budgets = state.budgets
-    for row in sorted(budgets.to_look):  # Insertion order differs between replicas.
-        for allocation_id in state.leases.victims_of(cutter_of(row)):
-            if not _uses(state, state.leases.row(allocation_id), _spent(state, row)):
-                yield spared(state, allocation_id)
-    ended, deadline_ms = 0, state.now_ms + state.queue.settings.grace_ms
-    for row in sorted(budgets.to_look):
-        holders = _holders(state, row, _spent(state, row))
-        for holder in holders[: CUT_MAX - ended]:
-            yield preempting(state, holder, cutter_of(row), deadline_ms)
-        ended += len(holders)
-        if ended > CUT_MAX:
+    for row in sorted(budgets.dirty_rows):  # Insertion order differs between replicas.
+        for allocation_id in state.allocations.victim_ids(budget_preemptor_id(row)):
+            if not _uses_any(
+                state, state.allocations.row(allocation_id), _exhausted_columns(state, row)
+            ):
+                yield build_spared_event(state, allocation_id)
+    victim_count, deadline_ms = 0, state.now_ms + state.queue.settings.grace_ms
+    for row in sorted(budgets.dirty_rows):
+        victims = _find_victims(state, row, _exhausted_columns(state, row))
+        for victim in victims[: VICTIMS_MAX - victim_count]:
+            yield build_preempting_event(state, victim, budget_preemptor_id(row), deadline_ms)
+        victim_count += len(victims)
+        if victim_count > VICTIMS_MAX:
             return
-        del budgets.to_look[row]
+        del budgets.dirty_rows[row]
 
 
-def _spent(state: State, row: int) -> list[int]:
+def _exhausted_columns(state: State, row: int) -> list[int]:
     """Return the resource columns that a quota's subtree must stop using."""
-    return [] if row in state.quotas.soft else state.budgets.cuts(row)
+    return [] if row in state.quotas.soft else state.budgets.preempting_columns(row)
 
 
-def cutter_of(row: int) -> int:
+def budget_preemptor_id(row: int) -> int:
     """Encode a quota row as a negative preemptor ID."""
     return -1 - row
 
 
-def quota_of(cutter: int) -> int:
+def preemptor_quota_row(preemptor_id: int) -> int:
     """Decode a negative preemptor ID to its quota row."""
-    return -1 - cutter
+    return -1 - preemptor_id
 
 
-def _uses(state: State, row: int, columns: Sequence[int]) -> bool:
-    return any(kind in columns for kind, _, _ in state.leases.parts(row))
+def _uses_any(state: State, row: int, columns: Sequence[int]) -> bool:
+    return any(kind in columns for kind, _, _ in state.allocations.parts(row))
 
 
-def _holders(state: State, quota: int, columns: Sequence[int]) -> list[int]:
+def _find_victims(state: State, quota: int, columns: Sequence[int]) -> list[int]:
     """Return the subtree's preemptible allocation rows that use `columns`, ordered by ID.
 
     O(live allocations).
     """
     if not columns:
         return []
-    table, below = state.leases.table, np.zeros(len(state.quotas.names), bool)
+    table, in_subtree = state.allocations.table, np.zeros(len(state.quotas.names), bool)
     pending = [quota]
     while pending:
         row = pending.pop()
-        below[row] = True
-        pending += state.quotas.below.get(row, ())
-    lease = {name: column[: table.high] for name, column in table.columns.items()}
-    may = (lease["id"] > 0) & (lease["preemptor"] == 0) & (lease["protected"] == 0)
-    rows = np.flatnonzero(may & below[lease["quota"]])
-    uses = np.isin(lease["kinds"][rows], columns) & (lease["amounts"][rows] > 0)
+        in_subtree[row] = True
+        pending += state.quotas.child_rows.get(row, ())
+    fields = {name: column[: table.high_water] for name, column in table.columns.items()}
+    eligible = (fields["id"] > 0) & (fields["preemptor"] == 0) & (fields["protected"] == 0)
+    rows = np.flatnonzero(eligible & in_subtree[fields["quota"]])
+    uses = np.isin(fields["kinds"][rows], columns) & (fields["amounts"][rows] > 0)
     rows = rows[uses.any(axis=1)]
-    ordered: list[int] = rows[np.argsort(lease["id"][rows], kind="stable")].tolist()
+    ordered: list[int] = rows[np.argsort(fields["id"][rows], kind="stable")].tolist()
     return ordered

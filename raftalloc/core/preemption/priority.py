@@ -33,21 +33,21 @@ import numpy as np
 
 from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import HOUR_MS, Preempting, Queued, Spared
-from raftalloc.core.placement.demand import Ask
-from raftalloc.core.placement.free_capacity import Placement, Room
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
-from raftalloc.core.placement.topology import standing
-from raftalloc.core.preemption.borrowers import is_safe, spare_owners
-from raftalloc.core.preemption.victims import Search
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.preemption.borrowers import filter_borrowed, preserves_nominal_quotas
+from raftalloc.core.preemption.victims import VictimSearch
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
-    ask_of,
+    compile_request,
     known_options,
     quota_blocker,
     try_start,
 )
 from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.matrix import Column, score_of
+from raftalloc.core.state.matrix import Column, weighted_score
 from raftalloc.core.state.root import State
 
 ROWS_MAX = 256
@@ -55,7 +55,7 @@ GANG_MAX = 64
 
 
 @dataclass(slots=True)
-class Plan:
+class PreemptionPlan:
     """A request's placements and the allocations to preempt for them.
 
     Attributes:
@@ -70,51 +70,61 @@ class Plan:
     quotas: dict[int, str] = field(default_factory=dict)
 
 
-def preempting(
+def build_preempting_event(
     state: State, row: int, preemptor: int, deadline_ms: int, quota: str = ""
 ) -> Preempting:
     """Build a victim's notice. `quota` names the borrowing or overrun quota, if any."""
-    ident = state.leases.get(row, "id")
-    return Preempting(ident, preemptor, deadline_ms, *_whose(state, row), quota)
+    allocation_id = state.allocations.get(row, "id")
+    return Preempting(allocation_id, preemptor, deadline_ms, *_event_ids(state, row), quota)
 
 
-def spared(state: State, allocation_id: int) -> Spared:
+def build_spared_event(state: State, allocation_id: int) -> Spared:
     """Build the event that cancels an allocation's preemption."""
-    return Spared(allocation_id, *_whose(state, state.leases.row(allocation_id)))
+    return Spared(allocation_id, *_event_ids(state, state.allocations.row(allocation_id)))
 
 
-def _whose(state: State, row: int) -> tuple[str, str, str]:
+def _event_ids(state: State, row: int) -> tuple[str, str, str]:
     """Return an allocation's agent, workflow and node IDs."""
-    leases, names, node = state.leases, state.names, state.leases.get(row, "node")
-    agent, workflow = leases.get(row, "agent"), leases.get(row, "workflow")
+    allocations, names, node = state.allocations, state.strings, state.allocations.get(row, "node")
+    agent, workflow = allocations.get(row, "agent"), allocations.get(row, "workflow")
     return names.text(agent), names.text(workflow), state.fleet.ids[node] if node >= 0 else ""
 
 
-def find(state: State, queued: Queued) -> Plan | None:
+def find_plan(state: State, queued: Queued) -> PreemptionPlan | None:
     """Plan a preemption for the first option that quotas allow and victims can satisfy.
 
     Return None if there is no such option or the request already fits.
     """
-    ask = ask_of(state, queued)
-    assert isinstance(ask, Ask), "a pending request has an unknown resource kind"
+    demand = compile_request(state, queued)
+    assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
     members = queued.count if queued.gang else 1
-    if members > GANG_MAX or queued.terms.follows_others:
+    if members > GANG_MAX or queued.terms.has_topology_rules:
         return None
     allowed = [
-        (option, each)
-        for option, each in known_options(state, queued)
-        if each.node_parts and quota_blocker(state, option, each, members) is None
+        (option, option_demand)
+        for option, option_demand in known_options(state, queued)
+        if option_demand.node_parts and quota_blocker(state, option, option_demand, members) is None
     ]
-    if not allowed or not isinstance(try_start(state, queued, ask), Blocked):
+    if not allowed or not isinstance(try_start(state, queued, demand), Blocked):
         return None
     candidates = _candidates(state, queued)
-    reclaims = state.queue.settings.reclaim != NO_RECLAIM
-    for option, each in allowed if len(candidates) else ():
-        among = spare_owners(state, queued, each, candidates) if reclaims else candidates
-        plan = _plan(state, option, each, members, among)
-        if plan is not None and reclaims and not is_safe(state, queued, each, plan.victims):
-            fewer = spare_owners(state, queued, each, candidates, all_at_once=True)
-            plan = _plan(state, option, each, members, fewer)
+    reclaim_enabled = state.queue.settings.reclaim != NO_RECLAIM
+    for option, option_demand in allowed if len(candidates) else ():
+        eligible = (
+            filter_borrowed(state, queued, option_demand, candidates)
+            if reclaim_enabled
+            else candidates
+        )
+        plan = _plan_option(state, option, option_demand, members, eligible)
+        if (
+            plan is not None
+            and reclaim_enabled
+            and not preserves_nominal_quotas(state, queued, option_demand, plan.victims)
+        ):
+            safe_candidates = filter_borrowed(
+                state, queued, option_demand, candidates, cumulative=True
+            )
+            plan = _plan_option(state, option, option_demand, members, safe_candidates)
         if plan is not None:
             return plan
     return None
@@ -122,39 +132,43 @@ def find(state: State, queued: Queued) -> Plan | None:
 
 def _candidates(state: State, queued: Queued) -> Column:
     """Return the allocation rows that the request may preempt, ignoring the hourly cap."""
-    table, settings = state.leases.table, state.queue.settings
-    columns = {name: column[: table.high] for name, column in table.columns.items()}
-    may = (columns["id"] > 0) & (columns["priority"] < queued.priority)
-    may &= (columns["protected"] == 0) & (columns["reservation_id"] == 0)
-    may &= (columns["preempt_ms"] == 0) & (columns["preemptor"] == 0) & (columns["node"] >= 0)
-    may &= columns["replacement"] == 0
-    may &= columns["granted_ms"] + settings.min_run_ms <= state.now_ms
-    rows: Column = np.flatnonzero(may)
+    table, settings = state.allocations.table, state.queue.settings
+    columns = {name: column[: table.high_water] for name, column in table.columns.items()}
+    eligible = (columns["id"] > 0) & (columns["priority"] < queued.priority)
+    eligible &= (columns["protected"] == 0) & (columns["reservation_id"] == 0)
+    eligible &= (columns["preempt_ms"] == 0) & (columns["preemptor"] == 0) & (columns["node"] >= 0)
+    eligible &= columns["replacement"] == 0
+    eligible &= columns["granted_ms"] + settings.min_run_ms <= state.now_ms
+    rows: Column = np.flatnonzero(eligible)
     return rows
 
 
-def _plan(state: State, option: Queued, ask: Ask, members: int, candidates: Column) -> Plan | None:
+def _plan_option(
+    state: State, option: Queued, demand: Demand, members: int, candidates: Column
+) -> PreemptionPlan | None:
     """Place each member on free capacity if possible, else on the cheapest victims."""
-    room = Room(state).copy()
-    room.ahead = state.promises
-    plan, left = Plan(option, [], []), _by_node(state, candidates)
-    budget, search = budget_of(state), Search(state, room, ask)
+    capacity = FreeCapacity(state).copy()
+    capacity.planned_starts = state.planned_starts
+    plan, candidates_by_node = PreemptionPlan(option, [], []), _group_by_node(state, candidates)
+    victim_counts, search = hourly_victim_counts(state), VictimSearch(state, capacity, demand)
     for _ in range(members):
-        placement = place(state, room, ask, 0)
+        placement = place(state, capacity, demand, 0)
         if placement is None:
-            placement = _with_victims(state, room, ask, left, plan, budget, search)
+            placement = _place_with_victims(
+                state, capacity, demand, candidates_by_node, plan, victim_counts, search
+            )
         if placement is None:
             return None
-        room.take(ask, placement)
-        search.forget(placement.node)
+        capacity.take(demand, placement)
+        search.invalidate(placement.node)
         plan.placements.append(placement)
     return plan if plan.victims else None
 
 
-def _by_node(state: State, candidates: Column) -> dict[int, list[int]]:
+def _group_by_node(state: State, candidates: Column) -> dict[int, list[int]]:
     """Group candidates on uncommitted nodes by node, lowest priority and youngest first."""
-    columns, fleet = state.leases.table.columns, state.fleet
-    candidates = candidates[standing_alone(state)[columns["node"][candidates]]]
+    columns, fleet = state.allocations.table.columns, state.fleet
+    candidates = candidates[uncommitted_rows(state)[columns["node"][candidates]]]
     nodes = columns["node"][candidates]
     keys = (-columns["id"][candidates], -columns["granted_ms"][candidates])
     order = np.lexsort((*keys, columns["priority"][candidates], fleet.serial[nodes]))
@@ -164,82 +178,92 @@ def _by_node(state: State, candidates: Column) -> dict[int, list[int]]:
     return {nodes.item(begin): rows[begin:end] for begin, end in zip(starts, ends, strict=True)}
 
 
-def standing_alone(state: State) -> Mask:
+def uncommitted_rows(state: State) -> Mask:
     """Return a `(rows,)` mask of ready rows without bookings or planned starts."""
     fleet = state.fleet
-    alone = fleet.is_ready.copy()
-    taken = [node_id for promise in state.promises.by_id.values() for node_id in promise.takes]
-    for node_id in (*taken, *state.reservations.booked_rows()):
+    uncommitted = fleet.is_ready.copy()
+    taken = [
+        node_id for planned in state.planned_starts.by_id.values() for node_id in planned.amounts
+    ]
+    for node_id in (*taken, *state.reservations.upcoming_suppliers()):
         if fleet.row(node_id) >= 0:
-            alone[fleet.row(node_id)] = False
-    return alone
+            uncommitted[fleet.row(node_id)] = False
+    return uncommitted
 
 
-def budget_of(state: State) -> dict[str, int]:
+def hourly_victim_counts(state: State) -> dict[str, int]:
     """Return the number of victims in the current hour, by agent type."""
     hour = state.now_ms // HOUR_MS
-    return {name: count for name, (of, count) in state.preemptions.items() if of == hour}
+    return {
+        name: count
+        for name, (counted_hour, count) in state.preemptions.items()
+        if counted_hour == hour
+    }
 
 
-def _with_victims(
+def _place_with_victims(
     state: State,
-    room: Room,
-    ask: Ask,
-    left: dict[int, list[int]],
-    plan: Plan,
-    budget: dict[str, int],
-    search: Search,
+    capacity: FreeCapacity,
+    demand: Demand,
+    candidates_by_node: dict[int, list[int]],
+    plan: PreemptionPlan,
+    victim_counts: dict[str, int],
+    search: VictimSearch,
 ) -> Placement | None:
     """Place one member on the cheapest node, updating the plan, capacity and candidates."""
-    suppliers = _free_providers(state, room, ask)
+    suppliers = _choose_providers(state, capacity, demand)
     if suppliers is None:
         return None
-    constrained = standing(state, ask)
-    nodes = [node for node in left if constrained[node]][:ROWS_MAX]
-    best = search.best({node: _affordable(state, left[node], budget) for node in nodes})
+    constrained = eligible_nodes(state, demand)
+    nodes = [node for node in candidates_by_node if constrained[node]][:ROWS_MAX]
+    best = search.best(
+        {node: _within_hourly_cap(state, candidates_by_node[node], victim_counts) for node in nodes}
+    )
     if best is None:
         return None
     for row in best.victims:
-        left[best.row].remove(row)
-        give_back(state, room, row)
-        agent_type = state.names.text(state.leases.get(row, "agent_type"))
-        budget[agent_type] = budget.get(agent_type, 0) + 1
+        candidates_by_node[best.row].remove(row)
+        release_victim(state, capacity, row)
+        agent_type = state.strings.text(state.allocations.get(row, "agent_type"))
+        victim_counts[agent_type] = victim_counts.get(agent_type, 0) + 1
     plan.victims += best.victims
-    suppliers.update((column, best.row) for column, _ in ask.node_parts)
+    suppliers.update((column, best.row) for column, _ in demand.node_parts)
     return Placement(best.row, suppliers, best.devices)
 
 
-def _free_providers(state: State, room: Room, ask: Ask) -> dict[int, int] | None:
+def _choose_providers(
+    state: State, capacity: FreeCapacity, demand: Demand
+) -> dict[int, int] | None:
     """Choose providers from free capacity, or return None if any kind is short."""
-    if not ask.provider_parts:
+    if not demand.provider_parts:
         return {}
-    kinds = tuple((state.kinds.names[column], amount) for column, amount in ask.provider_parts)
-    alone = Ask(kinds, (), ask.provider_parts, 0, (), (), ask.policy)
-    placement = place(state, room, alone, 0)
+    kinds = tuple((state.kinds.names[column], amount) for column, amount in demand.provider_parts)
+    provider_demand = Demand(kinds, (), demand.provider_parts, 0, (), (), demand.policy)
+    placement = place(state, capacity, provider_demand, 0)
     return placement.suppliers if placement else None
 
 
-def _affordable(state: State, rows: list[int], budget: dict[str, int]) -> list[int]:
+def _within_hourly_cap(state: State, rows: list[int], victim_counts: dict[str, int]) -> list[int]:
     """Keep the candidates that fit their agent type's hourly cap, preserving order."""
-    most = state.queue.settings.per_hour
-    if not most or max(budget.values(), default=0) + len(rows) <= most:
+    hourly_cap = state.queue.settings.per_hour
+    if not hourly_cap or max(victim_counts.values(), default=0) + len(rows) <= hourly_cap:
         return rows
-    spent = dict(budget)
-    affordable = []
+    counts = dict(victim_counts)
+    allowed = []
     for row in rows:
-        agent_type = state.names.text(state.leases.get(row, "agent_type"))
-        if spent.get(agent_type, 0) < most:
-            spent[agent_type] = spent.get(agent_type, 0) + 1
-            affordable.append(row)
-    return affordable
+        agent_type = state.strings.text(state.allocations.get(row, "agent_type"))
+        if counts.get(agent_type, 0) < hourly_cap:
+            counts[agent_type] = counts.get(agent_type, 0) + 1
+            allowed.append(row)
+    return allowed
 
 
-def give_back(state: State, room: Room, row: int) -> None:
+def release_victim(state: State, capacity: FreeCapacity, row: int) -> None:
     """Add a victim's node resources to a copy of the free capacity."""
-    leases, node = state.leases, state.leases.get(row, "node")
-    for kind, amount, supplier in leases.parts(row):
+    allocations, node = state.allocations, state.allocations.get(row, "node")
+    for kind, amount, supplier in allocations.parts(row):
         if supplier == node:
-            room.free[node, kind] += amount
-    for device in leases.devices(row):
-        room.device_free[node, device] += leases.get(row, "device_amount")
-    room.score[node] = score_of(room.free[node], room.weights)
+            capacity.free[node, kind] += amount
+    for device in allocations.devices(row):
+        capacity.device_free[node, device] += allocations.get(row, "device_amount")
+    capacity.score[node] = weighted_score(capacity.free[node], capacity.weights)

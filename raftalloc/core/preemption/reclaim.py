@@ -26,28 +26,34 @@ from functools import partial
 
 import numpy as np
 
-from raftalloc.core.model.commands import FAIR
+from raftalloc.core.model.commands import RECLAIM_FAIR
 from raftalloc.core.model.events import Queued
-from raftalloc.core.placement.demand import Ask
+from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import fits_devices
-from raftalloc.core.placement.free_capacity import Placement, Room
+from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
-from raftalloc.core.placement.topology import standing
-from raftalloc.core.preemption.borrowers import Borrowing, Givers, parting
-from raftalloc.core.preemption.priority import GANG_MAX, Plan, budget_of, give_back, standing_alone
+from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.preemption.borrowers import BorrowerHeap, BorrowingOverlay, common_prefix_length
+from raftalloc.core.preemption.priority import (
+    GANG_MAX,
+    PreemptionPlan,
+    hourly_victim_counts,
+    release_victim,
+    uncommitted_rows,
+)
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
-    ask_of,
-    charge_of,
-    ends_at,
+    build_charge,
+    compile_request,
+    end_time_ms,
     known_options,
     try_start,
 )
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import Levels, compare
+from raftalloc.core.state.shares import SharePath, compare_share_paths
 
 ROWS_MAX = 64
 
@@ -57,25 +63,30 @@ Kinds = tuple[int, ...]
 """Resource columns."""
 
 
-def find(state: State, queued: Queued) -> Plan | None:
+def find_plan(state: State, queued: Queued) -> PreemptionPlan | None:
     """Plan a reclaim for a request.
 
     Return None if it already fits, a rule other than borrowing blocks it, or no victims suffice.
     """
-    ask = ask_of(state, queued)
-    assert isinstance(ask, Ask), "a pending request has an unknown resource kind"
+    demand = compile_request(state, queued)
+    assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
     members = queued.count if queued.gang else 1
-    if members > GANG_MAX or queued.terms.follows_others:
+    if members > GANG_MAX or queued.terms.has_topology_rules:
         return None
-    if not isinstance(try_start(state, queued, ask), Blocked):
+    if not isinstance(try_start(state, queued, demand), Blocked):
         return None
     candidates = _candidates(state, queued)
-    for option, each in known_options(state, queued) if len(candidates) else ():
-        charge = charge_of(option, each, members, ends_at(state, option))
-        if any(short.rule != checks.BORROWING for short in checks.shortages(state, charge)):
+    for option, option_demand in known_options(state, queued) if len(candidates) else ():
+        charge = build_charge(option, option_demand, members, end_time_ms(state, option))
+        if any(
+            violation.rule != checks.BORROWING
+            for violation in checks.find_shortfalls(state, charge)
+        ):
             continue
-        for gentle in (True, False):
-            plan = _Search(state, option, each, members, candidates, gentle=gentle).plan()
+        for keep_nominal in (True, False):
+            plan = _ReclaimSearch(
+                state, option, option_demand, members, candidates, keep_nominal=keep_nominal
+            ).plan()
             if plan is not None:
                 return plan
     return None
@@ -83,161 +94,179 @@ def find(state: State, queued: Queued) -> Plan | None:
 
 def _candidates(state: State, queued: Queued) -> Column:
     """Return other quotas' preemptible allocation rows, lowest priority and youngest first."""
-    table, settings = state.leases.table, state.queue.settings
-    columns = {name: column[: table.high] for name, column in table.columns.items()}
-    may = (columns["id"] > 0) & (columns["quota"] != state.quotas.charged_row(queued.agent_type))
-    may &= (columns["protected"] == 0) & (columns["reservation_id"] == 0)
-    may &= (columns["preempt_ms"] == 0) & (columns["preemptor"] == 0)
-    may &= columns["replacement"] == 0
-    may &= columns["granted_ms"] + settings.min_run_ms <= state.now_ms
-    rows = np.flatnonzero(may)
+    table, settings = state.allocations.table, state.queue.settings
+    columns = {name: column[: table.high_water] for name, column in table.columns.items()}
+    eligible = (columns["id"] > 0) & (
+        columns["quota"] != state.quotas.charged_row(queued.agent_type)
+    )
+    eligible &= (columns["protected"] == 0) & (columns["reservation_id"] == 0)
+    eligible &= (columns["preempt_ms"] == 0) & (columns["preemptor"] == 0)
+    eligible &= columns["replacement"] == 0
+    eligible &= columns["granted_ms"] + settings.min_run_ms <= state.now_ms
+    rows = np.flatnonzero(eligible)
     keys = (-columns["id"][rows], -columns["granted_ms"][rows], columns["priority"][rows])
     ordered: Column = rows[np.lexsort(keys)]
     return ordered
 
 
-def _has_less(share: Levels, before: Levels, after: Levels) -> bool:
+def _is_fair_preemption(share: SharePath, before: SharePath, after: SharePath) -> bool:
     """Return whether a side with `share` may reduce another from `before` to `after`."""
-    if compare(share, before) >= 0:
+    if compare_share_paths(share, before) >= 0:
         return False
-    (_, finite), (_, finite_too) = before[0], share[0]
+    (_, victim_weighted), (_, requester_weighted) = before[0], share[0]
     # A zero-weight quota may borrow only uncontended capacity.
-    return compare(share, after) <= 0 or (not finite and bool(finite_too))
+    return compare_share_paths(share, after) <= 0 or (
+        not victim_weighted and bool(requester_weighted)
+    )
 
 
 @dataclass(slots=True)
-class _Taken:
+class _Selection:
     """The victims chosen so far. `victim_quotas` maps each to its borrowing quota's row."""
 
-    borrowing: Borrowing
-    budget: dict[str, int]
-    because: dict[int, int] = field(default_factory=dict)
+    borrowing: BorrowingOverlay
+    victim_counts: dict[str, int]
+    victim_quotas: dict[int, int] = field(default_factory=dict)
 
-    def fork(self) -> _Taken:
-        return _Taken(self.borrowing.fork(), dict(self.budget), dict(self.because))
+    def fork(self) -> _Selection:
+        return _Selection(self.borrowing.fork(), dict(self.victim_counts), dict(self.victim_quotas))
 
 
-class _Search:
+class _ReclaimSearch:
     """The search for one request. `keep_nominal` keeps victims' nominal quota intact."""
 
     def __init__(
         self,
         state: State,
         queued: Queued,
-        ask: Ask,
+        demand: Demand,
         members: int,
         candidates: Column,
         *,
-        gentle: bool,
+        keep_nominal: bool,
     ) -> None:
-        self._state, self._queued, self._ask, self._members = state, queued, ask, members
-        self._gentle, self._candidates = gentle, candidates
+        self._state, self._queued, self._demand, self._members = state, queued, demand, members
+        self._keep_nominal, self._candidates = keep_nominal, candidates
         self._ranks = {row: rank for rank, row in enumerate(candidates.tolist())}
         self._quota = state.quotas.charged_row(queued.agent_type)
-        self._request = [(column, amount * members) for column, amount in ask.parts]
-        self._room = Room(state).copy()
-        self._room.ahead = state.promises
-        self._taken = _Taken(Borrowing(state), budget_of(state))
-        self._taken.borrowing.foresee(queued.request_id)
-        self._taken.borrowing.charge(self._quota, self._request, +1)
+        self._request = [(column, amount * members) for column, amount in demand.parts]
+        self._capacity = FreeCapacity(state).copy()
+        self._capacity.planned_starts = state.planned_starts
+        self._selection = _Selection(BorrowingOverlay(state), hourly_victim_counts(state))
+        self._selection.borrowing.apply_pending_preemptions(queued.request_id)
+        self._selection.borrowing.charge(self._quota, self._request, +1)
 
-    def plan(self) -> Plan | None:
+    def plan(self) -> PreemptionPlan | None:
         """Return victims and placements for all members, or None."""
         placements = []
         for _ in range(self._members):
             placement = self._place()
             if placement is None:
                 return None
-            self._room.take(self._ask, placement)
+            self._capacity.take(self._demand, placement)
             placements.append(placement)
         if not self._free_quota():
             return None
-        names, because = self._state.quotas.names, self._taken.because
-        reasons = {row: names[quota] for row, quota in because.items()}
-        return Plan(self._queued, placements, list(because), reasons) if because else None
+        names, victim_quotas = self._state.quotas.names, self._selection.victim_quotas
+        reasons = {row: names[quota] for row, quota in victim_quotas.items()}
+        return (
+            PreemptionPlan(self._queued, placements, list(victim_quotas), reasons)
+            if victim_quotas
+            else None
+        )
 
     # Freeing capacity
 
     def _place(self) -> Placement | None:
         """Place the next member, selecting victims if necessary."""
-        state, room, ask = self._state, self._room, self._ask
-        placement = place(state, room, ask, 0)
+        state, capacity, demand = self._state, self._capacity, self._demand
+        placement = place(state, capacity, demand, 0)
         if placement is not None:
             return placement
-        ready = state.fleet.is_ready & standing_alone(state)
+        ready = state.fleet.is_ready & uncommitted_rows(state)
         providers = ready & ~state.fleet.is_node
-        for column, amount in ask.provider_parts:
-            has_free = (providers & (room.free[:, column] >= amount)).any()
+        for column, amount in demand.provider_parts:
+            has_free = (providers & (capacity.free[:, column] >= amount)).any()
             if not has_free and not self._free_row(providers, ((column, amount),)):
                 return None
-        placement = place(state, room, ask, 0)
-        if placement is not None or not ask.node_parts:
+        placement = place(state, capacity, demand, 0)
+        if placement is not None or not demand.node_parts:
             return placement
-        freed = self._free_row(standing(state, ask) & ready, ask.node_parts)
-        return place(state, room, ask, 0) if freed else None
+        freed = self._free_row(eligible_nodes(state, demand) & ready, demand.node_parts)
+        return place(state, capacity, demand, 0) if freed else None
 
-    def _free_row(self, may: Mask, parts: Parts) -> bool:
+    def _free_row(self, eligible: Mask, parts: Parts) -> bool:
         """Free `parts` on the cheapest row and return whether that was possible."""
-        best: tuple[tuple[int, ...], _Taken, list[int]] | None = None
-        for row in self._rows_that_could(may, parts):
-            found = self._taken_on(row, parts)
+        best: tuple[tuple[int, ...], _Selection, list[int]] | None = None
+        for row in self._candidate_rows(eligible, parts):
+            found = self._select_on_row(row, parts)
             if found is not None:
                 cost = self._cost(row, found[1])
                 if best is None or cost < best[0]:
                     best = (cost, *found)
         if best is None:
             return False
-        _, self._taken, victims = best
+        _, self._selection, victims = best
         for victim in victims:
-            give_back(self._state, self._room, victim)
+            release_victim(self._state, self._capacity, victim)
         return True
 
-    def _rows_that_could(self, may: Mask, parts: Parts) -> list[int]:
+    def _candidate_rows(self, eligible: Mask, parts: Parts) -> list[int]:
         """Return rows that would fit without their candidates, smallest shortfall first."""
-        columns = self._state.leases.table.columns
+        columns = self._state.allocations.table.columns
         candidates = self._candidates
         kinds, suppliers = columns["kinds"][candidates], columns["suppliers"][candidates]
         amounts = columns["amounts"][candidates]
-        lack = np.zeros(len(may), np.int64)
+        shortfall = np.zeros(len(eligible), np.int64)
         for column, amount in parts:
-            free = self._room.free[:, column]
-            given = np.zeros(len(may), np.int64)
+            free = self._capacity.free[:, column]
+            releasable = np.zeros(len(eligible), np.int64)
             held = (kinds == column) & (amounts > 0)
-            np.add.at(given, suppliers[held], amounts[held])
-            may = may & (free + given >= amount)
-            lack = np.maximum(lack, amount - free)
-        rows = np.flatnonzero(may)
-        order = np.lexsort((self._state.fleet.serial[rows], lack[rows]))
+            np.add.at(releasable, suppliers[held], amounts[held])
+            eligible = eligible & (free + releasable >= amount)
+            shortfall = np.maximum(shortfall, amount - free)
+        rows = np.flatnonzero(eligible)
+        order = np.lexsort((self._state.fleet.serial[rows], shortfall[rows]))
         found: list[int] = rows[order][:ROWS_MAX].tolist()
         return found
 
-    def _taken_on(self, row: int, parts: Parts) -> tuple[_Taken, list[int]] | None:
+    def _select_on_row(self, row: int, parts: Parts) -> tuple[_Selection, list[int]] | None:
         """Select a minimal set of victims that frees `parts` on one row."""
-        here = self._state.leases.served.rows(row)
-        rows = [each for each in here if each in self._ranks and each not in self._taken.because]
+        on_row = self._state.allocations.supplier_index.rows(row)
+        rows = [
+            candidate
+            for candidate in on_row
+            if candidate in self._ranks and candidate not in self._selection.victim_quotas
+        ]
         rows.sort(key=self._ranks.__getitem__)
-        taken, victims = self._taken.fork(), []
-        lacks = _Lacks(self._state, self._room, self._ask, row, parts)
-        for victim in self._givers(taken, rows, lacks.of):
+        selection, victims = self._selection.fork(), []
+        shortfall = _RowShortfall(self._state, self._capacity, self._demand, row, parts)
+        for victim in self._select_victims(selection, rows, shortfall.missing_kinds):
             victims.append(victim)
-            lacks.change(victim, +1)
-        if lacks.of() or not victims:  # No victims means that capacity is not the blocker.
+            shortfall.change(victim, +1)
+        if (
+            shortfall.missing_kinds() or not victims
+        ):  # No victims means that capacity is not the blocker.
             return None
         for victim in victims[-2::-1]:
-            lacks.change(victim, -1)
-            if lacks.of():
-                lacks.change(victim, +1)
+            shortfall.change(victim, -1)
+            if shortfall.missing_kinds():
+                shortfall.change(victim, +1)
             else:
                 victims.remove(victim)
-                self._return(taken, victim)
-        return taken, victims
+                self._deselect(selection, victim)
+        return selection, victims
 
     def _cost(self, row: int, victims: Sequence[int]) -> tuple[int, ...]:
         """Rank a victim set by the rules in `priority`. Lower is better."""
-        get = self._state.leases.get
-        highest = max(get(each, "priority") for each in victims)
-        started = [get(each, "granted_ms") for each in victims if get(each, "priority") == highest]
-        total = sum(get(each, "priority") for each in victims)
+        get = self._state.allocations.get
+        highest = max(get(candidate, "priority") for candidate in victims)
+        started = [
+            get(candidate, "granted_ms")
+            for candidate in victims
+            if get(candidate, "priority") == highest
+        ]
+        total = sum(get(candidate, "priority") for candidate in victims)
         serial = int(self._state.fleet.serial[row])
         return highest, len(victims), total, -min(started), serial
 
@@ -246,136 +275,170 @@ class _Search:
     def _free_quota(self) -> bool:
         """Add victims until the borrowing rules allow the request; return whether they do."""
         victims: list[int] = []
-        while (blocked := self._not_lent()) is not None:
-            kind, above = blocked
-            rows = [each for each in self._ranks if self._is_left(each, above)]
-            found = list(self._givers(self._taken, rows, partial(self._short_at, kind, above)))
+        while (blocked := self._borrowing_blocker()) is not None:
+            kind, limiting_row = blocked
+            rows = [
+                candidate
+                for candidate in self._ranks
+                if self._is_unselected_under(candidate, limiting_row)
+            ]
+            found = list(
+                self._select_victims(
+                    self._selection, rows, partial(self._kinds_blocked_at, kind, limiting_row)
+                )
+            )
             if not found:
                 return False
             victims += found
         for victim in victims[-2::-1]:
-            because = self._taken.because[victim]
-            self._return(self._taken, victim)
-            if self._not_lent() is not None:
-                self._take(self._taken, victim, because)
+            borrower_row = self._selection.victim_quotas[victim]
+            self._deselect(self._selection, victim)
+            if self._borrowing_blocker() is not None:
+                self._select(self._selection, victim, borrower_row)
         return True
 
-    def _is_left(self, victim: int, above: int) -> bool:
-        quota = self._state.leases.get(victim, "quota")
-        return victim not in self._taken.because and self._state.quotas.is_below(quota, above)
+    def _is_unselected_under(self, victim: int, limiting_row: int) -> bool:
+        quota = self._state.allocations.get(victim, "quota")
+        return victim not in self._selection.victim_quotas and self._state.quotas.in_subtree(
+            quota, limiting_row
+        )
 
-    def _short_at(self, kind: int, above: int) -> Kinds:
-        return (kind,) if self._not_lent() == (kind, above) else ()
+    def _kinds_blocked_at(self, kind: int, limiting_row: int) -> Kinds:
+        return (kind,) if self._borrowing_blocker() == (kind, limiting_row) else ()
 
-    def _not_lent(self) -> tuple[int, int] | None:
+    def _borrowing_blocker(self) -> tuple[int, int] | None:
         """Return `(kind, limiting quota row)` for the first kind without enough headroom."""
-        borrowing = self._taken.borrowing
-        until_ms = ends_at(self._state, self._queued)
+        borrowing = self._selection.borrowing
+        until_ms = end_time_ms(self._state, self._queued)
         borrowing.charge(self._quota, self._request, -1)
-        borrowing.foresee(self._queued.request_id, -1)  # `headroom` counts these itself.
+        borrowing.apply_pending_preemptions(
+            self._queued.request_id, -1
+        )  # `headroom` counts these itself.
         found = None
         for kind, amount in self._request:
-            left = borrowing.left(self._quota, kind, until_ms, self._queued.request_id)
-            if left.amount < amount:
-                found = kind, left.row
+            headroom = borrowing.headroom(self._quota, kind, until_ms, self._queued.request_id)
+            if headroom.amount < amount:
+                found = kind, headroom.row
                 break
-        borrowing.foresee(self._queued.request_id)
+        borrowing.apply_pending_preemptions(self._queued.request_id)
         borrowing.charge(self._quota, self._request, +1)
         return found
 
     # Victim selection
 
-    def _givers(
-        self, taken: _Taken, rows: Sequence[int], short: Callable[[], Kinds]
+    def _select_victims(
+        self, selection: _Selection, rows: Sequence[int], missing_kinds: Callable[[], Kinds]
     ) -> Iterator[int]:
         """Select and yield victims until `missing_kinds()` is empty."""
-        if not (kinds := short()):
+        if not (kinds := missing_kinds()):
             return
-        givers = Givers(taken.borrowing, self._state.leases.table.columns["quota"], rows)
-        for quota, candidates in givers.quotas(taken.borrowing):
+        borrowers = BorrowerHeap(
+            selection.borrowing, self._state.allocations.table.columns["quota"], rows
+        )
+        for quota, candidates in borrowers.quotas(selection.borrowing):
             while candidates:
                 victim = candidates.popleft()
-                if self._gives(taken, quota, victim, kinds):
+                if self._try_select(selection, quota, victim, kinds):
                     yield victim
-                    if not (kinds := short()):
+                    if not (kinds := missing_kinds()):
                         return
                     break
 
-    def _gives(self, taken: _Taken, quota: int, victim: int, short: Kinds) -> bool:
+    def _try_select(
+        self, selection: _Selection, quota: int, victim: int, missing_kinds: Kinds
+    ) -> bool:
         """Select a candidate if the reclaim rules allow it, and return whether they did."""
-        borrowing, state = taken.borrowing, self._state
-        mine, theirs = borrowing.way(self._quota), borrowing.way(quota)
-        at = parting(mine, theirs)
-        held = [kind for kind, _, _ in state.leases.parts(victim) if kind in short]
-        over = [k for k in held if all(borrowing.beyond(each, k) > 0 for each in theirs[at:])]
-        if not over or not self._is_affordable(taken, victim):
+        borrowing, state = selection.borrowing, self._state
+        requester_path, victim_path = borrowing.path(self._quota), borrowing.path(quota)
+        split = common_prefix_length(requester_path, victim_path)
+        held = [kind for kind, _, _ in state.allocations.parts(victim) if kind in missing_kinds]
+        borrowed_kinds = [
+            k
+            for k in held
+            if all(borrowing.borrowed(position, k) > 0 for position in victim_path[split:])
+        ]
+        if not borrowed_kinds or not self._within_hourly_cap(selection, victim):
             return False
-        owns = all(borrowing.beyond(mine[at], kind) <= 0 for kind, _ in self._request)
-        if not owns and not self._may_ask(victim):
+        within_nominal = all(
+            borrowing.borrowed(requester_path[split], kind) <= 0 for kind, _ in self._request
+        )
+        if not within_nominal and not self._may_preempt_as_borrower(victim):
             return False
-        before = borrowing.share(theirs[at])
-        self._take(taken, victim, theirs[at][0])
-        below = any(borrowing.beyond(each, kind) < 0 for each in theirs[at:] for kind in over)
-        if owns:
-            right = not (below and self._gentle)
+        before = borrowing.share(victim_path[split])
+        self._select(selection, victim, victim_path[split][0])
+        below_nominal = any(
+            borrowing.borrowed(position, kind) < 0
+            for position in victim_path[split:]
+            for kind in borrowed_kinds
+        )
+        if within_nominal:
+            allowed = not (below_nominal and self._keep_nominal)
         else:
-            share = borrowing.share(mine[at])
-            right = not below and _has_less(share, before, borrowing.share(theirs[at]))
-        if not right:
-            self._return(taken, victim)
-        return right
+            share = borrowing.share(requester_path[split])
+            allowed = not below_nominal and _is_fair_preemption(
+                share, before, borrowing.share(victim_path[split])
+            )
+        if not allowed:
+            self._deselect(selection, victim)
+        return allowed
 
-    def _may_ask(self, victim: int) -> bool:
+    def _may_preempt_as_borrower(self, victim: int) -> bool:
         """Return whether the mode and priorities let a borrower preempt this victim."""
-        is_fair = self._state.queue.settings.reclaim == FAIR
-        return is_fair and self._state.leases.get(victim, "priority") <= self._queued.priority
+        is_fair = self._state.queue.settings.reclaim == RECLAIM_FAIR
+        return is_fair and self._state.allocations.get(victim, "priority") <= self._queued.priority
 
-    def _is_affordable(self, taken: _Taken, victim: int) -> bool:
-        most = self._state.queue.settings.per_hour
-        return not most or taken.budget.get(self._type_of(victim), 0) < most
+    def _within_hourly_cap(self, selection: _Selection, victim: int) -> bool:
+        hourly_cap = self._state.queue.settings.per_hour
+        return (
+            not hourly_cap or selection.victim_counts.get(self._agent_type(victim), 0) < hourly_cap
+        )
 
-    def _type_of(self, victim: int) -> str:
-        return self._state.names.text(self._state.leases.get(victim, "agent_type"))
+    def _agent_type(self, victim: int) -> str:
+        return self._state.strings.text(self._state.allocations.get(victim, "agent_type"))
 
-    def _take(self, taken: _Taken, victim: int, because: int) -> None:
-        taken.because[victim] = because
-        self._change(taken, victim, -1)
+    def _select(self, selection: _Selection, victim: int, borrower_row: int) -> None:
+        selection.victim_quotas[victim] = borrower_row
+        self._update_usage(selection, victim, -1)
 
-    def _return(self, taken: _Taken, victim: int) -> None:
-        del taken.because[victim]
-        self._change(taken, victim, +1)
+    def _deselect(self, selection: _Selection, victim: int) -> None:
+        del selection.victim_quotas[victim]
+        self._update_usage(selection, victim, +1)
 
-    def _change(self, taken: _Taken, victim: int, sign: int) -> None:
-        leases = self._state.leases
-        parts = [(kind, amount) for kind, amount, _ in leases.parts(victim)]
-        taken.borrowing.charge(leases.get(victim, "quota"), parts, sign)
-        name = self._type_of(victim)
-        taken.budget[name] = taken.budget.get(name, 0) - sign
+    def _update_usage(self, selection: _Selection, victim: int, sign: int) -> None:
+        allocations = self._state.allocations
+        parts = [(kind, amount) for kind, amount, _ in allocations.parts(victim)]
+        selection.borrowing.charge(allocations.get(victim, "quota"), parts, sign)
+        name = self._agent_type(victim)
+        selection.victim_counts[name] = selection.victim_counts.get(name, 0) - sign
 
 
-class _Lacks:
+class _RowShortfall:
     """Tracks the resources that a row lacks for one member as victims are selected."""
 
-    def __init__(self, state: State, room: Room, ask: Ask, row: int, parts: Parts) -> None:
-        self._state, self._ask, self._row, self._parts = state, ask, row, parts
-        self._free = room.free[row].copy()
-        self._devices = room.device_free[row].copy()
-        self._gpu = ask.gpu if state.fleet.is_node[row] else 0
+    def __init__(
+        self, state: State, capacity: FreeCapacity, demand: Demand, row: int, parts: Parts
+    ) -> None:
+        self._state, self._demand, self._row, self._parts = state, demand, row, parts
+        self._free = capacity.free[row].copy()
+        self._devices = capacity.device_free[row].copy()
+        self._gpu = demand.gpu if state.fleet.is_node[row] else 0
 
-    def of(self) -> Kinds:
-        short = tuple(column for column, amount in self._parts if self._free[column] < amount)
-        if self._gpu and not short:
-            models = self._state.fleet.model_mask(self._ask.models)[self._row : self._row + 1]
+    def missing_kinds(self) -> Kinds:
+        missing_kinds = tuple(
+            column for column, amount in self._parts if self._free[column] < amount
+        )
+        if self._gpu and not missing_kinds:
+            models = self._state.fleet.model_mask(self._demand.models)[self._row : self._row + 1]
             if not fits_devices(self._devices[None, :], models, self._gpu)[0]:
-                short = (self._state.kinds.column("gpu"),)
-        return short
+                missing_kinds = (self._state.kinds.column("gpu"),)
+        return missing_kinds
 
     def change(self, victim: int, sign: int) -> None:
         """Release a victim's resources (`sign` +1) or undo the release (-1)."""
-        leases = self._state.leases
-        for kind, amount, supplier in leases.parts(victim):
+        allocations = self._state.allocations
+        for kind, amount, supplier in allocations.parts(victim):
             if supplier == self._row:
                 self._free[kind] += sign * amount
-        if leases.get(victim, "node") == self._row:
-            for device in leases.devices(victim):
-                self._devices[device] += sign * leases.get(victim, "device_amount")
+        if allocations.get(victim, "node") == self._row:
+            for device in allocations.devices(victim):
+                self._devices[device] += sign * allocations.get(victim, "device_amount")

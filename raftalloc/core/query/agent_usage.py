@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.state.agent_usage import Holding
+from raftalloc.core.state.agent_usage import AgentUsage as Holding
 from raftalloc.core.state.root import State
 
 Rows = NDArray[np.int64]
@@ -19,7 +19,7 @@ NO_RULE = -1
 
 
 @dataclass(frozen=True, slots=True)
-class AgentUse:
+class AgentUsage:
     """One agent's usage charged directly to one quota.
 
     Attributes:
@@ -39,82 +39,87 @@ class AgentUse:
 
 
 @dataclass(slots=True)
-class _Found:
+class _UsageTotals:
     """Usage by `(agent ID, quota row)`, in insertion order."""
 
     by_leaf: dict[tuple[str, int], Holding] = field(default_factory=dict)
 
-    def at(self, agent_id: str, row: int) -> Holding:
+    def entry(self, agent_id: str, row: int) -> Holding:
         return self.by_leaf.setdefault((agent_id, row), Holding())
 
 
-def agents(state: State, under: str, *, limit: int) -> tuple[list[AgentUse], int]:
+def list_agent_usage(state: State, under: str, *, limit: int) -> tuple[list[AgentUsage], int]:
     """Return up to `limit` agents' usage in a subtree, and the number omitted.
 
     Results are sorted by quota, then by descending allocation count. O(live allocations).
     """
     quotas = state.quotas
     top = quotas.row(under)
-    below = [row for row in quotas.rows_in_order() if top >= 0 and quotas.is_below(row, top)]
-    found = _Found()
-    _of_allocations(state, below, found)
-    _of_windows(state, dict.fromkeys(below), found)
-    places = {row: place for place, row in enumerate(below)}
+    subtree = [row for row in quotas.rows_in_order() if top >= 0 and quotas.in_subtree(row, top)]
+    totals = _UsageTotals()
+    _add_allocations(state, subtree, totals)
+    _add_reservations(state, dict.fromkeys(subtree), totals)
+    order = {row: index for index, row in enumerate(subtree)}
     leaves = sorted(
-        found.by_leaf.items(),
-        key=lambda leaf: (places[leaf[0][1]], -leaf[1].allocations, leaf[0][0]),
+        totals.by_leaf.items(),
+        key=lambda leaf: (order[leaf[0][1]], -leaf[1].allocations, leaf[0][0]),
     )
-    shown = [_use(state, agent, row, holding) for (agent, row), holding in leaves[:limit]]
-    return shown, len(leaves) - len(shown)
+    page = [_build_usage(state, agent, row, holding) for (agent, row), holding in leaves[:limit]]
+    return page, len(leaves) - len(page)
 
 
-def _of_allocations(state: State, below: list[int], found: _Found) -> None:
+def _add_allocations(state: State, subtree: list[int], totals: _UsageTotals) -> None:
     """Sum live allocations by agent, quota and kind, using NumPy."""
-    table = state.leases.table
-    columns = {name: column[: table.high] for name, column in table.columns.items()}
-    wanted = np.flatnonzero((columns["id"] > 0) & np.isin(columns["quota"], below))
-    if not len(wanted):
+    table = state.allocations.table
+    columns = {name: column[: table.high_water] for name, column in table.columns.items()}
+    rows = np.flatnonzero((columns["id"] > 0) & np.isin(columns["quota"], subtree))
+    if not len(rows):
         return
-    pairs = np.stack((columns["agent"][wanted], columns["quota"][wanted]))
-    leaves, place, counts = np.unique(pairs, axis=1, return_inverse=True, return_counts=True)
+    pairs = np.stack((columns["agent"][rows], columns["quota"][rows]))
+    leaves, index, counts = np.unique(pairs, axis=1, return_inverse=True, return_counts=True)
     sums: Rows = np.zeros((leaves.shape[1], len(state.kinds)), np.int64)
-    place = place.reshape(-1)
+    index = index.reshape(-1)
     for part in range(columns["kinds"].shape[1]):
-        there = columns["kind_count"][wanted] > part
-        kinds, amounts = (columns[name][wanted[there], part] for name in ("kinds", "amounts"))
-        np.add.at(sums, (place[there], kinds), amounts)
+        present = columns["kind_count"][rows] > part
+        kinds, amounts = (columns[name][rows[present], part] for name in ("kinds", "amounts"))
+        np.add.at(sums, (index[present], kinds), amounts)
     for leaf in range(leaves.shape[1]):
         agent, row = leaves[:, leaf].tolist()
-        holding = found.at(state.names.text(agent), row)
+        holding = totals.entry(state.strings.text(agent), row)
         holding.allocations = int(counts[leaf])
         holding.amounts = {k: v for k, v in enumerate(sums[leaf].tolist()) if v}
 
 
-def _of_windows(state: State, below: dict[int, None], found: _Found) -> None:
+def _add_reservations(state: State, subtree: dict[int, None], totals: _UsageTotals) -> None:
     """Add the undrawn capacity of open reservations to their owners' usage."""
     for reservation in state.reservations.by_id.values():
-        made = reservation.made
-        row = state.quotas.row(made.agent_type)
-        if not reservation.open or row not in below:
+        booking = reservation.event
+        row = state.quotas.row(booking.agent_type)
+        if not reservation.open or row not in subtree:
             continue
-        amounts = found.at(made.agent_id, row).amounts
-        for kind, _ in made.demand:
+        amounts = totals.entry(booking.agent_id, row).amounts
+        for kind, _ in booking.demand:
             column = state.kinds.column(kind)
             amounts[column] = amounts.get(column, 0) + reservation.remaining[kind]
 
 
-def _use(state: State, agent_id: str, row: int, holding: Holding) -> AgentUse:
+def _build_usage(state: State, agent_id: str, row: int, holding: Holding) -> AgentUsage:
     quotas, names = state.quotas, state.kinds.names
     chain = list(quotas.chain(row))
-    deciding = list(quotas.holders.deciding(chain))
-    count = quotas.holders.deciding_count(chain)
+    agent_limits = list(quotas.agent_usage.effective_limits(chain))
+    count = quotas.agent_usage.effective_count_limit(chain)
     used = ((names[column], amount) for column, amount in holding.amounts.items() if amount)
-    return AgentUse(
+    return AgentUsage(
         agent_id=agent_id,
         quota=quotas.names[row],
         allocations=holding.allocations,
         used=tuple(sorted(used)),
-        limits=tuple(sorted((names[column], limit) for _, column, limit in deciding)),
-        limited_by=tuple(sorted((names[column], quotas.names[at]) for at, column, _ in deciding)),
+        limits=tuple(sorted((names[column], limit) for _, column, limit in agent_limits)),
+        limited_by=tuple(
+            sorted(
+                (names[column], quotas.names[limiting_row])
+                for limiting_row, column, _ in agent_limits
+            )
+        ),
         allocations_max=NO_RULE if count is None else count[1],
     )

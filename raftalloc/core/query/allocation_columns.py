@@ -15,21 +15,21 @@ from typing import Final
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column, bounds, repeated
-from raftalloc.core.columnar.unique import distinct, distinct_rows, present
+from raftalloc.core.columnar.columns import Column, bounds, broadcast
+from raftalloc.core.columnar.unique import distinct, distinct_bounded, distinct_rows
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import Allocation
-from raftalloc.core.state.fleet import COLUMNS, Mask, Place
+from raftalloc.core.state.fleet import LOCATION_COLUMNS, Location, Mask
 from raftalloc.core.state.root import State
 
-_TEXTS = ("agent", "agent_type", "workflow", "principal")
-_FLAT = (
-    *COLUMNS, "id", "request_id", "priority", "token", "granted_ms", "expires_ms", "ends_ms", "lease_ttl_ms",
+_INTERNED_COLUMNS = ("agent", "agent_type", "workflow", "principal")
+_SCALAR_COLUMNS = (
+    *LOCATION_COLUMNS, "id", "request_id", "priority", "token", "granted_ms", "expires_ms", "ends_ms", "lease_ttl_ms",
     "reservation_id", "index", "protected", "preempt_ms", "preemptor", "again", "replacement", "migrate_ms", "replaces",
-    *_TEXTS,
+    *_INTERNED_COLUMNS,
 )  # fmt: skip
 """The scalar columns reported to callers."""
-NUMBERS: Final = (
+NUMERIC_COLUMNS: Final = (
     "id",
     "request_id",
     "priority",
@@ -41,8 +41,8 @@ NUMBERS: Final = (
     "index",
     "devices",
 )
-TEXTS: Final = ("node", "agent", "agent_type", "workflow", "principal")
-UNUSUAL: Final = (
+STRING_COLUMNS: Final = ("node", "agent", "agent_type", "workflow", "principal")
+RARE_COLUMNS: Final = (
     "reservation_id",
     "protected",
     "preempt_ms",
@@ -55,7 +55,7 @@ UNUSUAL: Final = (
 """Allocation columns that are almost always 0 and are omitted from a `Listing`."""
 
 
-class Held:
+class AllocationBatch:
     """A point-in-time copy of selected allocations, indexed by position.
 
     `locations` lists the distinct locations, and `location_index`, shape `(allocations,)`, points
@@ -68,77 +68,81 @@ class Held:
         "_kinds",
         "_names",
         "_numbers",
-        "place",
-        "places",
+        "location_index",
+        "locations",
     )
 
     def __init__(self, state: State, rows: Column) -> None:
         """Copy `rows` of the allocation table, in the given order."""
-        columns = state.leases.table.columns
+        columns = state.allocations.table.columns
         if len(rows) == 1:  # The common case.
             row = rows.item(0)
-            self._numbers = np.array([columns[name].item(row) for name in _FLAT])[:, None]
+            self._numbers = np.array([columns[name].item(row) for name in _SCALAR_COLUMNS])[:, None]
         else:
-            self._numbers = np.array([columns[name].take(rows) for name in _FLAT], np.int64)
+            self._numbers = np.array(
+                [columns[name].take(rows) for name in _SCALAR_COLUMNS], np.int64
+            )
         width = bounds(self.column("kind_count"))[1] if len(rows) else 0
         self._kinds, self._amounts, suppliers = (
             columns[name].T[:width].take(rows, axis=1) for name in ("kinds", "amounts", "suppliers")
         )
         self._kind_names = tuple(state.kinds.names)
-        names, _ = distinct(self._numbers[-len(_TEXTS) :].reshape(-1))
-        self._names = dict(zip(names, state.names.texts(names), strict=True))
-        keys = np.concatenate([self._numbers[: len(COLUMNS)], suppliers]).T.copy()
-        self.place = repeated(0, len(rows))
+        names, _ = distinct(self._numbers[-len(_INTERNED_COLUMNS) :].reshape(-1))
+        self._names = dict(zip(names, state.strings.texts(names), strict=True))
+        keys = np.concatenate([self._numbers[: len(LOCATION_COLUMNS)], suppliers]).T.copy()
+        self.location_index = broadcast(0, len(rows))
         if len(rows) > 1:
-            firsts, self.place = distinct_rows(keys)
+            firsts, self.location_index = distinct_rows(keys)
             keys = keys.take(firsts, axis=0)
         as_bytes = keys.view(f"V{keys.itemsize * keys.shape[1]}").reshape(-1).tolist()
-        self.places: list[Place] = list(map(state.fleet.places.__getitem__, as_bytes))
+        self.locations: list[Location] = list(map(state.fleet.locations.__getitem__, as_bytes))
 
     def column(self, name: str) -> Column:
         """Return a copied column, shape `(allocations,)`."""
-        found: Column = self._numbers[_FLAT.index(name)]
-        return found
+        selected: Column = self._numbers[_SCALAR_COLUMNS.index(name)]
+        return selected
 
     def __len__(self) -> int:
-        return len(self.place)
+        return len(self.location_index)
 
     def record(self, position: int) -> Allocation:
         """Build the full record of the allocation at `position`."""
-        numbers = dict(zip(_FLAT, self._numbers[:, position].tolist(), strict=True))
-        place, count = self.places[self.place.item(position)], numbers["kind_count"]
+        numbers = dict(zip(_SCALAR_COLUMNS, self._numbers[:, position].tolist(), strict=True))
+        location, count = self.locations[self.location_index.item(position)], numbers["kind_count"]
         kinds, amounts = self._kinds[:count, position], self._amounts[:count, position]
-        names_of_kinds = map(self._kind_names.__getitem__, kinds.tolist())
-        demand = tuple(zip(names_of_kinds, amounts.tolist(), strict=True))
-        return _record(numbers, self._names.__getitem__, demand, place)
+        kind_names = map(self._kind_names.__getitem__, kinds.tolist())
+        demand = tuple(zip(kind_names, amounts.tolist(), strict=True))
+        return _build_record(numbers, self._names.__getitem__, demand, location)
 
 
-def record_of(state: State, row: int) -> Allocation:
+def read_allocation(state: State, row: int) -> Allocation:
     """Build one allocation's record directly from the table, without copying columns."""
-    columns, parts = state.leases.table.columns, state.leases.parts(row)
-    numbers = {name: columns[name].item(row) for name in _FLAT}
-    where = array(
-        "q", [*map(numbers.__getitem__, COLUMNS), *(supplier for _, _, supplier in parts)]
+    columns, parts = state.allocations.table.columns, state.allocations.parts(row)
+    numbers = {name: columns[name].item(row) for name in _SCALAR_COLUMNS}
+    location_key = array(
+        "q", [*map(numbers.__getitem__, LOCATION_COLUMNS), *(supplier for _, _, supplier in parts)]
     )
     demand = tuple((state.kinds.names[kind], amount) for kind, amount, _ in parts)
-    return _record(numbers, state.names.text, demand, state.fleet.places[where.tobytes()])
+    return _build_record(
+        numbers, state.strings.text, demand, state.fleet.locations[location_key.tobytes()]
+    )
 
 
-def _record(
-    numbers: dict[str, int], text: Callable[[int], str], demand: Vector, place: Place
+def _build_record(
+    numbers: dict[str, int], lookup_string: Callable[[int], str], demand: Vector, location: Location
 ) -> Allocation:
     return Allocation(
         allocation_id=numbers["id"],
         request_id=numbers["request_id"],
-        agent_id=text(numbers["agent"]),
-        agent_type=text(numbers["agent_type"]),
-        workflow_id=text(numbers["workflow"]),
-        principal=text(numbers["principal"]),
+        agent_id=lookup_string(numbers["agent"]),
+        agent_type=lookup_string(numbers["agent_type"]),
+        workflow_id=lookup_string(numbers["workflow"]),
+        principal=lookup_string(numbers["principal"]),
         priority=numbers["priority"],
         demand=demand,
-        node_id=place.node_id,
-        suppliers=place.suppliers,
-        devices=tuple((str(device), place.device_amount) for device in place.devices),
+        node_id=location.node_id,
+        suppliers=location.suppliers,
+        devices=tuple((str(device), location.device_amount) for device in location.devices),
         token=numbers["token"],
         granted_ms=numbers["granted_ms"],
         expires_ms=numbers["expires_ms"],
@@ -156,7 +160,7 @@ def _record(
     )
 
 
-NONE_HELD: Final = Held(State.genesis(), np.zeros(0, np.int64))
+EMPTY_ALLOCATIONS: Final = AllocationBatch(State.genesis(), np.zeros(0, np.int64))
 
 
 class Grants:
@@ -165,16 +169,16 @@ class Grants:
     `grants[i]` builds the records for outcome i: a grant's live members, or the renewed allocation.
     """
 
-    __slots__ = ("_ends", "_firsts", "held")
+    __slots__ = ("_ends", "_firsts", "batch")
 
-    def __init__(self, held: Held, firsts: Column, ends: Column) -> None:
+    def __init__(self, batch: AllocationBatch, firsts: Column, ends: Column) -> None:
         """Assign positions `[firsts[i], ends[i])` of `batch` to outcome i."""
-        self.held = held
+        self.batch = batch
         self._firsts = firsts
         self._ends = ends
 
     @classmethod
-    def of(cls, state: State, parts: Sequence[Column | Sequence[range]]) -> Grants:
+    def capture(cls, state: State, parts: Sequence[Column | Sequence[range]]) -> Grants:
         """Copy the allocations for a sequence of outcomes, skipping any that have ended.
 
         Each part is an array with one ID per outcome (0 for none), or a sequence with one ID range
@@ -182,39 +186,45 @@ class Grants:
         """
         if len(parts) == 1 and len(parts[0]) == 1:  # Most entries have one command.
             ids = parts[0].tolist() if isinstance(parts[0], np.ndarray) else parts[0][0]
-            live = [row for row in map(state.leases.row, ids) if row >= 0]
-            held = Held(state, np.array(live, np.int64)) if live else NONE_HELD
-            return cls(held, np.zeros(1, np.int64), np.array([len(live)], np.int64))
+            live = [row for row in map(state.allocations.row, ids) if row >= 0]
+            batch = AllocationBatch(state, np.array(live, np.int64)) if live else EMPTY_ALLOCATIONS
+            return cls(batch, np.zeros(1, np.int64), np.array([len(live)], np.int64))
         rows: list[Column] = []
         counts: list[Column] = []
         for part in parts:
             if isinstance(part, np.ndarray):
-                found = state.leases.rows_of(part)
-                counts.append((found >= 0).astype(np.int64))
+                selected = state.allocations.find_rows(part)
+                counts.append((selected >= 0).astype(np.int64))
             else:
-                found = state.leases.rows_of(np.fromiter(chain.from_iterable(part), np.int64))
-                its_ends = np.fromiter(map(len, part), np.int64, len(part)).cumsum()
-                live_before = np.append(0, (found >= 0).cumsum())
-                counts.append(np.diff(live_before[its_ends], prepend=0))
-            rows.append(found[found >= 0])
-        each = np.concatenate([*counts, np.zeros(0, np.int64)])
-        ends = each.cumsum()
-        firsts = ends - each
+                selected = state.allocations.find_rows(
+                    np.fromiter(chain.from_iterable(part), np.int64)
+                )
+                range_ends = np.fromiter(map(len, part), np.int64, len(part)).cumsum()
+                live_before = np.append(0, (selected >= 0).cumsum())
+                counts.append(np.diff(live_before[range_ends], prepend=0))
+            rows.append(selected[selected >= 0])
+        outcome_counts = np.concatenate([*counts, np.zeros(0, np.int64)])
+        ends = outcome_counts.cumsum()
+        firsts = ends - outcome_counts
         # Releases, rejections and ticks return no allocations, so skip the copy.
-        held = Held(state, np.concatenate(rows)) if len(ends) and ends[-1] else NONE_HELD
-        return cls(held, firsts, ends)
+        batch = (
+            AllocationBatch(state, np.concatenate(rows))
+            if len(ends) and ends[-1]
+            else EMPTY_ALLOCATIONS
+        )
+        return cls(batch, firsts, ends)
 
     def __len__(self) -> int:
         return len(self._ends)
 
     def __getitem__(self, outcome: int) -> tuple[Allocation, ...]:
         first, end = self._firsts.item(outcome), self._ends.item(outcome)
-        return tuple(self.held.record(position) for position in range(first, end))
+        return tuple(self.batch.record(position) for position in range(first, end))
 
     def __iter__(self) -> Iterator[tuple[Allocation, ...]]:
         return map(self.__getitem__, range(len(self)))
 
-    def only(self, first: int, end: int) -> Column:
+    def single_positions(self, first: int, end: int) -> Column:
         """Return the `batch` position of each outcome in `[first, end)`.
 
         The position is -1 unless the outcome has exactly one allocation.
@@ -224,7 +234,7 @@ class Grants:
 
     def part(self, first: int, end: int) -> Grants:
         """Return the grants of outcomes `[first, end)`."""
-        return Grants(self.held, self._firsts[first:end], self._ends[first:end])
+        return Grants(self.batch, self._firsts[first:end], self._ends[first:end])
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,61 +257,61 @@ class Listing:
     """
 
     columns: dict[str, Column]
-    texts: list[str]
+    strings: list[str]
     holdings: list[Holding]
     holding: Column
 
 
-def is_usual(state: State, rows: Column) -> Mask:
+def fits_listing(state: State, rows: Column) -> Mask:
     """Return a `(rows,)` mask of the allocations that a `Listing` describes completely."""
-    usual: Mask = np.ones(len(rows), np.bool_)
-    for name in UNUSUAL:
-        usual &= state.leases.table.columns[name][rows] == 0
-    return usual
+    fits: Mask = np.ones(len(rows), np.bool_)
+    for name in RARE_COLUMNS:
+        fits &= state.allocations.table.columns[name][rows] == 0
+    return fits
 
 
-def listing(state: State, rows: Column) -> Listing:
+def build_listing(state: State, rows: Column) -> Listing:
     """Encode `rows` of the allocation table, in the given order."""
-    table = state.leases.table.columns
-    columns = {name: table[name][rows] for name in NUMBERS}
-    texts: list[str] = []
-    for name in TEXTS:
-        name_of = state.fleet.ids.__getitem__ if name == "node" else state.names.text
-        its = table[name][rows]
-        there = its >= 0  # Provider-only allocations have no node.
-        numbers, places = present(np.maximum(its, 0), int(its.max(initial=0)) + 1)
-        columns[name] = np.where(there, places + len(texts), -1)
-        texts += map(name_of, numbers.tolist())
-    return Listing(columns, texts, *_holdings(state, rows))
+    table = state.allocations.table.columns
+    columns = {name: table[name][rows] for name in NUMERIC_COLUMNS}
+    strings: list[str] = []
+    for name in STRING_COLUMNS:
+        lookup_name = state.fleet.ids.__getitem__ if name == "node" else state.strings.text
+        values = table[name][rows]
+        has_value = values >= 0  # Provider-only allocations have no node.
+        numbers, indexes = distinct_bounded(np.maximum(values, 0), int(values.max(initial=0)) + 1)
+        columns[name] = np.where(has_value, indexes + len(strings), -1)
+        strings += map(lookup_name, numbers.tolist())
+    return Listing(columns, strings, *_distinct_holdings(state, rows))
 
 
-def _holdings(state: State, rows: Column) -> tuple[list[Holding], Column]:
+def _distinct_holdings(state: State, rows: Column) -> tuple[list[Holding], Column]:
     """Return the distinct holdings and each row's index into them."""
-    table = state.leases.table.columns
+    table = state.allocations.table.columns
     nodes, counts = table["node"][rows], table["kind_count"][rows]
     parts = [counts]
-    for place in range(int(counts.max(initial=0))):
-        supplier = table["suppliers"][rows, place]
-        parts += [table[name][rows, place] for name in ("kinds", "amounts")]
+    for index in range(int(counts.max(initial=0))):
+        supplier = table["suppliers"][rows, index]
+        parts += [table[name][rows, index] for name in ("kinds", "amounts")]
         parts.append(np.where(supplier == nodes, -1, supplier))
     first, numbers = distinct_rows(np.column_stack(parts))
-    return _each_holding(state, rows[first]), numbers
+    return _read_holdings(state, rows[first]), numbers
 
 
-def _each_holding(state: State, rows: Column) -> list[Holding]:
-    names, ids, table = state.kinds.names, state.fleet.ids, state.leases.table.columns
+def _read_holdings(state: State, rows: Column) -> list[Holding]:
+    names, ids, table = state.kinds.names, state.fleet.ids, state.allocations.table.columns
     columns = ("node", "kind_count", "kinds", "amounts", "suppliers")
     holdings = []
     for node, count, kinds, amounts, suppliers in zip(
         *(table[name][rows].tolist() for name in columns), strict=True
     ):
-        its_names = [names[kind] for kind in kinds[:count]]
+        kind_names = [names[kind] for kind in kinds[:count]]
         holdings.append(
             Holding(
-                tuple(zip(its_names, amounts, strict=False)),
+                tuple(zip(kind_names, amounts, strict=False)),
                 tuple(
                     (name, ids[supplier])
-                    for name, supplier in zip(its_names, suppliers, strict=False)
+                    for name, supplier in zip(kind_names, suppliers, strict=False)
                     if supplier != node
                 ),
             )

@@ -35,19 +35,24 @@ from raftalloc.core.model.records import (
     READY,
     SHORTER,
     Blocker,
-    Certificate,
+    BlockerSets,
     Change,
 )
 from raftalloc.core.model.rejections import NUMBER_MAX
-from raftalloc.core.placement.demand import Ask
-from raftalloc.core.placement.devices import FAR, short_of_devices
-from raftalloc.core.placement.free_capacity import Room
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.devices import INFEASIBLE, device_shortfall
+from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.gang import place_gang
 from raftalloc.core.placement.pipeline import place
-from raftalloc.core.placement.topology import is_alone, unknown_attributes
+from raftalloc.core.placement.topology import lacks_affinity_target, unknown_attributes
 from raftalloc.core.query import explain
 from raftalloc.core.quota import checks
-from raftalloc.core.scheduler.feasibility import ask_of, charge_of, ends_at, options
+from raftalloc.core.scheduler.feasibility import (
+    build_charge,
+    compile_request,
+    end_time_ms,
+    request_options,
+)
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import State
@@ -56,7 +61,7 @@ PROMISED: Final = "PROMISED"
 """Blocker code for capacity needed by other requests' planned starts. No change is suggested."""
 MEMBERS_TRIED_MAX: Final = 1_000
 """The largest gang for which the number of members that fit is computed."""
-SHORT_MAX: Final = 1 << 42
+SHORTFALL_MAX: Final = 1 << 42
 """Cap on shortfalls, so that multiplying by a million fits in int64."""
 _CODES: Final = {
     "state": explain.NODE_STATE,
@@ -68,33 +73,38 @@ _MILLION: Final = 1_000_000
 Filters = list[tuple[str, Mask]]
 
 
-def certify(state: State, queued: Queued, among: Mask | None = None) -> Certificate:
+def find_blocker_sets(
+    state: State, queued: Queued, allowed_nodes: Mask | None = None
+) -> BlockerSets:
     """Return a request's blocker sets and suggested changes.
 
     The result is empty if it can start now or draws from a reservation. `allowed_nodes` is the
     `(rows,)` mask of migration targets.
     """
-    if not queued.terms.alternatives or queued.reservation_id or among is not None:
-        return _certify_option(state, queued, among)
-    proofs = []
-    for number, option, ask in options(state, queued):
-        proof = (
-            _certify_option(state, option, None) if isinstance(ask, Ask) else _unknown(option, ask)
+    if not queued.terms.alternatives or queued.reservation_id or allowed_nodes is not None:
+        return _analyze_option(state, queued, allowed_nodes)
+    analyses = []
+    for number, option, demand in request_options(state, queued):
+        analysis = (
+            _analyze_option(state, option, None)
+            if isinstance(demand, Demand)
+            else _unknown_kind_blockers(option, demand)
         )
-        if not proof.sets:
-            return Certificate((), ())
-        proofs.append(_of_alternative(proof, number))
-    sets = tuple(blockers for proof in proofs for blockers in proof.sets)
-    able = [proof.changes for proof in proofs if proof.changes]
-    return Certificate(sets, min(able, key=_effort, default=()))
+        if not analysis.sets:
+            return BlockerSets((), ())
+        analyses.append(_tag_with_alternative(analysis, number))
+    sets = tuple(blockers for analysis in analyses for blockers in analysis.sets)
+    fixable = [analysis.changes for analysis in analyses if analysis.changes]
+    return BlockerSets(sets, min(fixable, key=_effort, default=()))
 
 
-def _of_alternative(proof: Certificate, number: int) -> Certificate:
-    return Certificate(
+def _tag_with_alternative(analysis: BlockerSets, number: int) -> BlockerSets:
+    return BlockerSets(
         tuple(
-            tuple(replace(each, alternative=number) for each in blockers) for blockers in proof.sets
+            tuple(replace(each, alternative=number) for each in blockers)
+            for blockers in analysis.sets
         ),
-        tuple(replace(each, alternative=number) for each in proof.changes),
+        tuple(replace(each, alternative=number) for each in analysis.changes),
     )
 
 
@@ -103,58 +113,66 @@ def _effort(changes: tuple[Change, ...]) -> tuple[bool, int]:
     return any(each.what in (ADD, GROW) for each in changes), len(changes)
 
 
-def _unknown(queued: Queued, kind: str) -> Certificate:
+def _unknown_kind_blockers(queued: Queued, kind: str) -> BlockerSets:
     """Report a resource kind that has never been registered."""
     amount = dict(queued.demand)[kind]
     blocker = Blocker(rejections.UNKNOWN_KIND, kind, kind, amount, 0)
-    return Certificate(((blocker,),), tuple(Change(ADD, "", *each) for each in queued.demand))
+    return BlockerSets(((blocker,),), tuple(Change(ADD, "", *each) for each in queued.demand))
 
 
-def _certify_option(state: State, queued: Queued, among: Mask | None) -> Certificate:
-    ask = ask_of(state, queued)
-    if queued.reservation_id or not isinstance(ask, Ask):
-        return Certificate((), ())
+def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) -> BlockerSets:
+    demand = compile_request(state, queued)
+    if queued.reservation_id or not isinstance(demand, Demand):
+        return BlockerSets((), ())
     members = (queued.terms.gang_min or queued.count) if queued.gang else 1
     sets: list[tuple[Blocker, ...]] = []
     changes: list[Change] = []
-    for blocker, change in _quotas(state, queued, ask, members):
+    for blocker, change in _quota_blockers(state, queued, demand, members):
         sets.append((blocker,))
         changes.append(change)
-    providers = lacking(state, ask)
-    sets += [(blocker_of(state, column, amount),) for column, amount in providers]
-    changes += changes_of(state, providers)
-    room = Room(state)
-    steps = [(name, passes.copy()) for name, passes in explain.steps(state, room, ask, among)]
+    providers = provider_shortages(state, demand)
+    sets += [(provider_blocker(state, column, amount),) for column, amount in providers]
+    changes += provider_changes(state, providers)
+    capacity = FreeCapacity(state)
+    filters = [
+        (name, passes.copy())
+        for name, passes in explain.filter_masks(state, capacity, demand, allowed_nodes)
+    ]
     nodes = np.flatnonzero(state.fleet.is_node)
-    if ask.node_parts and not _any_passes(steps, nodes):
-        sets.append(_smallest_set(state, ask, room, steps, nodes))
-        changes += _least_change(state, ask, room, steps, nodes)
-    elif ask.node_parts or not providers:
+    if demand.node_parts and not _any_passes(filters, nodes):
+        sets.append(_min_hitting_set(state, demand, capacity, filters, nodes))
+        changes += _smallest_node_change(state, demand, capacity, filters, nodes)
+    elif demand.node_parts or not providers:
         # Leave out providers if already reported above. Otherwise they also bound the gang size.
-        rest = replace(ask, provider_parts=()) if providers else ask
-        found = _of_time_and_number(state, queued, rest, members, among)
+        rest = replace(demand, provider_parts=()) if providers else demand
+        found = _size_and_duration_blockers(state, queued, rest, members, allowed_nodes)
         sets += [each for each, _ in found]
         changes += [change for _, change in found]
-    is_held_back = not sets and bool(state.queue.requests)
-    if is_held_back and explain.explain_queued(state, queued, among=among).verdict != FITS_NOW:
+    may_be_deferred = not sets and bool(state.queue.requests)
+    if (
+        may_be_deferred
+        and explain.explain_queued(state, queued, allowed_nodes=allowed_nodes).verdict != FITS_NOW
+    ):
         sets.append((Blocker(PROMISED, "", "", 1, 0),))
     # No fleet change helps a request whose affinity target does not exist.
-    is_in_vain = bool(ask.node_parts) and is_alone(state, ask.terms)
-    return Certificate(tuple(sets), () if is_in_vain else tuple(changes))
+    unfixable = bool(demand.node_parts) and lacks_affinity_target(state, demand.spec)
+    return BlockerSets(tuple(sets), () if unfixable else tuple(changes))
 
 
 # Quotas
 
 
-def _quotas(state: State, queued: Queued, ask: Ask, members: int) -> list[tuple[Blocker, Change]]:
+def _quota_blockers(
+    state: State, queued: Queued, demand: Demand, members: int
+) -> list[tuple[Blocker, Change]]:
     """Return a blocker and a remedy for each violated quota rule, from the leaf up."""
-    charge = charge_of(queued, ask, members, ends_at(state, queued))
+    charge = build_charge(queued, demand, members, end_time_ms(state, queued))
     found = []
-    for short in checks.shortages(state, charge):
-        blocker = checks.blocker_of(state, short)
-        missing = min(short.asked - short.free, NUMBER_MAX)
-        what = RAISE_BUDGET if short.rule in checks.IN_TIME else RAISE_QUOTA
-        change = Change(what, blocker.subject, blocker.kind, missing, rule=short.rule)
+    for shortfall in checks.find_shortfalls(state, charge):
+        blocker = checks.to_blocker(state, shortfall)
+        missing = min(shortfall.requested - shortfall.free, NUMBER_MAX)
+        action = RAISE_BUDGET if shortfall.rule in checks.BUDGET_RULES else RAISE_QUOTA
+        change = Change(action, blocker.subject, blocker.kind, missing, rule=shortfall.rule)
         found.append((blocker, change))
     return found
 
@@ -162,206 +180,221 @@ def _quotas(state: State, queued: Queued, ask: Ask, members: int) -> list[tuple[
 # Nodes
 
 
-def _any_passes(steps: Filters, nodes: np.ndarray[tuple[int], np.dtype[np.int64]]) -> bool:
-    left = np.ones(len(nodes), bool)
-    for _, passes in steps:
-        left &= passes[nodes]
-    return bool(left.any())
+def _any_passes(filters: Filters, nodes: np.ndarray[tuple[int], np.dtype[np.int64]]) -> bool:
+    passing = np.ones(len(nodes), bool)
+    for _, passes in filters:
+        passing &= passes[nodes]
+    return bool(passing.any())
 
 
-def _smallest_set(
+def _min_hitting_set(
     state: State,
-    ask: Ask,
-    room: Room,
-    steps: Filters,
+    demand: Demand,
+    capacity: FreeCapacity,
+    filters: Filters,
     nodes: np.ndarray[tuple[int], np.dtype[np.int64]],
 ) -> tuple[Blocker, ...]:
     """Return the fewest filters that exclude every node, preferring earlier filters."""
     if not len(nodes):
         return (Blocker(explain.NODE_STATE, "", "", 1, 0),)
     patterns = np.zeros(len(nodes), np.int64)
-    for bit, (_, passes) in enumerate(steps):
+    for bit, (_, passes) in enumerate(filters):
         patterns |= (~passes[nodes]).astype(np.int64) << bit
-    fallen = [int(each) for each in np.unique(patterns)]
-    for size in range(1, len(steps) + 1):
-        for chosen in combinations(range(len(steps)), size):
+    failure_patterns = [int(each) for each in np.unique(patterns)]
+    for size in range(1, len(filters) + 1):
+        for chosen in combinations(range(len(filters)), size):
             bits = sum(1 << bit for bit in chosen)
-            if all(pattern & bits for pattern in fallen):
+            if all(pattern & bits for pattern in failure_patterns):
                 return tuple(
-                    _blocker(state, ask, room, steps, nodes, bit, chosen) for bit in chosen
+                    _filter_blocker(state, demand, capacity, filters, nodes, bit, chosen)
+                    for bit in chosen
                 )
     raise AssertionError("a node passed every filter")
 
 
-def _blocker(
+def _filter_blocker(
     state: State,
-    ask: Ask,
-    room: Room,
-    steps: Filters,
+    demand: Demand,
+    capacity: FreeCapacity,
+    filters: Filters,
     nodes: np.ndarray[tuple[int], np.dtype[np.int64]],
     bit: int,
     chosen: tuple[int, ...],
 ) -> Blocker:
     """Describe one filter. Free capacity is the maximum on nodes passing the set's others."""
-    name, passes = steps[bit]
+    name, passes = filters[bit]
     kind = name.partition("capacity.")[2]
     if not kind:
-        keys = dict.fromkeys(each.key for each in ask.constraints)
+        keys = dict.fromkeys(each.key for each in demand.constraints)
         subject = ",".join(keys) if name == "constraint" else ""
         code = _CODES.get(name, "")
         if not code:
-            code, subject = explain.named(state, name, ask)
+            code, subject = explain.describe_filter(state, name, demand)
         return Blocker(code, subject, "", 1, int(passes[nodes].sum()))
     others = np.ones(len(nodes), bool)
     for other in chosen:
         if other != bit:
-            others &= steps[other][1][nodes]
+            others &= filters[other][1][nodes]
     column = state.kinds.column(kind)
-    most = int(room.free[nodes[others], column].max(initial=0))
-    return Blocker(rejections.NO_CAPACITY, "", kind, dict(ask.node_parts)[column], most)
+    available = int(capacity.free[nodes[others], column].max(initial=0))
+    return Blocker(rejections.NO_CAPACITY, "", kind, dict(demand.node_parts)[column], available)
 
 
-def _least_change(
+def _smallest_node_change(
     state: State,
-    ask: Ask,
-    room: Room,
-    steps: Filters,
+    demand: Demand,
+    capacity: FreeCapacity,
+    filters: Filters,
     nodes: np.ndarray[tuple[int], np.dtype[np.int64]],
 ) -> list[Change]:
     """Return the smallest fix to an existing node, or else a node to add."""
     fleet, matrix = state.fleet, state.fleet.matrix
-    able, count = np.ones(len(nodes), bool), np.zeros(len(nodes), np.int64)
-    unknown = unknown_attributes(state, ask.terms)
-    by_them = [f"{sort}.{key}" for sort in ("spread", "affinity") for key in unknown]
-    short = {column: _short(state, ask, room, nodes, column) for column, _ in ask.node_parts}
-    for name, passes in steps:
+    fixable, count = np.ones(len(nodes), bool), np.zeros(len(nodes), np.int64)
+    unknown = unknown_attributes(state, demand.spec)
+    attribute_filters = [f"{rule}.{key}" for rule in ("spread", "affinity") for key in unknown]
+    shortfall = {
+        column: _node_shortfall(state, demand, capacity, nodes, column)
+        for column, _ in demand.node_parts
+    }
+    for name, passes in filters:
         # A GPU shortage also fails the device filter, so count it once.
         count += ~passes[nodes] & (name != "capacity.gpu")
         if name == "device":
-            able &= short[state.kinds.column(GPU)] < FAR
-        elif name != "state" and name not in by_them and not name.startswith("capacity."):
-            able &= passes[nodes]
-    rows = nodes[able]
+            fixable &= shortfall[state.kinds.column(GPU)] < INFEASIBLE
+        elif name != "state" and name not in attribute_filters and not name.startswith("capacity."):
+            fixable &= passes[nodes]
+    rows = nodes[fixable]
     share = np.zeros(len(rows), np.int64)
-    for column, missing in short.items():
-        part = np.minimum(missing[able], SHORT_MAX) * _MILLION
+    for column, missing in shortfall.items():
+        part = np.minimum(missing[fixable], SHORTFALL_MAX) * _MILLION
         share += part // np.maximum(matrix.capacity[rows, column], 1)
     serials = np.array([fleet.serials[row] for row in rows.tolist()], np.int64)
-    order = np.lexsort((serials, share, ~fleet.is_ready[rows], count[able]))
+    order = np.lexsort((serials, share, ~fleet.is_ready[rows], count[fixable]))
     best = int(rows[order[0]]) if len(rows) else -1
     changes = [Change(ATTRIBUTE, key, "", 1) for key in unknown]
     if best < 0:
         return changes + [
-            Change(ADD, "", state.kinds.names[column], amount) for column, amount in ask.node_parts
+            Change(ADD, "", state.kinds.names[column], amount)
+            for column, amount in demand.node_parts
         ]
     if not fleet.is_ready[best]:
         changes.append(Change(READY, fleet.ids[best], "", 1))
-    for column, amount in ask.node_parts:
-        on_best = int(short[column][able][order[0]])
-        if on_best:
-            changes.append(more_on(state, best, column, amount, on_best))
+    for column, amount in demand.node_parts:
+        best_shortfall = int(shortfall[column][fixable][order[0]])
+        if best_shortfall:
+            changes.append(capacity_change(state, best, column, amount, best_shortfall))
     return changes
 
 
-def _short(
+def _node_shortfall(
     state: State,
-    ask: Ask,
-    room: Room,
+    demand: Demand,
+    capacity: FreeCapacity,
     nodes: np.ndarray[tuple[int], np.dtype[np.int64]],
     column: int,
 ) -> Column:
     """Return a kind's shortfall as `(nodes,)`. GPUs count only on matching devices."""
     if column == state.kinds.column(GPU):
-        models = state.fleet.model_mask(ask.models)[nodes]
-        return short_of_devices(room.device_free[nodes], models, ask.gpu)
-    missing: Column = np.maximum(dict(ask.node_parts)[column] - room.free[nodes, column], 0)
+        models = state.fleet.model_mask(demand.models)[nodes]
+        return device_shortfall(capacity.device_free[nodes], models, demand.gpu)
+    missing: Column = np.maximum(dict(demand.node_parts)[column] - capacity.free[nodes, column], 0)
     return missing
 
 
 # Gang size, duration and providers
 
 
-def _of_time_and_number(
-    state: State, queued: Queued, ask: Ask, members: int, among: Mask | None
+def _size_and_duration_blockers(
+    state: State, queued: Queued, demand: Demand, members: int, allowed_nodes: Mask | None
 ) -> list[tuple[tuple[Blocker, ...], Change]]:
     """Find blockers when one member fits now, but not the whole gang or duration."""
     if members > MEMBERS_TRIED_MAX:
         return []
-    end_ms = ends_at(state, queued)
-    possible = _possible(state, ask, members, end_ms, among)
-    if possible >= members:
+    end_ms = end_time_ms(state, queued)
+    placeable = _count_placeable(state, demand, members, end_ms, allowed_nodes)
+    if placeable >= members:
         return []
-    if possible or not state.reservations.any_booked():
-        blocker = Blocker(rejections.NO_CAPACITY, "count", "", members, possible)
-        return [((blocker,), Change(FEWER, "", "", members - possible))]
-    starts = list(dict.fromkeys(one.made.start_ms for one in state.reservations.booked()))
+    if placeable or not state.reservations.any_upcoming():
+        blocker = Blocker(rejections.NO_CAPACITY, "count", "", members, placeable)
+        return [((blocker,), Change(FEWER, "", "", members - placeable))]
+    starts = list(
+        dict.fromkeys(reservation.event.start_ms for reservation in state.reservations.upcoming())
+    )
     blocker = Blocker(explain.RESERVED, "", "", 1, 0)
     for start_ms in sorted((each for each in starts if each > state.now_ms), reverse=True):
-        if (not end_ms or start_ms < end_ms) and _possible(
-            state, ask, members, start_ms, among
+        if (not end_ms or start_ms < end_ms) and _count_placeable(
+            state, demand, members, start_ms, allowed_nodes
         ) >= members:
             return [((blocker,), Change(SHORTER, "", "", start_ms - state.now_ms))]
     return [((blocker,), Change(ADD, "", kind, amount)) for kind, amount in queued.demand[:1]]
 
 
-def _possible(state: State, ask: Ask, members: int, end_ms: int, among: Mask | None) -> int:
+def _count_placeable(
+    state: State, demand: Demand, members: int, end_ms: int, allowed_nodes: Mask | None
+) -> int:
     """Count the members that can be placed until `end_ms` under the gang's layout."""
-    if among is not None:
-        return 1 if place(state, Room(state), ask, end_ms, among) else 0
-    return len(place_gang(state, Room(state), ask, members, 1, end_ms) or ())
+    if allowed_nodes is not None:
+        return 1 if place(state, FreeCapacity(state), demand, end_ms, allowed_nodes) else 0
+    return len(place_gang(state, FreeCapacity(state), demand, members, 1, end_ms) or ())
 
 
-def lacking(state: State, ask: Ask) -> list[tuple[int, int]]:
+def provider_shortages(state: State, demand: Demand) -> list[tuple[int, int]]:
     """Return `(column, amount)` for each cluster-wide kind that no provider can supply."""
     return [
         (column, amount)
-        for column, amount in ask.provider_parts
-        if _most_provided(state, column) < amount
+        for column, amount in demand.provider_parts
+        if _max_provider_free(state, column) < amount
     ]
 
 
-def _most_provided(state: State, column: int) -> int:
+def _max_provider_free(state: State, column: int) -> int:
     fleet = state.fleet
     ready = [row for row in fleet.providers() if fleet.is_ready[row]]
     return max(0, *(int(fleet.matrix.free[row, column]) for row in ready), 0)
 
 
-def blocker_of(state: State, column: int, amount: int) -> Blocker:
+def provider_blocker(state: State, column: int, amount: int) -> Blocker:
     """Build a `NO_PROVIDER` blocker with the largest free amount."""
-    most = _most_provided(state, column)
-    return Blocker(explain.NO_PROVIDER, "", state.kinds.names[column], amount, most)
+    available = _max_provider_free(state, column)
+    return Blocker(explain.NO_PROVIDER, "", state.kinds.names[column], amount, available)
 
 
-def changes_of(state: State, kinds: list[tuple[int, int]]) -> list[Change]:
+def provider_changes(state: State, kinds: list[tuple[int, int]]) -> list[Change]:
     """Suggest changes to each kind's closest provider.
 
     A provider can supply several kinds, so as few as possible are made ready.
     """
     fleet, free = state.fleet, state.fleet.matrix.free
-    nearest = {column: _nearest_provider(state, column, amount) for column, amount in kinds}
-    away = [row for row in dict.fromkeys(nearest.values()) if row >= 0 and not fleet.is_ready[row]]
-    for size in range(len(away) + 1):
-        for back in combinations(away, size):
-            rest = [each for each in kinds if all(free[row, each[0]] < each[1] for row in back)]
-            if all(nearest[column] in back or nearest[column] not in away for column, _ in rest):
-                ready = [Change(READY, fleet.ids[row], "", 1) for row in back]
-                return ready + [more_on(state, nearest[column], column, n) for column, n in rest]
+    nearest = {column: _closest_provider(state, column, amount) for column, amount in kinds}
+    unready = [
+        row for row in dict.fromkeys(nearest.values()) if row >= 0 and not fleet.is_ready[row]
+    ]
+    for size in range(len(unready) + 1):
+        for restored in combinations(unready, size):
+            rest = [each for each in kinds if all(free[row, each[0]] < each[1] for row in restored)]
+            if all(
+                nearest[column] in restored or nearest[column] not in unready for column, _ in rest
+            ):
+                ready = [Change(READY, fleet.ids[row], "", 1) for row in restored]
+                return ready + [
+                    capacity_change(state, nearest[column], column, n) for column, n in rest
+                ]
     raise AssertionError("making every closest provider ready must cover all kinds")
 
 
-def _nearest_provider(state: State, column: int, amount: int) -> int:
+def _closest_provider(state: State, column: int, amount: int) -> int:
     """Return the kind's provider with the fewest problems, preferring ready ones, or -1."""
     fleet, free = state.fleet, state.fleet.matrix.free
 
     def distance(row: int) -> tuple[int, bool, int, int]:
-        away, short = not fleet.is_ready[row], int(free[row, column]) < amount
-        return away + short, away, -int(free[row, column]), fleet.serials[row]
+        unready, shortfall = not fleet.is_ready[row], int(free[row, column]) < amount
+        return unready + shortfall, unready, -int(free[row, column]), fleet.serials[row]
 
     offering = [row for row in fleet.providers() if fleet.matrix.capacity[row, column]]
     return min(offering, key=distance, default=-1)
 
 
-def more_on(state: State, row: int, column: int, amount: int, short: int = 0) -> Change:
+def capacity_change(state: State, row: int, column: int, amount: int, shortfall: int = 0) -> Change:
     """Suggest freeing or growing capacity on a row, or adding one if `row` is -1.
 
     A `shortfall` of 0 is computed from the row's free capacity.
@@ -369,6 +402,6 @@ def more_on(state: State, row: int, column: int, amount: int, short: int = 0) ->
     fleet, kind = state.fleet, state.kinds.names[column]
     if row < 0:
         return Change(ADD, "", kind, amount)
-    short = short or amount - int(fleet.matrix.free[row, column])
-    what = FREE if int(fleet.matrix.capacity[row, column]) >= amount else GROW
-    return Change(what, fleet.ids[row], kind, short)
+    shortfall = shortfall or amount - int(fleet.matrix.free[row, column])
+    action = FREE if int(fleet.matrix.capacity[row, column]) >= amount else GROW
+    return Change(action, fleet.ids[row], kind, shortfall)

@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
-from raftalloc.core.decide.migration import as_request, hindrance, others
+from raftalloc.core.decide.migration import build_replacement_request, check_migratable, target_mask
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.records import MUST_WAIT, READY, Blocker, Certificate, Change, Explanation
+from raftalloc.core.model.records import MUST_WAIT, READY, Blocker, BlockerSets, Change, Explanation
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.query.blockers import certify
+from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain import explain_queued
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import State
@@ -24,7 +24,7 @@ ELSEWHERE: Final = "ELSEWHERE"
 
 
 @dataclass(frozen=True, slots=True)
-class MoveExplained:
+class MigrationExplanation:
     """A migration's replacement request, predicted result and blocker sets.
 
     `allowed_nodes` is the `(rows,)` target mask, or None if placement was not attempted.
@@ -32,38 +32,46 @@ class MoveExplained:
 
     request: Queued
     explanation: Explanation
-    certificate: Certificate
-    among: Mask | None = None
+    blocker_sets: BlockerSets
+    allowed_nodes: Mask | None = None
 
 
 def explain_move(
-    state: State, allocation_id: int, leaving: str, to: str = ""
-) -> MoveExplained | None:
+    state: State, allocation_id: int, source: str, to: str = ""
+) -> MigrationExplanation | None:
     """Explain a migration off node or provider `source`; return None if the ID is not live."""
-    row = state.leases.row(allocation_id)
+    row = state.allocations.row(allocation_id)
     if row < 0:
         return None
-    request = as_request(state, row)
-    left, where = state.fleet.row(leaving), to or leaving
-    is_of_node = left < 0 or bool(state.fleet.is_node[left])
-    refused = hindrance(state, row, to) if is_of_node else None
-    if refused is not None:
-        return MoveExplained(request, *_ruled_out(state, refused))
-    among = others(state, left, to)
-    told, proof = explain_queued(state, request, among=among), certify(state, request, among)
-    sets = tuple(tuple(_named(each, where) for each in blockers) for blockers in proof.sets)
-    told = replace(told, blockers=tuple(_named(each, where) for each in told.blockers))
-    return MoveExplained(request, told, replace(proof, sets=sets), among)
+    request = build_replacement_request(state, row)
+    source_row, node_id = state.fleet.row(source), to or source
+    source_is_node = source_row < 0 or bool(state.fleet.is_node[source_row])
+    rejection = check_migratable(state, row, to) if source_is_node else None
+    if rejection is not None:
+        return MigrationExplanation(request, *_explain_rejection(state, rejection))
+    allowed_nodes = target_mask(state, source_row, to)
+    explanation, analysis = (
+        explain_queued(state, request, allowed_nodes=allowed_nodes),
+        find_blocker_sets(state, request, allowed_nodes),
+    )
+    sets = tuple(
+        tuple(_with_node_id(blocker, node_id) for blocker in blockers) for blockers in analysis.sets
+    )
+    explanation = replace(
+        explanation,
+        blockers=tuple(_with_node_id(blocker, node_id) for blocker in explanation.blockers),
+    )
+    return MigrationExplanation(request, explanation, replace(analysis, sets=sets), allowed_nodes)
 
 
-def _named(blocker: Blocker, where: str) -> Blocker:
-    return replace(blocker, subject=where) if blocker.code == ELSEWHERE else blocker
+def _with_node_id(blocker: Blocker, node_id: str) -> Blocker:
+    return replace(blocker, subject=node_id) if blocker.code == ELSEWHERE else blocker
 
 
-def _ruled_out(state: State, refused: Rejection) -> tuple[Explanation, Certificate]:
+def _explain_rejection(state: State, rejection: Rejection) -> tuple[Explanation, BlockerSets]:
     """Report a single blocker, with a remedy if the target node is not ready."""
-    blocker = Blocker(refused.code, refused.subject, "", 1, 0)
-    is_state = refused.code == rejections.NODE_STATE
-    changes = (Change(READY, refused.subject, "", 1),) if is_state else ()
-    told = Explanation(MUST_WAIT, (blocker,), state.fleet.node_count, (), 0, "", 0)
-    return told, Certificate(((blocker,),), changes)
+    blocker = Blocker(rejection.code, rejection.subject, "", 1, 0)
+    target_unready = rejection.code == rejections.NODE_STATE
+    changes = (Change(READY, rejection.subject, "", 1),) if target_unready else ()
+    explanation = Explanation(MUST_WAIT, (blocker,), state.fleet.node_count, (), 0, "", 0)
+    return explanation, BlockerSets(((blocker,),), changes)

@@ -8,14 +8,14 @@ import numpy as np
 
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.placement.demand import Ask
-from raftalloc.core.placement.filters import feasible
-from raftalloc.core.placement.free_capacity import Room
-from raftalloc.core.placement.scorers import cost_of
-from raftalloc.core.placement.topology import displeasure
-from raftalloc.core.scheduler.feasibility import options
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.placement.filters import feasible_nodes
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.scorers import score_nodes
+from raftalloc.core.placement.topology import count_soft_violations
+from raftalloc.core.scheduler.feasibility import request_options
 from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.node_load import FULL
+from raftalloc.core.state.node_load import FULL_UTILIZATION
 from raftalloc.core.state.root import State
 
 
@@ -34,45 +34,64 @@ class Candidate:
     measured: Vector
 
 
-def compare(
+def compare_nodes(
     state: State,
     request: Queued,
     alternative: int,
     node_ids: tuple[str, ...],
-    among: Mask | None = None,
+    allowed_nodes: Mask | None = None,
 ) -> tuple[Candidate, ...]:
     """Score those of `node_ids` that fit one member now.
 
     `allowed_nodes` is an optional `(rows,)` mask that restricts the candidates.
     """
-    ask = next((ask for number, _, ask in options(state, request) if number == alternative), None)
-    if not isinstance(ask, Ask):
+    demand = next(
+        (demand for number, _, demand in request_options(state, request) if number == alternative),
+        None,
+    )
+    if not isinstance(demand, Demand):
         return ()
-    room = Room(state)
-    able = feasible(state, room, ask)
-    rows = (able if among is None else able & among).nonzero()[0]
+    capacity = FreeCapacity(state)
+    mask = feasible_nodes(state, capacity, demand)
+    rows = (mask if allowed_nodes is None else mask & allowed_nodes).nonzero()[0]
     if not len(rows):
         return ()
-    costs = cost_of(state, room, ask, rows)
-    broken = displeasure(state, room, ask, rows)
-    places = {int(row): place for place, row in enumerate(rows)}
-    found = []
+    costs = score_nodes(state, capacity, demand, rows)
+    violations = count_soft_violations(state, capacity, demand, rows)
+    index_by_row = {int(row): index for index, row in enumerate(rows)}
+    candidates = []
     for node_id in node_ids:
-        place = places.get(state.fleet.row(node_id))
-        if place is not None:
-            rules = 0 if broken is None else int(broken[place])
-            found.append(_candidate(state, room, ask, int(rows[place]), int(costs[place]), rules))
-    return tuple(found)
+        index = index_by_row.get(state.fleet.row(node_id))
+        if index is not None:
+            rules_broken = 0 if violations is None else int(violations[index])
+            candidates.append(
+                _build_candidate(
+                    state, capacity, demand, int(rows[index]), int(costs[index]), rules_broken
+                )
+            )
+    return tuple(candidates)
 
 
-def _candidate(state: State, room: Room, ask: Ask, row: int, cost: int, rules: int) -> Candidate:
+def _build_candidate(
+    state: State,
+    free_capacity: FreeCapacity,
+    demand: Demand,
+    row: int,
+    cost: int,
+    rules_broken: int,
+) -> Candidate:
     fleet = state.fleet
-    event = fleet.measures.by_row.get(row)
-    beyond, asked = dict(event.beyond) if event else {}, dict(ask.node_parts)
+    event = fleet.load_reports.by_row.get(row)
+    excess, requested = dict(event.beyond) if event else {}, dict(demand.node_parts)
     load = []
     for column in np.flatnonzero(fleet.matrix.capacity[row]).tolist():
         kind, capacity = state.kinds.names[column], fleet.matrix.capacity.item(row, column)
-        used = capacity - room.free.item(row, column) + asked.get(column, 0) + beyond.get(kind, 0)
-        load.append((kind, max(0, min(used, capacity)) * FULL // capacity))
-    shown = event.shares if event else ()
-    return Candidate(fleet.ids[row], cost, rules, tuple(sorted(load)), shown)
+        used = (
+            capacity
+            - free_capacity.free.item(row, column)
+            + requested.get(column, 0)
+            + excess.get(kind, 0)
+        )
+        load.append((kind, max(0, min(used, capacity)) * FULL_UTILIZATION // capacity))
+    measured = event.shares if event else ()
+    return Candidate(fleet.ids[row], cost, rules_broken, tuple(sorted(load)), measured)

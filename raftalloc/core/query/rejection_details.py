@@ -9,17 +9,19 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import Allocate, Asked
+from raftalloc.core.model.commands import Allocate, CommandEnvelope
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.placement.topology import unknown_attributes
 from raftalloc.core.state.root import State
 
 
-def as_told(state: State, asked: Asked, rejection: Rejection) -> Rejection:
+def add_rejection_details(
+    state: State, envelope: CommandEnvelope, rejection: Rejection
+) -> Rejection:
     """Name the missing node attribute or the owning principal, if that is the cause."""
-    command = asked.command
+    command = envelope.command
     if rejection.code == rejections.WRONG_OWNER:
-        return _of_owner(state, asked.origin.principal, rejection)
+        return _with_owner(state, envelope.origin.principal, rejection)
     if (rejection.code, rejection.field) == (rejections.NO_CAPACITY, "resources"):
         unknown = unknown_attributes(state, command.terms) if isinstance(command, Allocate) else ()
         if unknown:
@@ -27,26 +29,26 @@ def as_told(state: State, asked: Asked, rejection: Rejection) -> Rejection:
     return rejection
 
 
-def _of_owner(state: State, caller: str, rejection: Rejection) -> Rejection:
+def _with_owner(state: State, caller: str, rejection: Rejection) -> Rejection:
     """Add the owner, parsing the stored subject as a type and an ID: `allocation 7`."""
-    what, _, number = rejection.subject.partition(" ")
-    owner = _owner(state, what, int(number))
+    object_type, _, object_id = rejection.subject.partition(" ")
+    owner = _find_owner(state, object_type, int(object_id))
     if owner in ("", caller):
         return rejection  # It has ended, or belongs to another agent of this principal.
-    numbers = (("id", int(number)),)
+    numbers = (("id", int(object_id)),)
     return replace(rejection, field=rejections.PRINCIPAL, subject=owner, numbers=numbers)
 
 
-def _owner(state: State, what: str, number: int) -> str:
+def _find_owner(state: State, object_type: str, object_id: int) -> str:
     """Return the owning principal, or an empty string if the object does not exist."""
-    if what == "allocation":
-        row = state.leases.row(number)
-        return state.names.text(state.leases.get(row, "principal")) if row >= 0 else ""
-    if what == "request":
-        waiting = state.queue.requests.get(number)
-        return waiting.queued.principal if waiting else ""
-    if what == "reservation":
-        window = state.reservations.by_id.get(number)
-        return window.made.principal if window else ""
-    delegation = state.delegations.by_id.get(number)
-    return delegation.made.principal if delegation else ""
+    if object_type == "allocation":
+        row = state.allocations.row(object_id)
+        return state.strings.text(state.allocations.get(row, "principal")) if row >= 0 else ""
+    if object_type == "request":
+        pending = state.queue.requests.get(object_id)
+        return pending.queued.principal if pending else ""
+    if object_type == "reservation":
+        reservation = state.reservations.by_id.get(object_id)
+        return reservation.event.principal if reservation else ""
+    delegation = state.delegations.by_id.get(object_id)
+    return delegation.event.principal if delegation else ""

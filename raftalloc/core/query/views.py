@@ -9,9 +9,9 @@ import numpy as np
 
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import drf, hierarchy
-from raftalloc.core.model.periods import end_after
+from raftalloc.core.model.periods import period_end_ms
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import NO_ALLOWANCE, SECOND_MS
+from raftalloc.core.model.quota_spec import NO_QUOTA_SPEC, SECOND_MS
 from raftalloc.core.model.records import (
     Allocation,
     BudgetUse,
@@ -19,34 +19,34 @@ from raftalloc.core.model.records import (
     EndedRecord,
     KindUse,
     Node,
+    PendingRequestView,
     QueueRow,
     Quota,
     Reservation,
     Utilization,
-    Waiting,
 )
-from raftalloc.core.query.allocation_columns import Held, record_of
+from raftalloc.core.query.allocation_columns import AllocationBatch, read_allocation
 from raftalloc.core.quota import adjustment, burst
 from raftalloc.core.scheduler import ordering
 from raftalloc.core.state import queue as state_queue
 from raftalloc.core.state.budgets import Account
 from raftalloc.core.state.delegations import Delegation
 from raftalloc.core.state.fleet import Mask
-from raftalloc.core.state.node_load import FULL
+from raftalloc.core.state.node_load import FULL_UTILIZATION
 from raftalloc.core.state.quotas import NO_LIMIT
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import millionths
+from raftalloc.core.state.shares import to_millionths
 
-_RANGES: Final = 1_024
+_HISTOGRAM_BINS: Final = 1_024
 
 
 def allocation(state: State, allocation_id: int) -> Allocation | None:
     """Return a live allocation, or None."""
-    row = state.leases.row(allocation_id)
-    return record_of(state, row) if row >= 0 else None
+    row = state.allocations.row(allocation_id)
+    return read_allocation(state, row) if row >= 0 else None
 
 
-class Wanted(TypedDict, total=False):
+class AllocationFilter(TypedDict, total=False):
     """The keyword arguments of `live_rows`."""
 
     agent_id: str
@@ -58,10 +58,10 @@ class Wanted(TypedDict, total=False):
     limit: int
 
 
-def allocations(state: State, **wanted: Unpack[Wanted]) -> list[Allocation]:
+def allocations(state: State, **filters: Unpack[AllocationFilter]) -> list[Allocation]:
     """Return a page of matching live allocations, ordered by ID."""
-    held = Held(state, live_rows(state, **wanted))
-    return [held.record(position) for position in range(len(held))]
+    batch = AllocationBatch(state, live_rows(state, **filters))
+    return [batch.record(position) for position in range(len(batch))]
 
 
 def live_rows(
@@ -76,8 +76,8 @@ def live_rows(
     limit: int = 100,
 ) -> Column:
     """Return the rows of allocations that match all filters, in ID order after `after`."""
-    table, names = state.leases.table, state.names
-    columns = {name: column[: table.high] for name, column in table.columns.items()}
+    table, names = state.allocations.table, state.strings
+    columns = {name: column[: table.high_water] for name, column in table.columns.items()}
     mask = columns["id"] > after  # Free rows have ID 0.
     for column, text in (
         ("agent", agent_id),
@@ -95,35 +95,39 @@ def live_rows(
     rows = np.flatnonzero(mask)
     ids = columns["id"][rows]
     if len(ids) > limit:  # Sort about one page instead of every match.
-        first = _among_least(ids, limit)
+        first = _smallest_ids_mask(ids, limit)
         rows, ids = rows[first], ids[first]
     return rows[np.argsort(ids, kind="stable")[:limit]]
 
 
-def _among_least(ids: Column, count: int) -> Mask:
+def _smallest_ids_mask(ids: Column, count: int) -> Mask:
     """Mask at least the `count` smallest IDs, with few extras if they are evenly spread."""
-    ranges = (ids - ids.min()) * _RANGES // (ids.max() - ids.min() + 1)
-    among: Mask = ranges <= np.searchsorted(np.bincount(ranges).cumsum(), count)
-    return among
+    bins = (ids - ids.min()) * _HISTOGRAM_BINS // (ids.max() - ids.min() + 1)
+    mask: Mask = bins <= np.searchsorted(np.bincount(bins).cumsum(), count)
+    return mask
 
 
-def moving(state: State, node_id: str) -> tuple[int, int]:
+def migration_counts(state: State, node_id: str) -> tuple[int, int]:
     """Return the counts of migrating and other allocations on a node or provider."""
     row = state.fleet.row(node_id)
-    rows = state.leases.served.rows(row)
-    migrating = sum(1 for each in rows if state.leases.get(each, "replacement"))
+    rows = state.allocations.supplier_index.rows(row)
+    migrating = sum(
+        1 for allocation_row in rows if state.allocations.get(allocation_row, "replacement")
+    )
     return migrating, len(rows) - migrating
 
 
-def waiting(state: State, request_id: int) -> Waiting | None:
+def pending_request(state: State, request_id: int) -> PendingRequestView | None:
     """Return a pending request, or None."""
     found = state.queue.requests.get(request_id)
-    return _waiting(found, ordering.position(state, request_id)) if found else None
+    return _pending_record(found, ordering.position(state, request_id)) if found else None
 
 
-def _waiting(waiting_request: state_queue.Waiting, position: int) -> Waiting:
+def _pending_record(
+    waiting_request: state_queue.PendingRequest, position: int
+) -> PendingRequestView:
     queued = waiting_request.queued
-    return Waiting(
+    return PendingRequestView(
         request_id=queued.request_id,
         count=queued.count,
         started=waiting_request.started,
@@ -149,7 +153,7 @@ def _waiting(waiting_request: state_queue.Waiting, position: int) -> Waiting:
     )
 
 
-def waiting_requests(
+def pending_requests(
     state: State,
     *,
     agent_id: str = "",
@@ -158,59 +162,62 @@ def waiting_requests(
     request_id: int = 0,
     after: int = 0,
     limit: int = 100,
-) -> list[Waiting]:
+) -> list[PendingRequestView]:
     """Return pending requests matching all filters, in ID order after `after`. O(n log n)."""
-    wanted = (
+    filters = (
         ("agent_id", agent_id),
         ("agent_type", agent_type),
         ("workflow_id", workflow_id),
         ("request_id", request_id),
     )
     matching = [
-        ident
-        for ident, one in state.queue.requests.items()
-        if ident > after
-        and all(not value or getattr(one.queued, name) == value for name, value in wanted)
+        pending_id
+        for pending_id, pending in state.queue.requests.items()
+        if pending_id > after
+        and all(not value or getattr(pending.queued, name) == value for name, value in filters)
     ]
-    return waiting_among(state, sorted(matching)[:limit])
+    return pending_by_ids(state, sorted(matching)[:limit])
 
 
-def waiting_among(state: State, request_ids: Iterable[int]) -> list[Waiting]:
+def pending_by_ids(state: State, request_ids: Iterable[int]) -> list[PendingRequestView]:
     """Return the given requests that are pending, in input order. Sorts the whole queue."""
     requests = state.queue.requests
-    found = [ident for ident in request_ids if ident in requests]
+    found = [pending_id for pending_id in request_ids if pending_id in requests]
     if not found:
         return []
-    places = {ident: place for place, ident in enumerate(ordering.in_order(state), 1)}
-    return [_waiting(requests[ident], places[ident]) for ident in found]
+    positions = {
+        pending_id: position
+        for position, pending_id in enumerate(ordering.ordered_request_ids(state), 1)
+    }
+    return [_pending_record(requests[pending_id], positions[pending_id]) for pending_id in found]
 
 
 def queue(state: State, *, after: int = 0, limit: int = 100) -> list[QueueRow]:
     """Return a page of the queue in service order, after position `after`. O(n log n)."""
-    standing = ordering.keys(state)
-    order = sorted(standing, key=standing.__getitem__)[after : after + limit]
+    sort_keys = ordering.sort_keys(state)
+    order = sorted(sort_keys, key=sort_keys.__getitem__)[after : after + limit]
     rows = []
-    for place, ident in enumerate(order, after + 1):
-        one = state.queue.requests[ident]
-        share = drf.shown_share(state, one.queued.agent_type)
-        request = _waiting(one, place)
-        promise = state.promises.by_id.get(ident)
-        made = promise.made if promise else None
+    for position, pending_id in enumerate(order, after + 1):
+        pending = state.queue.requests[pending_id]
+        share = drf.display_share(state, pending.queued.agent_type)
+        request = _pending_record(pending, position)
+        planned = state.planned_starts.by_id.get(pending_id)
+        event = planned.event if planned else None
         rows.append(
             QueueRow(
                 request=request,
-                standing=-standing[ident][0],
-                share_millionths=millionths(share),
-                promised_ms=made.start_ms if made else 0,
-                claim=made.held if made else False,
+                priority_class=-sort_keys[pending_id][0],
+                share_millionths=to_millionths(share),
+                planned_start_ms=event.start_ms if event else 0,
+                claim=event.held if event else False,
             )
         )
     return rows
 
 
-def ended(state: State, allocation_id: int) -> EndedRecord | None:
+def tombstone(state: State, allocation_id: int) -> EndedRecord | None:
     """Return the tombstone of a recently ended allocation, or None."""
-    return state.leases.ended.get(allocation_id)
+    return state.allocations.tombstones.get(allocation_id)
 
 
 # Nodes, quotas and reservations
@@ -219,7 +226,7 @@ def ended(state: State, allocation_id: int) -> EndedRecord | None:
 def node(state: State, node_id: str) -> Node | None:
     """Return a node or provider, or None."""
     row = state.fleet.row(node_id)
-    return _node(state, row) if row >= 0 else None
+    return _node_record(state, row) if row >= 0 else None
 
 
 def is_provider(state: State, node_id: str) -> bool:
@@ -233,18 +240,18 @@ def nodes(
 ) -> list[Node]:
     """Return nodes and providers in registration order, after node `after` if it exists."""
     rows: Iterable[int] = state.fleet.rows_in_order()
-    behind = state.fleet.row(after)
-    if behind >= 0:
-        serial = state.fleet.serials[behind]
+    after_row = state.fleet.row(after)
+    if after_row >= 0:
+        serial = state.fleet.serials[after_row]
         rows = [row for row in rows if state.fleet.serials[row] > serial]
     if providers_only:
         rows = [row for row in rows if not state.fleet.is_node[row]]
-    return [_node(state, row) for row in list(rows)[:limit]]
+    return [_node_record(state, row) for row in list(rows)[:limit]]
 
 
-def _node(state: State, row: int) -> Node:
+def _node_record(state: State, row: int) -> Node:
     fleet, kinds = state.fleet, state.kinds
-    event, measured = fleet.registered[row], fleet.measures.by_row.get(row)
+    event, measured = fleet.registered[row], fleet.load_reports.by_row.get(row)
     assert event is not None, "a fleet row in use has no registration"
     return Node(
         node_id=event.node_id,
@@ -271,7 +278,7 @@ def _node(state: State, row: int) -> Node:
 def quota(state: State, name: str) -> Quota | None:
     """Return a quota, or None."""
     row = state.quotas.row(name)
-    return _quota(state, row) if row >= 0 else None
+    return _quota_record(state, row) if row >= 0 else None
 
 
 def quotas(state: State, *, with_implicit: bool = False, under: str = "") -> list[Quota]:
@@ -281,55 +288,65 @@ def quotas(state: State, *, with_implicit: bool = False, under: str = "") -> lis
         row
         for row in tree.rows_in_order()
         if (with_implicit or not tree.implicit[row] or row == top)
-        and (not under or (top >= 0 and tree.is_below(row, top)))
+        and (not under or (top >= 0 and tree.in_subtree(row, top)))
     ]
-    return [_quota(state, row) for row in rows]
+    return [_quota_record(state, row) for row in rows]
 
 
-def _quota(state: State, row: int) -> Quota:
+def _quota_record(state: State, row: int) -> Quota:
     tree = state.quotas
     parent = tree.parents[row]
-    as_set = tree.as_set(row)
+    configured = tree.configured_values(row)
     used = (tree.used[row] + tree.held[row]).tolist()
-    chain, lends = list(tree.chain(row)), tree.lending.active
-    own = tree.lending.quota[row].tolist()[: len(state.kinds)]
+    chain, lending_active = list(tree.chain(row)), tree.lending.active
+    nominal = tree.lending.quota[row].tolist()[: len(state.kinds)]
     return Quota(
         name=tree.names[row],
         parent=tree.names[parent] if parent >= 0 else "",
         implicit=tree.implicit[row],
-        limits=_by_name(state, as_set.limits),
-        limits_now=_by_name(state, tree.limits_of(row)),
+        limits=_by_name(state, configured.limits),
+        effective_limits=_by_name(state, tree.effective_limits(row)),
         used=state.kinds.vector(used[: len(state.kinds)]),
         allocations=tree.allocations[row],
-        weight=as_set.weight,
-        weight_now=tree.weights[row],
-        adjusted=adjustment.uses(state, row),
-        share_millionths=millionths(drf.share_of(state, tree.names[row])),
-        allowance=tree.allowances.get(row, NO_ALLOWANCE),
+        weight=configured.weight,
+        effective_weight=tree.weights[row],
+        adjusted=adjustment.rule_statuses(state, row),
+        share_millionths=to_millionths(drf.quota_share(state, tree.names[row])),
+        spec=tree.specs.get(row, NO_QUOTA_SPEC),
         version=tree.versions.get(row, 0),
-        own=state.kinds.vector(own) if lends else (),
-        borrowed=_of_each_kind(state, lambda kind: tree.lending.borrowed(row, kind))
-        if lends
+        own=state.kinds.vector(nominal) if lending_active else (),
+        borrowed=_nonzero_amounts(state, lambda kind: tree.lending.borrowed(row, kind))
+        if lending_active
         else (),
-        lent=_of_each_kind(state, lambda kind: tree.lending.lent(chain, kind)) if lends else (),
+        lent=_nonzero_amounts(state, lambda kind: tree.lending.lent(chain, kind))
+        if lending_active
+        else (),
         available=_available(state, chain),
-        past=state.kinds.vector(hierarchy.used_until_now(state, row)) if tree.past.on else (),
-        budgets=tuple(_budget(state, account) for account in state.budgets.by_row.get(row, ())),
+        past=state.kinds.vector(hierarchy.average_usage(state, row))
+        if tree.history.enabled
+        else (),
+        budgets=tuple(
+            _budget_record(state, account) for account in state.budgets.by_row.get(row, ())
+        ),
         overrun_ms=tree.overruns.get(row, 0),
         burst_until_ms=tree.bursts[row].until_ms if row in tree.bursts else 0,
-        burst_left_ms=burst.left_ms(state, row) if row in tree.bursting else 0,
+        burst_left_ms=burst.burst_remaining_ms(state, row) if row in tree.burstable else 0,
         delegations=tuple(
-            _delegation(state.delegations.by_id[ident])
-            for ident in state.delegations.by_quota.get(tree.names[row], ())
+            _delegation_record(state.delegations.by_id[pending_id])
+            for pending_id in state.delegations.by_quota.get(tree.names[row], ())
         ),
     )
 
 
-def _delegation(one: Delegation) -> DelegationUse:
-    made = one.made
-    kinds = tuple((kind, all_s, one.left[kind] // SECOND_MS) for kind, all_s in made.amounts)
-    whose = made.delegation_id, made.parent, made.agent_id
-    return DelegationUse(*whose, kinds, one.holders, made.expires_ms, one.closed)
+def _delegation_record(delegation: Delegation) -> DelegationUse:
+    event = delegation.event
+    kinds = tuple(
+        (kind, total_s, delegation.remaining[kind] // SECOND_MS) for kind, total_s in event.amounts
+    )
+    identity = event.delegation_id, event.parent, event.agent_id
+    return DelegationUse(
+        *identity, kinds, delegation.allocation_count, event.expires_ms, delegation.closed
+    )
 
 
 def _by_name(state: State, amounts: Mapping[int, int]) -> Vector:
@@ -337,16 +354,16 @@ def _by_name(state: State, amounts: Mapping[int, int]) -> Vector:
     return tuple(sorted((state.kinds.names[kind], amount) for kind, amount in amounts.items()))
 
 
-def _budget(state: State, account: Account) -> BudgetUse:
+def _budget_record(state: State, account: Account) -> BudgetUse:
     now_ms, budget = state.now_ms, account.budget
     ends_ms = account.ends_ms
     if ends_ms <= now_ms:  # The account has been idle since its period ended.
-        ends_ms = end_after(budget.period, budget.length_ms, now_ms)
-    spent, left = account.spent_at(now_ms) // SECOND_MS, account.left_at(now_ms) // SECOND_MS
-    return BudgetUse(budget, spent, left, ends_ms, account.zero_ms(now_ms))
+        ends_ms = period_end_ms(budget.period, budget.length_ms, now_ms)
+    spent, left = account.spent_at(now_ms) // SECOND_MS, account.remaining_at(now_ms) // SECOND_MS
+    return BudgetUse(budget, spent, left, ends_ms, account.exhaustion_ms(now_ms))
 
 
-def _of_each_kind(state: State, amount: Callable[[int], int]) -> Vector:
+def _nonzero_amounts(state: State, amount: Callable[[int], int]) -> Vector:
     """Evaluate `amount` for every kind and keep the nonzero results."""
     found = ((name, amount(kind)) for kind, name in enumerate(state.kinds.names))
     return tuple(sorted(pair for pair in found if pair[1]))
@@ -355,13 +372,13 @@ def _of_each_kind(state: State, amount: Callable[[int], int]) -> Vector:
 def _available(state: State, chain: list[int]) -> Vector:
     """Return the leaf's headroom for each bounded kind, negative if it is over quota."""
     tree, found = state.quotas, {}
-    strict = [row for row in chain if row not in tree.soft]
+    hard_quotas = [row for row in chain if row not in tree.soft]
     for kind, name in enumerate(state.kinds.names):
         free = tree.lending.available(chain, kind).amount if tree.lending.active else NO_LIMIT
-        limited = [tree.free(row, kind) for row in strict if tree.limit[row, kind] != NO_LIMIT]
-        least = min([free, *limited])
-        if least < NO_LIMIT:
-            found[name] = least
+        limited = [tree.free(row, kind) for row in hard_quotas if tree.limit[row, kind] != NO_LIMIT]
+        headroom = min([free, *limited])
+        if headroom < NO_LIMIT:
+            found[name] = headroom
     return tuple(sorted(found.items()))
 
 
@@ -370,31 +387,37 @@ def reservation(state: State, reservation_id: int) -> Reservation | None:
     found = state.reservations.by_id.get(reservation_id)
     if found is None:
         return None
-    made = found.made
+    event = found.event
     remaining: Vector = tuple(sorted((k, a) for k, a in found.remaining.items() if a))
     return Reservation(
-        reservation_id=made.reservation_id,
+        reservation_id=event.reservation_id,
         open=found.open,
-        agent_id=made.agent_id,
-        agent_type=made.agent_type,
-        workflow_id=made.workflow_id,
-        principal=made.principal,
-        priority=made.priority,
-        demand=made.demand,
+        agent_id=event.agent_id,
+        agent_type=event.agent_type,
+        workflow_id=event.workflow_id,
+        principal=event.principal,
+        priority=event.priority,
+        demand=event.demand,
         remaining=remaining if found.open else (),
-        node_id=made.node_id,
-        suppliers=made.suppliers,
-        devices=made.devices,
-        start_ms=made.start_ms,
-        end_ms=made.end_ms,
+        node_id=event.node_id,
+        suppliers=event.suppliers,
+        devices=event.devices,
+        start_ms=event.start_ms,
+        end_ms=event.end_ms,
         index=found.index,
     )
 
 
 def reservations(state: State, *, workflow_id: str = "") -> list[Reservation]:
     """Return booked and open reservations, ordered by ID."""
-    found = (reservation(state, ident) for ident in sorted(state.reservations.by_id))
-    return [one for one in found if one and (not workflow_id or one.workflow_id == workflow_id)]
+    found = (
+        reservation(state, reservation_id) for reservation_id in sorted(state.reservations.by_id)
+    )
+    return [
+        record
+        for record in found
+        if record and (not workflow_id or record.workflow_id == workflow_id)
+    ]
 
 
 def utilization(state: State) -> Utilization:
@@ -403,30 +426,30 @@ def utilization(state: State) -> Utilization:
     rows = fleet.rows_in_order()
     ready = [row for row in rows if fleet.is_ready[row]]
     kinds = []
-    measured = _measured(state)
+    measured = _measured_usage(state)
     for column, kind in enumerate(state.kinds.names):
         capacity = sum(matrix.capacity[rows, column].tolist())
         used = sum(matrix.used[rows, column].tolist())
-        held = sum(matrix.held[rows, column].tolist())
+        reserved = sum(matrix.held[rows, column].tolist())
         free = sum(max(0, value) for value in matrix.free[ready, column].tolist())
         if capacity or used:
-            kinds.append(KindUse(kind, capacity, used, held, free, *measured.get(kind, (0, 0))))
+            kinds.append(KindUse(kind, capacity, used, reserved, free, *measured.get(kind, (0, 0))))
     return Utilization(
         kinds=tuple(kinds),
         allocations_live=state.live_count(),
-        requests_waiting=state.waiting_count(),
+        requests_waiting=state.pending_count(),
         nodes_ready=sum(1 for row in ready if fleet.is_node[row]),
         nodes_total=fleet.node_count,
         providers_total=fleet.provider_count,
     )
 
 
-def _measured(state: State) -> dict[str, tuple[int, int]]:
+def _measured_usage(state: State) -> dict[str, tuple[int, int]]:
     """Return measured usage (rounded down) and the reporting nodes' capacity, by kind."""
     found: dict[str, tuple[int, int]] = {}
-    for row, event in state.fleet.measures.by_row.items():
+    for row, event in state.fleet.load_reports.by_row.items():
         for kind, share in event.shares:
             capacity = state.fleet.matrix.capacity.item(row, state.kinds.column(kind))
             used, total = found.get(kind, (0, 0))
-            found[kind] = used + capacity * share // FULL, total + capacity
+            found[kind] = used + capacity * share // FULL_UTILIZATION, total + capacity
     return found

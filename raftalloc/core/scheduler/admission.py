@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass, replace
 
-from raftalloc.core.fairshare.drf import stand_together
+from raftalloc.core.fairshare.drf import ranks_interact
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import COUNT_MAX
 from raftalloc.core.model.events import (
@@ -30,17 +30,17 @@ from raftalloc.core.model.events import (
     WorkloadSet,
 )
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.model.saved_request import NOT_AGAIN, wish_of
-from raftalloc.core.placement.demand import Ask
+from raftalloc.core.model.saved_request import NO_REQUEUE, build_saved_request
+from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import fits_devices
 from raftalloc.core.placement.fragmentation import typical_shapes
 from raftalloc.core.placement.free_capacity import Placement
 from raftalloc.core.quota import checks
 from raftalloc.core.scheduler import backfill, ordering
-from raftalloc.core.scheduler.feasibility import Blocked, ask_of, ends_at, try_start
-from raftalloc.core.scheduler.requeue import again_of
+from raftalloc.core.scheduler.feasibility import Blocked, compile_request, end_time_ms, try_start
+from raftalloc.core.scheduler.requeue import build_requeue_spec
 from raftalloc.core.state import queue_buckets
-from raftalloc.core.state.queue_buckets import Line, Slots
+from raftalloc.core.state.queue_buckets import QueueBucket, SlotMask
 from raftalloc.core.state.quotas import DEFAULT, QUOTAS_MAX
 from raftalloc.core.state.root import State
 
@@ -48,17 +48,17 @@ ADMITTED_MAX = 1_000
 """Maximum grants from the queue per settle. The rest continue in the next log entry."""
 FREED_ROWS_MAX = 64
 """Above this many freed rows, retrying every bucket is cheaper than matching rows to buckets."""
-_FOR_EVER = 1 << 62
-_BY_THIS_AND_THAT = Blocked(queue_buckets.UNKNOWN, 1)
+_FOREVER = 1 << 62
+_MIXED_BLOCKERS = Blocked(queue_buckets.UNKNOWN, 1)
 """Marks a bucket whose requests have different blockers. Any release retries it."""
 
 
 # Grants
 
 
-def quota_limit(state: State, agent_type: str) -> Rejection | None:
+def check_agent_type(state: State, agent_type: str) -> Rejection | None:
     """Reject an unconfigured agent type if those are disallowed or the quota tree is full."""
-    if state.quotas.allowances and state.quotas.refuses_unknown():
+    if state.quotas.specs and state.quotas.rejects_unknown():
         row = state.quotas.row(agent_type)
         if row < 0 or state.quotas.implicit[row]:
             return Rejection(rejections.UNKNOWN_QUOTA, "agent_type.unknown", agent_type)
@@ -75,17 +75,17 @@ def ensure_quota(state: State, agent_type: str) -> Generator[Event, None, None]:
 
 def ensure_workload(state: State) -> Generator[Event, None, None]:
     """Recompute the typical workload if it is stale."""
-    if state.workload.is_stale(state.live_count()):
+    if state.demand_mix.is_stale(state.live_count()):
         yield WorkloadSet(state.live_count(), typical_shapes(state))
 
 
-def grant(
+def build_grant(
     state: State, queued: Queued, placement: Placement, member: int, waited_ms: int
 ) -> Granted:
     """Build the `Granted` event for one member."""
-    end_ms = ends_at(state, queued)
+    end_ms = end_time_ms(state, queued)
     if queued.reservation_id:
-        window_end = state.reservations.by_id[queued.reservation_id].made.end_ms
+        window_end = state.reservations.by_id[queued.reservation_id].event.end_ms
         end_ms = min(end_ms, window_end) if end_ms else window_end
     expires_ms = state.now_ms + queued.lease_ttl_ms if queued.lease_ttl_ms else 0
     ids, demand, models = state.fleet.ids, queued.demand, queued.gpu_models
@@ -113,36 +113,41 @@ def grant(
         protected=queued.protected,
         labels=queued.terms.labels,
         alternative=placement.alternative,
-        again=again_of(state, queued, waited_ms) if queued.requeue else NOT_AGAIN,
-        wish=wish_of(models, queued.constraints, queued.policy, queued.terms),
+        again=build_requeue_spec(state, queued, waited_ms) if queued.requeue else NO_REQUEUE,
+        wish=build_saved_request(models, queued.constraints, queued.policy, queued.terms),
     )
 
 
 def start_members(
-    state: State, queued: Queued, ask: Ask, started: int, waited_ms: int, most: int = COUNT_MAX
+    state: State,
+    queued: Queued,
+    demand: Demand,
+    started: int,
+    waited_ms: int,
+    limit: int = COUNT_MAX,
 ) -> Generator[Event, None, tuple[int, Blocked | None]]:
     """Grant members until all run, one is blocked, or `limit` (or one gang) have started.
 
     Return the total number started and the blocker, if any.
     """
-    enough = started + most
-    while started < min(queued.count, enough):
-        result = try_start(state, queued, ask)
+    target = started + limit
+    while started < min(queued.count, target):
+        result = try_start(state, queued, demand)
         if isinstance(result, Blocked):
             return started, result
-        promised = backfill.protections(state, queued)
-        if promised:
-            yield from promised
+        plan_events = backfill.plan_starts_ahead(state, queued)
+        if plan_events:
+            yield from plan_events
             continue
         if state.quotas.row(queued.agent_type) < 0:
             yield from ensure_quota(state, queued.agent_type)
         for placement in result:
-            granted = grant(state, queued, placement, started, waited_ms)
+            granted = build_grant(state, queued, placement, started, waited_ms)
             yield granted
             if state.quotas.soft:
-                yield from checks.passed(state, granted)
+                yield from checks.report_soft_violations(state, granted)
             started += 1
-        if ask.minds_fragments:
+        if demand.is_fragmentation_aware:
             # Refresh only after a grant. A restored replica makes more failed attempts but must
             # emit the same events.
             yield from ensure_workload(state)
@@ -161,170 +166,180 @@ def admit(state: State) -> Generator[Event, None, tuple[dict[int, Blocked], bool
     blockers by bucket slot, and whether the pass completed.
     """
     blocked: dict[int, Blocked] = {}
-    turns = Turns(state)
-    table, admitted = state.queue.lines, 0
-    candidates = worth_trying(state)
+    cursors = BucketCursors(state)
+    buckets, admitted = state.queue.buckets, 0
+    candidates = retry_candidates(state)
     while admitted < ADMITTED_MAX:
-        slot = ordering.next_of(state, candidates)
+        slot = ordering.next_slot(state, candidates)
         if slot < 0:
             break
-        line = table.at(slot)
-        waiting = state.queue.requests[turns.of(line)]
-        queued, before = waiting.queued, waiting.started
-        ask = ask_of(state, queued)
-        assert isinstance(ask, Ask), "a pending request has an unknown resource kind"
-        if not _could_help(state, slot, ask):
+        bucket = buckets.at(slot)
+        pending = state.queue.requests[cursors.current(bucket)]
+        queued, before = pending.queued, pending.started
+        demand = compile_request(state, queued)
+        assert isinstance(demand, Demand), "a pending request has an unknown resource kind"
+        if not _may_be_unblocked(state, slot, demand):
             candidates[slot] = False
             continue
-        waited_ms = state.now_ms - waiting.queued_ms
-        promised = len(state.promises.by_id)
+        waited_ms = state.now_ms - pending.queued_ms
+        planned_count = len(state.planned_starts.by_id)
         # Under fair share, each grant can move another agent type to the front.
-        most = 1 if state.queue.by_share() else queued.count
-        started, stop = yield from start_members(state, queued, ask, before, waited_ms, most)
+        limit = 1 if state.queue.uses_shares() else queued.count
+        started, blocker = yield from start_members(state, queued, demand, before, waited_ms, limit)
         if queued.gang and before < started < queued.count:
             left = queued.count - started
             yield Withdrawn(
                 queued.request_id, GANG_REDUCED, left, queued.agent_id, queued.workflow_id
             )
-        stop = turns.go_on(line, queued, ask, stop)
-        if stop is not None:
-            blocked[slot] = stop
+        blocker = cursors.advance(bucket, queued, demand, blocker)
+        if blocker is not None:
+            blocked[slot] = blocker
             candidates[slot] = False
         if started > before:
-            if _changes_ahead(state, queued, promised):
+            if _affects_planned_starts(state, queued, planned_count):
                 blocked.clear()
-                turns.end()
-                turns = Turns(state)
+                cursors.reset()
+                cursors = BucketCursors(state)
             # The grant consumed capacity, so recompute the candidates.
             admitted += started - before
-            candidates = worth_trying(state)
+            candidates = retry_candidates(state)
             # A new allocation can satisfy a topology rule, so those buckets stay candidates.
-            others = [one for one, found in blocked.items() if not found.by_others]
-            candidates[others] = False
-    turns.end()
+            still_blocked = [
+                blocked_slot
+                for blocked_slot, reason in blocked.items()
+                if not reason.has_other_causes
+            ]
+            candidates[still_blocked] = False
+    cursors.reset()
     return blocked, admitted < ADMITTED_MAX
 
 
-def _changes_ahead(state: State, queued: Queued, promised: int) -> bool:
+def _affects_planned_starts(state: State, queued: Queued, planned_count: int) -> bool:
     """Return whether a grant consumed a planned start or may have demoted its owner."""
     requests = state.queue.requests
-    return len(state.promises.by_id) < promised or any(
-        stand_together(state, requests[ident].queued.agent_type, queued.agent_type)
-        for ident in state.promises.by_id
+    return len(state.planned_starts.by_id) < planned_count or any(
+        ranks_interact(state, requests[request_id].queued.agent_type, queued.agent_type)
+        for request_id in state.planned_starts.by_id
     )
 
 
-def worth_trying(state: State) -> Slots:
+def retry_candidates(state: State) -> SlotMask:
     """Return a `(slots,)` mask of possibly unblocked buckets, with no false negatives."""
-    table, freed = state.queue.lines, state.freed
+    buckets, freed = state.queue.buckets, state.freed
     if freed.everything or len(freed.rows) > FREED_ROWS_MAX:
-        return table.all_slots()
-    slots = table.unknown()
+        return buckets.all_slots()
+    slots = buckets.unknown()
     matrix = state.fleet.matrix
     for row in freed.rows:
         if state.fleet.is_node[row]:
-            slots |= table.helped_by_node(matrix.free[row])
+            slots |= buckets.unblocked_by_node(matrix.free[row])
         else:
-            slots |= table.helped_by_provider(matrix.capacity[row])
+            slots |= buckets.unblocked_by_provider(matrix.capacity[row])
     if freed.quotas:
-        slots |= table.helped_by_quotas(freed.quotas)
+        slots |= buckets.unblocked_by_quotas(freed.quotas)
     return slots
 
 
-def _could_help(state: State, slot: int, ask: Ask) -> bool:
+def _may_be_unblocked(state: State, slot: int, demand: Demand) -> bool:
     """Check a capacity-blocked bucket against the freed rows' devices and constraints."""
-    if state.freed.everything or state.queue.lines.status[slot] != queue_buckets.ROOM:
+    if state.freed.everything or state.queue.buckets.status[slot] != queue_buckets.CAPACITY:
         return True
-    return any(_row_suits(state, row, ask) for row in state.freed.rows)
+    return any(_row_matches(state, row, demand) for row in state.freed.rows)
 
 
-def _row_suits(state: State, row: int, ask: Ask) -> bool:
+def _row_matches(state: State, row: int, demand: Demand) -> bool:
     fleet = state.fleet
     if not fleet.is_node[row]:
-        return bool(ask.provider_parts)
+        return bool(demand.provider_parts)
     free = fleet.matrix.free[row]
-    if not ask.node_parts or any(free[column] < amount for column, amount in ask.node_parts):
+    if not demand.node_parts or any(free[column] < amount for column, amount in demand.node_parts):
         return False
-    if ask.constraints and not fleet.constraint_mask(ask.constraints)[row]:
+    if demand.constraints and not fleet.constraint_mask(demand.constraints)[row]:
         return False
-    if not ask.gpu:
+    if not demand.gpu:
         return True
-    models = fleet.model_mask(ask.models)[row : row + 1]
-    return bool(fits_devices(fleet.device_free[row : row + 1], models, ask.gpu)[0])
+    models = fleet.model_mask(demand.models)[row : row + 1]
+    return bool(fits_devices(fleet.device_free[row : row + 1], models, demand.gpu)[0])
 
 
 @dataclass(slots=True)
-class _Walk:
+class _Cursor:
     """A position in one bucket. `shortest_ms` is the shortest duration blocked so far."""
 
-    line: Line
+    bucket: QueueBucket
     request_id: int
-    behind: Iterator[int]
+    remaining: Iterator[int]
     shortest_ms: int
 
 
-class Turns:
+class BucketCursors:
     """Tracks the request to try next in each bucket during one scheduling pass."""
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._walks: dict[int, _Walk] = {}
+        self._cursors: dict[int, _Cursor] = {}
 
-    def of(self, line: Line) -> int:
+    def current(self, bucket: QueueBucket) -> int:
         """Return the ID of the bucket's next request to try."""
-        walk = self._walks.get(line.slot)
-        return walk.request_id if walk else line.first
+        cursor = self._cursors.get(bucket.slot)
+        return cursor.request_id if cursor else bucket.head
 
-    def go_on(self, line: Line, queued: Queued, ask: Ask, stop: Blocked | None) -> Blocked | None:
+    def advance(
+        self, bucket: QueueBucket, queued: Queued, demand: Demand, blocker: Blocked | None
+    ) -> Blocked | None:
         """Record an attempt. Return the bucket's blocker, or None to keep trying it."""
-        walk = self._walks.get(line.slot)
-        if stop is None and walk is None:
+        cursor = self._cursors.get(bucket.slot)
+        if blocker is None and cursor is None:
             return None
-        if stop is not None and walk is None:
-            apart = self._stop_of_a_short_run(line, queued, ask, stop)
-            if apart is not None:
-                return apart
-            walk = self._walks[line.slot] = self._walk(line, queued)
-        assert walk is not None, "the bucket has no cursor"
-        if stop is not None:
-            walk.shortest_ms = min(walk.shortest_ms, _run_ms(queued))
-        return self._step(walk)
+        if blocker is not None and cursor is None:
+            bucket_blocker = self._probe_shortest_run(bucket, queued, demand, blocker)
+            if bucket_blocker is not None:
+                return bucket_blocker
+            cursor = self._cursors[bucket.slot] = self._new_cursor(bucket, queued)
+        assert cursor is not None, "the bucket has no cursor"
+        if blocker is not None:
+            cursor.shortest_ms = min(cursor.shortest_ms, _duration_ms(queued))
+        return self._next_shorter(cursor)
 
-    def end(self) -> None:
+    def reset(self) -> None:
         """Point every bucket back at its first request."""
-        for walk in self._walks.values():
-            if walk.line.requests:
-                self._state.queue.lines.set_turn(walk.line.slot, walk.line.first)
+        for cursor in self._cursors.values():
+            if cursor.bucket.requests:
+                self._state.queue.buckets.set_candidate(cursor.bucket.slot, cursor.bucket.head)
 
-    def _stop_of_a_short_run(
-        self, line: Line, queued: Queued, ask: Ask, stop: Blocked
+    def _probe_shortest_run(
+        self, bucket: QueueBucket, queued: Queued, demand: Demand, blocker: Blocked
     ) -> Blocked | None:
         """Return the blocker of the whole bucket, or None if a 1 ms request would fit."""
         state = self._state
-        ahead = (
-            state.reservations.any_booked() or bool(state.promises.by_id) or state.tell_runs_apart
+        duration_matters = (
+            state.reservations.any_upcoming()
+            or bool(state.planned_starts.by_id)
+            or state.has_budgets
         )
-        if len(line.requests) == 1 or not ahead:
-            return stop
-        short = try_start(state, replace(queued, duration_ms=1), ask)
-        if not isinstance(short, Blocked):
+        if len(bucket.requests) == 1 or not duration_matters:
+            return blocker
+        probe = try_start(state, replace(queued, duration_ms=1), demand)
+        if not isinstance(probe, Blocked):
             return None
-        same = (short.line, short.quota_row) == (stop.line, stop.quota_row)
-        return stop if same else _BY_THIS_AND_THAT
+        same = (probe.reason, probe.quota_row) == (blocker.reason, blocker.quota_row)
+        return blocker if same else _MIXED_BLOCKERS
 
-    def _walk(self, line: Line, queued: Queued) -> _Walk:
-        behind = iter([ident for ident in line.requests if ident > queued.request_id])
-        return _Walk(line, queued.request_id, behind, _FOR_EVER + 1)
+    def _new_cursor(self, bucket: QueueBucket, queued: Queued) -> _Cursor:
+        remaining = iter(
+            [request_id for request_id in bucket.requests if request_id > queued.request_id]
+        )
+        return _Cursor(bucket, queued.request_id, remaining, _FOREVER + 1)
 
-    def _step(self, walk: _Walk) -> Blocked | None:
+    def _next_shorter(self, cursor: _Cursor) -> Blocked | None:
         requests = self._state.queue.requests
-        for ident in walk.behind:
-            if _run_ms(requests[ident].queued) < walk.shortest_ms:
-                walk.request_id = ident
-                self._state.queue.lines.set_turn(walk.line.slot, ident)
+        for request_id in cursor.remaining:
+            if _duration_ms(requests[request_id].queued) < cursor.shortest_ms:
+                cursor.request_id = request_id
+                self._state.queue.buckets.set_candidate(cursor.bucket.slot, request_id)
                 return None
-        return _BY_THIS_AND_THAT
+        return _MIXED_BLOCKERS
 
 
-def _run_ms(queued: Queued) -> int:
-    return queued.duration_ms or _FOR_EVER
+def _duration_ms(queued: Queued) -> int:
+    return queued.duration_ms or _FOREVER

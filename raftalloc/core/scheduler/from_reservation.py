@@ -11,84 +11,88 @@ import numpy as np
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
-from raftalloc.core.placement.demand import Ask
+from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import choose_devices
 from raftalloc.core.placement.free_capacity import Placement
-from raftalloc.core.scheduler.rejections import off_constraints
-from raftalloc.core.state.reservations import SERVING, Reservation
+from raftalloc.core.scheduler.rejections import constraint_rejection
+from raftalloc.core.state.reservations import SERVING_STATES, Reservation
 from raftalloc.core.state.root import State
 
 
-def draw_blocker(state: State, queued: Queued, ask: Ask) -> Rejection | None:
+def check_draw(state: State, queued: Queued, demand: Demand) -> Rejection | None:
     """Return a rejection unless the reservation can supply every member of the request."""
-    ident = str(queued.reservation_id)
+    subject = str(queued.reservation_id)
     reservation = state.reservations.by_id.get(queued.reservation_id)
     if reservation is None:
-        return Rejection(rejections.UNKNOWN_RESERVATION, "reservation_id", ident)
-    if reservation.made.principal != queued.principal:
-        return Rejection(rejections.WRONG_OWNER, "reservation_id", f"reservation {ident}")
+        return Rejection(rejections.UNKNOWN_RESERVATION, "reservation_id", subject)
+    if reservation.event.principal != queued.principal:
+        return Rejection(rejections.WRONG_OWNER, "reservation_id", f"reservation {subject}")
     if not reservation.open:
-        window = (("start_ms", reservation.made.start_ms), ("end_ms", reservation.made.end_ms))
-        return Rejection(rejections.RESERVATION_NOT_OPEN, "reservation_id", ident, window)
+        window = (("start_ms", reservation.event.start_ms), ("end_ms", reservation.event.end_ms))
+        return Rejection(rejections.RESERVATION_NOT_OPEN, "reservation_id", subject, window)
     for kind, amount in queued.demand:
-        left = reservation.remaining.get(kind, 0)
-        if left < amount * queued.count:
-            asked = min(amount * queued.count, NUMBER_MAX)
-            numbers = ((f"asked.{kind}", asked), (f"left.{kind}", left))
-            return Rejection(rejections.RESERVATION_EXHAUSTED, f"resources.{kind}", ident, numbers)
-    return _row_blocker(state, reservation, ask, queued.count)
+        remaining = reservation.remaining.get(kind, 0)
+        if remaining < amount * queued.count:
+            requested = min(amount * queued.count, NUMBER_MAX)
+            numbers = ((f"asked.{kind}", requested), (f"left.{kind}", remaining))
+            return Rejection(
+                rejections.RESERVATION_EXHAUSTED, f"resources.{kind}", subject, numbers
+            )
+    return _check_rows(state, reservation, demand, queued.count)
 
 
-def _row_blocker(state: State, reservation: Reservation, ask: Ask, count: int) -> Rejection | None:
+def _check_rows(
+    state: State, reservation: Reservation, demand: Demand, count: int
+) -> Rejection | None:
     """Check the constraints, node states and devices of a reservation with enough left."""
-    node = state.fleet.row(reservation.made.node_id)
-    if ask.node_parts and not state.fleet.constraint_mask(ask.constraints)[node]:
-        column, amount = ask.node_parts[0]
-        return off_constraints(state, column, amount, largest=0, matching=0)
-    for column, _ in ask.parts:
+    node = state.fleet.row(reservation.event.node_id)
+    if demand.node_parts and not state.fleet.constraint_mask(demand.constraints)[node]:
+        column, amount = demand.node_parts[0]
+        return constraint_rejection(state, column, amount, largest=0, matching=0)
+    for column, _ in demand.parts:
         supplier = reservation.supplier(state.kinds.names[column])
-        if state.fleet.states[state.fleet.row(supplier)] not in SERVING:
+        if state.fleet.states[state.fleet.row(supplier)] not in SERVING_STATES:
             # Lost and draining nodes accept no new allocations.
             return Rejection(rejections.NODE_STATE, "reservation_id", supplier)
-    if ask.gpu and not _devices_suffice(state, reservation, ask, count):
-        ident = str(reservation.made.reservation_id)
-        numbers = (("asked.gpu", ask.gpu), ("left.gpu", reservation.remaining.get("gpu", 0)))
-        return Rejection(rejections.RESERVATION_EXHAUSTED, "resources.gpu", ident, numbers)
+    if demand.gpu and not _devices_suffice(state, reservation, demand, count):
+        subject = str(reservation.event.reservation_id)
+        numbers = (("asked.gpu", demand.gpu), ("left.gpu", reservation.remaining.get("gpu", 0)))
+        return Rejection(rejections.RESERVATION_EXHAUSTED, "resources.gpu", subject, numbers)
     return None
 
 
-def draw_placement(state: State, queued: Queued, ask: Ask) -> Placement:
+def draw_placement(state: State, queued: Queued, demand: Demand) -> Placement:
     """Place one member on the reservation's rows and devices."""
     reservation = state.reservations.by_id[queued.reservation_id]
     suppliers = {
         column: state.fleet.row(reservation.supplier(state.kinds.names[column]))
-        for column, _ in ask.parts
+        for column, _ in demand.parts
     }
-    node = state.fleet.row(reservation.made.node_id) if ask.node_parts else -1
-    devices = _held_devices(state, reservation, reservation.devices, ask)
+    node = state.fleet.row(reservation.event.node_id) if demand.node_parts else -1
+    devices = _choose_reserved_devices(state, reservation, reservation.devices, demand)
     assert devices is not None, "the reservation's devices were checked but do not fit"
     return Placement(node, suppliers, devices)
 
 
-def _devices_suffice(state: State, reservation: Reservation, ask: Ask, count: int) -> bool:
-    left = dict(reservation.devices)
+def _devices_suffice(state: State, reservation: Reservation, demand: Demand, count: int) -> bool:
+    remaining = dict(reservation.devices)
     for _ in range(count):
-        devices = _held_devices(state, reservation, left, ask)
+        devices = _choose_reserved_devices(state, reservation, remaining, demand)
         if devices is None:
             return False
         for device, amount in devices:
-            left[device] -= amount
+            remaining[device] -= amount
     return True
 
 
-def _held_devices(
-    state: State, reservation: Reservation, left: dict[int, int], ask: Ask
+def _choose_reserved_devices(
+    state: State, reservation: Reservation, remaining: dict[int, int], demand: Demand
 ) -> tuple[tuple[int, int], ...] | None:
     """Select one member's devices from the reservation's remaining units."""
-    if not ask.gpu:
+    if not demand.gpu:
         return ()
-    row = state.fleet.row(reservation.made.node_id)
+    row = state.fleet.row(reservation.event.node_id)
     free = np.zeros_like(state.fleet.device_free[row])
-    for device, amount in left.items():
+    for device, amount in remaining.items():
         free[device] = amount
-    return choose_devices(free, state.fleet.model_mask(ask.models)[row], ask.gpu)
+    return choose_devices(free, state.fleet.model_mask(demand.models)[row], demand.gpu)

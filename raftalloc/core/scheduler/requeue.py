@@ -12,15 +12,15 @@ that the work is finished.
 from __future__ import annotations
 
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.nested import nested_of_text
-from raftalloc.core.model.saved_request import Again
+from raftalloc.core.model.nested import decode_nested
+from raftalloc.core.model.saved_request import RequeueSpec
 from raftalloc.core.state import queue
 from raftalloc.core.state.root import State
 
 
-def again_of(state: State, queued: Queued, waited_ms: int) -> Again:
+def build_requeue_spec(state: State, queued: Queued, waited_ms: int) -> RequeueSpec:
     """Capture the request fields needed to requeue an allocation."""
-    return Again(
+    return RequeueSpec(
         wait_ms=queued.deadline_ms - state.now_ms + waited_ms,
         demand=queued.demand,
         gpu_models=queued.gpu_models,
@@ -31,33 +31,33 @@ def again_of(state: State, queued: Queued, waited_ms: int) -> Again:
     )
 
 
-def asked_again(state: State, row: int) -> Queued | None:
+def build_requeued_request(state: State, row: int) -> Queued | None:
     """Build a victim's new request, or return None if it opted out or the queue is full."""
-    leases, names = state.leases, state.names
-    kept = leases.get(row, "again")
-    if not kept or state.waiting_count() >= queue.WAITING_MAX:
+    allocations, names = state.allocations, state.strings
+    spec_id = allocations.get(row, "again")
+    if not spec_id or state.pending_count() >= queue.PENDING_MAX:
         return None
-    again: Again = nested_of_text(Again, names.text(kept))
+    spec: RequeueSpec = decode_nested(RequeueSpec, names.text(spec_id))
     return Queued(
         request_id=state.next_id,
         count=1,
         gang=False,
-        agent_id=names.text(leases.get(row, "agent")),
-        agent_type=names.text(leases.get(row, "agent_type")),
-        workflow_id=names.text(leases.get(row, "workflow")),
-        principal=names.text(leases.get(row, "principal")),
-        priority=leases.get(row, "priority"),
-        demand=again.demand,
-        gpu_models=again.gpu_models,
-        constraints=again.constraints,
-        duration_ms=again.duration_ms,
-        lease_ttl_ms=leases.get(row, "lease_ttl_ms"),
-        policy=again.policy,
+        agent_id=names.text(allocations.get(row, "agent")),
+        agent_type=names.text(allocations.get(row, "agent_type")),
+        workflow_id=names.text(allocations.get(row, "workflow")),
+        principal=names.text(allocations.get(row, "principal")),
+        priority=allocations.get(row, "priority"),
+        demand=spec.demand,
+        gpu_models=spec.gpu_models,
+        constraints=spec.constraints,
+        duration_ms=spec.duration_ms,
+        lease_ttl_ms=allocations.get(row, "lease_ttl_ms"),
+        policy=spec.policy,
         reservation_id=0,
-        deadline_ms=state.now_ms + again.wait_ms,
-        protected=bool(leases.get(row, "protected")),
-        terms=again.terms,
+        deadline_ms=state.now_ms + spec.wait_ms,
+        protected=bool(allocations.get(row, "protected")),
+        terms=spec.terms,
         requeue=True,
-        again_of=leases.get(row, "id"),
-        behind=max(0, leases.get(row, "preemptor")),  # Negative IDs denote quotas.
+        again_of=allocations.get(row, "id"),
+        behind=max(0, allocations.get(row, "preemptor")),  # Negative IDs denote quotas.
     )

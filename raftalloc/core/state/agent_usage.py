@@ -12,42 +12,42 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from raftalloc.core.model.quota_spec import NO_COUNT
+from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT
 
 
 @dataclass(slots=True)
-class Holding:
+class AgentUsage:
     """One agent's allocation count and amounts (by kind column) under one quota."""
 
     allocations: int = 0
     amounts: dict[int, int] = field(default_factory=dict)
 
 
-class Holders:
+class AgentUsageTracker:
     """Per-agent limits by quota row, and usage by agent and quota row."""
 
-    __slots__ = ("by_agent", "counts", "limits")
+    __slots__ = ("by_agent", "count_limits", "limits")
 
     def __init__(self) -> None:
         self.limits: dict[int, dict[int, int]] = {}
-        self.counts: dict[int, int] = {}
-        self.by_agent: dict[str, dict[int, Holding]] = {}
+        self.count_limits: dict[int, int] = {}
+        self.by_agent: dict[str, dict[int, AgentUsage]] = {}
 
     @property
     def active(self) -> bool:
         """Whether any quota sets a per-agent limit."""
-        return bool(self.limits or self.counts)
+        return bool(self.limits or self.count_limits)
 
-    def rule(self, row: int, limits: Mapping[int, int], count: int) -> None:
+    def set_limits(self, row: int, limits: Mapping[int, int], count: int) -> None:
         """Replace a quota's per-agent limits. The caller rebuilds usage if they are the first."""
         if limits:
             self.limits[row] = dict(limits)
         else:
             self.limits.pop(row, None)
-        if count != NO_COUNT:
-            self.counts[row] = count
+        if count != NO_COUNT_LIMIT:
+            self.count_limits[row] = count
         else:
-            self.counts.pop(row, None)
+            self.count_limits.pop(row, None)
         if not self.active:
             self.by_agent.clear()
 
@@ -56,22 +56,22 @@ class Holders:
     ) -> None:
         """Add signed amounts to an agent's usage under a quota."""
         rows = self.by_agent.setdefault(agent, {})
-        holding = rows.setdefault(row, Holding())
-        holding.allocations += allocations
+        usage = rows.setdefault(row, AgentUsage())
+        usage.allocations += allocations
         for column, amount in amounts.items():
-            holding.amounts[column] = holding.amounts.get(column, 0) + amount
-            if not holding.amounts[column]:
-                del holding.amounts[column]
-        if not holding.allocations and not holding.amounts:
+            usage.amounts[column] = usage.amounts.get(column, 0) + amount
+            if not usage.amounts[column]:
+                del usage.amounts[column]
+        if not usage.allocations and not usage.amounts:
             del rows[row]
             if not rows:
                 del self.by_agent[agent]
 
-    def of(self, agent: str) -> dict[int, Holding]:
+    def for_agent(self, agent: str) -> dict[int, AgentUsage]:
         """Return an agent's usage by quota row."""
         return self.by_agent.get(agent, {})
 
-    def deciding(self, chain: list[int]) -> Iterator[tuple[int, int, int]]:
+    def effective_limits(self, chain: list[int]) -> Iterator[tuple[int, int, int]]:
         """Yield (quota row, column, limit) for each kind's nearest limit in a leaf-first chain."""
         seen: dict[int, None] = {}
         for row in chain:
@@ -80,9 +80,9 @@ class Holders:
                     seen[column] = None
                     yield row, column, limit
 
-    def deciding_count(self, chain: list[int]) -> tuple[int, int] | None:
+    def effective_count_limit(self, chain: list[int]) -> tuple[int, int] | None:
         """Return the nearest (quota row, limit) on allocation count, or None if unlimited."""
         for row in chain:
-            if row in self.counts:
-                return row, self.counts[row]
+            if row in self.count_limits:
+                return row, self.count_limits[row]
         return None

@@ -16,110 +16,117 @@ from typing import Any, Final, cast
 import numpy as np
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.columnar.table import grown
-from raftalloc.core.model.nested import nested_of_text
+from raftalloc.core.columnar.table import grow_column
+from raftalloc.core.model.nested import decode_nested
 from raftalloc.core.model.placement_spec import Label
 from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
 
-PLACES: Final = KINDS_PER_REQUEST_MAX
+PARTS_MAX: Final = KINDS_PER_REQUEST_MAX
 _ROWS_MIN: Final = 64
 
 
-class Served:
+class SupplierIndex:
     """Allocation rows by supplier. `heads` is (suppliers,); the links are (rows, PARTS_MAX)."""
 
-    __slots__ = ("_cells", "after", "before", "first")
+    __slots__ = ("_views", "heads", "next_links", "prev_links")
 
     def __init__(self) -> None:
-        self.first: Column = np.zeros(_ROWS_MIN, np.int32)
-        self.after: Column = np.zeros((0, PLACES), np.int32, order="F")
-        self.before: Column = self.after.copy(order="F")
-        self._look_at_cells()
+        self.heads: Column = np.zeros(_ROWS_MIN, np.int32)
+        self.next_links: Column = np.zeros((0, PARTS_MAX), np.int32, order="F")
+        self.prev_links: Column = self.next_links.copy(order="F")
+        self._rebind_views()
 
-    def make_room(self, rows: int, suppliers: int) -> None:
+    def ensure_size(self, rows: int, suppliers: int) -> None:
         """Grow the arrays to fit `rows` allocations and `suppliers` fleet rows."""
-        if len(self.after) < rows:
-            self.after, self.before = grown(self.after, rows), grown(self.before, rows)
-        while len(self.first) < suppliers:
-            self.first = grown(self.first, 2 * len(self.first))
-        if len(self._cells[0]) < len(self.first) or self._cells[1].shape != self.after.shape:
-            self._look_at_cells()
+        if len(self.next_links) < rows:
+            self.next_links, self.prev_links = (
+                grow_column(self.next_links, rows),
+                grow_column(self.prev_links, rows),
+            )
+        while len(self.heads) < suppliers:
+            self.heads = grow_column(self.heads, 2 * len(self.heads))
+        if len(self._views[0]) < len(self.heads) or self._views[1].shape != self.next_links.shape:
+            self._rebind_views()
 
     def rows(self, supplier: int) -> list[int]:
         """Return a supplier's allocation rows, in unspecified order."""
-        first, after, _ = self._cells
-        part = first[supplier] if 0 <= supplier < len(first) else 0
+        heads, next_links, _ = self._views
+        part = heads[supplier] if 0 <= supplier < len(heads) else 0
         found = []
         while part:
-            row, place = divmod(part - 1, PLACES)
+            row, position = divmod(part - 1, PARTS_MAX)
             found.append(row)
-            part = after[row, place]
+            part = next_links[row, position]
         return found
 
-    def put(self, row: int, suppliers: Sequence[int]) -> None:
+    def add(self, row: int, suppliers: Sequence[int]) -> None:
         """Index an allocation, given the supplier of each part."""
-        for place, supplier in _first_places(suppliers):
-            self.make_room(0, supplier + 1)
-            hang(row, place, supplier, *self._cells)
+        for position, supplier in _first_positions(suppliers):
+            self.ensure_size(0, supplier + 1)
+            link_part(row, position, supplier, *self._views)
 
-    def take(self, row: int, suppliers: Sequence[int]) -> None:
+    def remove(self, row: int, suppliers: Sequence[int]) -> None:
         """Undo `add`."""
-        for place, supplier in _first_places(suppliers):
-            unhang(row, place, supplier, *self._cells)
+        for position, supplier in _first_positions(suppliers):
+            unlink_part(row, position, supplier, *self._views)
 
-    def fill(self, rows: Column, places: Column, suppliers: Column) -> None:
+    def rebuild(self, rows: Column, positions: Column, suppliers: Column) -> None:
         """Rebuild the lists from parallel arrays with one part per allocation and supplier."""
-        self.first = np.zeros(len(self.first), np.int32)
-        self.after = np.zeros((len(self.after), PLACES), np.int32, order="F")
-        self.before = np.zeros((len(self.after), PLACES), np.int32, order="F")
-        self._look_at_cells()
+        self.heads = np.zeros(len(self.heads), np.int32)
+        self.next_links = np.zeros((len(self.next_links), PARTS_MAX), np.int32, order="F")
+        self.prev_links = np.zeros((len(self.next_links), PARTS_MAX), np.int32, order="F")
+        self._rebind_views()
         if not len(rows):
             return
-        self.make_room(0, int(suppliers.max()) + 1)
+        self.ensure_size(0, int(suppliers.max()) + 1)
         order = suppliers.argsort(kind="stable")
-        rows, places, suppliers = rows[order], places[order], suppliers[order]
-        parts, same = 1 + PLACES * rows + places, suppliers[1:] == suppliers[:-1]
-        self.after[rows[:-1][same], places[:-1][same]] = parts[1:][same]
-        self.before[rows[1:][same], places[1:][same]] = parts[:-1][same]
-        begins = np.append(True, ~same)
-        self.first[suppliers[begins]] = parts[begins]
+        rows, positions, suppliers = rows[order], positions[order], suppliers[order]
+        parts, same = 1 + PARTS_MAX * rows + positions, suppliers[1:] == suppliers[:-1]
+        self.next_links[rows[:-1][same], positions[:-1][same]] = parts[1:][same]
+        self.prev_links[rows[1:][same], positions[1:][same]] = parts[:-1][same]
+        is_head = np.append(True, ~same)
+        self.heads[suppliers[is_head]] = parts[is_head]
 
-    def _look_at_cells(self) -> None:
-        self._cells = self.first.data, self.after.data, self.before.data
+    def _rebind_views(self) -> None:
+        self._views = self.heads.data, self.next_links.data, self.prev_links.data
 
 
-def _first_places(suppliers: Sequence[int]) -> list[tuple[int, int]]:
+def _first_positions(suppliers: Sequence[int]) -> list[tuple[int, int]]:
     """Return (position, supplier) for the first occurrence of each supplier."""
     return [
-        (place, supplier)
-        for place, supplier in enumerate(suppliers)
-        if not place or supplier not in suppliers[:place]
+        (position, supplier)
+        for position, supplier in enumerate(suppliers)
+        if not position or supplier not in suppliers[:position]
     ]
 
 
-def hang(row: int, place: int, supplier: int, first: Any, after: Any, before: Any) -> None:
+def link_part(
+    row: int, position: int, supplier: int, heads: Any, next_links: Any, prev_links: Any
+) -> None:
     """Insert a part at the head of a supplier's list."""
-    part, other = 1 + PLACES * row + place, first[supplier]
-    if other > 0:
-        after[row, place] = other
-        before[(other - 1) // PLACES, (other - 1) % PLACES] = part
-    first[supplier] = part
+    part, old_head = 1 + PARTS_MAX * row + position, heads[supplier]
+    if old_head > 0:
+        next_links[row, position] = old_head
+        prev_links[(old_head - 1) // PARTS_MAX, (old_head - 1) % PARTS_MAX] = part
+    heads[supplier] = part
 
 
-def unhang(row: int, place: int, supplier: int, first: Any, after: Any, before: Any) -> None:
+def unlink_part(
+    row: int, position: int, supplier: int, heads: Any, next_links: Any, prev_links: Any
+) -> None:
     """Remove a part from a supplier's list."""
-    later, earlier = after[row, place], before[row, place]
-    if later > 0:
-        before[(later - 1) // PLACES, (later - 1) % PLACES] = earlier
-        after[row, place] = 0
-    if earlier > 0:
-        after[(earlier - 1) // PLACES, (earlier - 1) % PLACES] = later
-        before[row, place] = 0
+    next_part, prev_part = next_links[row, position], prev_links[row, position]
+    if next_part > 0:
+        prev_links[(next_part - 1) // PARTS_MAX, (next_part - 1) % PARTS_MAX] = prev_part
+        next_links[row, position] = 0
+    if prev_part > 0:
+        next_links[(prev_part - 1) // PARTS_MAX, (prev_part - 1) % PARTS_MAX] = next_part
+        prev_links[row, position] = 0
     else:
-        first[supplier] = later
+        heads[supplier] = next_part
 
 
-class Labelled:
+class LabelIndex:
     """Allocation rows by label."""
 
     def __init__(self) -> None:
@@ -141,6 +148,6 @@ class Labelled:
         return list(self._rows.get(label, ()))
 
 
-def labels_of_text(text: str) -> tuple[Label, ...]:
+def decode_labels(text: str) -> tuple[Label, ...]:
     """Decode an allocation's labels from their interned string."""
-    return cast("tuple[Label, ...]", nested_of_text(tuple[Label, ...], text))
+    return cast("tuple[Label, ...]", decode_nested(tuple[Label, ...], text))

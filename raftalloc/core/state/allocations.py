@@ -15,13 +15,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.columnar.deadline_index import Due
-from raftalloc.core.columnar.hash_index import Lookup
+from raftalloc.core.columnar.deadline_index import DeadlineIndex
+from raftalloc.core.columnar.hash_index import HashIndex
 from raftalloc.core.columnar.table import Table
 from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
 from raftalloc.core.model.records import EndedRecord
-from raftalloc.core.state.allocation_indexes import Served
-from raftalloc.core.state.tombstones import Endings
+from raftalloc.core.state.allocation_indexes import SupplierIndex
+from raftalloc.core.state.tombstones import Tombstones
 
 Mask = NDArray[np.bool_]
 Part = tuple[int, int, int]
@@ -78,23 +78,23 @@ _NARROW = (
 """Commonly populated columns whose small values fit a narrower integer type."""
 
 
-class Leases:
+class AllocationTable:
     """Active allocations, indexed by ID, supplier, deadline, reservation and preemptor."""
 
     def __init__(self) -> None:
-        self.table = Table(_WIDTHS, appended=_APPENDED, narrow=_NARROW)
-        self.lookup = Lookup(self.table.columns["id"])
-        self.served = Served()
-        self.due = Due(self.deadlines_ms)
+        self.table = Table(_WIDTHS, optional=_APPENDED, narrow=_NARROW)
+        self.id_index = HashIndex(self.table.columns["id"])
+        self.supplier_index = SupplierIndex()
+        self.deadline_index = DeadlineIndex(self.deadlines_ms)
         self.by_reservation: dict[int, dict[int, None]] = {}
         self.victims: dict[int, dict[int, None]] = {}
-        self.ended = Endings()
+        self.tombstones = Tombstones()
         # Derived: number of allocations with a fixed duration.
-        self.ending = 0
+        self.timed_count = 0
         # IDs of migrating allocations whose replacement ended. `settle` cancels these migrations.
-        self.bereft: dict[int, None] = {}
+        self.orphaned_migrations: dict[int, None] = {}
 
-        self._look_at_columns()
+        self._rebind_indexes()
 
     @property
     def rows(self) -> dict[int, int]:
@@ -104,18 +104,18 @@ class Leases:
 
     def row(self, allocation_id: int) -> int:
         """Return an active allocation's row, or -1."""
-        return self.lookup.row(allocation_id)
+        return self.id_index.row(allocation_id)
 
-    def rows_of(self, allocation_ids: Column) -> Column:
+    def find_rows(self, allocation_ids: Column) -> Column:
         """Return the row of each ID, or -1 where it is not active."""
-        return self.lookup.rows(allocation_ids)
+        return self.id_index.rows(allocation_ids)
 
     def get(self, row: int, column: str) -> int:
         return self.table.columns[column].item(row)
 
     def set(self, row: int, column: str, value: int) -> None:
         """Write one cell, preserving the old row for any snapshot in progress."""
-        self.table.keep(row)
+        self.table.before_write(row)
         self.table.columns[column][row] = value
 
     def parts(self, row: int) -> list[Part]:
@@ -133,23 +133,23 @@ class Leases:
 
     def devices(self, row: int) -> list[int]:
         """Return an allocation's GPU numbers."""
-        return devices_of(self.get(row, "devices"))
+        return unpack_devices(self.get(row, "devices"))
 
     def deadline_ms(self, row: int) -> int:
         """Return the earliest lease, duration, preemption or migration deadline, or 0."""
-        by_itself = earlier(self.get(row, "expires_ms"), self.known_end_ms(row))
-        return earlier(by_itself, self.get(row, "migrate_ms"))
+        end_ms = earlier_deadline(self.get(row, "expires_ms"), self.known_end_ms(row))
+        return earlier_deadline(end_ms, self.get(row, "migrate_ms"))
 
     def known_end_ms(self, row: int) -> int:
         """Return the earlier of the duration and preemption deadlines, or 0."""
-        return earlier(self.get(row, "ends_ms"), self.get(row, "preempt_ms"))
+        return earlier_deadline(self.get(row, "ends_ms"), self.get(row, "preempt_ms"))
 
     def known_ends(self) -> Column:
         """Return `known_end_ms` for every row, with shape (rows,)."""
         ends, preempt = (
-            self.table.columns[name][: self.table.high] for name in ("ends_ms", "preempt_ms")
+            self.table.columns[name][: self.table.high_water] for name in ("ends_ms", "preempt_ms")
         )
-        return _earlier_of(ends, preempt)
+        return _earlier_deadlines(ends, preempt)
 
     def deadlines_ms(self, rows: Column) -> Column:
         """Return `deadline_ms` for each of `rows`."""
@@ -157,21 +157,23 @@ class Leases:
             self.table.columns[name][rows]
             for name in ("expires_ms", "ends_ms", "preempt_ms", "migrate_ms")
         )
-        return _earlier_of(_earlier_of(expires, ends), _earlier_of(preempt, migrate))
+        return _earlier_deadlines(
+            _earlier_deadlines(expires, ends), _earlier_deadlines(preempt, migrate)
+        )
 
-    def renew_run(self, rows: Column, expires_ms: Column) -> None:
+    def renew_batch(self, rows: Column, expires_ms: Column) -> None:
         """Set lease expiry times, which must not be earlier than the current ones."""
-        self.table.keep(rows)
+        self.table.before_write(rows)
         self.table.columns["expires_ms"][rows] = expires_ms
-        self.due.put_off(rows)
+        self.deadline_index.postpone(rows)
 
-    def watch(self, row: int) -> None:
+    def update_deadline(self, row: int) -> None:
         """Update the deadline index for a new or changed allocation."""
-        self.due.note(row, self.deadline_ms(row))
+        self.deadline_index.set_deadline(row, self.deadline_ms(row))
 
     def live_rows(self) -> Column:
         """Return the occupied rows in ascending order."""
-        live = np.ones(self.table.high, np.bool_)
+        live = np.ones(self.table.high_water, np.bool_)
         live[self.table.free] = False
         return np.flatnonzero(live)
 
@@ -180,82 +182,86 @@ class Leases:
 
         Each has shape (parts,). `is_first` marks an allocation's first part from each supplier.
         """
-        found = list(self._by_place(rows))
-        of_row, anew = (np.concatenate([one[at] for one in found]) for at in (1, 2))
+        found = list(self._parts_by_position(rows))
+        part_rows, is_first = (np.concatenate([group[item] for group in found]) for item in (1, 2))
         kinds, amounts, suppliers = (
-            np.concatenate([self.table.columns[name][held, place] for place, held, _ in found])
+            np.concatenate(
+                [self.table.columns[name][occupied, position] for position, occupied, _ in found]
+            )
             for name in ("kinds", "amounts", "suppliers")
         )
-        return of_row, kinds, amounts, suppliers, anew
+        return part_rows, kinds, amounts, suppliers, is_first
 
-    def _by_place(self, rows: Column) -> Iterator[tuple[int, Column, Mask]]:
+    def _parts_by_position(self, rows: Column) -> Iterator[tuple[int, Column, Mask]]:
         """Yield (position, rows with a part there, whether it is their first from its supplier)."""
         columns = self.table.columns
         counts, suppliers = columns["kind_count"][rows], columns["suppliers"]
-        for place in range(max(1, int(counts.max(initial=0)))):
-            held = rows[counts > place]
-            here, anew = suppliers[held, place], np.ones(len(held), np.bool_)
-            for earlier_place in range(place):
-                anew &= suppliers[held, earlier_place] != here
-            yield place, held, anew
+        for position in range(max(1, int(counts.max(initial=0)))):
+            occupied = rows[counts > position]
+            current, is_first = suppliers[occupied, position], np.ones(len(occupied), np.bool_)
+            for earlier_position in range(position):
+                is_first &= suppliers[occupied, earlier_position] != current
+            yield position, occupied, is_first
 
     def add(self, allocation_id: int) -> int:
         """Add a row. The caller must fill its columns and then call `link`."""
         assert self.row(allocation_id) < 0, "duplicate allocation ID"
         row = self.table.add()
-        self._look_at_columns()
+        self._rebind_indexes()
         self.table.columns["id"][row] = allocation_id
-        self.lookup.put(row)
+        self.id_index.insert(row)
         return row
 
-    def make_room(self, more: int, suppliers: int) -> Column:
+    def reserve(self, extra: int, suppliers: int) -> Column:
         """Grow to fit `extra` more allocations and `suppliers` fleet rows.
 
         Return the result of `HashIndex.reserve_without_rehash`.
         """
-        self.table.make_room(more)
-        self._look_at_columns()
-        self.served.make_room(0, suppliers)
-        return self.lookup.renew(more)
+        self.table.reserve(extra)
+        self._rebind_indexes()
+        self.supplier_index.ensure_size(0, suppliers)
+        return self.id_index.reserve_without_rehash(extra)
 
-    def keep_run(self, allocation_ids: Column) -> None:
+    def preserve_batch(self, allocation_ids: Column) -> None:
         """Preserve rows that a batch may release, if a snapshot is in progress."""
-        if self.table.is_read:
-            rows = self.rows_of(allocation_ids)
-            self.table.keep(rows[rows >= 0])
+        if self.table.has_snapshots:
+            rows = self.find_rows(allocation_ids)
+            self.table.before_write(rows[rows >= 0])
 
-    def carried_on(self, free_count: int, high: int) -> None:
+    def sync_counts(self, free_count: int, high: int) -> None:
         """Update the row counts after the fast-path kernel has written to the arrays."""
-        self.table.free_count, self.table.high = free_count, high
-        self.lookup.count = self.table.count()
+        self.table.free_count, self.table.high_water = free_count, high
+        self.id_index.count = self.table.count()
 
-    def _look_at_columns(self) -> None:
+    def _rebind_indexes(self) -> None:
         """Point the indexes at the current arrays, which are replaced when the table grows."""
-        if self.lookup.ids is not self.table.columns["id"] or not len(self.served.after):
-            self.lookup.look_at(self.table.columns["id"])
-            self.due.look_at(self.table.columns["id"])
-            self.served.make_room(self.table.rows_allocated(), 0)
+        if self.id_index.ids is not self.table.columns["id"] or not len(
+            self.supplier_index.next_links
+        ):
+            self.id_index.rebind(self.table.columns["id"])
+            self.deadline_index.rebind(self.table.columns["id"])
+            self.supplier_index.ensure_size(self.table.rows_allocated(), 0)
 
     def link(self, row: int, parts: Sequence[Part]) -> None:
         """Index a filled row by supplier, reservation and preemptor."""
-        self.served.put(row, [supplier for _, _, supplier in parts])
+        self.supplier_index.add(row, [supplier for _, _, supplier in parts])
         reservation_id = self.get(row, "reservation_id")
         if reservation_id:
             self.by_reservation.setdefault(reservation_id, {})[row] = None
         preemptor = self.get(row, "preemptor")
         if preemptor:
             self.victims.setdefault(preemptor, {})[row] = None
-        self.ending += self.get(row, "ends_ms") > 0
+        self.timed_count += self.get(row, "ends_ms") > 0
 
     def unlink(self, row: int) -> None:
         """Remove a row from the supplier index and from `timed_count`."""
-        self.served.take(row, [supplier for _, _, supplier in self.parts(row)])
-        self.ending -= self.get(row, "ends_ms") > 0
+        self.supplier_index.remove(row, [supplier for _, _, supplier in self.parts(row)])
+        self.timed_count -= self.get(row, "ends_ms") > 0
 
     def clear_parts(self, row: int) -> None:
         """Zero an allocation's resources before a resize writes the new ones."""
-        its_parts = ("kinds", "amounts", "suppliers", "kind_count", "devices", "device_amount")
-        self.table.clear(row, its_parts, self.get(row, "kind_count"))
+        part_columns = ("kinds", "amounts", "suppliers", "kind_count", "devices", "device_amount")
+        self.table.clear(row, part_columns, self.get(row, "kind_count"))
 
     def remove(self, row: int, reason: str, at_ms: int) -> None:
         """Remove an allocation and leave a tombstone."""
@@ -263,26 +269,26 @@ class Leases:
         self.unlink(row)
         reservation_id = self.get(row, "reservation_id")
         if reservation_id:
-            drawn = self.by_reservation[reservation_id]
-            del drawn[row]
-            if not drawn:
+            reservation_rows = self.by_reservation[reservation_id]
+            del reservation_rows[row]
+            if not reservation_rows:
                 del self.by_reservation[reservation_id]
         if self.get(row, "preemptor"):
             self.set_victim(row, 0, 0)
-        self._part(row)
-        self.lookup.take(row)
-        self.due.forget(row)
+        self._unlink_migration(row)
+        self.id_index.remove(row)
+        self.deadline_index.remove(row)
         self.table.remove(row, self.get(row, "kind_count"))
-        self.ended.add(EndedRecord(allocation_id, reason, at_ms, replacement))
+        self.tombstones.add(EndedRecord(allocation_id, reason, at_ms, replacement))
 
     def set_victim(self, row: int, preemptor: int, preempt_ms: int) -> None:
         """Schedule an allocation's preemption, or cancel it with (0, 0)."""
-        before = self.get(row, "preemptor")
-        if before:
-            rows = self.victims[before]
+        previous = self.get(row, "preemptor")
+        if previous:
+            rows = self.victims[previous]
             del rows[row]
             if not rows:
-                del self.victims[before]
+                del self.victims[previous]
         if preemptor:
             self.victims.setdefault(preemptor, {})[row] = None
         self.set(row, "preemptor", preemptor)
@@ -290,56 +296,61 @@ class Leases:
 
     def set_migration(self, row: int, replacement: int, migrate_ms: int) -> None:
         """Start a migration, or cancel it with (0, 0). A `migrate_ms` of 0 sets no deadline."""
-        other = self.row(self.get(row, "replacement"))
-        if other >= 0 and not replacement:
-            self.set(other, "replaces", 0)
+        replacement_row = self.row(self.get(row, "replacement"))
+        if replacement_row >= 0 and not replacement:
+            self.set(replacement_row, "replaces", 0)
         self.set(row, "replacement", replacement)
         self.set(row, "migrate_ms", migrate_ms)
-        self.bereft.pop(self.get(row, "id"), None)
+        self.orphaned_migrations.pop(self.get(row, "id"), None)
 
-    def _part(self, row: int) -> None:
+    def _unlink_migration(self, row: int) -> None:
         """Complete a migration if the original is ending, or orphan it if the replacement is."""
         if self.get(row, "replacement"):
             self.set_migration(row, 0, 0)
         replaces = self.get(row, "replaces")
         if replaces:
-            self.bereft[replaces] = None
+            self.orphaned_migrations[replaces] = None
 
-    def victims_of(self, preemptor: int) -> list[int]:
+    def victim_ids(self, preemptor: int) -> list[int]:
         """Return the sorted IDs of a preemptor's victims."""
         return sorted(self.get(row, "id") for row in self.victims.get(preemptor, ()))
 
-    def on(self, supplier: int) -> list[int]:
+    def ids_on_supplier(self, supplier: int) -> list[int]:
         """Return the sorted IDs of the allocations on a node or provider."""
-        return sorted(self.get(row, "id") for row in self.served.rows(supplier))
+        return sorted(self.get(row, "id") for row in self.supplier_index.rows(supplier))
 
-    def drawn_from(self, reservation_id: int) -> list[int]:
+    def ids_in_reservation(self, reservation_id: int) -> list[int]:
         """Return the sorted IDs of the allocations made from a reservation."""
         return sorted(self.get(row, "id") for row in self.by_reservation.get(reservation_id, ()))
 
-    def relink(self) -> None:
+    def rebuild_indexes(self) -> None:
         """Rebuild the derived indexes after a restore."""
         rows, columns = self.live_rows(), self.table.columns
-        self._look_at_columns()
-        self.lookup.fill(rows)
+        self._rebind_indexes()
+        self.id_index.rebuild(rows)
         self.by_reservation, self.victims = {}, {}
-        of_places = [(held[anew], place) for place, held, anew in self._by_place(rows)]
-        held = np.concatenate([some for some, _ in of_places])
-        places = np.repeat([place for _, place in of_places], [len(some) for some, _ in of_places])
-        self.served.fill(held, places, columns["suppliers"][held, places])
+        by_position = [
+            (occupied[is_first], position)
+            for position, occupied, is_first in self._parts_by_position(rows)
+        ]
+        occupied = np.concatenate([subset for subset, _ in by_position])
+        positions = np.repeat(
+            [position for _, position in by_position], [len(subset) for subset, _ in by_position]
+        )
+        self.supplier_index.rebuild(occupied, positions, columns["suppliers"][occupied, positions])
         for name, found in (("reservation_id", self.by_reservation), ("preemptor", self.victims)):
             for row in rows[columns[name][rows] != 0].tolist():
                 found.setdefault(self.get(row, name), {})[row] = None
-        self.ending = int((columns["ends_ms"][rows] > 0).sum())
+        self.timed_count = int((columns["ends_ms"][rows] > 0).sum())
 
 
-def _earlier_of(one_ms: Column, other_ms: Column) -> Column:
+def _earlier_deadlines(a_ms: Column, b_ms: Column) -> Column:
     """Apply `earlier_deadline` elementwise."""
-    both: Column = np.minimum(one_ms, other_ms)
-    return np.where(both > 0, both, np.maximum(one_ms, other_ms))
+    minimum: Column = np.minimum(a_ms, b_ms)
+    return np.where(minimum > 0, minimum, np.maximum(a_ms, b_ms))
 
 
-def device_set(devices: Iterable[int]) -> int:
+def pack_devices(devices: Iterable[int]) -> int:
     """Pack device numbers 0..63 into a signed 64-bit mask."""
     bits = 0
     for device in devices:
@@ -347,11 +358,11 @@ def device_set(devices: Iterable[int]) -> int:
     return bits - (1 << 64) if bits >> 63 else bits
 
 
-def devices_of(bits: int) -> list[int]:
+def unpack_devices(bits: int) -> list[int]:
     """Return the device numbers in a mask."""
     return [device for device in range(64) if bits >> device & 1] if bits else []
 
 
-def earlier(one_ms: int, other_ms: int) -> int:
+def earlier_deadline(a_ms: int, b_ms: int) -> int:
     """Return the earlier of two deadlines, where 0 means never."""
-    return min(one_ms, other_ms) if one_ms and other_ms else one_ms or other_ms
+    return min(a_ms, b_ms) if a_ms and b_ms else a_ms or b_ms

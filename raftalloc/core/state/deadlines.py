@@ -11,7 +11,7 @@ import heapq
 from collections.abc import Callable
 
 from raftalloc.core.columnar.columns import Column
-from raftalloc.core.columnar.deadline_index import NEVER, Due
+from raftalloc.core.columnar.deadline_index import NEVER, DeadlineIndex
 
 # Timer types, in tie-break order. Ends precede starts so that capacity is freed first.
 ALLOCATION = 0
@@ -20,78 +20,82 @@ DRAIN = 2
 RESERVATION_START = 3
 WAIT = 4
 AGE = 5
-SEEK = 6
-MEASURED = 7
-DRAIN_TRY = 8
+VICTIM_SEARCH = 6
+LOAD_REPORT = 7
+DRAIN_RETRY = 8
 DELEGATION = 9
 OVERRUN = 10
 BURST = 11
 ADJUSTMENT = 12
 
-PATIENT = (MEASURED, DRAIN_TRY, DELEGATION, ADJUSTMENT)
+PASSIVE_TIMERS = (LOAD_REPORT, DRAIN_RETRY, DELEGATION, ADJUSTMENT)
 """Timers that do not need the cluster clock to be kept current before they are due."""
 
-Item = tuple[int, int, int | str]
+Timer = tuple[int, int, int | str]
 """(time in ms, timer type, subject). The subject is a numeric ID, node ID or quota name."""
 
 
 class Deadlines:
     """A timer heap. `current(timer_type, subject)` returns the valid deadline, or 0 if none."""
 
-    def __init__(self, current: Callable[[int, int | str], int], due: Due | None = None) -> None:
-        self._heap: list[Item] = []
+    def __init__(
+        self, current: Callable[[int, int | str], int], allocations: DeadlineIndex | None = None
+    ) -> None:
+        self._heap: list[Timer] = []
         self._current = current
-        self._due = due
-        self._impatient = 0
+        self._allocations = allocations
+        self._clock_sensitive_count = 0
 
-    def push(self, at_ms: int, sort: int, subject: int | str) -> None:
+    def push(self, at_ms: int, timer_type: int, subject: int | str) -> None:
         """Schedule a timer, unless `at_ms` is 0."""
         if at_ms:
-            heapq.heappush(self._heap, (at_ms, sort, subject))
-            self._impatient += sort not in PATIENT
+            heapq.heappush(self._heap, (at_ms, timer_type, subject))
+            self._clock_sensitive_count += timer_type not in PASSIVE_TIMERS
 
-    def first(self, now_ms: int = 0) -> Item | None:
+    def first(self, now_ms: int = 0) -> Timer | None:
         """Return the earliest timer, or None. `now_ms` is a lower bound on the current time."""
-        allocation = self._due.first(now_ms) if self._due is not None else None
-        item = self._first_of_heap()
-        if allocation is None or (item is not None and item[0] < allocation[0]):
-            return item
+        allocation = self._allocations.earliest(now_ms) if self._allocations is not None else None
+        timer = self._peek_heap()
+        if allocation is None or (timer is not None and timer[0] < allocation[0]):
+            return timer
         return allocation[0], ALLOCATION, allocation[1]
 
-    def _first_of_heap(self) -> Item | None:
+    def _peek_heap(self) -> Timer | None:
         while self._heap:
-            at_ms, sort, subject = self._heap[0]
-            if self._current(sort, subject) == at_ms:
+            at_ms, timer_type, subject = self._heap[0]
+            if self._current(timer_type, subject) == at_ms:
                 return self._heap[0]
             heapq.heappop(self._heap)
-            self._impatient -= sort not in PATIENT
+            self._clock_sensitive_count -= timer_type not in PASSIVE_TIMERS
         return None
 
     @property
-    def any_impatient(self) -> bool:
+    def any_clock_sensitive(self) -> bool:
         """Whether any timer outside `PASSIVE_TIMERS` exists, counting stale heap entries."""
-        return self._impatient > 0 or (self._due is not None and self._due.least_ms.item(0) < NEVER)
+        return self._clock_sensitive_count > 0 or (
+            self._allocations is not None and self._allocations.earliest_ms.item(0) < NEVER
+        )
 
-    def due(self, now_ms: int) -> Item | None:
+    def due(self, now_ms: int) -> Timer | None:
         """Return the earliest timer if it is due.
 
         This runs twice per command, and is O(1) when no timer is due.
         """
         if (not self._heap or self._heap[0][0] > now_ms) and (
-            self._due is None or self._due.least_ms.item(0) > now_ms
+            self._allocations is None or self._allocations.earliest_ms.item(0) > now_ms
         ):
             return None
-        item = self.first(now_ms)
-        return item if item is not None and item[0] <= now_ms else None
+        timer = self.first(now_ms)
+        return timer if timer is not None and timer[0] <= now_ms else None
 
     def allocations_due(self, now_ms: int) -> Column:
         """Return a batch of due allocation rows that precede all other timers, in firing order."""
-        assert self._due is not None, "this heap has no allocation deadline index"
-        other = self._first_of_heap()
-        return self._due.rows_due(min(now_ms, other[0]) if other else now_ms)
+        assert self._allocations is not None, "this heap has no allocation deadline index"
+        other = self._peek_heap()
+        return self._allocations.rows_due(min(now_ms, other[0]) if other else now_ms)
 
     def clear(self) -> None:
         self._heap.clear()
-        self._impatient = 0
-        if self._due is not None:
-            self._due.clear()
+        self._clock_sensitive_count = 0
+        if self._allocations is not None:
+            self._allocations.clear()

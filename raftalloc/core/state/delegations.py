@@ -35,17 +35,17 @@ class Delegation:
         allocation_count: Number of active allocations. Derived.
     """
 
-    made: BudgetDelegated
-    left: dict[str, int]
+    event: BudgetDelegated
+    remaining: dict[str, int]
     closed: bool = False
     rate: dict[str, int] = field(default_factory=dict)
-    ends: dict[str, int] = field(default_factory=dict)
-    holders: int = 0
+    weighted_ends: dict[str, int] = field(default_factory=dict)
+    allocation_count: int = 0
 
     def unspent(self, kind: str, now_ms: int) -> int:
         """Return the balance plus prepaid future usage, in unit-ms."""
-        ahead = self.ends.get(kind, 0) - self.rate.get(kind, 0) * now_ms
-        return self.left.get(kind, 0) + max(0, ahead)
+        prepaid = self.weighted_ends.get(kind, 0) - self.rate.get(kind, 0) * now_ms
+        return self.remaining.get(kind, 0) + max(0, prepaid)
 
 
 class Delegations:
@@ -60,67 +60,75 @@ class Delegations:
 
     def add(self, event: BudgetDelegated) -> Delegation:
         """Create a delegation with its full balance."""
-        one = Delegation(event, {kind: amount * SECOND_MS for kind, amount in event.amounts})
-        self.by_id[event.delegation_id] = self.by_token[event.digest] = one
+        delegation = Delegation(event, {kind: amount * SECOND_MS for kind, amount in event.amounts})
+        self.by_id[event.delegation_id] = self.by_token[event.digest] = delegation
         self.by_quota.setdefault(event.quota, {})[event.delegation_id] = None
-        return one
+        return delegation
 
-    def open(self, token: str) -> Delegation | None:
+    def find_open(self, token: str) -> Delegation | None:
         """Return the delegation for a token digest, or None if unknown or closed."""
         found = self.by_token.get(token)
         return None if found is None or found.closed else found
 
-    def give_back(self, delegation_id: int, amounts: Mapping[str, int]) -> None:
+    def credit(self, delegation_id: int, amounts: Mapping[str, int]) -> None:
         """Add signed amounts to a delegation, or to its nearest open ancestor if it is closed.
 
         With no open ancestor, the amounts implicitly return to the quota.
         """
-        one = self.by_id.get(delegation_id)
-        while one is not None and one.closed:
-            one = self.by_id.get(one.made.parent)
-        for kind, amount in amounts.items() if one is not None else ():
-            assert one is not None, "the loop runs only if a delegation was found"
-            one.left[kind] += amount
+        delegation = self.by_id.get(delegation_id)
+        while delegation is not None and delegation.closed:
+            delegation = self.by_id.get(delegation.event.parent)
+        for kind, amount in amounts.items() if delegation is not None else ():
+            assert delegation is not None, "the loop runs only if a delegation was found"
+            delegation.remaining[kind] += amount
 
-    def below(self, delegation_id: int) -> list[int]:
+    def open_subtree(self, delegation_id: int) -> list[int]:
         """Return the IDs of the open delegations in a subtree, children before parents."""
         found = {delegation_id: None}
-        for ident, one in self.by_id.items():  # Ascending IDs: parents come first.
-            if one.made.parent in found:
-                found[ident] = None
-        return [ident for ident in reversed(found) if not self.by_id[ident].closed]
+        for other_id, delegation in self.by_id.items():  # Ascending IDs: parents come first.
+            if delegation.event.parent in found:
+                found[other_id] = None
+        return [other_id for other_id in reversed(found) if not self.by_id[other_id].closed]
 
-    def forget_idle(self, delegation_id: int) -> None:
+    def prune(self, delegation_id: int) -> None:
         """Remove a delegation and its ancestors while they are closed, unused and childless."""
-        one = self.by_id.get(delegation_id)
-        while one is not None and one.closed and not one.holders:
-            if any(other.made.parent == one.made.delegation_id for other in self.by_id.values()):
+        delegation = self.by_id.get(delegation_id)
+        while delegation is not None and delegation.closed and not delegation.allocation_count:
+            if any(
+                other.event.parent == delegation.event.delegation_id
+                for other in self.by_id.values()
+            ):
                 return
-            of_quota = self.by_quota[one.made.quota]
-            del self.by_id[one.made.delegation_id], self.by_token[one.made.digest]
-            del of_quota[one.made.delegation_id]
-            if not of_quota:
-                del self.by_quota[one.made.quota]
-            one = self.by_id.get(one.made.parent)
+            quota_ids = self.by_quota[delegation.event.quota]
+            del self.by_id[delegation.event.delegation_id], self.by_token[delegation.event.digest]
+            del quota_ids[delegation.event.delegation_id]
+            if not quota_ids:
+                del self.by_quota[delegation.event.quota]
+            delegation = self.by_id.get(delegation.event.parent)
 
-    def parts(self) -> list[list[object]]:
+    def to_snapshot(self) -> list[list[object]]:
         """Serialize balances and closed flags. Balances may exceed 64 bits, so use strings."""
         return [
-            [[[kind, str(left)] for kind, left in one.left.items()], one.closed]
-            for one in self.by_id.values()
+            [
+                [[kind, str(remaining)] for kind, remaining in delegation.remaining.items()],
+                delegation.closed,
+            ]
+            for delegation in self.by_id.values()
         ]
 
     def restore(
         self, events: Sequence[BudgetDelegated], parts: Sequence[Sequence[list[list[str]]]]
     ) -> None:
         """Load delegations from their creation events and the output of `to_snapshot`."""
-        for event, (left, closed) in zip(events, parts, strict=True):
-            one = self.add(event)
-            one.left = {kind: int(amount) for kind, amount in left}
-            one.closed = bool(closed)
+        for event, (remaining, closed) in zip(events, parts, strict=True):
+            delegation = self.add(event)
+            delegation.remaining = {kind: int(amount) for kind, amount in remaining}
+            delegation.closed = bool(closed)
 
-    def set_aside(self, below: Mapping[str, None], kind: str, now_ms: int) -> Iterator[int]:
+    def unspent_amounts(
+        self, quota_names: Mapping[str, None], kind: str, now_ms: int
+    ) -> Iterator[int]:
         """Yield the unspent unit-ms of each delegation from the given quotas."""
-        for one in self.by_id.values():
-            if one.made.quota in below:
-                yield one.unspent(kind, now_ms)
+        for delegation in self.by_id.values():
+            if delegation.event.quota in quota_names:
+                yield delegation.unspent(kind, now_ms)

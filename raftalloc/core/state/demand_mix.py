@@ -9,18 +9,18 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from raftalloc.core.model.events import WorkloadSet
-from raftalloc.core.model.placement_spec import Typical
+from raftalloc.core.model.placement_spec import TypicalDemand
 
 SHAPES_MAX = 32
 """Number of demands kept. More do not improve placement on published GPU traces."""
 
 
 @dataclass(slots=True)
-class Workload:
+class DemandMix:
     """The latest `WorkloadSet`. `epoch` is a derived counter for cache invalidation."""
 
     live: int = 0
-    shapes: tuple[Typical, ...] = ()
+    shapes: tuple[TypicalDemand, ...] = ()
     declared: bool = False
     epoch: int = field(default=0, compare=False)
 

@@ -18,26 +18,26 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from raftalloc.core.encoding.fields import picked
+from raftalloc.core.encoding.fields import select_strings
 from raftalloc.core.model.commands import Constraint
 from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import READY, NodeRegistered
 from raftalloc.core.model.placement_spec import Toleration
 from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX
-from raftalloc.core.state.allocations import devices_of
+from raftalloc.core.state.allocations import unpack_devices
 from raftalloc.core.state.matrix import Column, Matrix, exact_sum
-from raftalloc.core.state.node_index import Ranking
-from raftalloc.core.state.node_load import Measures
+from raftalloc.core.state.node_index import NodeIndex
+from raftalloc.core.state.node_load import LoadReports
 
 Mask = NDArray[np.bool_]
 _DEVICES_MIN = 8
 _MASKS_MAX = 512
 """Size at which each mask cache is cleared."""
 
-COLUMNS: Final = ("node", "kind_count", "devices", "device_amount")
+LOCATION_COLUMNS: Final = ("node", "kind_count", "devices", "device_amount")
 """Allocation table columns that, with the suppliers, identify a location."""
-PLACES_MAX: Final = 1 << 14
+LOCATIONS_MAX: Final = 1 << 14
 """Limits the location cache to a few MB."""
 
 
@@ -46,11 +46,11 @@ class Fleet:
 
     def __init__(self) -> None:
         self.matrix = Matrix()
-        self.ranking = Ranking()
-        self.measures = Measures()
+        self.node_index = NodeIndex()
+        self.load_reports = LoadReports()
         self.drains: dict[int, DrainTried] = {}
         self.ids: list[str] = []
-        self.places = Places(self.ids_of)
+        self.locations = LocationCache(self.ids_for_rows)
         self.registered: list[NodeRegistered | None] = []
         self.states: list[int] = []
         self.deadlines_ms: list[int] = []
@@ -74,7 +74,7 @@ class Fleet:
         self._providers: list[int] = []
         self._constraint_masks: dict[tuple[Constraint, ...], Mask] = {}
         self._model_masks: dict[tuple[str, ...], Mask] = {}
-        self._standing_masks: dict[tuple[tuple[Constraint, ...], tuple[Toleration, ...]], Mask] = {}
+        self._eligible_masks: dict[tuple[tuple[Constraint, ...], tuple[Toleration, ...]], Mask] = {}
         self._tainted: dict[bool, dict[int, None]] = {False: {}, True: {}}
         self._taint_counts: dict[tuple[bool, tuple[Toleration, ...]], Column] = {}
         self._domains: dict[str, Column] = {}
@@ -85,11 +85,11 @@ class Fleet:
         """Return the row of a node or provider, or -1."""
         return self._rows.get(node_id, -1)
 
-    def ids_of(self, rows: list[int]) -> Sequence[str]:
+    def ids_for_rows(self, rows: list[int]) -> Sequence[str]:
         """Return the ID of each row, with an empty string for -1."""
         if -1 in rows:
             return [self.ids[row] if row >= 0 else "" for row in rows]
-        return picked(self.ids, rows)
+        return select_strings(self.ids, rows)
 
     def rows_in_order(self) -> list[int]:
         """Return the occupied rows in registration order."""
@@ -119,30 +119,32 @@ class Fleet:
                 self._model_masks.clear()
             mask = np.zeros(self.device_free.shape, np.bool_)
             for row in self._rows.values():
-                self._mend_models(mask, row, models)
+                self._update_model_mask(mask, row, models)
             self._model_masks[models] = mask
         return mask
 
-    def standing_mask(
+    def eligible_mask(
         self, constraints: tuple[Constraint, ...], tolerations: tuple[Toleration, ...]
     ) -> Mask:
         """Return a read-only (rows,) mask of ready, matching nodes with no untolerated taint."""
-        mask = self._standing_masks.get((constraints, tolerations))
+        mask = self._eligible_masks.get((constraints, tolerations))
         if mask is None:
-            if len(self._standing_masks) >= _MASKS_MAX:
-                self._standing_masks.clear()
-            mask = self.is_node & self.is_ready & (self.taints_minded(tolerations) == 0)
+            if len(self._eligible_masks) >= _MASKS_MAX:
+                self._eligible_masks.clear()
+            mask = self.is_node & self.is_ready & (self.count_untolerated_taints(tolerations) == 0)
             if constraints:
                 mask &= self.constraint_mask(constraints)
             mask.flags.writeable = False
-            self._standing_masks[constraints, tolerations] = mask
+            self._eligible_masks[constraints, tolerations] = mask
         return mask
 
-    def is_tainted(self, *, soft: bool = False) -> bool:
+    def has_taints(self, *, soft: bool = False) -> bool:
         """Return whether any node has a hard taint or, with `soft`, a soft one."""
         return bool(self._tainted[soft])
 
-    def taints_minded(self, tolerations: tuple[Toleration, ...], *, soft: bool = False) -> Column:
+    def count_untolerated_taints(
+        self, tolerations: tuple[Toleration, ...], *, soft: bool = False
+    ) -> Column:
         """Count each node's untolerated hard or soft taints. The result has shape (rows,)."""
         counts = self._taint_counts.get((soft, tolerations))
         if counts is None:
@@ -150,7 +152,7 @@ class Fleet:
                 self._taint_counts.clear()
             counts = np.zeros(len(self.is_node), np.int64)
             for row in self._tainted[soft]:
-                event = self._event(row)
+                event = self._registration(row)
                 taints = event.soft_taints if soft else event.taints
                 counts[row] = sum(not tolerates(tolerations, taint) for taint in taints)
             self._taint_counts[soft, tolerations] = counts
@@ -183,18 +185,18 @@ class Fleet:
         """Add or update a node or provider and return its row. `capacity` is keyed by column."""
         row = self.row(event.node_id)
         if row < 0:
-            row = self._take_row(event)
-        self._make_room(max(len(self.ids), row + 1), kinds, len(event.devices))
-        self._count_capacity(row, -1)
+            row = self._allocate_row(event)
+        self._ensure_size(max(len(self.ids), row + 1), kinds, len(event.devices))
+        self._update_totals(row, -1)
         self.registered[row] = event
         self._attributes[row] = dict(event.attributes)
         self.is_node[row] = not event.provider
         self.serial[row] = self.serials[row]
         self.is_ready[row] = self.states[row] == READY
         self.matrix.set_capacity(row, capacity)
-        self._count_capacity(row, +1)
-        self._settle_devices(row)
-        self._mend_masks(row)
+        self._update_totals(row, +1)
+        self._update_device_free(row)
+        self._update_masks(row)
         return row
 
     def set_state(self, row: int, state: int, deadline_ms: int) -> None:
@@ -203,7 +205,7 @@ class Fleet:
         self.deadlines_ms[row] = deadline_ms
         self.drains.pop(row, None)
         self.is_ready[row] = state == READY
-        self._standing_masks.clear()
+        self._eligible_masks.clear()
         self.version += 1
 
     def remove(self, row: int) -> None:
@@ -212,22 +214,22 @@ class Fleet:
         event = self.registered[row]
         assert event is not None, "cannot remove an unused row"
         del self._rows[self.ids[row]]
-        self.places.clear()  # The row will be reused with another ID.
+        self.locations.clear()  # The row will be reused with another ID.
         if event.provider:
             self._providers.remove(row)
             self.provider_count -= 1
         else:
             self.node_count -= 1
-        self._count_capacity(row, -1)
+        self._update_totals(row, -1)
         self.ids[row], self.registered[row], self._attributes[row] = "", None, {}
         self.states[row] = self.deadlines_ms[row] = self.serials[row] = 0
         self.serial[row] = 0
         self.is_node[row] = self.is_ready[row] = False
         self.matrix.set_capacity(row, {})
-        self.measures.forget(row)
+        self.load_reports.discard(row)
         self.drains.pop(row, None)
-        self._settle_devices(row)
-        self._mend_masks(row)
+        self._update_device_free(row)
+        self._update_masks(row)
         self.free_rows.append(row)
 
     def change_device(self, row: int, device: int, *, used: int = 0, held: int = 0) -> None:
@@ -236,7 +238,7 @@ class Fleet:
         self.device_held[row, device] += held
         assert self.device_used[row, device] >= 0, "negative device usage"
         assert self.device_held[row, device] >= 0, "negative held device capacity"
-        self._settle_devices(row)
+        self._update_device_free(row)
 
     def restore(
         self,
@@ -258,13 +260,13 @@ class Fleet:
         self.ids = [event.node_id if event else "" for event in registered]
         self._attributes = [dict(event.attributes) if event else {} for event in registered]
         devices = np.array([len(event.devices) if event else 0 for event in registered], np.int64)
-        self._make_room(rows, kinds, int(devices.max(initial=0)))
+        self._ensure_size(rows, kinds, int(devices.max(initial=0)))
         self._rows = {event.node_id: row for row, event in enumerate(registered) if event}
         used = list(self._rows.values())
         self.serial[used] = np.array(serials, np.int64)[used]
-        self.is_node[used] = [not self._event(row).provider for row in used]
+        self.is_node[used] = [not self._registration(row).provider for row in used]
         self.is_ready[used] = np.array(states, np.int64)[used] == READY
-        self._providers = [row for row in self.rows_in_order() if self._event(row).provider]
+        self._providers = [row for row in self.rows_in_order() if self._registration(row).provider]
         self.provider_count = len(self._providers)
         self.node_count = len(used) - self.provider_count
         self.matrix.capacity[:rows, :kinds] = capacity
@@ -272,18 +274,18 @@ class Fleet:
         width = self.device_free.shape[1]
         self.device_free[:rows] = (np.arange(width) < devices[:, None]) * DEVICE_UNITS
         for row in used:
-            self._note_taints(row)
+            self._index_taints(row)
 
-    def make_devices_room(self, devices: int) -> None:
+    def ensure_device_columns(self, devices: int) -> None:
         """Widen the GPU arrays to at least `devices` columns."""
-        self._make_room(len(self.ids), 0, devices)
+        self._ensure_size(len(self.ids), 0, devices)
 
-    def _event(self, row: int) -> NodeRegistered:
+    def _registration(self, row: int) -> NodeRegistered:
         event = self.registered[row]
         assert event is not None, "row is not registered"
         return event
 
-    def _take_row(self, event: NodeRegistered) -> int:
+    def _allocate_row(self, event: NodeRegistered) -> int:
         if self.free_rows:
             row = self.free_rows.pop()
         else:
@@ -305,53 +307,53 @@ class Fleet:
             self.node_count += 1
         return row
 
-    def _make_room(self, rows: int, kinds: int, devices: int) -> None:
-        self.matrix.make_room(rows, kinds)
-        have_rows, have_devices = self.device_used.shape
-        new_rows, new_devices = len(self.matrix.score), have_devices
+    def _ensure_size(self, rows: int, kinds: int, devices: int) -> None:
+        self.matrix.ensure_size(rows, kinds)
+        old_rows, old_devices = self.device_used.shape
+        new_rows, new_devices = len(self.matrix.score), old_devices
         while new_devices < devices:
             new_devices *= 2
-        if (new_rows, new_devices) == (have_rows, have_devices):
+        if (new_rows, new_devices) == (old_rows, old_devices):
             return
         for name in ("device_used", "device_held", "device_free"):
             grown = np.zeros((new_rows, new_devices), np.int64)
-            grown[:have_rows, :have_devices] = getattr(self, name)
+            grown[:old_rows, :old_devices] = getattr(self, name)
             setattr(self, name, grown)
         for name, kind in (("is_node", np.bool_), ("is_ready", np.bool_), ("serial", np.int64)):
             grown_row = np.zeros(new_rows, kind)
-            grown_row[:have_rows] = getattr(self, name)
+            grown_row[:old_rows] = getattr(self, name)
             setattr(self, name, grown_row)
-        self._standing_masks.clear()
+        self._eligible_masks.clear()
         self._constraint_masks.clear()
         self._model_masks.clear()
         self._taint_counts.clear()
         self._domains.clear()
 
-    def _count_capacity(self, row: int, sign: int) -> None:
+    def _update_totals(self, row: int, sign: int) -> None:
         """Add or subtract a row's capacity in `totals`, which counts rows in every state."""
         for kind, amount in enumerate(self.matrix.capacity[row].tolist()):
             if amount:
                 self.totals[kind] += sign * amount
 
-    def _settle_devices(self, row: int) -> None:
+    def _update_device_free(self, row: int) -> None:
         event = self.registered[row]
         count = len(event.devices) if event else 0
         free = self.device_free[row]
         free[:] = -self.device_used[row] - self.device_held[row]
         free[:count] += DEVICE_UNITS
 
-    def _mend_masks(self, row: int) -> None:
+    def _update_masks(self, row: int) -> None:
         self.version += 1
-        self._note_taints(row)
-        self._standing_masks.clear()
+        self._index_taints(row)
+        self._eligible_masks.clear()
         self._taint_counts.clear()
         self._domains.clear()
         for constraints, mask in self._constraint_masks.items():
             mask[row] = bool(self.ids[row]) and satisfies(self._attributes[row], constraints)
         for models, model_mask in self._model_masks.items():
-            self._mend_models(model_mask, row, models)
+            self._update_model_mask(model_mask, row, models)
 
-    def _note_taints(self, row: int) -> None:
+    def _index_taints(self, row: int) -> None:
         event = self.registered[row]
         for soft, rows in self._tainted.items():
             if event is not None and (event.soft_taints if soft else event.taints):
@@ -359,7 +361,7 @@ class Fleet:
             else:
                 rows.pop(row, None)
 
-    def _mend_models(self, mask: Mask, row: int, models: tuple[str, ...]) -> None:
+    def _update_model_mask(self, mask: Mask, row: int, models: tuple[str, ...]) -> None:
         event = self.registered[row]
         mask[row] = False
         for device, model in enumerate(event.devices if event else ()):
@@ -370,11 +372,12 @@ def tolerates(tolerations: Sequence[Toleration], taint: tuple[str, str]) -> bool
     """Return whether any toleration matches the taint's key and value."""
     key, value = taint
     return any(
-        each.key in ("", key) and (not each.values or value in each.values) for each in tolerations
+        toleration.key in ("", key) and (not toleration.values or value in toleration.values)
+        for toleration in tolerations
     )
 
 
-class Place(NamedTuple):
+class Location(NamedTuple):
     """An allocation's node, GPUs and supplier IDs (in the order of its demand)."""
 
     node_id: str
@@ -383,22 +386,22 @@ class Place(NamedTuple):
     device_amount: int
 
 
-class Places(dict[bytes, Place]):
+class LocationCache(dict[bytes, Location]):
     """Decoded locations, keyed by `LOCATION_COLUMNS` and supplier rows packed as int64.
 
     Many allocations share a location, and a cache hit runs no Python code. Clear the cache when a
     fleet row changes its ID.
     """
 
-    __slots__ = ("_ids_of",)
+    __slots__ = ("_ids_for_rows",)
 
-    def __init__(self, ids_of: Callable[[list[int]], Sequence[str]]) -> None:
-        self._ids_of = ids_of
+    def __init__(self, ids_for_rows: Callable[[list[int]], Sequence[str]]) -> None:
+        self._ids_for_rows = ids_for_rows
 
-    def __missing__(self, key: bytes) -> Place:
-        if len(self) >= PLACES_MAX:
+    def __missing__(self, key: bytes) -> Location:
+        if len(self) >= LOCATIONS_MAX:
             self.clear()
         node, count, devices, units, *suppliers = array("q", key)
-        node_id, *ids = self._ids_of([node, *suppliers[:count]])
-        place = self[key] = Place(node_id, tuple(ids), tuple(devices_of(devices)), units)
-        return place
+        node_id, *ids = self._ids_for_rows([node, *suppliers[:count]])
+        location = self[key] = Location(node_id, tuple(ids), tuple(unpack_devices(devices)), units)
+        return location

@@ -60,7 +60,7 @@ class Headroom:
     row: int
 
 
-def passed_on(load: int, change: int, private: int) -> int:
+def parent_load_delta(load: int, change: int, private: int) -> int:
     """Return the part of a load change that exceeds private quota and reaches the parent."""
     return max(0, load + change - private) - max(0, load - private)
 
@@ -70,13 +70,13 @@ class Lending:
 
     __slots__ = (
         "borrowing",
+        "configured_rows",
         "lending",
         "load",
         "nominal",
-        "open_root",
         "private",
         "quota",
-        "ruled",
+        "soft_root",
     )
 
     nominal: Rows
@@ -87,23 +87,23 @@ class Lending:
     load: Rows
 
     def __init__(self, rows: int, kinds: int) -> None:
-        self.open_root = False  # A soft root's nominal quota is not enforced.
-        self.ruled: dict[int, None] = {}
+        self.soft_root = False  # A soft root's nominal quota is not enforced.
+        self.configured_rows: dict[int, None] = {}
         for name, fill in _FILLS:
             setattr(self, name, np.full((rows, kinds), fill, np.int64))
 
-    def make_room(self, rows: int, kinds: int) -> None:
+    def ensure_size(self, rows: int, kinds: int) -> None:
         """Grow to (rows, kinds)."""
-        have_rows, have_kinds = self.nominal.shape
+        old_rows, old_kinds = self.nominal.shape
         for name, fill in _FILLS:
             grown: Rows = np.full((rows, kinds), fill, np.int64)
-            grown[:have_rows, :have_kinds] = getattr(self, name)
+            grown[:old_rows, :old_kinds] = getattr(self, name)
             setattr(self, name, grown)
 
     @property
     def active(self) -> bool:
         """Whether any quota has lending settings."""
-        return bool(self.ruled)
+        return bool(self.configured_rows)
 
     # Queries.
 
@@ -127,10 +127,10 @@ class Lending:
             spare += max(0, private - load)
             borrowing = int(self.borrowing[row, kind])
             if borrowing != NO_LIMIT:
-                stored = int(self.quota[row, kind]) - private
-                bound = stored - max(0, load - private) + borrowing + spare
+                shared = int(self.quota[row, kind]) - private
+                bound = shared - max(0, load - private) + borrowing + spare
                 yield Headroom(bound - (booked(row) if booked else 0), row)
-        root = self._of_root(chain[-1], kind, lambda row: int(self.load[row, kind]), booked)
+        root = self._root_headroom(chain[-1], kind, lambda row: int(self.load[row, kind]), booked)
         if root.row >= 0:
             yield Headroom(root.amount + spare, root.row)
 
@@ -142,43 +142,43 @@ class Lending:
         self,
         chain: list[int],
         kind: int,
-        load_of: Callable[[int], int],
+        get_load: Callable[[int], int],
         booked: Callable[[int], int] | None = None,
     ) -> Headroom:
         """Return the headroom under the hypothetical loads `get_load(row)`."""
-        return self._walk(chain, kind, load_of, booked)
+        return self._walk(chain, kind, get_load, booked)
 
     def _walk(
         self,
         chain: list[int],
         kind: int,
-        load_of: Callable[[int], int],
+        get_load: Callable[[int], int],
         booked: Callable[[int], int] | None,
     ) -> Headroom:
-        found = self._of_root(chain[-1], kind, load_of, booked)
+        headroom = self._root_headroom(chain[-1], kind, get_load, booked)
         for row in chain[-2::-1]:
-            private, load = int(self.private[row, kind]), load_of(row)
+            private, load = int(self.private[row, kind]), get_load(row)
             borrowing = int(self.borrowing[row, kind])
             if borrowing != NO_LIMIT:
-                stored = int(self.quota[row, kind]) - private
-                bound = stored - max(0, load - private) + borrowing
+                shared = int(self.quota[row, kind]) - private
+                bound = shared - max(0, load - private) + borrowing
                 bound -= booked(row) if booked else 0
-                if bound < found.amount:
-                    found = Headroom(bound, row)
+                if bound < headroom.amount:
+                    headroom = Headroom(bound, row)
             if private > load:
-                found = Headroom(found.amount + private - load, found.row)
-        return found
+                headroom = Headroom(headroom.amount + private - load, headroom.row)
+        return headroom
 
-    def _of_root(
+    def _root_headroom(
         self,
         root: int,
         kind: int,
-        load_of: Callable[[int], int],
+        get_load: Callable[[int], int],
         booked: Callable[[int], int] | None,
     ) -> Headroom:
-        if self.open_root or self.nominal[root, kind] == UNSET:
+        if self.soft_root or self.nominal[root, kind] == UNSET:
             return Headroom(NO_LIMIT, -1)
-        free = int(self.quota[root, kind]) - load_of(root)
+        free = int(self.quota[root, kind]) - get_load(root)
         return Headroom(free - (booked(root) if booked else 0), root)
 
     def borrowed(self, row: int, kind: int) -> int:
@@ -198,11 +198,11 @@ class Lending:
         for row in chain:
             load, private = int(self.load[row, kind]), int(self.private[row, kind])
             self.load[row, kind] = load + amount
-            amount = passed_on(load, amount, private)
+            amount = parent_load_delta(load, amount, private)
             if not amount:
                 return
 
-    def rule(
+    def configure(
         self,
         chain: list[int],
         nominal: Mapping[int, int],
@@ -211,54 +211,54 @@ class Lending:
     ) -> None:
         """Replace the settings of `chain[0]`. Omitted kinds become unset."""
         row = chain[0]
-        quota, passed = self._offer(row)
-        own = np.maximum(self.nominal[row], 0)
-        for table, fill, given in (
+        quota, load = self._contribution(row)
+        old_nominal = np.maximum(self.nominal[row], 0)
+        for table, fill, amounts in (
             (self.nominal, UNSET, nominal),
             (self.borrowing, NO_LIMIT, borrowing),
             (self.lending, NO_LIMIT, lending),
         ):
             table[row] = fill
-            for kind, amount in given.items():
+            for kind, amount in amounts.items():
                 table[row, kind] = amount
-        self.quota[row] += np.maximum(self.nominal[row], 0) - own
+        self.quota[row] += np.maximum(self.nominal[row], 0) - old_nominal
         self._set_private(row)
-        now_quota, now_passed = self._offer(row)
-        self._pass_on(chain[1:], now_quota - quota, now_passed - passed)
+        new_quota, new_load = self._contribution(row)
+        self._propagate(chain[1:], new_quota - quota, new_load - load)
 
-    def hang(self, row: int, chain: list[int], sign: int) -> None:
+    def add_subtree(self, row: int, chain: list[int], sign: int) -> None:
         """Add a subtree's contribution to a chain of ancestors (+1), or remove it (-1)."""
-        quota, passed = self._offer(row)
-        self._pass_on(chain, sign * quota, sign * passed)
+        quota, load = self._contribution(row)
+        self._propagate(chain, sign * quota, sign * load)
 
-    def forget(self, row: int) -> None:
+    def clear_row(self, row: int) -> None:
         for name, fill in _FILLS:
             getattr(self, name)[row] = fill
 
-    def note(self, row: int, *, has_rules: bool) -> None:
+    def mark_configured(self, row: int, *, has_rules: bool) -> None:
         """Record whether a quota has lending settings."""
         if has_rules:
-            self.ruled[row] = None
+            self.configured_rows[row] = None
         else:
-            self.ruled.pop(row, None)
+            self.configured_rows.pop(row, None)
 
-    def _offer(self, row: int) -> tuple[Rows, Rows]:
+    def _contribution(self, row: int) -> tuple[Rows, Rows]:
         """Return the (quota, load) that a node adds to its parent, each of shape (kinds,)."""
-        passed: Rows = np.maximum(0, self.load[row] - self.private[row])
-        return self.quota[row] - self.private[row], passed
+        load: Rows = np.maximum(0, self.load[row] - self.private[row])
+        return self.quota[row] - self.private[row], load
 
-    def _pass_on(self, chain: Iterable[int], quota: Rows, passed: Rows) -> None:
+    def _propagate(self, chain: Iterable[int], quota: Rows, load: Rows) -> None:
         for row in chain:
-            if not quota.any() and not passed.any():
+            if not quota.any() and not load.any():
                 return
-            before_quota, before_passed = self._offer(row)
+            old_quota, old_load = self._contribution(row)
             self.quota[row] += quota
-            self.load[row] += passed
+            self.load[row] += load
             self._set_private(row)
-            now_quota, now_passed = self._offer(row)
-            quota, passed = now_quota - before_quota, now_passed - before_passed
+            new_quota, new_load = self._contribution(row)
+            quota, load = new_quota - old_quota, new_load - old_load
 
     def _set_private(self, row: int) -> None:
         limited = self.lending[row] != NO_LIMIT
-        kept = np.maximum(0, self.quota[row] - self.lending[row])
-        self.private[row] = np.where(limited, kept, 0)
+        private = np.maximum(0, self.quota[row] - self.lending[row])
+        self.private[row] = np.where(limited, private, 0)

@@ -29,7 +29,7 @@ _KINDS_MIN = 16
 class Matrix:
     """Capacity and usage arrays. `Fleet` assigns the rows and `Kinds` the columns."""
 
-    __slots__ = ("capacity", "changed", "changes", "free", "held", "score", "used", "weights")
+    __slots__ = ("capacity", "free", "held", "row_versions", "score", "used", "version", "weights")
 
     def __init__(self) -> None:
         self.capacity = _zeros(_ROWS_MIN, _KINDS_MIN)
@@ -39,78 +39,80 @@ class Matrix:
         self.score = np.zeros(_ROWS_MIN, np.int64)
         self.weights = np.zeros(_KINDS_MIN, np.int64)
         # Derived: the `version` at which each row last changed, for incremental cache updates.
-        self.changed = np.zeros(_ROWS_MIN, np.int64)
-        self.changes = 0
+        self.row_versions = np.zeros(_ROWS_MIN, np.int64)
+        self.version = 0
 
-    def make_room(self, rows: int, kinds: int) -> None:
+    def ensure_size(self, rows: int, kinds: int) -> None:
         """Grow by doubling until (rows, kinds) fit."""
-        have_rows, have_kinds = self.capacity.shape
-        if rows <= have_rows and kinds <= have_kinds:
+        old_rows, old_kinds = self.capacity.shape
+        if rows <= old_rows and kinds <= old_kinds:
             return
-        new_rows, new_kinds = have_rows, have_kinds
+        new_rows, new_kinds = old_rows, old_kinds
         while new_rows < rows:
             new_rows *= 2
         while new_kinds < kinds:
             new_kinds *= 2
         for name in ("capacity", "used", "held", "free"):
             grown = _zeros(new_rows, new_kinds)
-            grown[:have_rows, :have_kinds] = getattr(self, name)
+            grown[:old_rows, :old_kinds] = getattr(self, name)
             setattr(self, name, grown)
-        self.score = np.concatenate([self.score, np.zeros(new_rows - have_rows, np.int64)])
-        self.changed = np.concatenate([self.changed, np.zeros(new_rows - have_rows, np.int64)])
-        self.weights = np.concatenate([self.weights, np.zeros(new_kinds - have_kinds, np.int64)])
+        self.score = np.concatenate([self.score, np.zeros(new_rows - old_rows, np.int64)])
+        self.row_versions = np.concatenate(
+            [self.row_versions, np.zeros(new_rows - old_rows, np.int64)]
+        )
+        self.weights = np.concatenate([self.weights, np.zeros(new_kinds - old_kinds, np.int64)])
 
     def set_capacity(self, row: int, capacity: Mapping[int, int]) -> None:
         """Replace a row's capacity; `capacity` maps columns to amounts."""
         self.capacity[row] = 0
         for kind, amount in capacity.items():
             self.capacity[row, kind] = amount
-        self._settle_row(row)
+        self._recompute_row(row)
 
     def change(self, row: int, kind: int, *, used: int = 0, held: int = 0) -> None:
         """Add signed deltas to one cell's used and held amounts, updating `free` and `score`.
 
         This is a hot path. Scalar Python arithmetic is faster here than NumPy row operations.
         """
-        now_used, now_held = self.used.item(row, kind) + used, self.held.item(row, kind) + held
-        assert now_used >= 0, "negative usage"
-        assert now_held >= 0, "negative held capacity"
+        new_used, new_held = self.used.item(row, kind) + used, self.held.item(row, kind) + held
+        assert new_used >= 0, "negative usage"
+        assert new_held >= 0, "negative held capacity"
         before = self.free.item(row, kind)
         after = before - used - held
-        gained = (max(after, 0) - max(before, 0)) * self.weights.item(kind)
-        self.used[row, kind], self.held[row, kind], self.free[row, kind] = now_used, now_held, after
-        self.score[row] = self.score.item(row) + gained
-        self._count_change(row)
+        score_delta = (max(after, 0) - max(before, 0)) * self.weights.item(kind)
+        self.used[row, kind], self.held[row, kind], self.free[row, kind] = new_used, new_held, after
+        self.score[row] = self.score.item(row) + score_delta
+        self._mark_changed(row)
 
     def set_weights(self, weights: Mapping[int, int]) -> None:
         """Replace the weights and recompute every score."""
         self.weights[:] = 0
         for kind, weight in weights.items():
             self.weights[kind] = weight
-        self.score = scores_of(self.free, self.weights)
+        self.score = score_rows(self.free, self.weights)
 
-    def settle_all(self) -> None:
+    def recompute_all(self) -> None:
         """Recompute `free` and `score` after a restore."""
         self.free = np.asfortranarray(self.capacity - self.used - self.held)
-        self.score = scores_of(self.free, self.weights)
+        self.score = score_rows(self.free, self.weights)
 
-    def _settle_row(self, row: int) -> None:
+    def _recompute_row(self, row: int) -> None:
         self.free[row] = self.capacity[row] - self.used[row] - self.held[row]
-        self.score[row] = score_of(self.free[row], self.weights)
-        self._count_change(row)
+        self.score[row] = weighted_score(self.free[row], self.weights)
+        self._mark_changed(row)
 
-    def _count_change(self, row: int) -> None:
-        self.changes += 1
-        self.changed[row] = self.changes
+    def _mark_changed(self, row: int) -> None:
+        self.version += 1
+        self.row_versions[row] = self.version
 
 
-def score_of(free: Column, weights: Column) -> Column:
+def weighted_score(free: Column, weights: Column) -> Column:
     """Sum the non-negative free capacity by weight: (..., kinds), (kinds,) -> (...)."""
     score: Column = (np.maximum(free, 0) * weights).sum(axis=-1)
     return score
 
 
-def scores_of(free: Column, weights: Column) -> Column:
+def score_rows(free: Column, weights: Column) -> Column:
     """Score a column-major (rows, kinds) array, skipping columns with zero weight."""
     scores = np.zeros(len(free), np.int64)
     for kind in weights.nonzero()[0].tolist():

@@ -22,28 +22,28 @@ from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.quantities import KINDS_PER_REQUEST_MAX
 from raftalloc.core.state.matrix import Matrix
 
-LEAF: Final = 32
+LEAF_SIZE_MIN: Final = 32
 """Smallest leaf capacity, in nodes. Leaves start three-quarters full."""
-LEAVES: Final = 1024
+LEAVES_TARGET: Final = 1024
 """Leaf capacity doubles until this many leaves can hold the fleet. This balances scanning all
 leaves against shifting nodes within one.
 """
-_KINDS_KEPT: Final = 16
+_RETAINED_KINDS_MAX: Final = 16
 """Limit on kinds carried over from earlier batches. Each adds to the cost of a node update."""
-_ANEW: Final = 4
+_REBUILD_RATIO: Final = 4
 """Rebuild the tree if more than one in this many nodes has changed."""
 
 
-_NONE: Final = np.zeros(0, np.int64)
+_EMPTY: Final = np.zeros(0, np.int64)
 
-_DEMANDS: Final = 32
+_DEMANDS_MAX: Final = 32
 """Demand cache size. Each entry adds to the cost of a node update."""
-_HOMES: Final = 64
+_HASH_BUCKETS: Final = 64
 _UNKNOWN: Final = -1
-_LEAST: Final = -(1 << 63)
+_INT64_MIN: Final = -(1 << 63)
 
 
-class Ranked(NamedTuple):
+class NodeTree(NamedTuple):
     """The B-tree's arrays. Shapes are (leaves,) unless given.
 
     Attributes:
@@ -65,213 +65,227 @@ class Ranked(NamedTuple):
     """
 
     order: Column
-    in_use: Column
+    leaf_count: Column
     rows: Column
     keys: Column
     sizes: Column
     scores: Column
     serials: Column
-    most: Column
+    max_free: Column
     is_loose: Column
-    barren: Column
-    had: Column
-    leaf_of: Column
+    no_fit_bits: Column
+    node_free: Column
+    leaf_by_row: Column
     kinds: Column
     slots: Column
     stale: Column
-    waiting: Column
+    stale_count: Column
     is_stale: Column
-    spread: Column
-    spread_keys: Column
-    tried: Tried
+    scratch_rows: Column
+    scratch_keys: Column
+    demand_cache: DemandCache
 
 
-def ranked(
-    rows: Column, score: Column, serial: Column, parts_kinds: Column, free: Column
-) -> Ranked:
+def build_node_tree(
+    rows: Column, score: Column, serial: Column, part_kinds: Column, free: Column
+) -> NodeTree:
     """Allocate a tree for the given fleet rows and kind columns. The kernel fills the leaves."""
     slots = np.full(free.shape[1], -1)
-    slots[parts_kinds] = 0
+    slots[part_kinds] = 0
     kinds = np.flatnonzero(slots == 0)
     slots[kinds] = np.arange(len(kinds))
     order = rows[np.lexsort((serial[rows], score[rows]))]
-    size = LEAF
-    while size * LEAVES < len(rows):
+    size = LEAF_SIZE_MIN
+    while size * LEAVES_TARGET < len(rows):
         size *= 2
-    leaves = 2 * -(-len(rows) // filling(size))  # Half are spares for splits.
-    sizes, scores, serials, is_loose, barren = np.zeros((5, leaves), np.int64)
-    return Ranked(
-        order=np.zeros(leaves, np.int64),
-        in_use=np.zeros(1, np.int64),
-        rows=np.zeros((leaves, size), np.int64),
-        keys=np.zeros((leaves, size), np.int64),
+    leaf_count = 2 * -(-len(rows) // initial_leaf_fill(size))  # Half are spares for splits.
+    sizes, scores, serials, is_loose, no_fit_bits = np.zeros((5, leaf_count), np.int64)
+    return NodeTree(
+        order=np.zeros(leaf_count, np.int64),
+        leaf_count=np.zeros(1, np.int64),
+        rows=np.zeros((leaf_count, size), np.int64),
+        keys=np.zeros((leaf_count, size), np.int64),
         sizes=sizes,
         scores=scores,
         serials=serials,
-        most=np.zeros((leaves, len(kinds)), np.int64),
+        max_free=np.zeros((leaf_count, len(kinds)), np.int64),
         is_loose=is_loose,
-        barren=barren,
-        had=np.ascontiguousarray(free[: len(free) if leaves else 0, kinds]),
-        leaf_of=np.full(len(score), -1, np.int64),
+        no_fit_bits=no_fit_bits,
+        node_free=np.ascontiguousarray(free[: len(free) if leaf_count else 0, kinds]),
+        leaf_by_row=np.full(len(score), -1, np.int64),
         kinds=kinds,
         slots=slots,
         stale=np.zeros(len(score), np.int64),
-        waiting=np.zeros(1, np.int64),
+        stale_count=np.zeros(1, np.int64),
         is_stale=np.zeros(len(score), np.int64),
-        spread=order,
-        spread_keys=score[order],
-        tried=nothing_tried(),
+        scratch_rows=order,
+        scratch_keys=score[order],
+        demand_cache=new_demand_cache(),
     )
 
 
-def filling(size: int) -> int:
+def initial_leaf_fill(size: int) -> int:
     """Return the initial number of nodes in a leaf of this capacity."""
     return size * 3 // 4
 
 
-class Ranking:
+class NodeIndex:
     """A `NodeTree` cached between batches. Discarding it never changes a decision."""
 
-    __slots__ = ("_changes", "_leaves", "_score", "_standing", "unranked")
+    __slots__ = ("_eligible", "_matrix_version", "_score", "_tree", "full_scans")
 
     def __init__(self) -> None:
-        self._leaves: Ranked | None = None
-        self._standing: Any = None
+        self._tree: NodeTree | None = None
+        self._eligible: Any = None
         self._score: Any = None
-        self._changes = 0
-        self.unranked = 0
+        self._matrix_version = 0
+        self.full_scans = 0
         """Number of requests placed by a full scan since the last rebuild."""
 
-    def resume(self, standing: Any, matrix: Matrix, parts_kinds: Column) -> Ranked | None:
+    def resume(self, eligible: Any, matrix: Matrix, part_kinds: Column) -> NodeTree | None:
         """Return the cached tree with changed nodes marked stale, or None if it needs a rebuild.
 
         The `eligible` node mask is compared by identity, so it must be a new array whenever
         eligibility changes.
         """
-        kept = self._leaves
-        if kept is None or standing is not self._standing or matrix.score is not self._score:
+        tree = self._tree
+        if tree is None or eligible is not self._eligible or matrix.score is not self._score:
             return None
-        if len(parts_kinds) and kept.slots[parts_kinds].min() < 0:
+        if len(part_kinds) and tree.slots[part_kinds].min() < 0:
             return None
-        if matrix.changes != self._changes:
-            stale = np.flatnonzero(matrix.changed > self._changes)
-            if len(stale) * _ANEW > len(kept.spread):
+        if matrix.version != self._matrix_version:
+            stale = np.flatnonzero(matrix.row_versions > self._matrix_version)
+            if len(stale) * _REBUILD_RATIO > len(tree.scratch_rows):
                 return None
-            kept.stale[: len(stale)], kept.waiting[0], kept.is_stale[stale] = stale, len(stale), 1
-        if kept.tried.known.item(0) == len(kept.tried.sizes):  # Evict a full demand cache.
-            kept.tried.known[:] = kept.tried.homes[:] = kept.barren[:] = 0
-        return kept
+            tree.stale[: len(stale)], tree.stale_count[0], tree.is_stale[stale] = (
+                stale,
+                len(stale),
+                1,
+            )
+        if tree.demand_cache.entry_count.item(0) == len(
+            tree.demand_cache.sizes
+        ):  # Evict a full demand cache.
+            tree.demand_cache.entry_count[:] = tree.demand_cache.buckets[:] = tree.no_fit_bits[
+                :
+            ] = 0
+        return tree
 
-    def sort(self, standing: Any, serial: Column, matrix: Matrix, parts_kinds: Column) -> Ranked:
+    def rebuild(
+        self, eligible: Any, serial: Column, matrix: Matrix, part_kinds: Column
+    ) -> NodeTree:
         """Build a new tree in O(n log n), keeping previously indexed kinds if there are few."""
-        if self._leaves is not None:
-            kinds = np.union1d(self._leaves.kinds, parts_kinds)
-            parts_kinds = kinds if len(kinds) <= _KINDS_KEPT else parts_kinds
-        self._leaves = ranked(
-            np.flatnonzero(standing), matrix.score, serial, parts_kinds, matrix.free
+        if self._tree is not None:
+            kinds = np.union1d(self._tree.kinds, part_kinds)
+            part_kinds = kinds if len(kinds) <= _RETAINED_KINDS_MAX else part_kinds
+        self._tree = build_node_tree(
+            np.flatnonzero(eligible), matrix.score, serial, part_kinds, matrix.free
         )
-        self._standing, self._score, self.unranked = standing, matrix.score, 0
-        return self._leaves
+        self._eligible, self._score, self.full_scans = eligible, matrix.score, 0
+        return self._tree
 
-    def end(self, matrix: Matrix) -> None:
+    def finish_batch(self, matrix: Matrix) -> None:
         """Record that the tree reflects every change made by the finished batch."""
-        self._changes = matrix.changes
+        self._matrix_version = matrix.version
 
 
-def first_fit(begins: int, ends: int, asked: Any, supply: Any, leaves: Ranked) -> int:
+def first_fit(start: int, end: int, requests: Any, supply: Any, tree: NodeTree) -> int:
     """Return the first node in key order that fits request parts [start, end), or -1."""
-    tried = leaves.tried
-    demand = demand_of(begins, ends, asked, supply.on_node, leaves.slots, tried)
-    if tried.best[demand] >= 0:
-        return int(tried.best[demand])
-    least = tried.next_scores[demand]
+    cache = tree.demand_cache
+    demand = intern_demand(start, end, requests, supply.on_node, tree.slots, cache)
+    if cache.best[demand] >= 0:
+        return int(cache.best[demand])
+    min_score = cache.next_scores[demand]
     # The last cache entry is shared between demands, so it has no bit.
-    bit = 1 << demand if demand < len(tried.sizes) - 1 else 0
-    for at in range(leaf_at(least, tried.next_serials[demand], leaves), leaves.in_use[0]):
-        leaf = leaves.order[at]
-        if leaves.barren[leaf] & bit:
+    bit = 1 << demand if demand < len(cache.sizes) - 1 else 0
+    for index in range(find_leaf(min_score, cache.next_serials[demand], tree), tree.leaf_count[0]):
+        leaf = tree.order[index]
+        if tree.no_fit_bits[leaf] & bit:
             continue
-        if has_room(leaf, leaves.most, demand, tried):
-            for place in range(leaves.sizes[leaf]):
-                row = leaves.rows[leaf, place]
-                if leaves.keys[leaf, place] >= least and has_room(row, leaves.had, demand, tried):
-                    score, serial = leaves.keys[leaf, place], supply.serial[row]
-                    take_next(row, score, serial, demand, tried)
-                    tried.next_scores[demand], tried.next_serials[demand] = score, serial
+        if demand_fits(leaf, tree.max_free, demand, cache):
+            for position in range(tree.sizes[leaf]):
+                row = tree.rows[leaf, position]
+                if tree.keys[leaf, position] >= min_score and demand_fits(
+                    row, tree.node_free, demand, cache
+                ):
+                    score, serial = tree.keys[leaf, position], supply.serial[row]
+                    set_best_node(row, score, serial, demand, cache)
+                    cache.next_scores[demand], cache.next_serials[demand] = score, serial
                     return int(row)
-            if leaves.is_loose[leaf]:
-                measure(leaf, leaves)
-        leaves.barren[leaf] |= bit
+            if tree.is_loose[leaf]:
+                tighten_bound(leaf, tree)
+        tree.no_fit_bits[leaf] |= bit
     return -1
 
 
-def measure(leaf: int, leaves: Ranked) -> None:
+def tighten_bound(leaf: int, tree: NodeTree) -> None:
     """Recompute a leaf's `max_free`. Removals defer this until a loose bound wastes a scan."""
-    for slot in range(len(leaves.kinds)):
-        most = -1
-        for place in range(leaves.sizes[leaf]):
-            most = max(most, leaves.had[leaves.rows[leaf, place], slot])
-        leaves.most[leaf, slot] = most
-    leaves.is_loose[leaf] = 0
+    for slot in range(len(tree.kinds)):
+        max_free = -1
+        for position in range(tree.sizes[leaf]):
+            max_free = max(max_free, tree.node_free[tree.rows[leaf, position], slot])
+        tree.max_free[leaf, slot] = max_free
+    tree.is_loose[leaf] = 0
 
 
-def changed(row: int, leaves: Ranked) -> None:
+def mark_stale(row: int, tree: NodeTree) -> None:
     """Queue a node for repositioning after its free capacity changed."""
-    if len(leaves.sizes) > 0 and not leaves.is_stale[row]:
-        leaves.is_stale[row] = 1
-        leaves.stale[leaves.waiting[0]] = row
-        leaves.waiting[0] += 1
+    if len(tree.sizes) > 0 and not tree.is_stale[row]:
+        tree.is_stale[row] = 1
+        tree.stale[tree.stale_count[0]] = row
+        tree.stale_count[0] += 1
 
 
-def put_right(score: Column, serial: Column, free: Column, leaves: Ranked) -> None:
+def reindex_stale(score: Column, serial: Column, free: Column, tree: NodeTree) -> None:
     """Reposition all stale nodes."""
-    for at in range(leaves.waiting[0]):
-        row = leaves.stale[at]
-        leaves.is_stale[row] = 0
-        if leaves.leaf_of[row] >= 0:
-            move(row, score[row], serial, free, leaves)
-    leaves.waiting[0] = 0
+    for index in range(tree.stale_count[0]):
+        row = tree.stale[index]
+        tree.is_stale[row] = 0
+        if tree.leaf_by_row[row] >= 0:
+            reposition_node(row, score[row], serial, free, tree)
+    tree.stale_count[0] = 0
 
 
-def move(row: int, score: int, serial: Column, free: Column, leaves: Ranked) -> None:
+def reposition_node(row: int, score: int, serial: Column, free: Column, tree: NodeTree) -> None:
     """Move a node to the position for its new score, splitting the leaf if it fills."""
-    take_out(row, leaves.leaf_of[row], leaves)
-    at = leaf_at(score, serial[row], leaves)
-    leaf = leaves.order[at]
-    put_in(row, score, leaf, serial, leaves)
-    for slot in range(len(leaves.kinds)):
-        leaves.had[row, slot] = free[row, leaves.kinds[slot]]
-        leaves.most[leaf, slot] = max(leaves.most[leaf, slot], leaves.had[row, slot])
-    barren = leaves.barren[leaf]
-    leaves.barren[leaf] = came(row, score, serial[row], leaves.had, barren, leaves.tried)
-    if leaves.sizes[leaf] < leaves.rows.shape[1]:
+    remove_from_leaf(row, tree.leaf_by_row[row], tree)
+    index = find_leaf(score, serial[row], tree)
+    leaf = tree.order[index]
+    insert_into_leaf(row, score, leaf, serial, tree)
+    for slot in range(len(tree.kinds)):
+        tree.node_free[row, slot] = free[row, tree.kinds[slot]]
+        tree.max_free[leaf, slot] = max(tree.max_free[leaf, slot], tree.node_free[row, slot])
+    no_fit_bits = tree.no_fit_bits[leaf]
+    tree.no_fit_bits[leaf] = update_demand_cache(
+        row, score, serial[row], tree.node_free, no_fit_bits, tree.demand_cache
+    )
+    if tree.sizes[leaf] < tree.rows.shape[1]:
         return
-    if leaves.in_use[0] < len(leaves.order):
-        split(at, serial, leaves)
+    if tree.leaf_count[0] < len(tree.order):
+        split_leaf(index, serial, tree)
     else:  # No spare leaves remain, so many leaves must be sparse.
-        spread_anew(serial, leaves)
+        rebalance_leaves(serial, tree)
 
 
-def take_out(row: int, leaf: int, leaves: Ranked) -> None:
+def remove_from_leaf(row: int, leaf: int, tree: NodeTree) -> None:
     """Remove a node from a leaf, preserving the order."""
-    place = 0
-    while leaves.rows[leaf, place] != row:
-        place += 1
-    leaves.sizes[leaf] -= 1
-    leaves.is_loose[leaf] = 1
-    for later in range(place, leaves.sizes[leaf]):
-        leaves.rows[leaf, later] = leaves.rows[leaf, later + 1]
-        leaves.keys[leaf, later] = leaves.keys[leaf, later + 1]
+    position = 0
+    while tree.rows[leaf, position] != row:
+        position += 1
+    tree.sizes[leaf] -= 1
+    tree.is_loose[leaf] = 1
+    for later in range(position, tree.sizes[leaf]):
+        tree.rows[leaf, later] = tree.rows[leaf, later + 1]
+        tree.keys[leaf, later] = tree.keys[leaf, later + 1]
 
 
-def leaf_at(score: int, serial: int, leaves: Ranked) -> int:
+def find_leaf(score: int, serial: int, tree: NodeTree) -> int:
     """Return the position in `order` of the leaf whose range contains (score, serial)."""
-    low, high = 0, leaves.in_use[0] - 1
+    low, high = 0, tree.leaf_count[0] - 1
     while low < high:
         middle = (low + high + 1) // 2
-        leaf = leaves.order[middle]
-        if leaves.scores[leaf] < score or (
-            leaves.scores[leaf] == score and leaves.serials[leaf] <= serial
+        leaf = tree.order[middle]
+        if tree.scores[leaf] < score or (
+            tree.scores[leaf] == score and tree.serials[leaf] <= serial
         ):
             low = middle
         else:
@@ -279,68 +293,76 @@ def leaf_at(score: int, serial: int, leaves: Ranked) -> int:
     return low
 
 
-def put_in(row: int, score: int, leaf: int, serial: Column, leaves: Ranked) -> None:
+def insert_into_leaf(row: int, score: int, leaf: int, serial: Column, tree: NodeTree) -> None:
     """Insert a node into a leaf, preserving the order."""
-    place = leaves.sizes[leaf]
-    while place > 0:
-        other = leaves.keys[leaf, place - 1]
-        if other < score or (other == score and serial[leaves.rows[leaf, place - 1]] < serial[row]):
+    position = tree.sizes[leaf]
+    while position > 0:
+        other = tree.keys[leaf, position - 1]
+        if other < score or (
+            other == score and serial[tree.rows[leaf, position - 1]] < serial[row]
+        ):
             break
-        leaves.rows[leaf, place] = leaves.rows[leaf, place - 1]
-        leaves.keys[leaf, place] = other
-        place -= 1
-    leaves.rows[leaf, place], leaves.keys[leaf, place] = row, score
-    leaves.sizes[leaf] += 1
-    leaves.leaf_of[row] = leaf
+        tree.rows[leaf, position] = tree.rows[leaf, position - 1]
+        tree.keys[leaf, position] = other
+        position -= 1
+    tree.rows[leaf, position], tree.keys[leaf, position] = row, score
+    tree.sizes[leaf] += 1
+    tree.leaf_by_row[row] = leaf
 
 
-def split(at: int, serial: Column, leaves: Ranked) -> None:
+def split_leaf(index: int, serial: Column, tree: NodeTree) -> None:
     """Move the upper half of the full leaf `order[index]` to a new leaf."""
-    full, new, half = leaves.order[at], leaves.in_use[0], leaves.rows.shape[1] // 2
-    for later in range(new, at + 1, -1):
-        leaves.order[later] = leaves.order[later - 1]
-    leaves.order[at + 1] = new
-    leaves.in_use[0] += 1
-    for place in range(half):
-        leaves.spread[place] = leaves.rows[full, half + place]
-        leaves.spread_keys[place] = leaves.keys[full, half + place]
-    fill(new, 0, half, serial, leaves)
-    leaves.sizes[full], leaves.is_loose[full] = half, 1
+    full, new, half = tree.order[index], tree.leaf_count[0], tree.rows.shape[1] // 2
+    for later in range(new, index + 1, -1):
+        tree.order[later] = tree.order[later - 1]
+    tree.order[index + 1] = new
+    tree.leaf_count[0] += 1
+    for position in range(half):
+        tree.scratch_rows[position] = tree.rows[full, half + position]
+        tree.scratch_keys[position] = tree.keys[full, half + position]
+    fill_leaf(new, 0, half, serial, tree)
+    tree.sizes[full], tree.is_loose[full] = half, 1
 
 
-def spread_anew(serial: Column, leaves: Ranked) -> None:
+def rebalance_leaves(serial: Column, tree: NodeTree) -> None:
     """Redistribute the nodes evenly. A new tree's nodes are already in `scratch_rows`."""
-    count, filled = 0, filling(leaves.rows.shape[1])
-    for at in range(leaves.in_use[0]):
-        leaf = leaves.order[at]
-        for place in range(leaves.sizes[leaf]):
-            leaves.spread[count] = leaves.rows[leaf, place]
-            leaves.spread_keys[count] = leaves.keys[leaf, place]
+    count, filled = 0, initial_leaf_fill(tree.rows.shape[1])
+    for index in range(tree.leaf_count[0]):
+        leaf = tree.order[index]
+        for position in range(tree.sizes[leaf]):
+            tree.scratch_rows[count] = tree.rows[leaf, position]
+            tree.scratch_keys[count] = tree.keys[leaf, position]
             count += 1
-    leaves.in_use[0] = len(leaves.order) // 2
-    for leaf in range(leaves.in_use[0]):
-        leaves.order[leaf] = leaf
-        fill(leaf, leaf * filled, min(filled, len(leaves.spread) - leaf * filled), serial, leaves)
+    tree.leaf_count[0] = len(tree.order) // 2
+    for leaf in range(tree.leaf_count[0]):
+        tree.order[leaf] = leaf
+        fill_leaf(
+            leaf, leaf * filled, min(filled, len(tree.scratch_rows) - leaf * filled), serial, tree
+        )
 
 
-def fill(leaf: int, first: int, count: int, serial: Column, leaves: Ranked) -> None:
+def fill_leaf(leaf: int, first: int, count: int, serial: Column, tree: NodeTree) -> None:
     """Fill a leaf with `count` (at least one) nodes from `scratch_rows`."""
-    for place in range(count):
-        row = leaves.spread[first + place]
-        leaves.rows[leaf, place], leaves.keys[leaf, place] = row, leaves.spread_keys[first + place]
-        leaves.leaf_of[row] = leaf
-    leaves.sizes[leaf], leaves.barren[leaf] = count, 0
-    leaves.scores[leaf], leaves.serials[leaf] = leaves.keys[leaf, 0], serial[leaves.rows[leaf, 0]]
-    measure(leaf, leaves)
+    for position in range(count):
+        row = tree.scratch_rows[first + position]
+        tree.rows[leaf, position], tree.keys[leaf, position] = (
+            row,
+            tree.scratch_keys[first + position],
+        )
+        tree.leaf_by_row[row] = leaf
+    tree.sizes[leaf], tree.no_fit_bits[leaf] = count, 0
+    tree.scores[leaf], tree.serials[leaf] = tree.keys[leaf, 0], serial[tree.rows[leaf, 0]]
+    tighten_bound(leaf, tree)
 
 
 COMPILED: Final = (
-    filling, first_fit, measure, changed, put_right, move, take_out, leaf_at, put_in, split, spread_anew, fill,
+    initial_leaf_fill, first_fit, tighten_bound, mark_stale, reindex_stale, reposition_node,
+    remove_from_leaf, find_leaf, insert_into_leaf, split_leaf, rebalance_leaves, fill_leaf,
 )  # fmt: skip
 """Functions compiled into the fast-path kernel."""
 
 
-class Tried(NamedTuple):
+class DemandCache(NamedTuple):
     """The best node for recent demands. Shapes are (demands,) unless given.
 
     Attributes:
@@ -354,8 +376,8 @@ class Tried(NamedTuple):
         next_scores: With `next_serials`, a key below which no node but `best` fits.
     """
 
-    known: Column
-    homes: Column
+    entry_count: Column
+    buckets: Column
     sizes: Column
     slots: Column
     amounts: Column
@@ -366,92 +388,108 @@ class Tried(NamedTuple):
     next_serials: Column
 
 
-def nothing_tried() -> Tried:
-    sizes, *stands = np.zeros((6, _DEMANDS), np.int64)
-    slots, amounts = np.zeros((2, _DEMANDS, KINDS_PER_REQUEST_MAX), np.int64)
-    known, homes = np.zeros(1, np.int64), np.zeros(_HOMES, np.int64)
-    return Tried(known, homes, sizes, slots, amounts, *stands)
+def new_demand_cache() -> DemandCache:
+    sizes, *search_state = np.zeros((6, _DEMANDS_MAX), np.int64)
+    slots, amounts = np.zeros((2, _DEMANDS_MAX, KINDS_PER_REQUEST_MAX), np.int64)
+    known, homes = np.zeros(1, np.int64), np.zeros(_HASH_BUCKETS, np.int64)
+    return DemandCache(known, homes, sizes, slots, amounts, *search_state)
 
 
-def demand_of(begins: int, ends: int, asked: Any, on_node: Any, slots: Column, tried: Tried) -> int:
+def intern_demand(
+    start: int, end: int, requests: Any, on_node: Any, slots: Column, cache: DemandCache
+) -> int:
     """Find or create the cache entry for parts [start, end). `slots` is `NodeTree.slots`."""
-    mix = 0
-    for p in range(begins, ends):
-        mix = (mix * 31 + asked.kinds[p] + asked.amounts[p]) & 0xFFFF_FFFF
-    home = (mix ^ mix >> 7 ^ mix >> 13) & (_HOMES - 1)
-    while tried.homes[home] > 0:
-        if is_same(begins, ends, asked, on_node, slots, tried.homes[home] - 1, tried):
-            return int(tried.homes[home] - 1)
-        home = (home + 1) & (_HOMES - 1)
-    place = min(tried.known[0], len(tried.sizes) - 1)
-    if place < len(tried.sizes) - 1:
-        tried.homes[home] = place + 1
+    digest = 0
+    for p in range(start, end):
+        digest = (digest * 31 + requests.kinds[p] + requests.amounts[p]) & 0xFFFF_FFFF
+    bucket = (digest ^ digest >> 7 ^ digest >> 13) & (_HASH_BUCKETS - 1)
+    while cache.buckets[bucket] > 0:
+        if matches_demand(start, end, requests, on_node, slots, cache.buckets[bucket] - 1, cache):
+            return int(cache.buckets[bucket] - 1)
+        bucket = (bucket + 1) & (_HASH_BUCKETS - 1)
+    position = min(cache.entry_count[0], len(cache.sizes) - 1)
+    if position < len(cache.sizes) - 1:
+        cache.buckets[bucket] = position + 1
     size = 0
-    for p in range(begins, ends):
-        if on_node[asked.kinds[p]]:
-            tried.slots[place, size] = slots[asked.kinds[p]]
-            tried.amounts[place, size] = asked.amounts[p]
+    for p in range(start, end):
+        if on_node[requests.kinds[p]]:
+            cache.slots[position, size] = slots[requests.kinds[p]]
+            cache.amounts[position, size] = requests.amounts[p]
             size += 1
-    tried.sizes[place], tried.known[0] = size, place + 1
-    tried.best[place] = _UNKNOWN
-    tried.next_scores[place] = tried.next_serials[place] = _LEAST
-    return int(place)
+    cache.sizes[position], cache.entry_count[0] = size, position + 1
+    cache.best[position] = _UNKNOWN
+    cache.next_scores[position] = cache.next_serials[position] = _INT64_MIN
+    return int(position)
 
 
-def is_same(
-    begins: int, ends: int, asked: Any, on_node: Any, slots: Column, demand: int, tried: Tried
+def matches_demand(
+    start: int,
+    end: int,
+    requests: Any,
+    on_node: Any,
+    slots: Column,
+    demand: int,
+    cache: DemandCache,
 ) -> bool:
     """Return whether a request's node-scoped parts equal a cached demand."""
     size = 0
-    for p in range(begins, ends):
-        kind = asked.kinds[p]
+    for p in range(start, end):
+        kind = requests.kinds[p]
         if on_node[kind]:
-            if size == tried.sizes[demand] or tried.amounts[demand, size] != asked.amounts[p]:
+            if size == cache.sizes[demand] or cache.amounts[demand, size] != requests.amounts[p]:
                 return False
-            if tried.slots[demand, size] != slots[kind]:
+            if cache.slots[demand, size] != slots[kind]:
                 return False
             size += 1
-    return bool(size == tried.sizes[demand])
+    return bool(size == cache.sizes[demand])
 
 
-def has_room(row: int, free: Column, demand: int, tried: Tried) -> bool:
+def demand_fits(row: int, free: Column, demand: int, cache: DemandCache) -> bool:
     """Return whether a cached demand fits `free[row]`, which is indexed by slot."""
-    for part in range(tried.sizes[demand]):
-        if free[row, tried.slots[demand, part]] < tried.amounts[demand, part]:
+    for part in range(cache.sizes[demand]):
+        if free[row, cache.slots[demand, part]] < cache.amounts[demand, part]:
             return False
     return True
 
 
-def came(row: int, score: int, serial: int, free: Column, barren: int, tried: Tried) -> int:
+def update_demand_cache(
+    row: int, score: int, serial: int, free: Column, no_fit_bits: int, cache: DemandCache
+) -> int:
     """Update the cached demands after a node's key or free capacity changed.
 
     Return the destination leaf's `no_fit_bits`, cleared for the demands that fit this node.
     """
-    for demand in range(tried.known[0]):
-        if tried.best[demand] == row:
-            tried.best[demand] = _UNKNOWN
-        after = tried.next_scores[demand]
-        is_behind = score > after or (score == after and serial >= tried.next_serials[demand])
-        if (is_behind and not barren >> demand & 1) or not has_room(row, free, demand, tried):
+    for demand in range(cache.entry_count[0]):
+        if cache.best[demand] == row:
+            cache.best[demand] = _UNKNOWN
+        resume_score = cache.next_scores[demand]
+        is_behind = score > resume_score or (
+            score == resume_score and serial >= cache.next_serials[demand]
+        )
+        if (is_behind and not no_fit_bits >> demand & 1) or not demand_fits(
+            row, free, demand, cache
+        ):
             continue
-        barren &= ~(1 << demand)
+        no_fit_bits &= ~(1 << demand)
         if is_behind:
             continue
-        best = tried.scores[demand]
-        if tried.best[demand] == _UNKNOWN:
-            take_next(row, score, serial, demand, tried)
-        elif score < best or (score == best and serial < tried.serials[demand]):
-            tried.next_scores[demand], tried.next_serials[demand] = best, tried.serials[demand]
-            take_next(row, score, serial, demand, tried)
+        best = cache.scores[demand]
+        if cache.best[demand] == _UNKNOWN:
+            set_best_node(row, score, serial, demand, cache)
+        elif score < best or (score == best and serial < cache.serials[demand]):
+            cache.next_scores[demand], cache.next_serials[demand] = best, cache.serials[demand]
+            set_best_node(row, score, serial, demand, cache)
         else:
-            tried.next_scores[demand], tried.next_serials[demand] = score, serial
-    return barren
+            cache.next_scores[demand], cache.next_serials[demand] = score, serial
+    return no_fit_bits
 
 
-def take_next(row: int, score: int, serial: int, demand: int, tried: Tried) -> None:
+def set_best_node(row: int, score: int, serial: int, demand: int, cache: DemandCache) -> None:
     """Record a node as the best fit for a cached demand."""
-    tried.best[demand], tried.scores[demand], tried.serials[demand] = row, score, serial
+    cache.best[demand], cache.scores[demand], cache.serials[demand] = row, score, serial
 
 
-NOT_RANKED: Final = ranked(_NONE, _NONE, _NONE, _NONE, np.zeros((2, 2), np.int64, order="F"))
+EMPTY_NODE_TREE: Final = build_node_tree(
+    _EMPTY, _EMPTY, _EMPTY, _EMPTY, np.zeros((2, 2), np.int64, order="F")
+)
 """Placeholder for batches too small to benefit from the index."""

@@ -14,41 +14,41 @@ from typing import Protocol
 from raftalloc.core.model.events import Promised
 from raftalloc.core.state.fleet import Mask
 
-PROMISES_MAX = 256
+PLANNED_STARTS_MAX = 256
 """Maximum planned starts, including claims. No more are made at this limit."""
 
 
 @dataclass(frozen=True, slots=True)
-class Promise:
+class PlannedStart:
     """A plan with its totals: `amounts[supplier ID][kind]` and `devices[node ID][device]`."""
 
-    made: Promised
-    takes: dict[str, dict[str, int]]
+    event: Promised
+    amounts: dict[str, dict[str, int]]
     devices: dict[str, dict[int, int]]
 
     def is_active(self, at_ms: int) -> bool:
         """Return whether the planned run covers `at_ms`."""
-        return self.made.start_ms <= at_ms and not 0 < self.made.end_ms <= at_ms
+        return self.event.start_ms <= at_ms and not 0 < self.event.end_ms <= at_ms
 
 
-class Keeping(Protocol):
+class ProtectedStarts(Protocol):
     """The planned starts that a placement must respect, looked up lazily per supplier."""
 
-    def on(self, node_id: str, /) -> Sequence[Promise]:
+    def on_supplier(self, node_id: str, /) -> Sequence[PlannedStart]:
         """Return the plans that use a node or provider."""
 
 
-class NothingPromised:
+class NoPlannedStarts:
     """An empty `ProtectedStarts`."""
 
-    def on(self, _node_id: str, /) -> Sequence[Promise]:
+    def on_supplier(self, _node_id: str, /) -> Sequence[PlannedStart]:
         return ()
 
 
-NOTHING_PROMISED = NothingPromised()
+NO_PLANNED_STARTS = NoPlannedStarts()
 
 
-class Promises:
+class PlannedStarts:
     """All planned starts by request ID, in creation order. Implements `ProtectedStarts`.
 
     Attributes:
@@ -58,67 +58,69 @@ class Promises:
     """
 
     def __init__(self) -> None:
-        self.by_id: dict[int, Promise] = {}
+        self.by_id: dict[int, PlannedStart] = {}
         self.unchecked: dict[int, None] = {}
         self.held: dict[int, None] = {}
         self.version = 0
-        self.standing: tuple[list[int], Mask, Mask] | None = None
+        self.mask_cache: tuple[list[int], Mask, Mask] | None = None
         """For `fastpath.queue_guard`: (planned rows, node mask, that mask without those rows)."""
-        self._on_row: dict[str, dict[int, None]] = {}
+        self._by_supplier: dict[str, dict[int, None]] = {}
 
-    def make(self, made: Promised) -> None:
+    def add(self, event: Promised) -> None:
         """Add a plan, replacing the request's previous one."""
-        self.drop(made.request_id)
-        promise = promise_of(made)
-        self.by_id[made.request_id] = promise
-        if made.held:
-            self.held[made.request_id] = None
-        for node_id in promise.takes:
-            self._on_row.setdefault(node_id, {})[made.request_id] = None
+        self.drop(event.request_id)
+        plan = build_planned_start(event)
+        self.by_id[event.request_id] = plan
+        if event.held:
+            self.held[event.request_id] = None
+        for node_id in plan.amounts:
+            self._by_supplier.setdefault(node_id, {})[event.request_id] = None
 
-    def drop(self, request_id: int) -> Promise | None:
+    def drop(self, request_id: int) -> PlannedStart | None:
         """Remove and return a request's plan, if any."""
-        promise = self.by_id.pop(request_id, None)
+        plan = self.by_id.pop(request_id, None)
         self.version += 1
         self.unchecked.pop(request_id, None)
         self.held.pop(request_id, None)
-        for node_id in promise.takes if promise else ():
-            on_row = self._on_row[node_id]
-            del on_row[request_id]
-            if not on_row:
-                del self._on_row[node_id]
-        return promise
+        for node_id in plan.amounts if plan else ():
+            on_supplier = self._by_supplier[node_id]
+            del on_supplier[request_id]
+            if not on_supplier:
+                del self._by_supplier[node_id]
+        return plan
 
-    def on(self, node_id: str) -> Sequence[Promise]:
+    def on_supplier(self, node_id: str) -> Sequence[PlannedStart]:
         """Return the plans that use a node or provider."""
-        return [self.by_id[ident] for ident in self._on_row.get(node_id, ())]
+        return [self.by_id[request_id] for request_id in self._by_supplier.get(node_id, ())]
 
-    def touch(self, node_id: str, until_ms: int = 0) -> None:
+    def mark_unchecked(self, node_id: str, until_ms: int = 0) -> None:
         """Flag the plans on a changed supplier for revalidation.
 
         If the change lasts only until `until_ms`, skip plans that start then or later. Zero means
         permanent.
         """
-        for ident in self._on_row.get(node_id, ()):
-            if not until_ms or self.by_id[ident].made.start_ms < until_ms:
-                self.unchecked[ident] = None
+        for request_id in self._by_supplier.get(node_id, ()):
+            if not until_ms or self.by_id[request_id].event.start_ms < until_ms:
+                self.unchecked[request_id] = None
 
-    def touch_all(self) -> None:
+    def mark_all_unchecked(self) -> None:
         """Flag every plan for revalidation."""
         self.unchecked.update(dict.fromkeys(self.by_id))
 
 
-def promise_of(made: Promised) -> Promise:
+def build_planned_start(event: Promised) -> PlannedStart:
     """Total a plan's resources by supplier and device, over all members."""
-    takes: dict[str, dict[str, int]] = {}
+    amounts: dict[str, dict[str, int]] = {}
     devices: dict[str, dict[int, int]] = {}
-    kinds, shares = len(made.demand), len(made.devices) // max(1, made.members)
-    for member in range(made.members):
-        suppliers = made.suppliers[member * kinds : (member + 1) * kinds]
-        for (kind, amount), supplier in zip(made.demand, suppliers, strict=True):
-            on_row = takes.setdefault(supplier, {})
-            on_row[kind] = on_row.get(kind, 0) + amount
-        for device, units in made.devices[member * shares : (member + 1) * shares]:
-            on_node = devices.setdefault(made.nodes[member], {})
+    kinds, devices_per_member = len(event.demand), len(event.devices) // max(1, event.members)
+    for member in range(event.members):
+        suppliers = event.suppliers[member * kinds : (member + 1) * kinds]
+        for (kind, amount), supplier in zip(event.demand, suppliers, strict=True):
+            on_supplier = amounts.setdefault(supplier, {})
+            on_supplier[kind] = on_supplier.get(kind, 0) + amount
+        for device, units in event.devices[
+            member * devices_per_member : (member + 1) * devices_per_member
+        ]:
+            on_node = devices.setdefault(event.nodes[member], {})
             on_node[int(device)] = on_node.get(int(device), 0) + units
-    return Promise(made, takes, devices)
+    return PlannedStart(event, amounts, devices)

@@ -22,19 +22,19 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.events import Queued, QueueSet
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.state.queue_buckets import Lines
+from raftalloc.core.state.queue_buckets import QueueBuckets
 
-WAITING_MAX = 1 << 20
-NeedsOf = Callable[[Vector], tuple[dict[int, int], dict[int, int]]]
+PENDING_MAX = 1 << 20
+SplitDemand = Callable[[Vector], tuple[dict[int, int], dict[int, int]]]
 """Splits a demand into (node, provider) amounts by kind column."""
-BY_TREE: Final = (FAIR_TREE, PRIORITY_WITH_FAIR_TREE)
+FAIR_TREE_ORDERS: Final = (FAIR_TREE, PRIORITY_WITH_FAIR_TREE)
 """Queue orders that use Fair Tree shares."""
 OVERDUE = CRITICAL + 1
 """The highest priority class, reached by ageing and served in arrival order."""
 
 
 @dataclass(slots=True)
-class Waiting:
+class PendingRequest:
     """A queued request, of which `started` members have been granted.
 
     Attributes:
@@ -49,12 +49,12 @@ class Waiting:
     queued_ms: int
     index: int
     level: int = 0
-    seek_ms: int = 0
-    look_ms: int = 0
+    next_search_ms: int = 0
+    next_plan_ms: int = 0
     slot: int = field(default=-1, compare=False)
 
     @property
-    def left(self) -> int:
+    def remaining(self) -> int:
         """The number of members still pending."""
         return self.queued.count - self.started
 
@@ -63,67 +63,67 @@ class Queue:
     """Pending requests by ID and by bucket. `configured` is true once settings have been set."""
 
     def __init__(self) -> None:
-        self.requests: dict[int, Waiting] = {}
-        self.lines = Lines()
+        self.requests: dict[int, PendingRequest] = {}
+        self.buckets = QueueBuckets()
         # Derived: incremented by every change to the order, except for shares and settings.
         self.version = 0
         self.settings = QueueSet()
-        self.was_set = False
+        self.configured = False
         self._by_type: dict[str, OrderedDict[int, int]] | None = None
 
     def add(
-        self, waiting: Waiting, node_needs: dict[int, int], provider_needs: dict[int, int]
+        self, pending: PendingRequest, node_needs: dict[int, int], provider_needs: dict[int, int]
     ) -> bool:
         """Append a request to its bucket and return whether it is the head.
 
         The needs are amounts by kind column.
         """
-        queued = waiting.queued
+        queued = pending.queued
         assert queued.request_id not in self.requests, "request is already queued"
-        self.requests[queued.request_id] = waiting
-        line = self.lines.add(queued, node_needs, provider_needs)
-        waiting.slot = line.slot
+        self.requests[queued.request_id] = pending
+        bucket = self.buckets.add(queued, node_needs, provider_needs)
+        pending.slot = bucket.slot
         self.version += 1
         if self._by_type is not None:
-            self._note_type(waiting)
-        if line.first != queued.request_id:
+            self._index_by_type(pending)
+        if bucket.head != queued.request_id:
             return False
-        self.lines.level[line.slot] = waiting.level
+        self.buckets.level[bucket.slot] = pending.level
         return True
 
     def remove(self, request_id: int) -> int:
         """Remove a request. Return its bucket's new head if the head changed, otherwise 0."""
         queued = self.requests[request_id].queued
-        was_first = self.is_first(queued)
+        was_head = self.is_head(queued)
         del self.requests[request_id]
         if self._by_type is not None:
             del self._by_type[queued.agent_type][request_id]
             if not self._by_type[queued.agent_type]:
                 del self._by_type[queued.agent_type]
         self.version += 1
-        line = self.lines.remove(queued)
-        if line is None or not was_first:
+        bucket = self.buckets.remove(queued)
+        if bucket is None or not was_head:
             return 0
-        self.lines.level[line.slot] = self.requests[line.first].level
-        return line.first
+        self.buckets.level[bucket.slot] = self.requests[bucket.head].level
+        return bucket.head
 
     def age(self, request_id: int, level: int) -> None:
         """Set the number of priority classes that a request has gained."""
-        waiting = self.requests[request_id]
-        waiting.level = level
+        pending = self.requests[request_id]
+        pending.level = level
         self.version += 1
-        if self.is_first(waiting.queued):
-            self.lines.level[waiting.slot] = level
+        if self.is_head(pending.queued):
+            self.buckets.level[pending.slot] = level
 
-    def stand_anew(self, needs_of: NeedsOf, kinds: int, *, apart: bool) -> None:
+    def rebuild_buckets(self, split_demand: SplitDemand, kinds: int, *, per_agent: bool) -> None:
         """Regroup all requests in O(pending), optionally into separate buckets per agent."""
-        waiting, self.requests = list(self.requests.values()), {}
+        pending, self.requests = list(self.requests.values()), {}
         self._by_type = None
-        self.lines = Lines()
-        self.lines.apart = apart
-        self.lines.make_room(kinds)
-        for one in waiting:
-            self.add(one, *needs_of(one.queued.demand))
+        self.buckets = QueueBuckets()
+        self.buckets.per_agent = per_agent
+        self.buckets.ensure_kinds(kinds)
+        for request in pending:
+            self.add(request, *split_demand(request.queued.demand))
 
     def by_type(self) -> Mapping[str, OrderedDict[int, int]]:
         """Return enqueue times by agent type and request ID, in arrival order.
@@ -132,23 +132,23 @@ class Queue:
         """
         if self._by_type is None:
             self._by_type = {}
-            for waiting in self.requests.values():
-                self._note_type(waiting)
+            for pending in self.requests.values():
+                self._index_by_type(pending)
         return self._by_type
 
-    def _note_type(self, waiting: Waiting) -> None:
+    def _index_by_type(self, pending: PendingRequest) -> None:
         assert self._by_type is not None, "the agent type index has not been built"
-        of_type = self._by_type.setdefault(waiting.queued.agent_type, OrderedDict())
-        of_type[waiting.queued.request_id] = waiting.queued_ms
+        enqueue_times = self._by_type.setdefault(pending.queued.agent_type, OrderedDict())
+        enqueue_times[pending.queued.request_id] = pending.queued_ms
 
     # Priority classes and ageing; see `scheduler.ordering`.
 
-    def by_share(self) -> bool:
+    def uses_shares(self) -> bool:
         """Return whether the queue order depends on fair shares."""
         return self.settings.order not in (FIFO, PRIORITY)
 
-    def by_tree(self) -> bool:
-        return self.settings.order in BY_TREE
+    def uses_fair_tree(self) -> bool:
+        return self.settings.order in FAIR_TREE_ORDERS
 
     def base_class(self, priority: int) -> int:
         """Return a request's priority class before ageing. FIFO has a single class."""
@@ -156,33 +156,33 @@ class Queue:
             return OVERDUE
         return CRITICAL if self.settings.order in (FAIR_SHARE, FAIR_TREE) else priority
 
-    def ages_ms(self, waiting: Waiting) -> int:
+    def ageing_due_ms(self, pending: PendingRequest) -> int:
         """Return when a request next gains a priority class, or 0 if never."""
-        level, ageing_ms = waiting.level, self.settings.ageing_ms
-        if not ageing_ms or self.base_class(waiting.queued.priority) + level >= OVERDUE:
+        level, ageing_ms = pending.level, self.settings.ageing_ms
+        if not ageing_ms or self.base_class(pending.queued.priority) + level >= OVERDUE:
             return 0
-        return waiting.queued_ms + ageing_ms * (level + 1)
+        return pending.queued_ms + ageing_ms * (level + 1)
 
-    def level_at(self, waiting: Waiting, now_ms: int) -> int:
+    def level_at(self, pending: PendingRequest, now_ms: int) -> int:
         """Return the classes that a request has earned by `now_ms`, even if not yet applied."""
-        most = OVERDUE - self.base_class(waiting.queued.priority)
+        max_level = OVERDUE - self.base_class(pending.queued.priority)
         if not self.settings.ageing_ms:
-            return waiting.level
-        risen = (now_ms - waiting.queued_ms) // self.settings.ageing_ms
-        return max(waiting.level, min(risen, most))
+            return pending.level
+        earned = (now_ms - pending.queued_ms) // self.settings.ageing_ms
+        return max(pending.level, min(earned, max_level))
 
-    def seeks_ms(self, waiting: Waiting) -> int:
+    def search_due_ms(self, pending: PendingRequest) -> int:
         """Return when a bucket's head next searches for victims, or 0 if it cannot preempt."""
-        may = self.settings.preemption == LOWER_PRIORITY and waiting.queued.priority > LOW
-        may = may or self.settings.reclaim != NO_RECLAIM
-        return waiting.seek_ms if may else 0
+        may_preempt = self.settings.preemption == LOWER_PRIORITY and pending.queued.priority > LOW
+        may_preempt = may_preempt or self.settings.reclaim != NO_RECLAIM
+        return pending.next_search_ms if may_preempt else 0
 
-    def depth(self) -> int:
+    def backfill_depth(self) -> int:
         """Return the number of leading buckets that backfill protects."""
         if self.settings.backfill == GREEDY:
             return 0
         return 1 if self.settings.backfill == EASY else self.settings.depth
 
-    def is_first(self, queued: Queued) -> bool:
+    def is_head(self, queued: Queued) -> bool:
         """Return whether a pending request is first in its bucket."""
-        return self.lines.at(self.requests[queued.request_id].slot).first == queued.request_id
+        return self.buckets.at(self.requests[queued.request_id].slot).head == queued.request_id

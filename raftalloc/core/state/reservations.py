@@ -16,7 +16,7 @@ from raftalloc.core.model.quantities import GPU, Vector
 
 RESERVATIONS_MAX = 4096
 """Maximum upcoming and open reservations, which bounds the work per decision."""
-SERVING = (READY, CORDONED)
+SERVING_STATES = (READY, CORDONED)
 """Node states in which reservations can open and be used. A cordon honours existing reservations."""
 
 
@@ -28,7 +28,7 @@ class Reservation:
     them by GPU number.
     """
 
-    made: ReservationMade
+    event: ReservationMade
     index: int
     open: bool
     remaining: dict[str, int]
@@ -36,11 +36,11 @@ class Reservation:
 
     def overlaps(self, from_ms: int, to_ms: int) -> bool:
         """Return whether the window overlaps [from_ms, to_ms). A `to_ms` of 0 is unbounded."""
-        return self.made.end_ms > from_ms and (not to_ms or self.made.start_ms < to_ms)
+        return self.event.end_ms > from_ms and (not to_ms or self.event.start_ms < to_ms)
 
     def supplier(self, kind: str) -> str:
         """Return the ID of the node or provider that supplies a kind."""
-        for (name, _), supplier in zip(self.made.demand, self.made.suppliers, strict=True):
+        for (name, _), supplier in zip(self.event.demand, self.event.suppliers, strict=True):
             if name == kind:
                 return supplier
         raise KeyError(kind)
@@ -51,100 +51,104 @@ class Reservations:
 
     def __init__(self) -> None:
         self.by_id: dict[int, Reservation] = {}
-        self._booked_on: dict[str, dict[int, None]] = {}
-        self._booked_count = 0
+        self._upcoming_by_supplier: dict[str, dict[int, None]] = {}
+        self._upcoming_count = 0
 
-    def add(self, made: ReservationMade, index: int) -> Reservation:
+    def add(self, event: ReservationMade, index: int) -> Reservation:
         """Add an upcoming reservation."""
-        reservation = Reservation(made, index, open=False, remaining={}, devices={})
-        self.by_id[made.reservation_id] = reservation
-        self._book(reservation)
+        reservation = Reservation(event, index, open=False, remaining={}, devices={})
+        self.by_id[event.reservation_id] = reservation
+        self._add_upcoming(reservation)
         return reservation
 
     def move(self, event: ReservationMoved) -> None:
         """Bind an upcoming reservation to other suppliers."""
         reservation = self.by_id[event.reservation_id]
         assert not reservation.open, "cannot move an open reservation"
-        self._unbook(reservation)
-        reservation.made = replace(
-            reservation.made,
+        self._remove_upcoming(reservation)
+        reservation.event = replace(
+            reservation.event,
             node_id=event.node_id,
             suppliers=event.suppliers,
             devices=event.devices,
         )
-        self._book(reservation)
+        self._add_upcoming(reservation)
 
     def open(self, reservation_id: int) -> Reservation:
         """Open a reservation, making its whole demand available."""
         reservation = self.by_id[reservation_id]
-        self._unbook(reservation)
+        self._remove_upcoming(reservation)
         reservation.open = True
-        reservation.remaining = dict(reservation.made.demand)
-        reservation.devices = {int(device): amount for device, amount in reservation.made.devices}
+        reservation.remaining = dict(reservation.event.demand)
+        reservation.devices = {int(device): amount for device, amount in reservation.event.devices}
         return reservation
 
     def remove(self, reservation_id: int) -> None:
         reservation = self.by_id.pop(reservation_id)
         if not reservation.open:
-            self._unbook(reservation)
+            self._remove_upcoming(reservation)
 
-    def any_booked(self) -> bool:
-        return self._booked_count > 0
+    def any_upcoming(self) -> bool:
+        return self._upcoming_count > 0
 
-    def booked_rows(self) -> Iterable[str]:
+    def upcoming_suppliers(self) -> Iterable[str]:
         """Return the IDs of the suppliers that have upcoming reservations."""
-        return self._booked_on
+        return self._upcoming_by_supplier
 
-    def booked_on(self, node_id: str) -> list[Reservation]:
+    def upcoming_on(self, node_id: str) -> list[Reservation]:
         """Return a supplier's upcoming reservations, sorted by start time."""
-        if node_id not in self._booked_on:
+        if node_id not in self._upcoming_by_supplier:
             return []
-        found = [self.by_id[ident] for ident in self._booked_on[node_id]]
+        found = [
+            self.by_id[reservation_id] for reservation_id in self._upcoming_by_supplier[node_id]
+        ]
         return sorted(found, key=_by_start)
 
-    def booked(self) -> list[Reservation]:
+    def upcoming(self) -> list[Reservation]:
         """Return all upcoming reservations, sorted by start time."""
         return sorted((r for r in self.by_id.values() if not r.open), key=_by_start)
 
-    def on(self, node_id: str) -> list[Reservation]:
+    def on_supplier(self, node_id: str) -> list[Reservation]:
         """Return a supplier's upcoming and open reservations, sorted by ID."""
         return [
-            self.by_id[ident]
-            for ident in sorted(self.by_id)
-            if node_id in self.by_id[ident].made.suppliers
+            self.by_id[reservation_id]
+            for reservation_id in sorted(self.by_id)
+            if node_id in self.by_id[reservation_id].event.suppliers
         ]
 
-    def _book(self, reservation: Reservation) -> None:
-        self._booked_count += 1
-        for supplier in reservation.made.suppliers:
-            self._booked_on.setdefault(supplier, {})[reservation.made.reservation_id] = None
+    def _add_upcoming(self, reservation: Reservation) -> None:
+        self._upcoming_count += 1
+        for supplier in reservation.event.suppliers:
+            self._upcoming_by_supplier.setdefault(supplier, {})[
+                reservation.event.reservation_id
+            ] = None
 
-    def _unbook(self, reservation: Reservation) -> None:
-        self._booked_count -= 1
-        for supplier in dict.fromkeys(reservation.made.suppliers):
-            booked = self._booked_on[supplier]
-            booked.pop(reservation.made.reservation_id, None)
-            if not booked:
-                del self._booked_on[supplier]
+    def _remove_upcoming(self, reservation: Reservation) -> None:
+        self._upcoming_count -= 1
+        for supplier in dict.fromkeys(reservation.event.suppliers):
+            upcoming = self._upcoming_by_supplier[supplier]
+            upcoming.pop(reservation.event.reservation_id, None)
+            if not upcoming:
+                del self._upcoming_by_supplier[supplier]
 
 
-def amount_on(reservation: Reservation, node_id: str) -> Vector:
+def reserved_amounts(reservation: Reservation, node_id: str) -> Vector:
     """Return the amounts reserved on one supplier."""
-    made = reservation.made
+    event = reservation.event
     return tuple(
         pair
-        for pair, supplier in zip(made.demand, made.suppliers, strict=True)
+        for pair, supplier in zip(event.demand, event.suppliers, strict=True)
         if supplier == node_id
     )
 
 
-def takes_devices(reservation: Reservation, node_id: str) -> dict[int, int]:
+def reserved_devices(reservation: Reservation, node_id: str) -> dict[int, int]:
     """Return the units reserved on one node, by GPU number."""
-    made = reservation.made
-    if made.node_id != node_id or all(kind != GPU for kind, _ in made.demand):
+    event = reservation.event
+    if event.node_id != node_id or all(kind != GPU for kind, _ in event.demand):
         return {}
-    return {int(device): amount for device, amount in made.devices}
+    return {int(device): amount for device, amount in event.devices}
 
 
 def _by_start(reservation: Reservation) -> tuple[int, int]:
-    return reservation.made.start_ms, reservation.made.reservation_id
+    return reservation.event.start_ms, reservation.event.reservation_id

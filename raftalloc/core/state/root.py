@@ -20,23 +20,23 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftalloc.core.model.quantities import NODE, Vector, scope_of
+from raftalloc.core.model.quantities import NODE, Vector, kind_scope
 from raftalloc.core.state import deadlines
-from raftalloc.core.state.allocation_indexes import Labelled
-from raftalloc.core.state.allocations import Leases
+from raftalloc.core.state.allocation_indexes import LabelIndex
+from raftalloc.core.state.allocations import AllocationTable
 from raftalloc.core.state.budgets import Budgets
 from raftalloc.core.state.deadlines import Deadlines
 from raftalloc.core.state.delegations import Delegations
-from raftalloc.core.state.demand_mix import Workload
+from raftalloc.core.state.demand_mix import DemandMix
 from raftalloc.core.state.fleet import Fleet
 from raftalloc.core.state.kinds import Kinds
-from raftalloc.core.state.planned_starts import Promises
+from raftalloc.core.state.planned_starts import PlannedStarts
 from raftalloc.core.state.queue import Queue
 from raftalloc.core.state.quotas import Quotas
 from raftalloc.core.state.reservations import Reservations
 from raftalloc.core.state.sessions import Sessions
-from raftalloc.core.state.shares import Shares
-from raftalloc.core.state.strings import Names
+from raftalloc.core.state.shares import ShareCache
+from raftalloc.core.state.strings import StringPool
 
 GENESIS_RULES = 1
 """The rules version of an empty log. It is not recorded in the log, so it must never change."""
@@ -56,7 +56,7 @@ class NewerRules(Exception):
 
 
 @dataclass(slots=True)
-class Freed:
+class FreedResources:
     """Changes since the last admission pass that may unblock pending requests.
 
     Attributes:
@@ -95,47 +95,47 @@ class State:
         self.quotas = Quotas()
         self.budgets = Budgets()
         self.delegations = Delegations()
-        self.names = Names()
-        self.leases = Leases()
+        self.strings = StringPool()
+        self.allocations = AllocationTable()
         self.queue = Queue()
         self.reservations = Reservations()
         self.sessions = Sessions()
-        self.workload = Workload()
-        self.labelled = Labelled()
-        self.deadlines = Deadlines(self.deadline_of, self.leases.due)
-        self.freed = Freed()
-        self.asks: dict[Hashable, Any] = {}
-        self.profiles: dict[int, dict[tuple[int, bool], Any]] = {}
-        self.weighed_version = 0
-        self.possible: dict[Hashable, Any] = {}
-        self.shares = Shares()
-        self.promises = Promises()
-        self.hopeless: dict[int, None] = {}
-        self.covered: Any = None
+        self.demand_mix = DemandMix()
+        self.label_index = LabelIndex()
+        self.deadlines = Deadlines(self.current_deadline, self.allocations.deadline_index)
+        self.freed = FreedResources()
+        self.demand_cache: dict[Hashable, Any] = {}
+        self.timeline_cache: dict[int, dict[tuple[int, bool], Any]] = {}
+        self.weights_fleet_version = 0
+        self.feasibility_cache: dict[Hashable, Any] = {}
+        self.shares = ShareCache()
+        self.planned_starts = PlannedStarts()
+        self.unplannable: dict[int, None] = {}
+        self.backfill_cache_key: Any = None
         self.preemptions: dict[str, tuple[int, int]] = {}
-        self.fragments: Any = None
+        self.fragmentation_cache: Any = None
 
     @classmethod
     def genesis(cls) -> State:
         """Return the state before the first entry: no nodes, no limits and time 0."""
         return cls()
 
-    def needs_of(self, demand: Vector) -> tuple[dict[int, int], dict[int, int]]:
+    def split_demand(self, demand: Vector) -> tuple[dict[int, int], dict[int, int]]:
         """Split a demand into (node, provider) amounts by kind column."""
-        node = tuple(pair for pair in demand if scope_of(pair[0]) == NODE)
-        provider = tuple(pair for pair in demand if scope_of(pair[0]) != NODE)
+        node = tuple(pair for pair in demand if kind_scope(pair[0]) == NODE)
+        provider = tuple(pair for pair in demand if kind_scope(pair[0]) != NODE)
         return self.kinds.columns(node), self.kinds.columns(provider)
 
     @property
-    def tell_runs_apart(self) -> bool:
+    def has_budgets(self) -> bool:
         """Whether budgets or delegations exist, which makes quota checks depend on duration."""
         return bool(self.budgets.by_row or self.delegations.by_id)
 
     def live_count(self) -> int:
         """Return the number of active allocations."""
-        return self.leases.table.count()
+        return self.allocations.table.count()
 
-    def waiting_count(self) -> int:
+    def pending_count(self) -> int:
         """Return the number of requests with at least one pending member."""
         return len(self.queue.requests)
 
@@ -143,103 +143,107 @@ class State:
         """Return the number of nodes, excluding providers."""
         return self.fleet.node_count
 
-    def deadline_of(self, sort: int, subject: int | str) -> int:
+    def current_deadline(self, timer_type: int, subject: int | str) -> int:
         """Return a timer's current deadline, or 0 if it no longer applies."""
-        if sort in (deadlines.OVERRUN, deadlines.BURST):
-            return self.quotas.deadline_ms(str(subject), burst=sort == deadlines.BURST)
-        if sort == deadlines.ADJUSTMENT:
+        if timer_type in (deadlines.OVERRUN, deadlines.BURST):
+            return self.quotas.deadline_ms(str(subject), burst=timer_type == deadlines.BURST)
+        if timer_type == deadlines.ADJUSTMENT:
             return self.quotas.adjustments.deadline_ms(self.quotas.row(str(subject)))
         if isinstance(subject, str):
-            return self._node_deadline(sort, self.fleet.row(subject))
-        if sort in (deadlines.WAIT, deadlines.AGE, deadlines.SEEK):
-            return self._waiting_deadline(sort, subject)
-        if sort == deadlines.DELEGATION:
+            return self._node_deadline(timer_type, self.fleet.row(subject))
+        if timer_type in (deadlines.WAIT, deadlines.AGE, deadlines.VICTIM_SEARCH):
+            return self._request_deadline(timer_type, subject)
+        if timer_type == deadlines.DELEGATION:
             delegation = self.delegations.by_id.get(subject)
-            return delegation.made.expires_ms if delegation and not delegation.closed else 0
+            return delegation.event.expires_ms if delegation and not delegation.closed else 0
         reservation = self.reservations.by_id.get(subject)
         if reservation is None:
             return 0
-        if sort == deadlines.RESERVATION_END:
-            return reservation.made.end_ms
-        return 0 if reservation.open else reservation.made.start_ms
+        if timer_type == deadlines.RESERVATION_END:
+            return reservation.event.end_ms
+        return 0 if reservation.open else reservation.event.start_ms
 
-    def _node_deadline(self, sort: int, row: int) -> int:
+    def _node_deadline(self, timer_type: int, row: int) -> int:
         if row < 0:
             return 0
-        if sort == deadlines.MEASURED:
-            return self.fleet.measures.until_ms(row)
-        if sort == deadlines.DRAIN_TRY:
-            tried = self.fleet.drains.get(row)
-            return tried.retry_ms if tried else 0
+        if timer_type == deadlines.LOAD_REPORT:
+            return self.fleet.load_reports.until_ms(row)
+        if timer_type == deadlines.DRAIN_RETRY:
+            attempt = self.fleet.drains.get(row)
+            return attempt.retry_ms if attempt else 0
         return self.fleet.deadlines_ms[row]
 
-    def _waiting_deadline(self, sort: int, request_id: int) -> int:
-        waiting = self.queue.requests.get(request_id)
-        if waiting is None:
+    def _request_deadline(self, timer_type: int, request_id: int) -> int:
+        pending = self.queue.requests.get(request_id)
+        if pending is None:
             return 0
-        if sort == deadlines.WAIT:
-            return waiting.queued.deadline_ms
-        if not self.queue.is_first(waiting.queued):
+        if timer_type == deadlines.WAIT:
+            return pending.queued.deadline_ms
+        if not self.queue.is_head(pending.queued):
             return 0
         return (
-            self.queue.ages_ms(waiting) if sort == deadlines.AGE else self.queue.seeks_ms(waiting)
+            self.queue.ageing_due_ms(pending)
+            if timer_type == deadlines.AGE
+            else self.queue.search_due_ms(pending)
         )
 
-    def watch_first(self, request_id: int) -> None:
+    def schedule_head_timers(self, request_id: int) -> None:
         """Schedule ageing and victim search for a new or changed bucket head."""
-        for sort in (deadlines.AGE, deadlines.SEEK):
-            self.deadlines.push(self._waiting_deadline(sort, request_id), sort, request_id)
+        for timer_type in (deadlines.AGE, deadlines.VICTIM_SEARCH):
+            self.deadlines.push(
+                self._request_deadline(timer_type, request_id), timer_type, request_id
+            )
 
-    def forget_profile(self, row: int) -> None:
+    def invalidate_timeline(self, row: int) -> None:
         """Drop a row's cached capacity forecast and flag its planned starts for revalidation.
 
         Grants and releases use the incremental update in `placement.timeline` instead.
         """
-        self.profiles.pop(row, None)
-        self.promises.touch(self.fleet.ids[row])
+        self.timeline_cache.pop(row, None)
+        self.planned_starts.mark_unchecked(self.fleet.ids[row])
 
-    def forget_profiles(self) -> None:
+    def invalidate_timelines(self) -> None:
         """Apply `invalidate_timeline` to every row."""
-        self.profiles.clear()
-        self.promises.touch_all()
+        self.timeline_cache.clear()
+        self.planned_starts.mark_all_unchecked()
 
-    def free_promise(self, request_id: int) -> None:
+    def mark_plan_freed(self, request_id: int) -> None:
         """Mark a plan's resources as freed, so that the requests it blocked are retried."""
-        promise = self.promises.by_id.get(request_id)
-        for node_id in promise.takes if promise else ():
+        plan = self.planned_starts.by_id.get(request_id)
+        for node_id in plan.amounts if plan else ():
             row = self.fleet.row(node_id)
             if row >= 0:
                 self.freed.rows[row] = None
-        if request_id in self.promises.held and self.quotas.lending.active:
-            holder = self.queue.requests[request_id].queued.agent_type
-            chain = self.quotas.chain(self.quotas.charged_row(holder))
+        if request_id in self.planned_starts.held and self.quotas.lending.active:
+            agent_type = self.queue.requests[request_id].queued.agent_type
+            chain = self.quotas.chain(self.quotas.charged_row(agent_type))
             self.freed.quotas.update(dict.fromkeys(chain))
 
     def rebuild_deadlines(self) -> None:
         """Rebuild the timers from the tables after a restore."""
         push = self.deadlines.push
         self.deadlines.clear()
-        self.leases.due.note_all(self.leases.live_rows())
-        for request_id, waiting in self.queue.requests.items():
-            push(waiting.queued.deadline_ms, deadlines.WAIT, request_id)
-            self.watch_first(request_id)
-        for ident, reservation in self.reservations.by_id.items():
-            push(reservation.made.end_ms, deadlines.RESERVATION_END, ident)
+        self.allocations.deadline_index.refresh(self.allocations.live_rows())
+        for request_id, pending in self.queue.requests.items():
+            push(pending.queued.deadline_ms, deadlines.WAIT, request_id)
+            self.schedule_head_timers(request_id)
+        for subject_id, reservation in self.reservations.by_id.items():
+            push(reservation.event.end_ms, deadlines.RESERVATION_END, subject_id)
             if not reservation.open:
-                push(reservation.made.start_ms, deadlines.RESERVATION_START, ident)
-        for ident, delegation in self.delegations.by_id.items():
-            expires_ms = 0 if delegation.closed else delegation.made.expires_ms
-            push(expires_ms, deadlines.DELEGATION, ident)
+                push(reservation.event.start_ms, deadlines.RESERVATION_START, subject_id)
+        for subject_id, delegation in self.delegations.by_id.items():
+            expires_ms = 0 if delegation.closed else delegation.event.expires_ms
+            push(expires_ms, deadlines.DELEGATION, subject_id)
         for node_id, deadline_ms in zip(self.fleet.ids, self.fleet.deadlines_ms, strict=True):
             push(deadline_ms, deadlines.DRAIN, node_id)
-        for event in self.fleet.measures.by_row.values():
-            push(event.until_ms, deadlines.MEASURED, event.node_id)
-        for tried in self.fleet.drains.values():
-            push(tried.retry_ms, deadlines.DRAIN_TRY, tried.node_id)
+        for event in self.fleet.load_reports.by_row.values():
+            push(event.until_ms, deadlines.LOAD_REPORT, event.node_id)
+        for attempt in self.fleet.drains.values():
+            push(attempt.retry_ms, deadlines.DRAIN_RETRY, attempt.node_id)
         for row, deadline_ms in self.quotas.overruns.items():
             push(deadline_ms, deadlines.OVERRUN, self.quotas.names[row])
         for burst in self.quotas.bursts.values():
             push(burst.until_ms or burst.full_ms, deadlines.BURST, burst.quota)
-        for row in self.quotas.adjustments.forces:
+        for row in self.quotas.adjustments.activations:
             deadline_ms = self.quotas.adjustments.deadline_ms(row)
             push(deadline_ms, deadlines.ADJUSTMENT, self.quotas.names[row])

@@ -23,12 +23,12 @@ from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import Answered
 
 Mask = NDArray[np.bool_]
-Kept = tuple[Answered, int]
+StoredOutcome = tuple[Answered, int]
 """An outcome and its log index."""
 
-WINDOW = 4096
+SEQUENCE_WINDOW = 4096
 """Sequence numbers retained per session. Older ones may linger if they arrived out of order."""
-KEEP_MS = 600_000
+RETENTION_MS = 600_000
 """Retention of idle sessions and of keyed outcomes, on the cluster clock."""
 TOMBSTONE_MS = 86_400_000
 GAP_MS_MIN = 1_000
@@ -41,7 +41,7 @@ a double grant.
 
 
 @dataclass(slots=True)
-class Run:
+class OutcomeBatch:
     """Successful outcomes from one log entry, as (attempts,) columns sorted by sequence.
 
     The first `evicted` outcomes have expired.
@@ -55,21 +55,21 @@ class Run:
     subject: Column
     count: Column
     token: Column
-    gone: int = 0
+    evicted: int = 0
 
-    def at(self, place: int) -> Kept:
+    def at(self, position: int) -> StoredOutcome:
         """Build the outcome at a position."""
-        answered = Answered(
+        outcome = Answered(
             self.session,
-            self.sequence.item(place),
+            self.sequence.item(position),
             "",
-            self.digest.item(place),
-            self.status.item(place),
-            self.subject.item(place),
-            self.count.item(place),
-            self.token.item(place),
+            self.digest.item(position),
+            self.status.item(position),
+            self.subject.item(position),
+            self.count.item(position),
+            self.token.item(position),
         )
-        return answered, self.index
+        return outcome, self.index
 
     def values(self, first: int) -> list[Any]:
         """Return the `Answered` columns from position `first`, omitting the rejection fields."""
@@ -80,81 +80,81 @@ class Run:
 
     def find(self, sequence: int) -> int:
         """Return the position of a sequence number, or -1."""
-        if not self.sequence[self.gone] <= sequence <= self.sequence[-1]:
+        if not self.sequence[self.evicted] <= sequence <= self.sequence[-1]:
             return -1
-        place = int(np.searchsorted(self.sequence, sequence))
-        return place if self.sequence[place] == sequence and place >= self.gone else -1
+        position = int(np.searchsorted(self.sequence, sequence))
+        return position if self.sequence[position] == sequence and position >= self.evicted else -1
 
-    def among(self, sequences: Column) -> Mask:
+    def contains(self, sequences: Column) -> Mask:
         """Return a mask of the sequence numbers that are in this batch."""
-        kept = self.sequence[self.gone :]
-        if sequences.max() < kept[0] or sequences.min() > kept[-1]:
+        stored = self.sequence[self.evicted :]
+        if sequences.max() < stored[0] or sequences.min() > stored[-1]:
             return np.zeros(len(sequences), np.bool_)
-        places = np.minimum(np.searchsorted(kept, sequences), len(kept) - 1)
-        found: Mask = kept[places] == sequences
+        positions = np.minimum(np.searchsorted(stored, sequences), len(stored) - 1)
+        found: Mask = stored[positions] == sequences
         return found
 
 
-class Attempts:
+class SessionOutcomes:
     """One session's outcomes in arrival order, stored singly or in columnar batches."""
 
-    __slots__ = ("_count", "_order", "_runs", "_single", "latest")
+    __slots__ = ("_batches", "_count", "_order", "_single", "max_sequence")
 
     def __init__(self) -> None:
-        self._single: dict[int, Kept] = {}
-        self._order: deque[int | Run] = deque()
-        self._runs: deque[Run] = deque()
+        self._single: dict[int, StoredOutcome] = {}
+        self._order: deque[int | OutcomeBatch] = deque()
+        self._batches: deque[OutcomeBatch] = deque()
         self._count = 0
-        self.latest = 0
+        self.max_sequence = 0
         """The highest sequence number seen."""
 
-    def get(self, sequence: int) -> Kept | None:
+    def get(self, sequence: int) -> StoredOutcome | None:
         """Return the stored outcome for a sequence number, or None."""
-        if sequence > self.latest:
+        if sequence > self.max_sequence:
             return None
         found = self._single.get(sequence)
         if found is None:
-            for run in self._runs:
-                place = run.find(sequence)
-                if place >= 0:
-                    return run.at(place)
+            for batch in self._batches:
+                position = batch.find(sequence)
+                if position >= 0:
+                    return batch.at(position)
         return found
 
-    def knows(self, sequences: Column) -> Mask:
+    def contains(self, sequences: Column) -> Mask:
         """Return a mask of the `sequences` (not empty) that have a stored outcome."""
         found = np.zeros(len(sequences), np.bool_)
         if self._single:
             found = np.fromiter(map(self._single.__contains__, sequences.tolist()), np.bool_)
-        for run in self._runs:
-            found |= run.among(sequences)
+        for batch in self._batches:
+            found |= batch.contains(sequences)
         return found
 
-    def add(self, sequence: int, kept: Kept) -> None:
-        self._single[sequence] = kept
+    def add(self, sequence: int, stored: StoredOutcome) -> None:
+        self._single[sequence] = stored
         self._order.append(sequence)
         self._count += 1
-        self.latest = max(self.latest, sequence)
+        self.max_sequence = max(self.max_sequence, sequence)
 
-    def add_run(self, run: Run) -> None:
+    def add_batch(self, batch: OutcomeBatch) -> None:
         """Append a batch without copying it."""
-        self._order.append(run)
-        self._runs.append(run)
-        self._count += len(run.sequence)
-        self.latest = max(self.latest, int(run.sequence[-1]))
+        self._order.append(batch)
+        self._batches.append(batch)
+        self._count += len(batch.sequence)
+        self.max_sequence = max(self.max_sequence, int(batch.sequence[-1]))
 
-    def forget(self, floor: int) -> None:
+    def evict(self, floor: int) -> None:
         """Evict outcomes in arrival order, stopping at the first sequence above `floor`."""
         while self._order:
             first = self._order[0]
-            if isinstance(first, Run):
-                if first.sequence[first.gone] > floor:
+            if isinstance(first, OutcomeBatch):
+                if first.sequence[first.evicted] > floor:
                     return
-                gone = int(np.searchsorted(first.sequence, floor, "right"))
-                self._count -= gone - first.gone
-                first.gone = gone
-                if gone < len(first.sequence):
+                evicted = int(np.searchsorted(first.sequence, floor, "right"))
+                self._count -= evicted - first.evicted
+                first.evicted = evicted
+                if evicted < len(first.sequence):
                     return
-                self._runs.popleft()
+                self._batches.popleft()
             elif first > floor:
                 return
             else:
@@ -165,19 +165,19 @@ class Attempts:
     def __len__(self) -> int:
         return self._count
 
-    def parts(self) -> list[list[Kept] | tuple[Run, int]]:
+    def to_snapshot(self) -> list[list[StoredOutcome] | tuple[OutcomeBatch, int]]:
         """Return lists of single outcomes and (batch, first position) pairs, in arrival order.
 
         Later additions and evictions do not affect the result.
         """
-        found: list[list[Kept] | tuple[Run, int]] = []
-        for each in self._order:
-            if isinstance(each, Run):
-                found.append((each, each.gone))
+        found: list[list[StoredOutcome] | tuple[OutcomeBatch, int]] = []
+        for item in self._order:
+            if isinstance(item, OutcomeBatch):
+                found.append((item, item.evicted))
             elif found and isinstance(found[-1], list):
-                found[-1].append(self._single[each])
+                found[-1].append(self._single[item])
             else:
-                found.append([self._single[each]])
+                found.append([self._single[item]])
         return found
 
 
@@ -189,7 +189,7 @@ class Session:
     principal: str
     used_ms: int
     floor: int = 0
-    outcomes: Attempts = field(default_factory=Attempts)
+    outcomes: SessionOutcomes = field(default_factory=SessionOutcomes)
 
 
 class Sessions:
@@ -203,37 +203,37 @@ class Sessions:
     def open(self, session: int, principal: str, now_ms: int) -> None:
         self.sessions[session] = Session(session, principal, now_ms)
 
-    def record(self, answered: Answered, index: int, now_ms: int) -> None:
+    def record(self, outcome: Answered, index: int, now_ms: int) -> None:
         """Store an outcome for retries."""
-        if answered.key:
-            self.keys[answered.key] = (answered, index, now_ms)
-        session = self.sessions.get(answered.session)
+        if outcome.key:
+            self.keys[outcome.key] = (outcome, index, now_ms)
+        session = self.sessions.get(outcome.session)
         if session is None:
             return
-        session.outcomes.add(answered.sequence, (answered, index))
-        self._used(session, now_ms)
+        session.outcomes.add(outcome.sequence, (outcome, index))
+        self._touch(session, now_ms)
 
-    def record_run(self, run: Run, now_ms: int) -> None:
+    def record_batch(self, batch: OutcomeBatch, now_ms: int) -> None:
         """Store a batch of one session's outcomes, with the same effect as `record` on each."""
-        session = self.sessions[run.session]
-        session.outcomes.add_run(run)
-        self._used(session, now_ms)
+        session = self.sessions[batch.session]
+        session.outcomes.add_batch(batch)
+        self._touch(session, now_ms)
 
-    def _used(self, session: Session, now_ms: int) -> None:
+    def _touch(self, session: Session, now_ms: int) -> None:
         session.used_ms = now_ms
         self.sessions.move_to_end(session.session)
         # Evict by sequence number, not arrival count, so that other commands cannot push out one
         # that is still in flight within the window.
-        session.floor = max(session.floor, session.outcomes.latest - WINDOW)
-        session.outcomes.forget(session.floor)
+        session.floor = max(session.floor, session.outcomes.max_sequence - SEQUENCE_WINDOW)
+        session.outcomes.evict(session.floor)
 
     def expire(self, before_ms: int) -> None:
         """Drop sessions and keys last used before `before_ms`. Keys leave tombstones."""
         while self.sessions:
-            ident, session = next(iter(self.sessions.items()))
+            session_id, session = next(iter(self.sessions.items()))
             if session.used_ms >= before_ms:
                 break
-            del self.sessions[ident]
+            del self.sessions[session_id]
         while self.keys:
             key, (_, _, at_ms) = next(iter(self.keys.items()))
             if at_ms >= before_ms:
@@ -246,12 +246,12 @@ class Sessions:
                 break
             del self.tombstones[key]
 
-    def give_back(self, gap_ms: int, now_ms: int) -> None:
+    def extend_retention(self, gap_ms: int, now_ms: int) -> None:
         """Extend retention by an outage in which clients could not retry. O(sessions + keys)."""
         for session in self.sessions.values():
             session.used_ms = min(session.used_ms + gap_ms, now_ms)
-        for key, (answered, index, at_ms) in self.keys.items():
-            self.keys[key] = (answered, index, min(at_ms + gap_ms, now_ms))
+        for key, (outcome, index, at_ms) in self.keys.items():
+            self.keys[key] = (outcome, index, min(at_ms + gap_ms, now_ms))
         for key, at_ms in self.tombstones.items():
             self.tombstones[key] = min(at_ms + gap_ms, now_ms)
 

@@ -18,44 +18,44 @@ Share = tuple[int, int]
 """A non-negative (numerator, denominator). Usage under a weight of 0 has denominator 0 and compares
 as infinite.
 """
-Levels = tuple[Share, ...]
+SharePath = tuple[Share, ...]
 """Shares from the top of the tree down. Never empty."""
-BEYOND_ALL = (1 << 63) - 1
-NOTHING: Share = (0, 1)
+MILLIONTHS_MAX = (1 << 63) - 1
+ZERO_SHARE: Share = (0, 1)
 
 
-def is_less(one: Share, other: Share) -> bool:
+def is_less(a: Share, b: Share) -> bool:
     """Return whether `a < b`, exactly."""
-    return one[0] * other[1] < other[0] * one[1]
+    return a[0] * b[1] < b[0] * a[1]
 
 
-def compare(one: Levels, other: Levels) -> int:
+def compare_share_paths(a: SharePath, b: SharePath) -> int:
     """Return -1, 0 or 1 as path `a` sorts before, with or after path `b`."""
-    for mine, theirs in zip_longest(one, other, fillvalue=NOTHING):
-        left, right = mine[0] * theirs[1], theirs[0] * mine[1]
+    for share_a, share_b in zip_longest(a, b, fillvalue=ZERO_SHARE):
+        left, right = share_a[0] * share_b[1], share_b[0] * share_a[1]
         if left != right:
             return -1 if left < right else 1
     return 0
 
 
-def greatest(shares: Iterable[Share]) -> Share:
+def max_share(shares: Iterable[Share]) -> Share:
     """Return the largest share, or `ZERO_SHARE` if there are none."""
-    found = NOTHING
+    largest = ZERO_SHARE
     for share in shares:
-        if is_less(found, share):
-            found = share
-    return found
+        if is_less(largest, share):
+            largest = share
+    return largest
 
 
-def millionths(share: Share) -> int:
+def to_millionths(share: Share) -> int:
     """Convert a share to millionths for display, rounded down and capped at int64."""
     if not share[1]:
-        return BEYOND_ALL
-    return min(share[0] * 1_000_000 // share[1], BEYOND_ALL)
+        return MILLIONTHS_MAX
+    return min(share[0] * 1_000_000 // share[1], MILLIONTHS_MAX)
 
 
 @dataclass(slots=True)
-class Shares:
+class ShareCache:
     """Derived results of `core.fairshare`, keyed by quota row unless stated otherwise.
 
     Attributes:
@@ -70,35 +70,35 @@ class Shares:
         groups_depth: Maximum nesting of groups, or -1 if not computed.
     """
 
-    own: dict[int, Share] = field(default_factory=dict)
+    by_row: dict[int, Share] = field(default_factory=dict)
     groups: dict[int, Any] = field(default_factory=dict)
-    levels: dict[int, dict[tuple[int, int], Levels]] = field(default_factory=dict)
+    paths: dict[int, dict[tuple[int, int], SharePath]] = field(default_factory=dict)
     dominant: dict[Vector, int] = field(default_factory=dict)
-    past: dict[int, Share] = field(default_factory=dict)
+    historical: dict[int, Share] = field(default_factory=dict)
     weights: dict[int, int] = field(default_factory=dict)
-    groups_below: dict[int, list[int]] = field(default_factory=dict)
-    groups_at: dict[int, dict[int, list[tuple[int, Share]]]] = field(default_factory=dict)
+    child_groups: dict[int, list[int]] = field(default_factory=dict)
+    groups_by_level: dict[int, dict[int, list[tuple[int, Share]]]] = field(default_factory=dict)
     groups_depth: int = -1
 
     def clear(self) -> None:
         """Drop everything after a change to the weights, the tree or the fleet."""
-        self.own.clear()
+        self.by_row.clear()
         self.groups.clear()
-        self.levels.clear()
+        self.paths.clear()
         self.dominant.clear()
-        self.past.clear()
+        self.historical.clear()
         self.weights.clear()
-        self.groups_below.clear()
-        self.groups_at.clear()
+        self.child_groups.clear()
+        self.groups_by_level.clear()
         self.groups_depth = -1
 
-    def forget(self, chain: Sequence[int]) -> None:
+    def invalidate(self, chain: Sequence[int]) -> None:
         """Drop the entries for a quota and its ancestors after its usage changed."""
-        self.groups_at.clear()
+        self.groups_by_level.clear()
         for row in chain:
-            self.own.pop(row, None)
+            self.by_row.pop(row, None)
             self.groups.pop(row, None)
-            self.levels.pop(row, None)
-            if self.past:
-                self.past.pop(row, None)
-                self.past.pop(~row, None)
+            self.paths.pop(row, None)
+            if self.historical:
+                self.historical.pop(row, None)
+                self.historical.pop(~row, None)

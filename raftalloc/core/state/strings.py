@@ -13,19 +13,19 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from raftalloc.core.columnar.columns import Column, are_within
+from raftalloc.core.columnar.columns import Column, all_in_range
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.encoding.fields import picked
+from raftalloc.core.encoding.fields import select_strings
 
-PATIENCE = 4_096
+SWEEP_INTERVAL = 4_096
 """Minimum number of released references between sweeps."""
-KEPT = 65_536
+SWEEP_MIN_SIZE = 65_536
 """Pools up to this size (a few MB) are never swept."""
 _FREE = -1
 """Reference count that marks a free ID."""
 
 
-class _Numbers(dict[str, int]):
+class _IdMap(dict[str, int]):
     """A dict that returns -1 for unknown strings. A hit runs no Python code."""
 
     __slots__ = ()
@@ -34,10 +34,10 @@ class _Numbers(dict[str, int]):
         return -1
 
 
-class Names:
+class StringPool:
     """A two-way mapping between strings and integer IDs."""
 
-    __slots__ = ("_free", "_hand", "_numbers", "_references", "_released", "_texts")
+    __slots__ = ("_cursor", "_free", "_ids", "_references", "_released", "_texts")
 
     def __init__(
         self,
@@ -50,57 +50,57 @@ class Names:
         self._texts = list(texts)
         self._references = array("q", references)
         self._free = list(free)
-        self._hand, self._released = sweep
-        for number in free:
-            self._references[number] = _FREE
-        self._numbers = _Numbers(zip(self._texts, range(len(self._texts)), strict=True))
-        self._numbers[""] = 0  # Free IDs also hold the empty string.
+        self._cursor, self._released = sweep
+        for string_id in free:
+            self._references[string_id] = _FREE
+        self._ids = _IdMap(zip(self._texts, range(len(self._texts)), strict=True))
+        self._ids[""] = 0  # Free IDs also hold the empty string.
 
     def acquire(self, text: str) -> int:
         """Add a reference to a string and return its ID."""
-        number = self._number(text)
-        self._references[number] += 1
-        return number
+        string_id = self._intern(text)
+        self._references[string_id] += 1
+        return string_id
 
-    def _number(self, text: str) -> int:
+    def _intern(self, text: str) -> int:
         """Return a string's ID, assigning one if needed."""
-        number = self._numbers[text]
-        if number >= 0:
-            return number
+        string_id = self._ids[text]
+        if string_id >= 0:
+            return string_id
         if self._free:
-            number = self._free.pop()
-            self._texts[number] = text
-            self._references[number] = 0
+            string_id = self._free.pop()
+            self._texts[string_id] = text
+            self._references[string_id] = 0
         else:
-            number = len(self._texts)
+            string_id = len(self._texts)
             self._texts.append(text)
             self._references.append(0)
-        self._numbers[text] = number
-        return number
+        self._ids[text] = string_id
+        return string_id
 
-    def release(self, number: int) -> None:
+    def release(self, string_id: int) -> None:
         """Drop one reference."""
-        assert self._references[number] > 0, "string reference count underflow"
-        self._references[number] -= 1
+        assert self._references[string_id] > 0, "string reference count underflow"
+        self._references[string_id] -= 1
         self._released += 1
 
-    def acquire_all(self, texts: Sequence[str], places: Column) -> Column:
+    def acquire_all(self, texts: Sequence[str], indices: Column) -> Column:
         """Acquire `texts[i]` for each of `indices` in order, looking up each string once."""
-        used, which = distinct(places)
-        words = picked(texts, used)
-        known = list(map(self._numbers.__getitem__, words))
-        if -1 in known:
-            known = list(map(self._number, words))
-        numbers = np.array(known, np.int64)[which]
-        np.add.at(np.frombuffer(self._references, np.int64), numbers, 1)
-        return numbers
+        used, inverse = distinct(indices)
+        unique_texts = select_strings(texts, used)
+        unique_ids = list(map(self._ids.__getitem__, unique_texts))
+        if -1 in unique_ids:
+            unique_ids = list(map(self._intern, unique_texts))
+        string_ids = np.array(unique_ids, np.int64)[inverse]
+        np.add.at(np.frombuffer(self._references, np.int64), string_ids, 1)
+        return string_ids
 
-    def release_all(self, numbers: Column) -> None:
+    def release_all(self, string_ids: Column) -> None:
         """Drop one reference per element."""
         references = np.frombuffer(self._references, np.int64)
-        np.add.at(references, numbers, -1)
-        assert are_within(references[numbers], 0), "string reference count underflow"
-        self._released += len(numbers)
+        np.add.at(references, string_ids, -1)
+        assert all_in_range(references[string_ids], 0), "string reference count underflow"
+        self._released += len(string_ids)
 
     def sweep(self) -> None:
         """Free the unreferenced IDs in the next range, if enough references were released.
@@ -108,43 +108,43 @@ class Names:
         Call only between log entries. No ID is freed within an entry, so batched reference updates
         can be applied in any order.
         """
-        if self._released < PATIENCE:
+        if self._released < SWEEP_INTERVAL:
             return
-        if len(self._texts) - len(self._free) <= KEPT:
+        if len(self._texts) - len(self._free) <= SWEEP_MIN_SIZE:
             self._released = 0
             return
-        end = min(self._hand + 2 * self._released, len(self._texts))
-        references = np.frombuffer(self._references, np.int64)[self._hand : end]
-        idle = (np.flatnonzero(references == 0) + self._hand).tolist()
+        end = min(self._cursor + 2 * self._released, len(self._texts))
+        references = np.frombuffer(self._references, np.int64)[self._cursor : end]
+        unreferenced = (np.flatnonzero(references == 0) + self._cursor).tolist()
         del references  # An exported buffer would prevent the array from growing.
-        for number in idle[idle[:1] == [0] :]:  # Never free the empty string.
-            del self._numbers[self._texts[number]]
-            self._texts[number], self._references[number] = "", _FREE
-            self._free.append(number)
-        self._hand = end if end < len(self._texts) else 0
+        for string_id in unreferenced[unreferenced[:1] == [0] :]:  # Never free the empty string.
+            del self._ids[self._texts[string_id]]
+            self._texts[string_id], self._references[string_id] = "", _FREE
+            self._free.append(string_id)
+        self._cursor = end if end < len(self._texts) else 0
         self._released = 0
 
     def find(self, text: str) -> int:
         """Return a string's ID, or -1 if it is not interned."""
-        return self._numbers[text]
+        return self._ids[text]
 
     @property
-    def finding(self) -> Callable[[str], int]:
+    def fast_find(self) -> Callable[[str], int]:
         """An equivalent of `find` without Python call overhead, for bulk lookups."""
-        return self._numbers.__getitem__
+        return self._ids.__getitem__
 
-    def text(self, number: int) -> str:
+    def text(self, string_id: int) -> str:
         """Return the string with this ID."""
-        return self._texts[number]
+        return self._texts[string_id]
 
-    def texts(self, numbers: Sequence[int]) -> Sequence[str]:
+    def texts(self, string_ids: Sequence[int]) -> Sequence[str]:
         """Return the string for each ID."""
-        return picked(self._texts, numbers)
+        return select_strings(self._texts, string_ids)
 
     def count(self) -> int:
         """Count the referenced strings, including the empty string."""
         return int((np.frombuffer(self._references, np.int64) > 0).sum())
 
-    def parts(self) -> tuple[Sequence[str], Sequence[int], Sequence[int], Sequence[int]]:
+    def to_snapshot(self) -> tuple[Sequence[str], Sequence[int], Sequence[int], Sequence[int]]:
         """Return the strings, reference counts, free IDs and sweep progress."""
-        return self._texts, self._references, self._free, (self._hand, self._released)
+        return self._texts, self._references, self._free, (self._cursor, self._released)

@@ -43,8 +43,8 @@ class Driver:
         self._on_error = on_error
         self._timer: Timer | None = None
         self._running = False
-        self._is_due = False
-        self._is_put_off = False
+        self._is_tick_queued = False
+        self._is_deferred = False
         self._due_at = 0.0
         self._timer_at = 0.0
 
@@ -53,7 +53,7 @@ class Driver:
         self._running = True
         self._due_at = self._clock.monotonic()
         self._set_timer()
-        self.kick()
+        self.schedule_tick()
 
     def set_alone(self, alone: bool) -> None:
         """Set whether this replica is the only member."""
@@ -67,20 +67,20 @@ class Driver:
             self._timer = None
 
     @property
-    def next_turn_at(self) -> float:
+    def next_tick_at(self) -> float:
         """The latest monotonic time of the next tick, in seconds."""
         return self._timer_at
 
-    def turn_now(self) -> None:
+    def tick_now(self) -> None:
         """Tick immediately unless a tick is already queued. Do not call from within a tick."""
-        if self._running and not self._is_due:
-            self._turn()
+        if self._running and not self._is_tick_queued:
+            self._run_tick()
 
-    def kick(self) -> None:
+    def schedule_tick(self) -> None:
         """Queue a tick for the next event loop iteration."""
-        if self._running and not self._is_due:
-            self._is_due = True
-            self._clock.call_soon(self._turn)
+        if self._running and not self._is_tick_queued:
+            self._is_tick_queued = True
+            self._clock.call_soon(self._run_tick)
 
     def _set_timer(self) -> None:
         """Arm the timer for the next deadline, unless it will already fire by then."""
@@ -98,22 +98,22 @@ class Driver:
             return
         if self._clock.monotonic() < self._due_at - _EARLY_SECONDS:
             self._set_timer()
-        elif not self._is_due:
-            self._turn()
+        elif not self._is_tick_queued:
+            self._run_tick()
 
-    def _turn(self) -> None:
-        self._is_due = False
+    def _run_tick(self) -> None:
+        self._is_tick_queued = False
         if not self._running:
             return
         now = self._clock.monotonic()
-        if not self._alone and not self._is_put_off and now - self._timer_at > STALL_SECONDS:
+        if not self._alone and not self._is_deferred and now - self._timer_at > STALL_SECONDS:
             # Wait one loop iteration so that messages received during the stall are handled first.
-            self._is_put_off = True
-            self.kick()
+            self._is_deferred = True
+            self.schedule_tick()
             return
-        was_away, self._is_put_off = self._is_put_off, False
+        was_stalled, self._is_deferred = self._is_deferred, False
         try:
-            seconds = self._tick(was_away)
+            seconds = self._tick(was_stalled)
         except Exception as error:  # noqa: BLE001 - reported to on_error, which stops the node
             self.stop()
             self._on_error(error)
@@ -121,7 +121,9 @@ class Driver:
         if not self._running:
             return
         if seconds <= 0:
-            self.kick()
-        at_most = TICK_SECONDS_ALONE if self._alone else TICK_SECONDS
-        self._due_at = self._clock.monotonic() + min(max(seconds, 0.0) or at_most, at_most)
+            self.schedule_tick()
+        max_interval = TICK_SECONDS_ALONE if self._alone else TICK_SECONDS
+        self._due_at = self._clock.monotonic() + min(
+            max(seconds, 0.0) or max_interval, max_interval
+        )
         self._set_timer()

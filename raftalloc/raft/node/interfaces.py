@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from raftalloc.ports import Image
-    from raftalloc.raft.membership import Seats
+    from raftalloc.ports import RaftSnapshot
+    from raftalloc.raft.membership import Configuration
 
 
-class RaftLog(Protocol):
+class RaftCore(Protocol):
     """The synchronous Raft state machine, implemented in `raft.syncobj`."""
 
     term: int
@@ -21,31 +21,31 @@ class RaftLog(Protocol):
     role: str
     leader_id: str
     is_raft_leader: bool
-    leads: bool
-    has_more_to_do: bool
-    due_in: float
+    is_ready_leader: bool
+    has_pending_work: bool
+    seconds_until_due: float
     is_paused: bool
     is_alone: bool
-    seats: Seats
-    decided_seats: Seats
-    has_seat: bool
+    members: Configuration
+    committed_members: Configuration
+    is_member: bool
     is_removed: bool
-    strangers: set[str]
+    mismatched_members: set[str]
     first_index: int
 
     def tick(self) -> None:
         """Perform all work that is due."""
 
-    def forgive_silence(self) -> None:
+    def extend_timeouts(self) -> None:
         """Postpone the election and check-quorum timeouts after a local stall."""
 
-    def stand_now(self) -> None:
+    def campaign_now(self) -> None:
         """Expire the election timeout."""
 
     def append(self, entry: bytes, callback: Callable[[object, Exception | None], None]) -> None:
         """Propose an entry. `callback` receives the result of `apply`, or an error."""
 
-    def read(self, answer: Callable[[int, Exception | None], None]) -> None:
+    def read(self, callback: Callable[[int, Exception | None], None]) -> None:
         """Start a linearizable read. `callback` receives the applied read index, or an error."""
 
     skips: Mapping[int, str]
@@ -56,8 +56,10 @@ class RaftLog(Protocol):
     def gossip(self, data: bytes) -> None:
         """Broadcast data to the other members, best effort."""
 
-    def change(
-        self, change: Callable[[Seats], Seats], callback: Callable[[object, Exception | None], None]
+    def propose_conf_change(
+        self,
+        change: Callable[[Configuration], Configuration],
+        callback: Callable[[object, Exception | None], None],
     ) -> int:
         """Append the configuration that `change` produces and return its log index.
 
@@ -67,13 +69,13 @@ class RaftLog(Protocol):
     def progress(self) -> dict[str, tuple[int, float]]:
         """Return (match index, seconds since last response) for each peer."""
 
-    def ask_to_stand(self, to_replica_id: str) -> bool:
+    def request_campaign(self, to_replica_id: str) -> bool:
         """Send TimeoutNow to an up-to-date voter. Return whether it was sent."""
 
     def compact(self, index: int) -> None:
         """Discard entries up to `index`, keeping a tail for slow followers."""
 
-    def tell(self, replica_id: str, message: dict[str, Any]) -> bool:
+    def send_message(self, replica_id: str, message: dict[str, Any]) -> bool:
         """Send a service message. Return False if it was dropped."""
 
     def close(self) -> None:
@@ -81,7 +83,7 @@ class RaftLog(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Beside:
+class NodeHooks:
     """Service callbacks, invoked on the node's event loop.
 
     Attributes:
@@ -91,16 +93,16 @@ class Beside:
         may_apply: Returns whether an index can be applied yet. Polled again on the next tick.
     """
 
-    say: Callable[[], bytes] = bytes
-    listen: Callable[[str, bytes], None] = lambda _replica_id, _data: None
+    build_gossip: Callable[[], bytes] = bytes
+    on_gossip: Callable[[str, bytes], None] = lambda _replica_id, _data: None
     skip: Callable[[int, bytes], object] = lambda _index, _entry: None
     may_apply: Callable[[int], bool] = lambda _index: True
 
 
-class Amnesiac:
+class NoSnapshotMachine:
     """A `SnapshotMachine` without snapshots, for testing Raft alone with an uncompacted log."""
 
-    def installed(self) -> Image | None:
+    def installed_snapshot(self) -> RaftSnapshot | None:
         """Report that no snapshot was installed."""
         return None
 
@@ -108,18 +110,22 @@ class Amnesiac:
         """Report that the state ends just before the log begins."""
         return first_index - 1
 
-    async def image(self, at_least: int) -> Image | None:  # noqa: ARG002 - the port's signature
+    async def latest_snapshot(self, min_index: int) -> RaftSnapshot | None:  # noqa: ARG002 - the port's signature
         """Report that no snapshot is available."""
         return None
 
-    def vouches(self, index: int) -> bool:  # noqa: ARG002 - the port's signature
+    def can_send_snapshot(self, index: int) -> bool:  # noqa: ARG002 - the port's signature
         """Return True: there is nothing to verify."""
         return True
 
-    async def keep(self, image: Image) -> None:
+    async def persist_snapshot(self, snapshot: RaftSnapshot) -> None:
         """Fail, because no peer should send a snapshot."""
-        raise AssertionError(f"unexpected snapshot at index {image.index}: snapshots are disabled")
+        raise AssertionError(
+            f"unexpected snapshot at index {snapshot.index}: snapshots are disabled"
+        )
 
-    def adopt(self, image: Image) -> None:
+    def restore_snapshot(self, snapshot: RaftSnapshot) -> None:
         """Fail, because no peer should send a snapshot."""
-        raise AssertionError(f"unexpected snapshot at index {image.index}: snapshots are disabled")
+        raise AssertionError(
+            f"unexpected snapshot at index {snapshot.index}: snapshots are disabled"
+        )

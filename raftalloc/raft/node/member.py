@@ -24,16 +24,16 @@ from raftalloc.errors import (
 from raftalloc.raft import membership
 from raftalloc.raft.config import DEFAULT_TIMING, check_addresses, check_timing
 from raftalloc.raft.node.driver import TICK_SECONDS, Driver
-from raftalloc.raft.node.interfaces import Amnesiac, Beside
+from raftalloc.raft.node.interfaces import NodeHooks, NoSnapshotMachine
 from raftalloc.raft.transport.memory import LocalNetwork
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Mapping
 
-    from raftalloc.ports import Clock, LogDisk, Machine, Net, Rng, Seat
+    from raftalloc.ports import Clock, LogDisk, Net, RaftMember, Rng, SnapshotMachine
     from raftalloc.raft.config import Timing
-    from raftalloc.raft.membership import Seats
-    from raftalloc.raft.node.interfaces import RaftLog
+    from raftalloc.raft.membership import Configuration
+    from raftalloc.raft.node.interfaces import RaftCore
     from raftalloc.security.contexts import TlsContexts
 
 logger = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ GOSSIP_SECONDS: Final = 1.0
 _POLL_SECONDS: Final = 0.01
 
 
-class Member:
+class RaftNode:
     """A `ports.Consensus` bound to the loop that starts it. Subclasses supply `open_core`."""
 
     def __init__(
@@ -63,14 +63,14 @@ class Member:
         rng: Rng,
         apply: Callable[[int, bytes], object],
         on_fatal: Callable[[BaseException], None],
-        stamp: Callable[[int], int],
-        hear: Callable[[int], None],
-        beside: Beside | None = None,
+        get_cluster_time: Callable[[int], int],
+        on_cluster_time: Callable[[int], None],
+        hooks: NodeHooks | None = None,
         timing: Timing = DEFAULT_TIMING,
-        machine: Machine | None = None,
+        machine: SnapshotMachine | None = None,
         security: TlsContexts | None = None,
         count: Callable[[str, str], None] = lambda kind, reason: None,  # noqa: ARG005
-        seats: Seats = (),
+        initial_members: Configuration = (),
     ) -> None:
         """Validate the settings. Nothing is opened until `start`.
 
@@ -106,12 +106,12 @@ class Member:
             check_addresses(peers, has_tls=security is not None)
         self.replica_id = replica_id
         self.peers = dict(peers)
-        self.seats = seats or membership.seats_of(peers)
-        self.stamp = stamp
-        self.hear = hear
-        self.beside = beside or Beside()
-        self.deliver = apply
-        self.machine: Machine = machine or Amnesiac()
+        self.initial_members = initial_members or membership.from_addresses(peers)
+        self.get_cluster_time = get_cluster_time
+        self.on_cluster_time = on_cluster_time
+        self.hooks = hooks or NodeHooks()
+        self.apply_entry = apply
+        self.machine: SnapshotMachine = machine or NoSnapshotMachine()
         self._listeners: dict[str, Callable[[str, dict[str, Any]], None]] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}
         self.clock = clock
@@ -124,15 +124,15 @@ class Member:
         self.cluster_id = cluster_id
         self.directory = directory
         self.log_disk = log_disk
-        self._log: RaftLog | None = None
+        self._core: RaftCore | None = None
         self._failure: BaseException | None = None
         self._pending: dict[asyncio.Future[object], None] = {}  # in proposal order
-        self._reading: dict[asyncio.Future[int], None] = {}
+        self._pending_reads: dict[asyncio.Future[int], None] = {}
         self.driver = Driver(clock, alone=len(peers) == 1, tick=self._tick, on_error=self.fail)
-        self.on_lead: Callable[[], None] = lambda: None
+        self.on_leader_ready: Callable[[], None] = lambda: None
         """Called when this replica becomes ready to accept proposals."""
-        self._led = False
-        self._leads = False
+        self._was_raft_leader = False
+        self._was_ready_leader = False
         self._transferring = False
         self._gossip_at = 0.0
 
@@ -141,20 +141,20 @@ class Member:
 
         Raises `ConfigError` if the port is in use and `DataDirectoryError` if the WAL is corrupt.
         """
-        assert self._log is None, "started twice"
+        assert self._core is None, "started twice"
         host, port = self.peers[self.replica_id]
         if not self.net.can_bind(host, port):
             raise ConfigError(
                 f"replica {self.replica_id}: Raft port {port} on {host} is in use; "
                 "stop the process using it, or change the replica's raft address"
             )
-        self._log = self.open_log()
+        self._core = self.open_core()
         self.driver.start()
-        if self._log.is_alone:
-            self._log.stand_now()
+        if self._core.is_alone:
+            self._core.campaign_now()
             while not self.is_leader:
                 self._raise_if_failed()
-                self.driver.kick()
+                self.driver.schedule_tick()
                 await self.clock.sleep(0)
 
     async def propose(self, entry: bytes) -> object:
@@ -164,16 +164,16 @@ class Member:
             NotLeader, NoLeader, Overloaded, InvalidRequest: The entry was not applied.
             OutcomeUnknown, ReplicaFailed: The entry may have been applied.
         """
-        log = self._ready()
-        self._refuse_unless_leading()
+        core = self._require_running()
+        self._require_leader()
         if len(entry) > self.timing.entry_bytes_max:
             problem = f"{len(entry)} bytes exceeds the limit of {self.timing.entry_bytes_max}"
             raise InvalidRequest("entry", problem, "split the request into smaller batches")
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._pending[future] = None
         try:
-            log.append(entry, partial(answer, future))
-            self.driver.kick()
+            core.append(entry, partial(resolve_future, future))
+            self.driver.schedule_tick()
             return await future
         finally:
             self._pending.pop(future, None)
@@ -183,18 +183,18 @@ class Member:
 
         Raises `NotLeader`, `ReplicaFailed`, or `NoLeader` (also soon after quorum is lost).
         """
-        log = self._ready()
+        core = self._require_running()
         if not self.is_leader:
-            raise self.no_lead()
+            raise self.not_leader_error()
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self._reading[future] = None
-        future.add_done_callback(lambda done: self._reading.pop(done, None))
-        log.read(lambda index, error: answer(future, index, error))
+        self._pending_reads[future] = None
+        future.add_done_callback(lambda done: self._pending_reads.pop(done, None))
+        core.read(lambda index, error: resolve_future(future, index, error))
         if not future.done():
-            self.driver.kick()
+            self.driver.schedule_tick()
         return await future
 
-    async def add_member(self, seat: Seat) -> int:
+    async def add_member(self, member: RaftMember) -> int:
         """Add a learner, to be promoted once it catches up. Return the committed index.
 
         Raises:
@@ -202,93 +202,105 @@ class Member:
             OutcomeUnknown: The change may have been made.
         """
         if not isinstance(self.net, LocalNetwork):
-            address = membership.address_of(seat.raft)
+            address = membership.parse_address(member.raft)
             try:
-                check_addresses({seat.replica_id: address}, has_tls=self.security is not None)
+                check_addresses({member.replica_id: address}, has_tls=self.security is not None)
             except ConfigError as error:
                 raise InvalidRequest("raft_address", str(error)) from error
-        return await self._change(lambda seats: membership.added(seats, seat))
+        return await self._change_membership(
+            lambda members: membership.add_learner(members, member)
+        )
 
     async def remove_member(self, replica_id: str) -> int:
         """Remove a member; a removed leader transfers leadership. Results as in `add_member`."""
-        return await self._change(lambda seats: membership.removed(seats, replica_id))
+        return await self._change_membership(
+            lambda members: membership.remove_member(members, replica_id)
+        )
 
     async def replace_member(self, replica_id: str) -> int:
         """Let a member rejoin as a learner with a new disk. Results as in `add_member`."""
-        return await self._change(lambda seats: membership.replaced(seats, replica_id))
+        return await self._change_membership(
+            lambda members: membership.replace_member(members, replica_id)
+        )
 
-    async def _change(self, change: Callable[[Seats], Seats]) -> int:
-        log = self._ready()
-        self._refuse_unless_leading()
+    async def _change_membership(self, change: Callable[[Configuration], Configuration]) -> int:
+        core = self._require_running()
+        self._require_leader()
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        index = log.change(change, partial(answer, future))
+        index = core.propose_conf_change(change, partial(resolve_future, future))
         if not future.done():
             # Register only now: the future of a rejected change would never be removed.
             self._pending[future] = None
             future.add_done_callback(lambda done: self._pending.pop(done, None))
-        self.driver.kick()
+        self.driver.schedule_tick()
         await future
         return index
 
     @property
-    def members(self) -> Seats:
+    def members(self) -> Configuration:
         """The latest configuration, or the initial members if there is none yet."""
-        return self.seats if self._log is None else self._log.seats or self.seats
+        return (
+            self.initial_members
+            if self._core is None
+            else self._core.members or self.initial_members
+        )
 
     @property
-    def decided_members(self) -> Seats:
+    def committed_members(self) -> Configuration:
         """The latest committed configuration."""
-        return () if self._log is None else self._log.decided_seats
+        return () if self._core is None else self._core.committed_members
 
     def progress(self) -> dict[str, tuple[int, float]]:
         """Return (match index, seconds since last response) for each peer. Leader only."""
-        return self._log.progress() if self._log is not None and self.is_leader else {}
+        return self._core.progress() if self._core is not None and self.is_leader else {}
 
     @property
-    def has_seat(self) -> bool:
+    def is_member(self) -> bool:
         """Whether this replica is a voter or a learner. False after its disk was wiped."""
-        return self._log is not None and self._log.has_seat
+        return self._core is not None and self._core.is_member
 
     @property
     def is_removed(self) -> bool:
         """Whether this replica has been removed from the cluster."""
-        return self._log is not None and self._log.is_removed
+        return self._core is not None and self._core.is_removed
 
     @property
-    def strangers(self) -> frozenset[str]:
+    def mismatched_members(self) -> frozenset[str]:
         """Ids of the members that respond with the wrong incarnation. Leader only."""
-        return frozenset(self._log.strangers) if self._log is not None else frozenset()
+        return frozenset(self._core.mismatched_members) if self._core is not None else frozenset()
 
     async def stop(self) -> None:
         """Disconnect, close the WAL and stop applying entries. Idempotent."""
         self.driver.stop()
         for task in list(self._tasks):
             task.cancel()
-        log, self._log = self._log, None
-        if log is not None:
-            log.close()
-        fail_each(self._pending, OutcomeUnknown("this replica has stopped"))
-        fail_each(self._reading, NoLeader("this replica has stopped"))
+        core, self._core = self._core, None
+        if core is not None:
+            core.close()
+        fail_futures(self._pending, OutcomeUnknown("this replica has stopped"))
+        fail_futures(self._pending_reads, NoLeader("this replica has stopped"))
 
     def compact(self, index: int) -> None:
         """Allow compaction up to `index`, which must be applied and in a durable snapshot."""
-        if self._log is not None and self._failure is None:
-            self._log.compact(index)
+        if self._core is not None and self._failure is None:
+            self._core.compact(index)
 
     @property
-    def others(self) -> tuple[str, ...]:
+    def peer_ids(self) -> tuple[str, ...]:
         """Replica ids of the other members, sorted."""
-        return tuple(seat.replica_id for seat in self.members if seat.replica_id != self.replica_id)
+        return tuple(
+            member.replica_id for member in self.members if member.replica_id != self.replica_id
+        )
 
-    def tell(self, replica_id: str, message: dict[str, Any]) -> bool:
+    def send_message(self, replica_id: str, message: dict[str, Any]) -> bool:
         """Send a best-effort message without blocking. Return False if it was dropped."""
-        return self._log is not None and self._log.tell(replica_id, message)
+        return self._core is not None and self._core.send_message(replica_id, message)
 
     def on_message(self, kind: str, callback: Callable[[str, dict[str, Any]], None]) -> None:
         """Register `callback(sender_id, message)` for messages whose `type` is `kind`."""
         self._listeners[kind] = callback
 
-    def heard(self, replica_id: str, message: dict[str, Any]) -> bool:
+    def dispatch_message(self, replica_id: str, message: dict[str, Any]) -> bool:
         """Pass a service message to its listener. Return False if it has none."""
         callback = self._listeners.get(message["type"])
         if callback is not None:
@@ -299,15 +311,15 @@ class Member:
         """Run a background task whose failure stops the node."""
         task = asyncio.get_running_loop().create_task(work, name=f"raft-{self.replica_id}")
         self._tasks[task] = None
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task, None)
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Exception):
             self.fail(error)
 
-    async def transfer(self, to_replica_id: str) -> str:
+    async def transfer_leadership(self, to_replica_id: str) -> str:
         """Transfer leadership and return the new leader's id.
 
         An empty `to_replica_id` selects any up-to-date voter. Pending proposals finish first, and
@@ -318,20 +330,20 @@ class Member:
             InvalidRequest: The target is not another voter, or there is no other voter.
             Unavailable: The transfer timed out.
         """
-        log = self._ready()
-        self._refuse_unless_leading()
-        self._check_successor(to_replica_id)
+        core = self._require_running()
+        self._require_leader()
+        self._check_transfer_target(to_replica_id)
         deadline = self.clock.monotonic() + TRANSFER_SECONDS
         self._transferring = True
         try:
-            asked = False
+            is_requested = False
             while self.clock.monotonic() < deadline:
                 self._raise_if_failed()
                 if self.leader_id not in ("", self.replica_id):
                     return self.leader_id
                 # The target needs the whole log to win, so let pending proposals finish.
-                if not asked and not self._pending:
-                    asked = log.ask_to_stand(to_replica_id)
+                if not is_requested and not self._pending:
+                    is_requested = core.request_campaign(to_replica_id)
                 await self.clock.sleep(_POLL_SECONDS)
         finally:
             self._transferring = False
@@ -340,87 +352,87 @@ class Member:
             "check that the target replica is running and caught up"
         )
 
-    def open_log(self) -> RaftLog:
+    def open_core(self) -> RaftCore:
         """Open the WAL and the transport. Raises the same errors as `start`."""
         raise NotImplementedError
 
     @property
     def skips(self) -> Mapping[int, str]:
         """The reason for each skipped entry, by index, excluding compacted entries."""
-        return {} if self._log is None else self._log.skips
+        return {} if self._core is None else self._core.skips
 
     @property
     def first_index(self) -> int:
         """The first index after the compacted prefix, or 0 if the log is not open."""
-        return 0 if self._log is None else self._log.first_index
+        return 0 if self._core is None else self._core.first_index
 
     def learn_skip(self, index: int, at_ms: int, reason: str) -> bool:
         """Skip an entry that peers skip. Return False if it is absent or already applied."""
-        return self._log is not None and self._log.skip(index, at_ms, reason)
+        return self._core is not None and self._core.skip(index, at_ms, reason)
 
     @property
     def is_leader(self) -> bool:
         """Whether this replica is the leader and has applied an entry of its own term."""
-        return self._log is not None and self._failure is None and self._log.leads
+        return self._core is not None and self._failure is None and self._core.is_ready_leader
 
     @property
     def role(self) -> str:
         """The Raft role: `leader`, `follower` or `candidate`."""
-        return "follower" if self._log is None else self._log.role
+        return "follower" if self._core is None else self._core.role
 
     @property
     def leader_id(self) -> str:
         """The leader's replica id, or empty if unknown."""
-        return "" if self._log is None else self._log.leader_id
+        return "" if self._core is None else self._core.leader_id
 
     @property
     def term(self) -> int:
         """Raft's current term."""
-        return 0 if self._log is None else self._log.term
+        return 0 if self._core is None else self._core.term
 
     @property
     def commit_index(self) -> int:
         """Raft's commit index."""
-        return 0 if self._log is None else self._log.commit_index
+        return 0 if self._core is None else self._core.commit_index
 
     @property
     def is_paused(self) -> bool:
         """Whether applying is paused to await or install a snapshot."""
-        return self._log is not None and self._log.is_paused
+        return self._core is not None and self._core.is_paused
 
     @property
     def applied_index(self) -> int:
         """The last applied index, counting no-op and configuration entries."""
-        return 0 if self._log is None else self._log.applied_index
+        return 0 if self._core is None else self._core.applied_index
 
-    def _tick(self, was_away: bool) -> float:
+    def _tick(self, was_stalled: bool) -> float:
         """Run one tick and return the seconds until the next."""
-        log = self._log
-        if log is None or self._failure is not None:
+        core = self._core
+        if core is None or self._failure is not None:
             return TICK_SECONDS
-        if was_away:
-            log.forgive_silence()
-        log.tick()
-        self._gossip(log)
-        led, self._led = self._led, log.is_raft_leader
-        if led and not self._led:
+        if was_stalled:
+            core.extend_timeouts()
+        core.tick()
+        self._gossip(core)
+        was_leader, self._was_raft_leader = self._was_raft_leader, core.is_raft_leader
+        if was_leader and not self._was_raft_leader:
             lost = OutcomeUnknown("leadership was lost before the entry was applied")
-            fail_each(self._pending, lost)
-        led, self._leads = self._leads, log.leads
-        if self._leads and not led:
-            self.on_lead()
-        if log.has_more_to_do:
-            return 0.0 if self._led else CATCH_UP_PAUSE_SECONDS
-        return log.due_in
+            fail_futures(self._pending, lost)
+        was_leader, self._was_ready_leader = self._was_ready_leader, core.is_ready_leader
+        if self._was_ready_leader and not was_leader:
+            self.on_leader_ready()
+        if core.has_pending_work:
+            return 0.0 if self._was_raft_leader else CATCH_UP_PAUSE_SECONDS
+        return core.seconds_until_due
 
-    def _gossip(self, log: RaftLog) -> None:
+    def _gossip(self, core: RaftCore) -> None:
         now = self.clock.monotonic()
-        if now < self._gossip_at or log.is_alone:
+        if now < self._gossip_at or core.is_alone:
             return
         self._gossip_at = now + GOSSIP_SECONDS
-        said = self.beside.say()
-        if said and self._log is log:
-            log.gossip(said)
+        payload = self.hooks.build_gossip()
+        if payload and self._core is core:
+            core.gossip(payload)
 
     def fail(self, error: Exception) -> None:
         """Stop permanently, because the state may be partly updated."""
@@ -431,8 +443,8 @@ class Member:
         logger.critical("replica %s is stopping: %s", self.replica_id, error, exc_info=error)
         failed = ReplicaFailed(f"replica {self.replica_id} has stopped: {error}")
         failed.__cause__ = error
-        fail_each(self._pending, failed)
-        fail_each(self._reading, failed)
+        fail_futures(self._pending, failed)
+        fail_futures(self._pending_reads, failed)
         self._on_fatal(error)
 
     def _raise_if_failed(self) -> None:
@@ -441,24 +453,24 @@ class Member:
                 f"replica {self.replica_id} has stopped: {self._failure}"
             ) from self._failure
 
-    def _ready(self) -> RaftLog:
+    def _require_running(self) -> RaftCore:
         self._raise_if_failed()
-        if self._log is None:
+        if self._core is None:
             raise NoLeader(f"replica {self.replica_id} is not running")
-        return self._log
+        return self._core
 
-    def _refuse_unless_leading(self) -> None:
+    def _require_leader(self) -> None:
         if not self.is_leader or self._transferring:
-            raise self.no_lead()
+            raise self.not_leader_error()
 
-    def no_lead(self) -> Unavailable:
+    def not_leader_error(self) -> Unavailable:
         """Build the error for a request that needs the leader."""
         if self.leader_id not in ("", self.replica_id):
             return NotLeader(self.leader_id)
         return NoLeader("no leader is currently available")
 
-    def _check_successor(self, to_replica_id: str) -> None:
-        others = sorted(membership.voters_of(self.members) - {self.replica_id})
+    def _check_transfer_target(self, to_replica_id: str) -> None:
+        others = sorted(membership.voter_ids(self.members) - {self.replica_id})
         if not others:
             raise InvalidRequest("to_replica_id", "there is no other voter", "add a replica first")
         if to_replica_id and to_replica_id not in others:
@@ -466,14 +478,14 @@ class Member:
             raise InvalidRequest("to_replica_id", problem, f"use one of {', '.join(others)}")
 
 
-def fail_each(futures: Iterable[asyncio.Future[Any]], error: Exception) -> None:
+def fail_futures(futures: Iterable[asyncio.Future[Any]], error: Exception) -> None:
     """Fail every future that is not already done."""
     for future in list(futures):
         if not future.done():
             future.set_exception(error)
 
 
-def answer(future: asyncio.Future[Any], result: object, error: Exception | None) -> None:
+def resolve_future(future: asyncio.Future[Any], result: object, error: Exception | None) -> None:
     """Complete a future unless it is already done or cancelled."""
     if future.done():
         return

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 HELD_MAX: Final = 100_000
 """Bounds memory while the disk hangs. Further messages are dropped, which Raft tolerates."""
-_CLAIMS_ONLY_ITS_TERM: Final = ("append_entries", "timeout_now", "gossip", "snapshot_chunk")
+_TERM_ONLY_TYPES: Final = ("append_entries", "timeout_now", "gossip", "snapshot_chunk")
 
 
-class Gate:
+class DurabilityGate:
     """A transport wrapper that delays `send` and delegates other methods."""
 
     def __init__(self, transport: Any, journal: Journal) -> None:
@@ -29,23 +29,23 @@ class Gate:
     def send(self, node: Any, message: dict[str, Any]) -> bool:
         """Send or hold a message. Return False if it was dropped."""
         journal = self._journal
-        if message["type"] in _CLAIMS_ONLY_ITS_TERM and journal.durable_vote[0] >= message["term"]:
+        if message["type"] in _TERM_ONLY_TYPES and journal.durable_vote[0] >= message["term"]:
             return bool(self._transport.send(node, message))
-        if not self._held and journal.durable_mark == journal.mark:
+        if not self._held and journal.durable_sequence == journal.change_sequence:
             return bool(self._transport.send(node, message))
         if len(self._held) >= HELD_MAX:
             return False
         # Encode now, in parallel with the sync.
-        self._held.append((journal.mark, node, self._transport.pack(message)))
+        self._held.append((journal.change_sequence, node, self._transport.pack(message)))
         return True
 
     def release(self) -> None:
         """Send, in order, the messages whose state is now durable. Call after each sync."""
-        durable = self._journal.durable_mark
+        durable = self._journal.durable_sequence
         held = self._held
         while held and held[0][0] <= durable:
             _, node, packed = held.popleft()
-            self._transport.post(node, packed)
+            self._transport.send_packed(node, packed)
 
     def destroy(self) -> None:
         """Close the transport and discard held messages."""

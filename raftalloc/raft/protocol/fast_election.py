@@ -12,33 +12,33 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftalloc.raft.protocol.handlers import Handlers, Message
+from raftalloc.raft.protocol.handlers import HandlersMixin, Message
 from raftalloc.raft.protocol.quorum import FOLLOWER
 
-SHARE: Final = 0.2
+TIMEOUT_FRACTION: Final = 0.2
 """Fraction of the randomized election timeout: 60 to 120 ms with the default settings."""
 
 
-class Orphaned(Handlers):
+class FastElectionMixin(HandlersMixin):
     """Campaigns early after losing the connection to the leader."""
 
-    def link_lost(self, node: Any) -> None:
+    def on_connection_lost(self, node: Any) -> None:
         """Advance the election deadline if `node` is the leader. The caller must then tick."""
         if (
             node == self._SyncObj__raftLeader
             and self._SyncObj__raftState == FOLLOWER
             and not self._SyncObj__transferInProgress
         ):
-            self._heard_at = float("-inf")
-            soon = self._soon()
-            self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, soon)
+            self._leader_contact_at = float("-inf")
+            deadline = self._fast_election_deadline()
+            self._SyncObj__raftElectionDeadline = min(self._SyncObj__raftElectionDeadline, deadline)
 
-    def _on_pre_vote_asked(self, node: Any, message: Message) -> None:
+    def _on_pre_vote_request(self, node: Any, message: Message) -> None:
         """Let an up-to-date candidate go first, to avoid a split vote."""
-        super()._on_pre_vote_asked(node, message)
-        if self._SyncObj__raftState == FOLLOWER and self._has_all_of_ours(message):
-            later = max(self._SyncObj__raftElectionDeadline, self._soon())
-            self._SyncObj__raftElectionDeadline = later
+        super()._on_pre_vote_request(node, message)
+        if self._SyncObj__raftState == FOLLOWER and self._is_candidate_up_to_date(message):
+            deadline = max(self._SyncObj__raftElectionDeadline, self._fast_election_deadline())
+            self._SyncObj__raftElectionDeadline = deadline
 
-    def _soon(self) -> float:
-        return self.now() + SHARE * self._SyncObj__generateRaftTimeout()
+    def _fast_election_deadline(self) -> float:
+        return self.now() + TIMEOUT_FRACTION * self._SyncObj__generateRaftTimeout()

@@ -18,8 +18,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.raft.protocol.bootstrap import GREETING, Founding
-from raftalloc.raft.protocol.conf_change import ANSWERS
+from raftalloc.raft.protocol.bootstrap import GREETING, BootstrapMixin
+from raftalloc.raft.protocol.conf_change import RESPONSE_TYPES
 from raftalloc.raft.protocol.quorum import CANDIDATE, FOLLOWER, LEADER
 
 if TYPE_CHECKING:
@@ -29,43 +29,43 @@ Message = dict[str, Any]
 LogEntry = tuple[bytes, int, int]
 """Command, index, term."""
 
-RULING: Final = ("append_entries", "request_vote", "snapshot_chunk")
+DISRUPTIVE_TYPES: Final = ("append_entries", "request_vote", "snapshot_chunk")
 """Requests that can depose a leader."""
-BEGINNING: Final = 1
+INITIAL_INDEX: Final = 1
 """All logs have the same entry at this index, so log repair stops here."""
 
 
-class Handlers(Founding):
+class HandlersMixin(BootstrapMixin):
     """Handles incoming replication and election messages."""
 
     _SyncObj__votedForNodeId: Any
     _SyncObj__deleteEntriesFrom: Callable[[int], None]
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._supporters: tuple[int, set[Any]] = (0, set())
-        self._may_stand = False
-        self._heard_at = float("-inf")
+        self._pre_votes: tuple[int, set[Any]] = (0, set())
+        self._won_pre_vote = False
+        self._leader_contact_at = float("-inf")
         super().__init__(*arguments, **options)
 
     def handle(self, node: Any, message: Message) -> None:
         """Dispatch a peer's message, dropping unknown types and responses from non-members."""
         kind = message["type"]
-        if kind in ANSWERS and not self._counts(node, message):
+        if kind in RESPONSE_TYPES and not self._accept_response(node, message):
             return
-        if kind in RULING and self._disturbs(node):
+        if kind in DISRUPTIVE_TYPES and self._is_disruptive(node):
             return
         if kind == "append_entries":
             self._on_append(node, message)
         elif kind == "next_node_idx":
-            self._on_append_answer(node, message)
+            self._on_append_response(node, message)
         elif kind == "request_vote":
-            self._on_vote_asked(node, message)
+            self._on_vote_request(node, message)
         elif kind == "response_vote":
-            self._on_vote(node, message)
+            self._on_vote_response(node, message)
         elif kind == "pre_vote":
-            self._on_pre_vote_asked(node, message)
+            self._on_pre_vote_request(node, message)
         elif kind == "pre_vote_answer":
-            self._on_pre_vote(node, message)
+            self._on_pre_vote_response(node, message)
         elif kind == "timeout_now":
             self._on_timeout_now(node, message)
         elif kind == GREETING:
@@ -73,7 +73,7 @@ class Handlers(Founding):
         else:
             self.handle_other(node, message)
 
-    def _disturbs(self, node: Any) -> bool:
+    def _is_disruptive(self, node: Any) -> bool:
         """Detect a non-member's request while a leader is active (Raft dissertation, 4.2.3).
 
         The sender may be unaware of its removal. If instead it was added and elected, the old
@@ -82,7 +82,7 @@ class Handlers(Founding):
         return (
             node not in self._SyncObj__otherNodes
             and node != self._SyncObj__raftLeader
-            and self._hears_leader()
+            and self._has_active_leader()
         )
 
     def handle_other(self, node: Any, message: Message) -> None:
@@ -93,83 +93,85 @@ class Handlers(Founding):
     def _on_append(self, node: Any, message: Message) -> None:
         if message["term"] < self._SyncObj__raftCurrentTerm:
             # The term in the response makes the stale leader step down.
-            self._answer_append(node, message, self._last()[0] + 1, success=False)
+            self._send_append_response(
+                node, message, self._last_index_and_term()[0] + 1, success=False
+            )
             return
-        self._follow(node, message)
+        self._become_follower(node, message)
         if "prevLogIdx" not in message or "transmission" in message:
             return  # pysyncobj's snapshot and partial-entry formats, which we never send
-        previous = message["prevLogIdx"]
-        entries = message["entries"] if self._has_room() else []
-        retry_at = self._mismatch(previous, message["prevLogTerm"])
+        prev_index = message["prevLogIdx"]
+        entries = message["entries"] if self._can_accept_entries() else []
+        retry_at = self._find_conflict(prev_index, message["prevLogTerm"])
         if retry_at:
-            self._answer_append(node, message, retry_at, success=False)
+            self._send_append_response(node, message, retry_at, success=False)
             return
-        self._take(previous, entries)
-        verified = previous + len(entries)
-        self._answer_append(node, message, verified + 1, success=True)
-        commit = min(message["commit_index"], self._committable(verified))
+        self._append_new_entries(prev_index, entries)
+        verified = prev_index + len(entries)
+        self._send_append_response(node, message, verified + 1, success=True)
+        commit = min(message["commit_index"], self._commit_limit(verified))
         if commit > self._SyncObj__raftCommitIndex:
             self._SyncObj__raftCommitIndex = commit
             self._SyncObj__raftLog.setRaftCommitIndex(commit)
 
-    def _follow(self, node: Any, message: Message) -> None:
+    def _become_follower(self, node: Any, message: Message) -> None:
         """Follow the sender, whose term must be at least ours."""
         if message["term"] > self._SyncObj__raftCurrentTerm:
             self._SyncObj__transferInProgress = False
             self._SyncObj__setCurrentTerm(message["term"], None)
         if not self._SyncObj__transferInProgress:
             # During a transfer, the old leader must not postpone the election it requested.
-            self._put_off_election()
-        self._heard_at = self.now()
+            self._reset_election_timeout()
+        self._leader_contact_at = self.now()
         if message.get("busy") and not self._SyncObj__transferInProgress:
             # The leader is applying a large entry, so expect a pause. A closed connection still
             # triggers a fast election.
             until = self._busy_until()
-            self._heard_at = until - self.conf.raftMinTimeout
+            self._leader_contact_at = until - self.conf.raftMinTimeout
             self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, until)
-        self._may_stand = False
+        self._won_pre_vote = False
         self._SyncObj__raftLeader = node
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__leaderCommitIndex = message["commit_index"]
 
-    def _mismatch(self, previous: int, previous_term: int) -> int:
+    def _find_conflict(self, prev_index: int, prev_term: int) -> int:
         """Return 0 if the log matches at `prev_index`, or else the index to retry from.
 
         Compacted entries are committed, so they match every leader's log.
         """
-        if previous < self._SyncObj__raftLog.first_index - 1:
+        if prev_index < self._SyncObj__raftLog.first_index - 1:
             return 0
-        last = self._last()[0]
-        if previous > last:
+        last = self._last_index_and_term()[0]
+        if prev_index > last:
             return last + 1
-        term = self._term_at(previous)
-        if term == previous_term:
+        term = self._term_at(prev_index)
+        if term == prev_term:
             return 0
         commit = self._SyncObj__raftCommitIndex
-        index = previous
+        index = prev_index
         while index - 1 > commit and self._term_at(index - 1) == term:
             index -= 1
         return max(index, commit + 1)
 
-    def _take(self, previous: int, entries: Sequence[LogEntry]) -> None:
+    def _append_new_entries(self, prev_index: int, entries: Sequence[LogEntry]) -> None:
         """Append new entries. Keep matching ones, because the message may be a delayed one."""
-        assert not entries or entries[0][1] == previous + 1, "entries must follow prevLogIdx"
+        assert not entries or entries[0][1] == prev_index + 1, "entries must follow prevLogIdx"
         log = self._SyncObj__raftLog
-        first, last = log.first_index, self._last()[0]
-        known = 0
+        first, last = log.first_index, self._last_index_and_term()[0]
+        matched = 0
         for _, index, term in entries:
             if index > last:
                 break
             if index >= first and self._term_at(index) != term:
-                self._cut_from(index)
+                self._truncate_from(index)
                 break
-            known += 1
-        fresh = entries[known:]
-        if fresh:
-            log.take(fresh)
-            self._appended(fresh)
+            matched += 1
+        new_entries = entries[matched:]
+        if new_entries:
+            log.append_entries(new_entries)
+            self._on_entries_appended(new_entries)
 
-    def _cut_from(self, index: int) -> None:
+    def _truncate_from(self, index: int) -> None:
         """Truncate a conflicting suffix. A conflict in committed entries means corruption."""
         if index <= self._SyncObj__raftCommitIndex:
             raise DataDirectoryError(
@@ -177,13 +179,13 @@ class Handlers(Founding):
                 "this replica's log is corrupt; replace the replica"
             )
         self._SyncObj__deleteEntriesFrom(index)
-        self._cut(index)
+        self._on_log_truncated(index)
 
-    def _committable(self, verified: int) -> int:
+    def _commit_limit(self, verified: int) -> int:
         """Stop at `verified`: the leader may still overwrite later entries."""
         return verified
 
-    def _answer_append(
+    def _send_append_response(
         self, node: Any, message: Message, next_index: int, *, success: bool
     ) -> None:
         self._SyncObj__transport.send(
@@ -195,15 +197,15 @@ class Handlers(Founding):
                 "reset": not success,
                 "success": success,
                 "round": message.get("round", 0),
-                **self._also_answered(),
+                **self._extra_response_fields(),
             },
         )
 
-    def _also_answered(self) -> Message:
+    def _extra_response_fields(self) -> Message:
         """Return the optional fields of an AppendEntries response."""
-        return {} if self._has_room() else {"full": True}
+        return {} if self._can_accept_entries() else {"full": True}
 
-    def _has_room(self) -> bool:
+    def _can_accept_entries(self) -> bool:
         """Return False to apply backpressure to the leader.
 
         Only a backlog of committed entries may block. Uncommitted ones may need a further entry in
@@ -213,70 +215,70 @@ class Handlers(Founding):
 
     # AppendEntries responses on the leader
 
-    def _on_append_answer(self, node: Any, message: Message) -> None:
-        if not self._is_of_this_term(message) or self._SyncObj__raftState != LEADER:
+    def _on_append_response(self, node: Any, message: Message) -> None:
+        if not self._check_response_term(message) or self._SyncObj__raftState != LEADER:
             return
         self._SyncObj__lastResponseTime[node] = self.now()
-        self._advance(node, message["next_node_idx"], success=message["success"])
-        self._heard_round(node, message.get("round", 0))
+        self._update_progress(node, message["next_node_idx"], success=message["success"])
+        self._on_round_ack(node, message.get("round", 0))
 
-    def _is_of_this_term(self, message: Message) -> bool:
+    def _check_response_term(self, message: Message) -> bool:
         """Step down on a higher term, then return whether the message's term is current.
 
         A response from an earlier term may describe entries that have since been truncated.
         """
         if message["term"] > self._SyncObj__raftCurrentTerm:
-            self._step_back(message["term"])
+            self._step_down(message["term"])
         return bool(message["term"] == self._SyncObj__raftCurrentTerm)
 
-    def _advance(self, node: Any, next_index: int, *, success: bool) -> None:
+    def _update_progress(self, node: Any, next_index: int, *, success: bool) -> None:
         """Update the match and next index. Within a term, the match index never decreases."""
-        match, ahead = self._SyncObj__raftMatchIndex, self._SyncObj__raftNextIndex
-        next_index = min(next_index, self._last()[0] + 1)
+        match, next_indexes = self._SyncObj__raftMatchIndex, self._SyncObj__raftNextIndex
+        next_index = min(next_index, self._last_index_and_term()[0] + 1)
         if success:
             match[node] = max(match[node], next_index - 1)
-            ahead[node] = max(ahead[node], next_index)
+            next_indexes[node] = max(next_indexes[node], next_index)
         else:
-            lowest = max(match[node], BEGINNING) + 1
-            ahead[node] = max(lowest, min(ahead[node], next_index))
+            lowest = max(match[node], INITIAL_INDEX) + 1
+            next_indexes[node] = max(lowest, min(next_indexes[node], next_index))
 
     # Votes
 
-    def _on_vote_asked(self, node: Any, message: Message) -> None:
+    def _on_vote_request(self, node: Any, message: Message) -> None:
         if message["term"] > self._SyncObj__raftCurrentTerm:
-            self._step_back(message["term"])
+            self._step_down(message["term"])
         if message["term"] < self._SyncObj__raftCurrentTerm or self._SyncObj__raftState == LEADER:
             return
-        if not self._has_all_of_ours(message) or not self._is_vote_free(node):
+        if not self._is_candidate_up_to_date(message) or not self._can_vote_for(node):
             return
         if not self._may_vote():
             return
         self._SyncObj__setCurrentTerm(message["term"], node.id)
-        self._put_off_election()
+        self._reset_election_timeout()
         self._SyncObj__transport.send(node, {"type": "response_vote", "term": message["term"]})
 
-    def _has_all_of_ours(self, message: Message) -> bool:
+    def _is_candidate_up_to_date(self, message: Message) -> bool:
         """Apply the election restriction, which ensures a leader has all committed entries."""
-        index, term = self._last()
+        index, term = self._last_index_and_term()
         return bool((message["last_log_term"], message["last_log_index"]) >= (term, index))
 
-    def _is_vote_free(self, node: Any) -> bool:
+    def _can_vote_for(self, node: Any) -> bool:
         """Allow one vote per term, which may be repeated for the same candidate."""
         return self._SyncObj__votedForNodeId in (None, node.id)
 
-    def _on_vote(self, node: Any, message: Message) -> None:
+    def _on_vote_response(self, node: Any, message: Message) -> None:
         term = self._SyncObj__raftCurrentTerm
         if self._SyncObj__raftState != CANDIDATE or message["term"] != term:
             return
-        if self._voters[0] != term:
-            self._voters = (term, set())
-        self._voters[1].add(node)
-        if self._is_majority(self._votes_of(node)):
+        if self._votes[0] != term:
+            self._votes = (term, set())
+        self._votes[1].add(node)
+        if self._is_majority(self._tally_votes(node)):
             self._SyncObj__onBecomeLeader()
 
-    def _votes_of(self, _node: Any) -> int:
+    def _tally_votes(self, _node: Any) -> int:
         """Count the votes received, including our own."""
-        return self._with_itself(self._voters[1])
+        return self._count_voters_with_self(self._votes[1])
 
     def _on_timeout_now(self, node: Any, message: Message) -> None:
         """Campaign immediately to complete a leadership transfer."""
@@ -284,33 +286,33 @@ class Handlers(Founding):
             message["term"] == self._SyncObj__raftCurrentTerm
             and node == self._SyncObj__raftLeader
             and self._SyncObj__raftState == FOLLOWER
-            and self._may_lead()
+            and self._can_campaign()
         ):
             self._SyncObj__raftElectionDeadline = 0
             self._SyncObj__transferInProgress = True
 
     # Pre-vote
 
-    def ask_before_standing(self) -> None:
+    def maybe_start_pre_vote(self) -> None:
         """Start a pre-vote if the election timeout has expired. Called before each full tick."""
         if (
             self._SyncObj__raftState == LEADER
             or self._SyncObj__raftElectionDeadline >= self.now()
             or self._SyncObj__transferInProgress
-            or (self._may_lead() and self._is_majority(self._with_itself(())))
+            or (self._can_campaign() and self._is_majority(self._count_voters_with_self(())))
         ):
             return
-        if not self._may_lead():
-            self._put_off_election()
+        if not self._can_campaign():
+            self._reset_election_timeout()
             return
-        if self._may_stand:
-            self._may_stand = False
+        if self._won_pre_vote:
+            self._won_pre_vote = False
             return  # pre-vote won: this tick campaigns
-        self._put_off_election()
+        self._reset_election_timeout()
         term = self._SyncObj__raftCurrentTerm + 1
-        index, last_term = self._last()
-        self._supporters = (term, set())
-        for node in self._in_order():
+        index, last_term = self._last_index_and_term()
+        self._pre_votes = (term, set())
+        for node in self._sorted_peers():
             self._SyncObj__transport.send(
                 node,
                 {
@@ -321,13 +323,13 @@ class Handlers(Founding):
                 },
             )
 
-    def _on_pre_vote_asked(self, node: Any, message: Message) -> None:
+    def _on_pre_vote_request(self, node: Any, message: Message) -> None:
         current = self._SyncObj__raftCurrentTerm
         granted = (
             message["term"] > current
-            and not self._hears_leader()
+            and not self._has_active_leader()
             and self._may_vote()
-            and self._has_all_of_ours(message)
+            and self._is_candidate_up_to_date(message)
         )
         self._SyncObj__transport.send(
             node,
@@ -336,39 +338,39 @@ class Handlers(Founding):
                 "term": message["term"],
                 "granted": granted,
                 "current": current,
-                **self._without_seat(node),
+                **self._removal_notice(node),
             },
         )
 
-    def _hears_leader(self) -> bool:
+    def _has_active_leader(self) -> bool:
         """Return whether a leader was active within the minimum election timeout."""
         if self._SyncObj__raftState == LEADER:
-            return self._has_heard_majority(self.conf.raftMinTimeout)
-        return bool(self._heard_at > self.now() - self.conf.raftMinTimeout)
+            return self._is_quorum_active(self.conf.raftMinTimeout)
+        return bool(self._leader_contact_at > self.now() - self.conf.raftMinTimeout)
 
-    def _on_pre_vote(self, node: Any, message: Message) -> None:
-        self._hear_of_seat(message)
+    def _on_pre_vote_response(self, node: Any, message: Message) -> None:
+        self._on_removal_notice(message)
         if message["current"] > self._SyncObj__raftCurrentTerm:
-            self._step_back(message["current"])
+            self._step_down(message["current"])
             return
-        term, supporters = self._supporters
+        term, pre_votes = self._pre_votes
         if (
             not message["granted"]
             or not message["term"] == term == self._SyncObj__raftCurrentTerm + 1
             or self._SyncObj__raftState == LEADER
         ):
             return
-        supporters.add(node)
-        if self._is_majority(self._with_itself(supporters)):
-            self._supporters = (0, set())
-            self._may_stand = True
+        pre_votes.add(node)
+        if self._is_majority(self._count_voters_with_self(pre_votes)):
+            self._pre_votes = (0, set())
+            self._won_pre_vote = True
             self._SyncObj__raftElectionDeadline = 0
 
     # Shared helpers
 
-    def _step_back(self, term: int) -> None:
+    def _step_down(self, term: int) -> None:
         """Become a follower in a higher term whose leader is not yet known."""
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(FOLLOWER)
         self._SyncObj__raftLeader = None
-        self._may_stand = False
+        self._won_pre_vote = False

@@ -14,44 +14,44 @@ from typing import Any, Final
 
 from raftalloc.raft.protocol.handlers import Message
 from raftalloc.raft.protocol.quorum import FOLLOWER, LEADER
-from raftalloc.raft.protocol.snapshot_install import Installing
+from raftalloc.raft.protocol.snapshot_install import SnapshotInstallMixin
 
-NEEDED_ELECTIONS: Final = 4
+INTERIM_ELECTION_TIMEOUTS: Final = 4
 """Time allowed for campaigning and leading after a denial, in maximum election timeouts."""
 
 
-class Caretaking(Installing):
+class InterimLeaderMixin(SnapshotInstallMixin):
     """Leads without a state until another voter has the whole log."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._needed_until = float("-inf")
+        self._interim_until = float("-inf")
         super().__init__(*arguments, **options)
 
-    def _on_pre_vote_asked(self, node: Any, message: Message) -> None:
+    def _on_pre_vote_request(self, node: Any, message: Message) -> None:
         """Allow campaigning if the denied candidate could catch up from our log."""
-        super()._on_pre_vote_asked(node, message)
+        super()._on_pre_vote_request(node, message)
         if (
             self._is_stateless
             and message["term"] > self._SyncObj__raftCurrentTerm
             and message["last_log_index"] >= self._SyncObj__raftLog.first_index - 1
-            and not self._has_all_of_ours(message)
-            and not self._hears_leader()
+            and not self._is_candidate_up_to_date(message)
+            and not self._has_active_leader()
         ):
-            self._needed_until = self.now() + NEEDED_ELECTIONS * self.conf.raftMaxTimeout
+            self._interim_until = self.now() + INTERIM_ELECTION_TIMEOUTS * self.conf.raftMaxTimeout
 
-    def _may_stand_paused(self) -> bool:
-        return self._is_stateless and self.now() < self._needed_until
+    def _can_campaign_while_paused(self) -> bool:
+        return self._is_stateless and self.now() < self._interim_until
 
     @property
     def _is_stateless(self) -> bool:
         """Whether the state is lost and no snapshot is being installed."""
-        return bool(self._wants and not self._installing)
+        return bool(self._needed_snapshot_index and not self._installing_index)
 
-    def look_after_members(self) -> None:
+    def reconcile_membership(self) -> None:
         """Step down as soon as possible if interim leader, making no membership changes."""
-        if self._SyncObj__raftState != LEADER or not self._wants:
-            super().look_after_members()
-        elif self.hand_over() or self.now() >= self._needed_until:
+        if self._SyncObj__raftState != LEADER or not self._needed_snapshot_index:
+            super().reconcile_membership()
+        elif self.send_timeout_now() or self.now() >= self._interim_until:
             self._SyncObj__setState(FOLLOWER)
             self._SyncObj__raftLeader = None
-            self._put_off_election()
+            self._reset_election_timeout()

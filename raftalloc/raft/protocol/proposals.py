@@ -7,47 +7,47 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.raft.protocol.quorum import LEADER, Quorum
+from raftalloc.raft.protocol.quorum import LEADER, QuorumMixin
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    Answer = Callable[[Any, Exception | None], None]
+    ResultCallback = Callable[[Any, Exception | None], None]
 
 PROPOSALS_MAX: Final = 100_000
 """Maximum number of proposals waiting for a tick."""
 
 
-class Proposing(Quorum):
+class ProposalsMixin(QuorumMixin):
     """Queues proposals and appends them to the leader's log."""
 
-    _SyncObj__commandsWaitingCommit: dict[int, list[tuple[int, Answer]]]
+    _SyncObj__commandsWaitingCommit: dict[int, list[tuple[int, ResultCallback]]]
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._proposed: list[tuple[bytes, Answer]] = []
+        self._proposals: list[tuple[bytes, ResultCallback]] = []
         super().__init__(*arguments, **options)
 
-    def put_in_line(self, command: bytes, answer: Answer) -> bool:
+    def enqueue_proposal(self, command: bytes, callback: ResultCallback) -> bool:
         """Queue a proposal, or return False if full. `callback` receives (result, error)."""
-        if len(self._proposed) >= PROPOSALS_MAX:
+        if len(self._proposals) >= PROPOSALS_MAX:
             return False
-        self._proposed.append((command, answer))
+        self._proposals.append((command, callback))
         return True
 
-    def take_commands(self) -> None:
+    def flush_proposals(self) -> None:
         """Append and replicate queued proposals, or reject them if not the leader."""
-        if not self._proposed:
+        if not self._proposals:
             return
-        proposed, self._proposed = self._proposed, []
+        proposals, self._proposals = self._proposals, []
         if self._SyncObj__raftState != LEADER:
-            self.refuse([answer for _, answer in proposed])
+            self.reject_proposals([callback for _, callback in proposals])
             return
         term, waiting = self._SyncObj__raftCurrentTerm, self._SyncObj__commandsWaitingCommit
-        first = self._SyncObj__raftLog.extend([command for command, _ in proposed], term)
-        for index, (_, answer) in enumerate(proposed, first):
-            waiting[index] = [(term, answer)]
+        first = self._SyncObj__raftLog.extend([command for command, _ in proposals], term)
+        for index, (_, callback) in enumerate(proposals, first):
+            waiting[index] = [(term, callback)]
         self._SyncObj__sendAppendEntries()
 
-    def refuse(self, answers: Sequence[Answer]) -> None:
+    def reject_proposals(self, callbacks: Sequence[ResultCallback]) -> None:
         """Fail proposals that were not appended because this replica is not the leader."""
         raise NotImplementedError

@@ -14,7 +14,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.raft.protocol.handlers import Handlers, Message
+from raftalloc.raft.protocol.handlers import HandlersMixin, Message
 from raftalloc.raft.protocol.quorum import LEADER
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ BATCH_BYTES: Final = 1 << 20
 
 
 @dataclass(slots=True)
-class Flight:
+class Inflights:
     """Flow control state for one follower in one term.
 
     Attributes:
@@ -39,7 +39,7 @@ class Flight:
     term: int
     is_full: bool = False
     probing: bool = True
-    probed: bool = False
+    probe_sent: bool = False
     heartbeat_at: float = 0.0
     size: int = 0
     sent: deque[tuple[int, int]] = field(default_factory=deque)
@@ -49,28 +49,28 @@ class Flight:
         self.sent.append((last_index, size))
         self.size += size
 
-    def confirm(self, match: int) -> None:
+    def acknowledge(self, match: int) -> None:
         """Stop probing and free the window up to index `match`."""
         self.probing = False
         sent = self.sent
         while sent and sent[0][0] <= match:
             self.size -= sent.popleft()[1]
 
-    def probe(self) -> None:
+    def become_probe(self) -> None:
         """Treat all messages in flight as lost and start probing."""
-        self.probing, self.probed = True, False
+        self.probing, self.probe_sent = True, False
         self.sent.clear()
         self.size = 0
 
 
-class Sending(Handlers):
+class ReplicationMixin(HandlersMixin):
     """Sends entries and heartbeats to followers."""
 
     _SyncObj__connectedNodes: set[Any]
     _SyncObj__newAppendEntriesTime: float
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._flights: dict[Any, Flight] = {}
+        self._inflights: dict[Any, Inflights] = {}
         super().__init__(*arguments, **options)
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
@@ -81,78 +81,78 @@ class Sending(Handlers):
         batches: dict[int, tuple[list[Entry], int]] = {}
         for node in tuple(self._SyncObj__otherNodes):
             if node in self._SyncObj__connectedNodes:
-                self._send(node, self._flight_of(node), now, batches)
+                self._replicate_to(node, self._get_inflights(node), now, batches)
             else:
-                self._flights.pop(node, None)
+                self._inflights.pop(node, None)
 
-    def _flight_of(self, node: Any) -> Flight:
-        flight = self._flights.get(node)
+    def _get_inflights(self, node: Any) -> Inflights:
+        inflights = self._inflights.get(node)
         term = self._SyncObj__raftCurrentTerm
-        if flight is None or flight.term != term:
-            flight = self._flights[node] = Flight(term)
-        return flight
+        if inflights is None or inflights.term != term:
+            inflights = self._inflights[node] = Inflights(term)
+        return inflights
 
-    def _send(
+    def _replicate_to(
         self,
         node: Any,
-        flight: Flight,
+        inflights: Inflights,
         now: float,
         batches: dict[int, tuple[list[Entry], int]],
     ) -> None:
         """Replicate to one follower. `batches` caches this broadcast's batches by first index."""
-        log, ahead = self._SyncObj__raftLog, self._SyncObj__raftNextIndex
+        log, next_indexes = self._SyncObj__raftLog, self._SyncObj__raftNextIndex
         has_sent = False
-        if ahead[node] < log.first_index:
+        if next_indexes[node] < log.first_index:
             self._send_snapshot(node)
         else:
-            while ahead[node] <= log.last_index and self._may_send(flight):
-                first = ahead[node]
+            while next_indexes[node] <= log.last_index and self._may_send(inflights):
+                first = next_indexes[node]
                 if first not in batches:
                     batches[first] = log.batch_from(first, BATCH_BYTES)
                 entries, size = batches[first]
                 has_sent = True
-                if flight.probing:
-                    flight.probed = True
+                if inflights.probing:
+                    inflights.probe_sent = True
                 else:
-                    ahead[node] = entries[-1][1] + 1
-                    flight.add(entries[-1][1], size)
+                    next_indexes[node] = entries[-1][1] + 1
+                    inflights.add(entries[-1][1], size)
                 self._send_append(node, first, entries)
                 if node not in self._SyncObj__connectedNodes:
                     return
         if has_sent:
-            flight.heartbeat_at = now + self.conf.appendEntriesPeriod
-        elif now >= flight.heartbeat_at or self._readers:
+            inflights.heartbeat_at = now + self.conf.appendEntriesPeriod
+        elif now >= inflights.heartbeat_at or self._pending_reads:
             # Pending reads need an acknowledgement even if no heartbeat is due.
-            flight.heartbeat_at = now + self.conf.appendEntriesPeriod
-            self._send_append(node, max(ahead[node], log.first_index), [])
+            inflights.heartbeat_at = now + self.conf.appendEntriesPeriod
+            self._send_append(node, max(next_indexes[node], log.first_index), [])
 
-    def tell_commit(self) -> None:
+    def broadcast_commit(self) -> None:
         """Send the commit index before applying a large entry, so followers apply in parallel.
 
         They would otherwise miss heartbeats and start an election. With few cores, replicas finish
         at very different times, so both sides suspend timeouts for `BUSY_ELECTION_TIMEOUTS`.
         """
-        now, heard = self.now(), self._SyncObj__lastResponseTime
-        excused = self._busy_until() - self.conf.raftMaxTimeout
+        now, responded_at = self.now(), self._SyncObj__lastResponseTime
+        assumed_response_at = self._busy_until() - self.conf.raftMaxTimeout
         for node in tuple(self._SyncObj__otherNodes):
             if node in self._SyncObj__connectedNodes:
-                self._flight_of(node).heartbeat_at = now + self.conf.appendEntriesPeriod
-                ahead = self._SyncObj__raftNextIndex[node]
-                first = max(ahead, self._SyncObj__raftLog.first_index)
+                self._get_inflights(node).heartbeat_at = now + self.conf.appendEntriesPeriod
+                next_index = self._SyncObj__raftNextIndex[node]
+                first = max(next_index, self._SyncObj__raftLog.first_index)
                 self._send_append(node, first, [], busy=True)
-                if node in heard:
-                    heard[node] = max(heard[node], excused)
+                if node in responded_at:
+                    responded_at[node] = max(responded_at[node], assumed_response_at)
 
-    def _on_append_answer(self, node: Any, message: Message) -> None:
+    def _on_append_response(self, node: Any, message: Message) -> None:
         """Track backpressure: a full follower gets only heartbeats until it clears the flag."""
         if self._SyncObj__raftState == LEADER:
-            self._flight_of(node).is_full = message.get("full", False)
-        super()._on_append_answer(node, message)
+            self._get_inflights(node).is_full = message.get("full", False)
+        super()._on_append_response(node, message)
 
-    def _may_send(self, flight: Flight) -> bool:
-        if flight.is_full:
+    def _may_send(self, inflights: Inflights) -> bool:
+        if inflights.is_full:
             return False
-        return not flight.probed if flight.probing else flight.size < WINDOW_BYTES
+        return not inflights.probe_sent if inflights.probing else inflights.size < WINDOW_BYTES
 
     def _send_append(
         self, node: Any, first: int, entries: list[Entry], *, busy: bool = False
@@ -169,27 +169,27 @@ class Sending(Handlers):
             message["busy"] = True
         self._SyncObj__transport.send(node, message)
 
-    def _forget(self, node: Any) -> None:
-        super()._forget(node)
-        self._flights.pop(node, None)
+    def _reset_peer(self, node: Any) -> None:
+        super()._reset_peer(node)
+        self._inflights.pop(node, None)
 
     def _send_snapshot(self, node: Any) -> None:
         """Send a snapshot to a follower whose next entry has been compacted."""
         raise NotImplementedError
 
-    def _advance(self, node: Any, next_index: int, *, success: bool) -> None:
+    def _update_progress(self, node: Any, next_index: int, *, success: bool) -> None:
         """Update the window, then send more entries or the next probe."""
-        before = self._SyncObj__raftNextIndex[node]
-        super()._advance(node, next_index, success=success)
+        old_next = self._SyncObj__raftNextIndex[node]
+        super()._update_progress(node, next_index, success=success)
         if self._SyncObj__raftState != LEADER or node not in self._SyncObj__connectedNodes:
             return
-        flight = self._flight_of(node)
-        ahead = self._SyncObj__raftNextIndex[node]
+        inflights = self._get_inflights(node)
+        new_next = self._SyncObj__raftNextIndex[node]
         if success:
-            flight.confirm(self._SyncObj__raftMatchIndex[node])
-        elif flight.probing and ahead == before:
+            inflights.acknowledge(self._SyncObj__raftMatchIndex[node])
+        elif inflights.probing and new_next == old_next:
             return  # duplicate rejection
         else:
-            flight.probe()
-        if ahead <= self._SyncObj__raftLog.last_index:
-            self._send(node, flight, self.now(), {})
+            inflights.become_probe()
+        if new_next <= self._SyncObj__raftLog.last_index:
+            self._replicate_to(node, inflights, self.now(), {})

@@ -20,9 +20,9 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.ports import Image
+from raftalloc.ports import RaftSnapshot
 from raftalloc.raft.protocol.handlers import Message
-from raftalloc.raft.protocol.snapshot_send import Offering, Parcel
+from raftalloc.raft.protocol.snapshot_send import EncodedSnapshot, SnapshotSendMixin
 from raftalloc.raft.wal.recovery import REMEDY
 
 if TYPE_CHECKING:
@@ -32,82 +32,82 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-DISK_SECONDS: Final = 5.0
+DISK_RETRY_SECONDS: Final = 5.0
 """Time for which snapshots are ignored after a spool I/O error."""
-NAME: Final = "incoming.tmp"
-AHEAD_CHUNKS_MAX: Final = 8
-PIECE_BYTES: Final = 4 << 20
+SPOOL_FILE: Final = "incoming.tmp"
+OUT_OF_ORDER_CHUNKS_MAX: Final = 8
+READ_BYTES: Final = 4 << 20
 """Size of each read from the spool file, so that other disk work can run in between."""
 
 
-class Installing(Offering):
+class SnapshotInstallMixin(SnapshotSendMixin):
     """Receives and installs the leader's snapshots."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._incoming: Incoming | None = None
-        self._installing = 0
-        self._no_disk_until = 0.0
-        self._wants = 0
+        self._spool: SnapshotSpool | None = None
+        self._installing_index = 0
+        self._spool_retry_at = 0.0
+        self._needed_snapshot_index = 0
         self._durable_waiters: list[tuple[int, asyncio.Future[None]]] = []
         super().__init__(*arguments, **options)
 
-    def resume(self) -> None:
+    def recover_state(self) -> None:
         """Finish an interrupted installation at startup and check the state against the log.
 
         Raises `DataDirectoryError` if the state is ahead of the log, or if there is a gap between
         them and no peer to send a snapshot.
         """
         journal, machine = self._SyncObj__raftLog, self._owner.machine
-        remove_leftovers(self._owner.log_disk, self._owner.directory)
-        held = machine.installed()
+        remove_stale_spool(self._owner.log_disk, self._owner.directory)
+        snapshot = machine.installed_snapshot()
         if (
-            held is not None
-            and held.index >= journal.first_index - 1
-            and journal.term_at(held.index) != held.term
+            snapshot is not None
+            and snapshot.index >= journal.first_index - 1
+            and journal.term_at(snapshot.index) != snapshot.term
         ):
-            journal.install(held.index, held.term, held.members)
+            journal.install(snapshot.index, snapshot.term, snapshot.members)
         first = journal.first_index
-        reached = machine.begin(first)
-        if reached and journal.is_new:
+        state_index = machine.begin(first)
+        if state_index and journal.is_new:
             raise DataDirectoryError(
                 f"{self._owner.directory}: there is no Raft log, but the state is at index "
-                f"{reached}, so votes and acknowledged entries have been lost; restore the log, "
+                f"{state_index}, so votes and acknowledged entries have been lost; restore the log, "
                 "or move the data directory away and rebuild the replica from its peers"
             )
-        if reached > journal.last_index:
+        if state_index > journal.last_index:
             raise DataDirectoryError(
                 f"{self._owner.directory}: the Raft log ends at index {journal.last_index}, "
-                f"but the state is at index {reached}, so votes and acknowledged entries "
+                f"but the state is at index {state_index}, so votes and acknowledged entries "
                 f"have been lost; {REMEDY}"
             )
-        if first > 1 and reached < first - 1:
+        if first > 1 and state_index < first - 1:
             if not self._SyncObj__otherNodes:
                 raise DataDirectoryError(
-                    f"the state ends at index {reached}, but the Raft log begins at {first} "
+                    f"the state ends at index {state_index}, but the Raft log begins at {first} "
                     "and no snapshot covers the gap; restore a backup"
                 )
             logger.warning(
                 "the state ends at index %d, but the Raft log begins at %d; "
                 "waiting for a snapshot from the leader",
-                reached,
+                state_index,
                 first,
             )
-            self._wants = first - 1
+            self._needed_snapshot_index = first - 1
         self._SyncObj__raftLastApplied = max(1, first - 1)
 
     @property
     def is_paused(self) -> bool:
         """Whether applying is paused to await or install a snapshot."""
-        return bool(self._installing or self._wants)
+        return bool(self._installing_index or self._needed_snapshot_index)
 
-    def ask_before_standing(self) -> None:
+    def maybe_start_pre_vote(self) -> None:
         """Suppress elections while this replica has no state to serve from."""
-        if self.is_paused and not self._may_stand_paused():
-            self._put_off_election()
+        if self.is_paused and not self._can_campaign_while_paused():
+            self._reset_election_timeout()
         else:
-            super().ask_before_standing()
+            super().maybe_start_pre_vote()
 
-    def _may_stand_paused(self) -> bool:
+    def _can_campaign_while_paused(self) -> bool:
         """Return whether this replica is needed as interim leader."""
         return False
 
@@ -115,10 +115,14 @@ class Installing(Offering):
         if not self.is_paused:
             super()._on_timeout_now(node, message)
 
-    def _also_answered(self) -> Message:
+    def _extra_response_fields(self) -> Message:
         """Request a snapshot if the state was lost."""
-        wants = {"wants": self._wants} if self._wants and not self._installing else {}
-        return {**super()._also_answered(), **wants}
+        request = (
+            {"wants": self._needed_snapshot_index}
+            if self._needed_snapshot_index and not self._installing_index
+            else {}
+        )
+        return {**super()._extra_response_fields(), **request}
 
     def handle_other(self, node: Any, message: Message) -> None:
         """Handle snapshot chunks."""
@@ -129,75 +133,83 @@ class Installing(Offering):
 
     def _on_chunk(self, node: Any, message: Message) -> None:
         if message["term"] < self._SyncObj__raftCurrentTerm:
-            self._answer_chunk(node, message["digest"], 0)
+            self._send_chunk_response(node, message["digest"], 0)
             return
-        self._follow(node, message)
-        incoming = self._incoming
-        if self._installing:
-            if incoming is not None and incoming.is_of(message):
-                self._answer_chunk(node, incoming.digest, incoming.size)
+        self._become_follower(node, message)
+        spool = self._spool
+        if self._installing_index:
+            if spool is not None and spool.matches(message):
+                self._send_chunk_response(node, spool.digest, spool.size)
             return
-        if not self._lacks(message["index"]):
-            self.drop_incoming()
-            self._answer_chunk(node, message["digest"], 0, taken=True)
+        if not self._needs_snapshot(message["index"]):
+            self.discard_spool()
+            self._send_chunk_response(node, message["digest"], 0, installed=True)
             return
-        if incoming is None or not incoming.is_of(message):
+        if spool is None or not spool.matches(message):
             if message["offset"]:
-                self._answer_chunk(node, message["digest"], 0)
+                self._send_chunk_response(node, message["digest"], 0)
                 return
-            if self.now() < self._no_disk_until:
+            if self.now() < self._spool_retry_at:
                 return
-            incoming = self._begin_incoming(message)
-        incoming.sender = node
-        if not incoming.take(message["offset"], message["data"]):
-            self._answer_chunk(node, incoming.digest, incoming.written)
+            spool = self._open_spool(message)
+        spool.sender = node
+        if not spool.add_chunk(message["offset"], message["data"]):
+            self._send_chunk_response(node, spool.digest, spool.written)
 
-    def _begin_incoming(self, message: Message) -> Incoming:
-        self.drop_incoming()
+    def _open_spool(self, message: Message) -> SnapshotSpool:
+        self.discard_spool()
         owner = self._owner
-        incoming = Incoming(owner.log_disk, owner.directory, message, written=self._on_written)
-        self._incoming = incoming
-        return incoming
+        spool = SnapshotSpool(
+            owner.log_disk, owner.directory, message, on_written=self._on_spool_written
+        )
+        self._spool = spool
+        return spool
 
-    def drop_incoming(self) -> None:
+    def discard_spool(self) -> None:
         """Discard the incoming snapshot, if any."""
-        incoming, self._incoming = self._incoming, None
-        if incoming is not None:
-            incoming.drop()
+        spool, self._spool = self._spool, None
+        if spool is not None:
+            spool.discard()
 
-    def _on_written(self, incoming: Incoming, error: OSError | None) -> None:
+    def _on_spool_written(self, spool: SnapshotSpool, error: OSError | None) -> None:
         """Acknowledge spooled bytes. When complete, install the snapshot or request it again."""
         if error is not None:
-            self._not_written(incoming, error)
+            self._on_spool_error(spool, error)
             return
-        confirmed = incoming.written
-        if confirmed >= incoming.size:
-            if incoming.is_right:
-                self._installing = incoming.index
-                self._owner.spawn(self._install(incoming))
+        confirmed = spool.written
+        if confirmed >= spool.size:
+            if spool.is_verified:
+                self._installing_index = spool.index
+                self._owner.spawn(self._install(spool))
             else:
-                self._came_damaged(incoming)
+                self._on_digest_mismatch(spool)
                 confirmed = 0
-        self._answer_chunk(incoming.sender, incoming.digest, confirmed)
+        self._send_chunk_response(spool.sender, spool.digest, confirmed)
 
-    def _not_written(self, incoming: Incoming, error: OSError) -> None:
-        logger.warning("cannot store the snapshot at index %d: %s", incoming.index, error)
-        self._no_disk_until = self.now() + DISK_SECONDS
-        self._installing = 0
-        self.drop_incoming()
+    def _on_spool_error(self, spool: SnapshotSpool, error: OSError) -> None:
+        logger.warning("cannot store the snapshot at index %d: %s", spool.index, error)
+        self._spool_retry_at = self.now() + DISK_RETRY_SECONDS
+        self._installing_index = 0
+        self.discard_spool()
 
-    def _came_damaged(self, incoming: Incoming) -> None:
+    def _on_digest_mismatch(self, spool: SnapshotSpool) -> None:
         logger.warning(
-            "the snapshot at index %d failed verification; requesting it again", incoming.index
+            "the snapshot at index %d failed verification; requesting it again", spool.index
         )
-        self._installing = 0
-        self.drop_incoming()
+        self._installing_index = 0
+        self.discard_spool()
 
-    def _lacks(self, index: int) -> bool:
+    def _needs_snapshot(self, index: int) -> bool:
         """Return whether a snapshot covers our lost state, or else exceeds our commit index."""
-        return index >= self._wants if self._wants else index > self._SyncObj__raftCommitIndex
+        return (
+            index >= self._needed_snapshot_index
+            if self._needed_snapshot_index
+            else index > self._SyncObj__raftCommitIndex
+        )
 
-    def _answer_chunk(self, node: Any, digest: bytes, offset: int, *, taken: bool = False) -> None:
+    def _send_chunk_response(
+        self, node: Any, digest: bytes, offset: int, *, installed: bool = False
+    ) -> None:
         self._SyncObj__transport.send(
             node,
             {
@@ -205,79 +217,79 @@ class Installing(Offering):
                 "term": self._SyncObj__raftCurrentTerm,
                 "digest": digest,
                 "offset": offset,
-                "taken": taken,
+                "taken": installed,
                 "next_node_idx": self._SyncObj__raftCommitIndex + 1,
             },
         )
 
-    async def _install(self, incoming: Incoming) -> None:
+    async def _install(self, spool: SnapshotSpool) -> None:
         try:
-            content = await incoming.content()
+            content = await spool.read_verified()
         except OSError as error:
-            self._not_written(incoming, error)
+            self._on_spool_error(spool, error)
             return
         if content is None:
-            self._came_damaged(incoming)
+            self._on_digest_mismatch(spool)
             return
         try:
-            image = Parcel(incoming.index, incoming.term, content, incoming.digest).image()
+            snapshot = EncodedSnapshot(spool.index, spool.term, content, spool.digest).decode()
         except ValueError as error:
             raise DataDirectoryError(f"cannot decode the leader's snapshot: {error}") from error
         del content
-        await self._owner.machine.keep(image)
-        self._SyncObj__raftLog.install(image.index, image.term, image.members)
-        await self._durable()
-        self._owner.machine.adopt(image)
-        self._installed(image)
+        await self._owner.machine.persist_snapshot(snapshot)
+        self._SyncObj__raftLog.install(snapshot.index, snapshot.term, snapshot.members)
+        await self._wait_durable()
+        self._owner.machine.restore_snapshot(snapshot)
+        self._finish_install(snapshot)
 
-    def _installed(self, image: Image) -> None:
+    def _finish_install(self, snapshot: RaftSnapshot) -> None:
         """Advance Raft to the snapshot's index and resume applying."""
-        logger.info("installed the leader's snapshot at index %d", image.index)
-        self._SyncObj__raftLastApplied = max(self._SyncObj__raftLastApplied, image.index)
-        if image.index > self._SyncObj__raftCommitIndex:
-            self._SyncObj__raftCommitIndex = image.index
-            self._SyncObj__raftLog.setRaftCommitIndex(image.index)
-        self.restore_members(image.index, image.members)
-        self._forget_callers(image.index)
-        incoming, self._incoming = self._incoming, None
-        self._installing = self._wants = 0
+        logger.info("installed the leader's snapshot at index %d", snapshot.index)
+        self._SyncObj__raftLastApplied = max(self._SyncObj__raftLastApplied, snapshot.index)
+        if snapshot.index > self._SyncObj__raftCommitIndex:
+            self._SyncObj__raftCommitIndex = snapshot.index
+            self._SyncObj__raftLog.setRaftCommitIndex(snapshot.index)
+        self.restore_members(snapshot.index, snapshot.members)
+        self._fail_proposals_through(snapshot.index)
+        spool, self._spool = self._spool, None
+        self._installing_index = self._needed_snapshot_index = 0
         leader = self._SyncObj__raftLeader
-        if incoming is not None:
-            incoming.drop()
-        if incoming is not None and leader in self._SyncObj__otherNodes:
-            self._answer_chunk(leader, incoming.digest, incoming.size, taken=True)
-        self._owner.driver.kick()
+        if spool is not None:
+            spool.discard()
+        if spool is not None and leader in self._SyncObj__otherNodes:
+            self._send_chunk_response(leader, spool.digest, spool.size, installed=True)
+        self._owner.driver.schedule_tick()
 
-    def _forget_callers(self, index: int) -> None:
+    def _fail_proposals_through(self, index: int) -> None:
         """Fail proposals up to `index`, which a snapshot covers, with `OutcomeUnknown`."""
         raise NotImplementedError
 
-    async def _durable(self) -> None:
+    async def _wait_durable(self) -> None:
         """Wait until all current WAL changes are durable."""
         journal = self._SyncObj__raftLog
-        mark = journal.mark
+        mark = journal.change_sequence
         journal.sync()
-        while journal.durable_mark < mark:
+        while journal.durable_sequence < mark:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._durable_waiters.append((mark, waiter))
             await waiter
 
-    def _wake_durable(self) -> None:
+    def _wake_durable_waiters(self) -> None:
         waiters, self._durable_waiters = self._durable_waiters, []
         for mark, waiter in waiters:
-            if mark > self._SyncObj__raftLog.durable_mark:
+            if mark > self._SyncObj__raftLog.durable_sequence:
                 self._durable_waiters.append((mark, waiter))
             elif not waiter.done():
                 waiter.set_result(None)
 
 
-def remove_leftovers(disk: LogDisk, directory: str) -> None:
+def remove_stale_spool(disk: LogDisk, directory: str) -> None:
     """Remove a spool file left by an earlier process. Raises `OSError`."""
-    if NAME in disk.list(directory):
-        disk.remove(f"{directory}/{NAME}")
+    if SPOOL_FILE in disk.list(directory):
+        disk.remove(f"{directory}/{SPOOL_FILE}")
 
 
-class Incoming:
+class SnapshotSpool:
     """A temporary file that collects the chunks of one snapshot.
 
     Chunks are written in order, off the event loop, and acknowledged only once written. Memory use
@@ -291,7 +303,7 @@ class Incoming:
         directory: str,
         message: dict[str, Any],
         *,
-        written: Callable[[Incoming, OSError | None], None],
+        on_written: Callable[[SnapshotSpool, OSError | None], None],
     ) -> None:
         """Take the metadata from the first chunk. `on_written` is called after each write."""
         self.index: int = message["index"]
@@ -304,60 +316,63 @@ class Incoming:
         """Length of the prefix written to the file, in bytes."""
         self._received = 0
         self._hash = hashlib.blake2b(digest_size=len(self.digest) or 1)
-        self._ahead: dict[int, bytes] = {}
+        self._out_of_order: dict[int, bytes] = {}
         self._pending: list[bytes] = []
         self._disk = disk
-        self._path = f"{directory}/{NAME}"
+        self._path = f"{directory}/{SPOOL_FILE}"
         self._file: LogFile | None = None
-        self._is_writing = self._is_over = False
-        self._on_written = written
+        self._is_writing = self._is_discarded = False
+        self._on_written = on_written
 
-    def is_of(self, message: dict[str, Any]) -> bool:
+    def matches(self, message: dict[str, Any]) -> bool:
         """Return whether a chunk belongs to this snapshot, whichever leader sent it."""
         return bool(self.digest == message["digest"] and self.index == message["index"])
 
     @property
     def bytes_in_memory(self) -> int:
         """The size of the chunks waiting to be written."""
-        return sum(map(len, (*self._pending, *self._ahead.values())))
+        return sum(map(len, (*self._pending, *self._out_of_order.values())))
 
     @property
-    def is_right(self) -> bool:
+    def is_verified(self) -> bool:
         """Whether all bytes have arrived and match the digest."""
         return self._received == self.size and self._hash.digest() == self.digest
 
-    def take(self, offset: int, data: bytes) -> bool:
+    def add_chunk(self, offset: int, data: bytes) -> bool:
         """Accept a chunk, buffering a few out of order. Return whether it will be written."""
         if offset > self._received:
-            is_new = offset not in self._ahead and len(self._ahead) < AHEAD_CHUNKS_MAX
+            is_new = (
+                offset not in self._out_of_order
+                and len(self._out_of_order) < OUT_OF_ORDER_CHUNKS_MAX
+            )
             if is_new:
-                self._ahead[offset] = data
+                self._out_of_order[offset] = data
             return is_new
         if offset < self._received or not data:
             return False
         self._add(data)
-        while self._received in self._ahead:
-            self._add(self._ahead.pop(self._received))
+        while self._received in self._out_of_order:
+            self._add(self._out_of_order.pop(self._received))
         self._write()
         return True
 
-    async def content(self) -> bytes | None:
+    async def read_verified(self) -> bytes | None:
         """Read the complete file; return None on a digest mismatch. Raises `OSError`."""
         pieces: list[bytes] = []
-        again = hashlib.blake2b(digest_size=len(self.digest) or 1)
-        for offset in range(0, self.size, PIECE_BYTES):
+        hasher = hashlib.blake2b(digest_size=len(self.digest) or 1)
+        for offset in range(0, self.size, READ_BYTES):
             piece = await self._read(offset)
-            again.update(piece)
+            hasher.update(piece)
             pieces.append(piece)
-        return b"".join(pieces) if again.digest() == self.digest else None
+        return b"".join(pieces) if hasher.digest() == self.digest else None
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         """Discard the buffered chunks and delete the file."""
-        if self._is_over:
+        if self._is_discarded:
             return
-        self._is_over = True
+        self._is_discarded = True
         self._pending.clear()
-        self._ahead.clear()
+        self._out_of_order.clear()
         self._disk.submit(self._remove, lambda _error: None)
 
     def _add(self, data: bytes) -> None:
@@ -367,7 +382,7 @@ class Incoming:
 
     def _write(self) -> None:
         """Write all pending chunks together, unless a write is in progress."""
-        if self._is_writing or not self._pending or self._is_over:
+        if self._is_writing or not self._pending or self._is_discarded:
             return
         content, self._pending = b"".join(self._pending), []
         at = self.written
@@ -380,7 +395,7 @@ class Incoming:
 
         def done(error: OSError | None) -> None:
             self._is_writing = False
-            if self._is_over:
+            if self._is_discarded:
                 return
             if error is None:
                 self.written += len(content)
@@ -395,7 +410,7 @@ class Incoming:
 
         def work() -> None:
             assert self._file is not None, "the spool file must be written before it is read"
-            found.append(self._file.read(offset, min(PIECE_BYTES, self.size - offset)))
+            found.append(self._file.read(offset, min(READ_BYTES, self.size - offset)))
 
         def done(error: OSError | None) -> None:
             if read.done():

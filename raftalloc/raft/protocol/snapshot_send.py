@@ -18,28 +18,28 @@ import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.ports import Image
+from raftalloc.ports import RaftSnapshot
 from raftalloc.raft.protocol.handlers import Message
 from raftalloc.raft.protocol.quorum import LEADER
-from raftalloc.raft.protocol.replication import Sending
+from raftalloc.raft.protocol.replication import ReplicationMixin
 
 if TYPE_CHECKING:
-    from raftalloc.raft.node.member import Member
+    from raftalloc.raft.node.member import RaftNode
 
 logger = logging.getLogger(__name__)
 
 WINDOW_CHUNKS: Final = 4
-PATIENCE_SECONDS: Final = 1.0
+RESEND_SECONDS: Final = 1.0
 """Initial retransmission timeout, doubled on each retry."""
-PATIENCE_SECONDS_MAX: Final = 8.0
-SILENT_SECONDS_MAX: Final = 30.0
+RESEND_SECONDS_MAX: Final = 8.0
+IDLE_TIMEOUT_SECONDS: Final = 30.0
 REWIND_SECONDS: Final = 0.05
 """Minimum interval between rewinds to an earlier offset reported by the follower."""
-_HEAD: Final = struct.Struct(">II")
+_HEADER: Final = struct.Struct(">II")
 
 
 @dataclass(frozen=True, slots=True)
-class Parcel:
+class EncodedSnapshot:
     """A snapshot in wire format: manifest length, members length, manifest, members, state."""
 
     index: int
@@ -48,40 +48,40 @@ class Parcel:
     digest: bytes
 
     @classmethod
-    def of(cls, image: Image) -> Parcel:
+    def encode(cls, snapshot: RaftSnapshot) -> EncodedSnapshot:
         """Encode a snapshot, copying and hashing its state once."""
-        head = _HEAD.pack(len(image.manifest), len(image.members))
-        content = b"".join((head, image.manifest, image.members, image.state))
-        return cls(image.index, image.term, content, digest_of(content))
+        header = _HEADER.pack(len(snapshot.manifest), len(snapshot.members))
+        content = b"".join((header, snapshot.manifest, snapshot.members, snapshot.state))
+        return cls(snapshot.index, snapshot.term, content, compute_digest(content))
 
-    def image(self) -> Image:
+    def decode(self) -> RaftSnapshot:
         """Decode the snapshot. Raises `ValueError` if it is truncated."""
         content = memoryview(self.content)
-        if len(content) < _HEAD.size:
+        if len(content) < _HEADER.size:
             raise ValueError(f"a snapshot of {len(content)} bytes is shorter than its header")
-        manifest_size, members_size = _HEAD.unpack_from(content)
-        members_at = _HEAD.size + manifest_size
+        manifest_size, members_size = _HEADER.unpack_from(content)
+        members_at = _HEADER.size + manifest_size
         state_at = members_at + members_size
         if state_at > len(content):
             raise ValueError(
                 f"state offset {state_at} is outside a snapshot of {len(content)} bytes"
             )
-        return Image(
+        return RaftSnapshot(
             index=self.index,
             term=self.term,
             members=bytes(content[members_at:state_at]),
-            manifest=bytes(content[_HEAD.size : members_at]),
+            manifest=bytes(content[_HEADER.size : members_at]),
             state=bytes(content[state_at:]),
         )
 
 
-def digest_of(content: bytes | bytearray) -> bytes:
+def compute_digest(content: bytes | bytearray) -> bytes:
     """Return the 32-byte digest of an encoded snapshot."""
     return hashlib.blake2b(content, digest_size=32).digest()
 
 
 @dataclass(slots=True)
-class Offer:
+class SnapshotTransfer:
     """Progress of a snapshot transfer to one follower.
 
     Attributes:
@@ -92,27 +92,27 @@ class Offer:
     """
 
     term: int
-    at_least: int
-    heard_at: float
-    parcel: Parcel | None = None
+    min_index: int
+    responded_at: float
+    encoded: EncodedSnapshot | None = None
     index: int = 0
     confirmed: int = 0
     sent: int = 0
     resend_at: float = 0.0
-    patience: float = PATIENCE_SECONDS
-    is_vouched: bool = False
-    taken_at: int = 0
+    resend_seconds: float = RESEND_SECONDS
+    is_verified: bool = False
+    catch_up_index: int = 0
     rewound_at: float = float("-inf")
 
 
-class Offering(Sending):
+class SnapshotSendMixin(ReplicationMixin):
     """Compacts the log and sends snapshots to lagging followers."""
 
     _SyncObj__raftLastApplied: int
-    _owner: Member
+    _owner: RaftNode
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._offers: dict[Any, Offer] = {}
+        self._snapshot_transfers: dict[Any, SnapshotTransfer] = {}
         super().__init__(*arguments, **options)
 
     # Compaction
@@ -120,170 +120,189 @@ class Offering(Sending):
     def compact(self, index: int) -> None:
         """Discard entries up to a durable snapshot's index, keeping a tail for slow followers."""
         journal, timing = self._SyncObj__raftLog, self._owner.timing
-        pinned = [offer.index for offer in self._offers.values() if offer.index]
+        pinned = [
+            transfer.index for transfer in self._snapshot_transfers.values() if transfer.index
+        ]
         last = min(index, self._SyncObj__raftLastApplied, journal.durable_index, *pinned)
-        first = journal.tail_from(last, timing.tail_entries, timing.tail_bytes)
+        first = journal.find_tail_start(last, timing.tail_entries, timing.tail_bytes)
         if first > journal.first_index:
             journal.rebase(first, journal.term_at(first - 1), self.members_at(first - 1))
-            self._owner.driver.kick()
+            self._owner.driver.schedule_tick()
 
     # Snapshot transfer
 
     def _send_snapshot(self, node: Any) -> None:
-        offer = self._offers.get(node)
-        if offer is None or offer.term != self._SyncObj__raftCurrentTerm or offer.taken_at:
-            self._offer(node, 0)
-        elif offer.parcel is not None:
-            self._pump(node, offer, offer.parcel)
+        transfer = self._snapshot_transfers.get(node)
+        if (
+            transfer is None
+            or transfer.term != self._SyncObj__raftCurrentTerm
+            or transfer.catch_up_index
+        ):
+            self._start_snapshot_transfer(node, 0)
+        elif transfer.encoded is not None:
+            self._fill_chunk_window(node, transfer, transfer.encoded)
 
-    def _offer(self, node: Any, at_least: int) -> None:
+    def _start_snapshot_transfer(self, node: Any, min_index: int) -> None:
         """Start sending a snapshot that covers both `min_index` and the compacted log."""
-        at_least = max(at_least, self._SyncObj__raftLog.first_index - 1)
-        offer = Offer(self._SyncObj__raftCurrentTerm, at_least, self.now())
-        self._offers[node] = offer
-        shared = self._parcel_of(at_least)
+        min_index = max(min_index, self._SyncObj__raftLog.first_index - 1)
+        transfer = SnapshotTransfer(self._SyncObj__raftCurrentTerm, min_index, self.now())
+        self._snapshot_transfers[node] = transfer
+        shared = self._find_loaded_snapshot(min_index)
         if shared is not None:
-            self._begin(node, offer, shared)
+            self._start_sending_chunks(node, transfer, shared)
         else:
-            self._owner.spawn(self._load(node, offer))
+            self._owner.spawn(self._load_snapshot(node, transfer))
 
-    def _parcel_of(self, at_least: int) -> Parcel | None:
+    def _find_loaded_snapshot(self, min_index: int) -> EncodedSnapshot | None:
         """Find a recent enough snapshot that another transfer has already loaded."""
-        parcels = (offer.parcel for offer in self._offers.values() if offer.parcel is not None)
-        return next((parcel for parcel in parcels if parcel.index >= at_least), None)
+        loaded = (
+            transfer.encoded
+            for transfer in self._snapshot_transfers.values()
+            if transfer.encoded is not None
+        )
+        return next((encoded for encoded in loaded if encoded.index >= min_index), None)
 
-    async def _load(self, node: Any, offer: Offer) -> None:
-        image = await self._owner.machine.image(offer.at_least)
-        if self._offers.get(node) is not offer:
+    async def _load_snapshot(self, node: Any, transfer: SnapshotTransfer) -> None:
+        snapshot = await self._owner.machine.latest_snapshot(transfer.min_index)
+        if self._snapshot_transfers.get(node) is not transfer:
             return
-        parcel = self._parcel_of(offer.at_least) or self._pack(image)
-        if parcel is None or self._SyncObj__raftState != LEADER:
+        encoded = self._find_loaded_snapshot(transfer.min_index) or self._encode_snapshot(snapshot)
+        if encoded is None or self._SyncObj__raftState != LEADER:
             # No suitable snapshot yet. The next heartbeat retries.
-            del self._offers[node]
+            del self._snapshot_transfers[node]
             return
-        self._begin(node, offer, parcel)
+        self._start_sending_chunks(node, transfer, encoded)
 
-    def _pack(self, image: Image | None) -> Parcel | None:
-        term = -1 if image is None else self._term_at(image.index)
-        if image is None or term < 0:
+    def _encode_snapshot(self, snapshot: RaftSnapshot | None) -> EncodedSnapshot | None:
+        term = -1 if snapshot is None else self._term_at(snapshot.index)
+        if snapshot is None or term < 0:
             return None
-        members = self.members_at(image.index)
-        return Parcel.of(Image(image.index, term, members, image.manifest, image.state))
+        members = self.members_at(snapshot.index)
+        return EncodedSnapshot.encode(
+            RaftSnapshot(snapshot.index, term, members, snapshot.manifest, snapshot.state)
+        )
 
-    def _begin(self, node: Any, offer: Offer, parcel: Parcel) -> None:
+    def _start_sending_chunks(
+        self, node: Any, transfer: SnapshotTransfer, encoded: EncodedSnapshot
+    ) -> None:
         logger.info(
             "sending %s the snapshot at index %d (%d bytes)",
             node.id,
-            parcel.index,
-            len(parcel.content),
+            encoded.index,
+            len(encoded.content),
         )
-        offer.parcel, offer.index = parcel, parcel.index
-        self._pump(node, offer, parcel)
+        transfer.encoded, transfer.index = encoded, encoded.index
+        self._fill_chunk_window(node, transfer, encoded)
 
-    def _pump(self, node: Any, offer: Offer, parcel: Parcel) -> None:
+    def _fill_chunk_window(
+        self, node: Any, transfer: SnapshotTransfer, encoded: EncodedSnapshot
+    ) -> None:
         """Fill the send window, retransmitting after a timeout."""
-        now, size = self.now(), len(parcel.content)
-        if not offer.is_vouched:
-            offer.heard_at = now
-            offer.is_vouched = self._owner.machine.vouches(parcel.index)
-            if not offer.is_vouched:
+        now, size = self.now(), len(encoded.content)
+        if not transfer.is_verified:
+            transfer.responded_at = now
+            transfer.is_verified = self._owner.machine.can_send_snapshot(encoded.index)
+            if not transfer.is_verified:
                 return
-        if now >= offer.resend_at and offer.resend_at:
-            offer.sent = offer.confirmed
-            offer.patience = min(2 * offer.patience, PATIENCE_SECONDS_MAX)
-            if offer.sent == size:
+        if now >= transfer.resend_at and transfer.resend_at:
+            transfer.sent = transfer.confirmed
+            transfer.resend_seconds = min(2 * transfer.resend_seconds, RESEND_SECONDS_MAX)
+            if transfer.sent == size:
                 # All bytes are acknowledged. Poll for the installation with an empty chunk.
-                self._send_chunk(node, parcel, size)
-                offer.resend_at = now + offer.patience
+                self._send_chunk(node, encoded, size)
+                transfer.resend_at = now + transfer.resend_seconds
         chunk = self._owner.timing.chunk_bytes
-        while offer.sent < min(size, offer.confirmed + WINDOW_CHUNKS * chunk):
-            self._send_chunk(node, parcel, offer.sent)
-            offer.sent = min(size, offer.sent + chunk)
-            offer.resend_at = now + offer.patience
+        while transfer.sent < min(size, transfer.confirmed + WINDOW_CHUNKS * chunk):
+            self._send_chunk(node, encoded, transfer.sent)
+            transfer.sent = min(size, transfer.sent + chunk)
+            transfer.resend_at = now + transfer.resend_seconds
 
-    def _send_chunk(self, node: Any, parcel: Parcel, offset: int) -> None:
+    def _send_chunk(self, node: Any, encoded: EncodedSnapshot, offset: int) -> None:
         self._SyncObj__transport.send(
             node,
             {
                 "type": "snapshot_chunk",
                 "term": self._SyncObj__raftCurrentTerm,
                 "commit_index": self._SyncObj__raftCommitIndex,
-                "index": parcel.index,
-                "index_term": parcel.term,
-                "size": len(parcel.content),
-                "digest": parcel.digest,
+                "index": encoded.index,
+                "index_term": encoded.term,
+                "size": len(encoded.content),
+                "digest": encoded.digest,
                 "offset": offset,
-                "data": parcel.content[offset : offset + self._owner.timing.chunk_bytes],
+                "data": encoded.content[offset : offset + self._owner.timing.chunk_bytes],
             },
         )
 
     def handle_other(self, node: Any, message: Message) -> None:
         """Handle snapshot responses."""
         if message["type"] == "snapshot_answer":
-            self._on_snapshot_answer(node, message)
+            self._on_snapshot_response(node, message)
         else:
             super().handle_other(node, message)
 
-    def _on_snapshot_answer(self, node: Any, message: Message) -> None:
-        if not self._is_of_this_term(message) or self._SyncObj__raftState != LEADER:
+    def _on_snapshot_response(self, node: Any, message: Message) -> None:
+        if not self._check_response_term(message) or self._SyncObj__raftState != LEADER:
             return
         now = self.now()
         self._SyncObj__lastResponseTime[node] = now
-        offer = self._offers.get(node)
-        parcel = None if offer is None else offer.parcel
-        is_ours = parcel is not None and message["digest"] == parcel.digest
-        if offer is not None and is_ours:
-            offer.heard_at = now
+        transfer = self._snapshot_transfers.get(node)
+        encoded = None if transfer is None else transfer.encoded
+        is_current = encoded is not None and message["digest"] == encoded.digest
+        if transfer is not None and is_current:
+            transfer.responded_at = now
         if message["taken"]:
-            if offer is not None and is_ours:
-                offer.taken_at, offer.parcel = self._last()[0], None
-            self._advance(node, message["next_node_idx"], success=True)
-        elif offer is not None and parcel is not None and is_ours:
-            self._confirm(offer, message["offset"], now)
-            self._pump(node, offer, parcel)
+            if transfer is not None and is_current:
+                transfer.catch_up_index, transfer.encoded = self._last_index_and_term()[0], None
+            self._update_progress(node, message["next_node_idx"], success=True)
+        elif transfer is not None and encoded is not None and is_current:
+            self._record_chunk_ack(transfer, message["offset"], now)
+            self._fill_chunk_window(node, transfer, encoded)
 
-    def _confirm(self, offer: Offer, offset: int, now: float) -> None:
+    def _record_chunk_ack(self, transfer: SnapshotTransfer, offset: int, now: float) -> None:
         """Record the follower's offset, which can decrease if it restarted."""
-        if offset > offer.confirmed:
-            offer.patience = PATIENCE_SECONDS
-            offer.resend_at = now + offer.patience
-            offer.sent = max(offer.sent, offset)
-        elif offset < offer.confirmed:
-            if now < offer.rewound_at + REWIND_SECONDS:
+        if offset > transfer.confirmed:
+            transfer.resend_seconds = RESEND_SECONDS
+            transfer.resend_at = now + transfer.resend_seconds
+            transfer.sent = max(transfer.sent, offset)
+        elif offset < transfer.confirmed:
+            if now < transfer.rewound_at + REWIND_SECONDS:
                 # Probably a reordered response. Resending a window for each would amplify traffic.
                 return
-            offer.sent, offer.rewound_at = offset, now
-        offer.confirmed = offset
+            transfer.sent, transfer.rewound_at = offset, now
+        transfer.confirmed = offset
 
-    def _on_append_answer(self, node: Any, message: Message) -> None:
+    def _on_append_response(self, node: Any, message: Message) -> None:
         """Serve a snapshot request from a follower that lost its state."""
-        super()._on_append_answer(node, message)
-        wants = message.get("wants", 0)
-        if not wants or self._SyncObj__raftState != LEADER:
+        super()._on_append_response(node, message)
+        needed_index = message.get("wants", 0)
+        if not needed_index or self._SyncObj__raftState != LEADER:
             return
-        offer = self._offers.get(node)
-        if offer is None or offer.taken_at or 0 < offer.index < wants:
-            self._offer(node, wants)
-        elif offer.parcel is not None:
-            self._pump(node, offer, offer.parcel)
+        transfer = self._snapshot_transfers.get(node)
+        if transfer is None or transfer.catch_up_index or 0 < transfer.index < needed_index:
+            self._start_snapshot_transfer(node, needed_index)
+        elif transfer.encoded is not None:
+            self._fill_chunk_window(node, transfer, transfer.encoded)
 
-    def _advance(self, node: Any, next_index: int, *, success: bool) -> None:
+    def _update_progress(self, node: Any, next_index: int, *, success: bool) -> None:
         """End the transfer once the follower has caught up."""
-        super()._advance(node, next_index, success=success)
-        offer = self._offers.get(node)
-        if offer is not None and 0 < offer.taken_at <= self._SyncObj__raftMatchIndex[node]:
-            del self._offers[node]
+        super()._update_progress(node, next_index, success=success)
+        transfer = self._snapshot_transfers.get(node)
+        if (
+            transfer is not None
+            and 0 < transfer.catch_up_index <= self._SyncObj__raftMatchIndex[node]
+        ):
+            del self._snapshot_transfers[node]
 
-    def _forget(self, node: Any) -> None:
-        super()._forget(node)
-        self._offers.pop(node, None)
+    def _reset_peer(self, node: Any) -> None:
+        super()._reset_peer(node)
+        self._snapshot_transfers.pop(node, None)
 
-    def sweep(self) -> None:
+    def expire_snapshot_transfers(self) -> None:
         """Abandon transfers from earlier terms and to unresponsive followers."""
-        if not self._offers:
+        if not self._snapshot_transfers:
             return
         term = self._SyncObj__raftCurrentTerm if self._SyncObj__raftState == LEADER else -1
-        since = self.now() - SILENT_SECONDS_MAX
-        for node, offer in list(self._offers.items()):
-            if offer.term != term or offer.heard_at < since:
-                del self._offers[node]
+        since = self.now() - IDLE_TIMEOUT_SECONDS
+        for node, transfer in list(self._snapshot_transfers.items()):
+            if transfer.term != term or transfer.responded_at < since:
+                del self._snapshot_transfers[node]

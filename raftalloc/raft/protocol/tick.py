@@ -10,77 +10,77 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftalloc.raft.protocol.fast_election import Orphaned
-from raftalloc.raft.protocol.interim_leader import Caretaking
-from raftalloc.raft.protocol.proposals import Proposing
+from raftalloc.raft.protocol.fast_election import FastElectionMixin
+from raftalloc.raft.protocol.interim_leader import InterimLeaderMixin
+from raftalloc.raft.protocol.proposals import ProposalsMixin
 from raftalloc.raft.protocol.quorum import CANDIDATE, LEADER
 
-LOOK_SECONDS: Final = 0.01
+FULL_TICK_SECONDS: Final = 0.01
 """Minimum interval between full ticks, unless a heartbeat or election is due."""
-DUE_BEHIND_SECONDS: Final = 0.001
+DEADLINE_SLACK_SECONDS: Final = 0.001
 
 
-class Turning(Proposing, Orphaned, Caretaking):
+class TickMixin(ProposalsMixin, FastElectionMixin, InterimLeaderMixin):
     """Combines the protocol mixins and orders their work."""
 
     _onTick: Any  # noqa: N815
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        self._is_held = False
-        self._look_at = 0.0
+        self._is_apply_blocked = False
+        self._next_full_tick_at = 0.0
         super().__init__(*arguments, **options)
 
     def tick(self) -> None:
         """Perform the work that is due and start a WAL sync, without blocking."""
         now = self.now()
-        if now < self._look_at and now < self._due_at:
-            self.take_step()
-            self.send_for_readers()
+        if now < self._next_full_tick_at and now < self._due_at:
+            self.light_tick()
+            self.maybe_send_read_round()
         else:
-            self._look_at = now + LOOK_SECONDS
-            self.greet()
-            self.ask_before_standing()
-            self.sweep()
+            self._next_full_tick_at = now + FULL_TICK_SECONDS
+            self.send_greetings()
+            self.maybe_start_pre_vote()
+            self.expire_snapshot_transfers()
             self._onTick()
-        self.serve_readers()
+        self.complete_reads()
         self._SyncObj__raftLog.sync()
 
-    def on_heard(self) -> None:
+    def on_messages_delivered(self) -> None:
         """Start the WAL sync that the sender is waiting for, then process the consequences."""
         log = self._SyncObj__raftLog
         log.sync()
-        self.go_on(is_writing=log.is_writing)
+        self.make_progress(is_writing=log.is_writing)
 
-    def go_on(self, *, is_writing: bool = False) -> None:
+    def make_progress(self, *, is_writing: bool = False) -> None:
         """Make progress after messages or a sync. With `is_writing`, another call will follow."""
         if self._SyncObj__raftState == LEADER:
-            self._commit()
-        if not self._is_calm(is_writing=is_writing):
-            self._owner.driver.turn_now()
+            self._advance_commit()
+        if not self._can_defer_tick(is_writing=is_writing):
+            self._owner.driver.tick_now()
 
-    def _is_calm(self, *, is_writing: bool) -> bool:
+    def _can_defer_tick(self, *, is_writing: bool) -> bool:
         """Return whether all remaining work can wait without delaying a caller or an election.
 
         Heartbeats and their responses need no tick. A follower that is writing defers applying
         until the write is durable and acknowledged.
         """
         applied = self._SyncObj__raftLastApplied
-        is_busy = self.is_paused or self._is_held or self._readers or self._proposed
+        is_busy = self.is_paused or self._is_apply_blocked or self._pending_reads or self._proposals
         if is_busy or self._SyncObj__raftState == CANDIDATE:
             return False
         if self._SyncObj__raftState == LEADER:
-            return self._SyncObj__raftCommitIndex == applied and not self._offers
+            return self._SyncObj__raftCommitIndex == applied and not self._snapshot_transfers
         return (
             (is_writing or self._SyncObj__raftCommitIndex == applied)
             and self._SyncObj__raftLeader is not None
-            and self._SyncObj__raftElectionDeadline > self._owner.driver.next_turn_at
+            and self._SyncObj__raftElectionDeadline > self._owner.driver.next_tick_at
         )
 
     @property
-    def due_in(self) -> float:
+    def seconds_until_due(self) -> float:
         """Seconds until the next heartbeat or election; always positive."""
         # Deadlines are compared strictly, so wake just after them.
-        return float(max(self._due_at - self.now(), 0.0)) + DUE_BEHIND_SECONDS
+        return float(max(self._due_at - self.now(), 0.0)) + DEADLINE_SLACK_SECONDS
 
     @property
     def _due_at(self) -> float:

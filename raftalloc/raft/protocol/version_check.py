@@ -49,7 +49,7 @@ def check_version(found: str) -> None:
         )
 
 
-def fingerprints(methods: tuple[Callable[..., object], ...]) -> dict[str, str]:
+def compute_fingerprints(methods: tuple[Callable[..., object], ...]) -> dict[str, str]:
     """Hash the source of each method."""
     return {
         method.__qualname__: hashlib.sha256(inspect.getsource(method).encode()).hexdigest()[:16]
@@ -57,8 +57,8 @@ def fingerprints(methods: tuple[Callable[..., object], ...]) -> dict[str, str]:
     }
 
 
-def changed(methods: tuple[Callable[..., object], ...]) -> list[str]:
+def find_changed_methods(methods: tuple[Callable[..., object], ...]) -> list[str]:
     """Return the sorted names of changed, added and missing methods."""
-    found = fingerprints(methods)
+    found = compute_fingerprints(methods)
     names = found.keys() | FINGERPRINTS.keys()
     return sorted(name for name in names if found.get(name) != FINGERPRINTS.get(name))

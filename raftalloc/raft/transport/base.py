@@ -18,11 +18,11 @@ class Transport:
     def __init__(self, replica_id: str, nodes: Mapping[str, Any]) -> None:
         self.replica_id = replica_id
         self._nodes = dict(nodes)
-        self.guest: Callable[[str], Any] = lambda _replica_id: None
+        self.make_non_member: Callable[[str], Any] = lambda _replica_id: None
         """Creates the node for a replica of this cluster that is not in the local configuration."""
         self._outgoing: Callable[[Message], Message] = lambda message: message
         self._on_event: Callable[[], None] = lambda: None
-        self.on_heard: Callable[[], None] = lambda: None
+        self.on_messages_delivered: Callable[[], None] = lambda: None
         """Called after all messages that arrived together have been delivered."""
         self._on_error: Callable[[Exception], None] | None = None
         self._on_message: Callable[[Any, Message], None] | None = None
@@ -42,13 +42,13 @@ class Transport:
         """Encode a message for a later `send_packed`."""
         raise NotImplementedError
 
-    def post(self, node: Any, packed: Any) -> bool:
+    def send_packed(self, node: Any, packed: Any) -> bool:
         """Send an encoded message. Return False if it was dropped."""
         raise NotImplementedError
 
     def send(self, node: Any, message: Message) -> bool:
         """Encode and send a message."""
-        return self.post(node, self.pack(message))
+        return self.send_packed(node, self.pack(message))
 
     def deliver(self, node: Any, message: Message) -> bool:
         """Pass a message to Raft. Return False if Raft has stopped or failed to handle it."""
@@ -64,20 +64,20 @@ class Transport:
             return False
         return True
 
-    def connected(self, replica_id: str) -> None:
+    def notify_connected(self, replica_id: str) -> None:
         """Notify Raft that a peer has connected."""
         node = self._nodes.get(replica_id)
         if node is not None and self._on_connected is not None:
             self._on_connected(node)
             self._on_event()
 
-    def disconnected(self, replica_id: str) -> None:
+    def notify_disconnected(self, replica_id: str) -> None:
         """Notify Raft that a peer has disconnected."""
         node = self._nodes.get(replica_id)
         if node is not None and self._on_disconnected is not None:
             self._on_disconnected(node)
 
-    def forget(self) -> None:
+    def clear_callbacks(self) -> None:
         """Stop reporting messages and connection changes."""
         self._on_message = self._on_connected = self._on_disconnected = None
 

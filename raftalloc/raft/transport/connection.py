@@ -15,7 +15,13 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from raftalloc.raft.transport.frames import HEAD_BYTES_MAX, HELLO_BYTES_MAX, Assembler, Body, decode
+from raftalloc.raft.transport.frames import (
+    HEADER_BYTES_MAX,
+    HELLO_BYTES_MAX,
+    Assembler,
+    Body,
+    decode,
+)
 from raftalloc.raft.transport.messages import BadMessage
 from raftalloc.security.channel import ChannelError
 
@@ -27,7 +33,7 @@ if TYPE_CHECKING:
 
 HANDSHAKE_SECONDS: Final = 5.0
 PING_SECONDS: Final = 1.0
-DEAD_SECONDS: Final = 4.0
+IDLE_TIMEOUT_SECONDS: Final = 4.0
 FRAME_SECONDS: Final = 30.0
 """Time limit for receiving a whole frame, even if bytes keep arriving."""
 QUEUE_BYTES_MAX: Final = 32 << 20
@@ -35,56 +41,56 @@ PIECE_BYTES: Final = 128 << 10
 """Larger frames are encrypted and sent in pieces, to avoid holding a full encrypted copy."""
 
 
-class LinkOwner(Protocol):
+class ConnectionOwner(Protocol):
     """Callbacks from a connection to its transport."""
 
     body_bytes_max: int
 
-    def hello_to(self, peer: str) -> bytes:
+    def build_hello(self, peer: str) -> bytes:
         """Return the hello frame for a peer."""
 
-    def judge(self, link: Link, hello: dict[str, Any]) -> str:
+    def check_hello(self, connection: PeerConnection, hello: dict[str, Any]) -> str:
         """Return the reason to refuse the peer as a metric label, or empty to accept it."""
 
-    def went_live(self, link: Link) -> None:
+    def on_established(self, connection: PeerConnection) -> None:
         """Handle a completed handshake."""
 
-    def message(self, link: Link, message: dict[str, Any]) -> None:
+    def on_peer_message(self, connection: PeerConnection, message: dict[str, Any]) -> None:
         """Handle a valid message."""
 
-    def dropped(self, link: Link, bad: BadMessage) -> None:
+    def on_bad_message(self, connection: PeerConnection, error: BadMessage) -> None:
         """Handle an invalid message on an established connection."""
 
-    def heard(self, link: Link) -> None:
+    def on_read_complete(self, connection: PeerConnection) -> None:
         """Finish handling the messages from one socket read."""
 
-    def ended(self, link: Link, reason: str, problem: str) -> None:
+    def on_connection_closed(self, connection: PeerConnection, reason: str, problem: str) -> None:
         """Handle the end of a connection. Called once."""
 
 
-class Link:
+class PeerConnection:
     """A `ports.StreamHandler` that exchanges frames with one peer."""
 
     def __init__(
-        self, owner: LinkOwner, channel: Channel, clock: Clock, *, dialled: str, address: str
+        self, owner: ConnectionOwner, channel: Channel, clock: Clock, *, dialled: str, address: str
     ) -> None:
         """Record the remote `address` and the `dialled` replica id (empty if inbound)."""
         self.channel = channel
         self.dialled = dialled
         self.address = address
         self.peer = ""
-        self.is_live = False
-        self.is_over = False
-        self.give_up: Callable[[], None] = lambda: None
+        self.is_established = False
+        self.is_closed = False
+        self.cancel_dial: Callable[[], None] = lambda: None
         self._owner = owner
         self._clock = clock
         self._stream: Stream | None = None
-        self._assembler = Assembler(head_bytes_max=HELLO_BYTES_MAX, body_bytes_max=0)
-        self._has_said_hello = False
+        self._assembler = Assembler(header_bytes_max=HELLO_BYTES_MAX, body_bytes_max=0)
+        self._hello_sent = False
         self._queue: deque[memoryview] = deque()
         self._queued = 0
         now = clock.monotonic()
-        self._began_at = self._heard_at = self._said_at = now
+        self._started_at = self._received_at = self._sent_at = now
         self._partial_since: float | None = None
 
     @property
@@ -95,151 +101,153 @@ class Link:
     def send(self, frames: list[bytes]) -> bool:
         """Send or queue frames. Return False if the connection is closed or overflows."""
         for frame in frames:
-            if self.is_over:
+            if self.is_closed:
                 return False
             assert self._stream is not None
             if self._queue or self._stream.is_full or len(frame) > PIECE_BYTES:
                 self._queue.append(memoryview(frame))
                 self._queued += len(frame)
                 if self._queued > QUEUE_BYTES_MAX + len(frame):
-                    self.end("queue_full", f"the send queue overflowed at {self._queued} bytes")
+                    self.close("queue_full", f"the send queue overflowed at {self._queued} bytes")
                     return False
-                self._pump()
+                self._drain_queue()
             else:
-                self._stream.write(self.channel.seal(frame))
-        self._said_at = self._clock.monotonic()
+                self._stream.write(self.channel.encrypt(frame))
+        self._sent_at = self._clock.monotonic()
         return True
 
-    def look_after(self, now: float, ping: bytes) -> None:
+    def check_timeouts(self, now: float, ping: bytes) -> None:
         """Close the connection on a timeout, or ping it if idle. Call periodically."""
-        if not self.is_live:
-            if now - self._began_at > HANDSHAKE_SECONDS:
-                self.end("too_slow", "the handshake timed out")
-        elif now - self._heard_at > DEAD_SECONDS:
-            self.end("silent", f"no data received for {DEAD_SECONDS:g} s")
+        if not self.is_established:
+            if now - self._started_at > HANDSHAKE_SECONDS:
+                self.close("too_slow", "the handshake timed out")
+        elif now - self._received_at > IDLE_TIMEOUT_SECONDS:
+            self.close("silent", f"no data received for {IDLE_TIMEOUT_SECONDS:g} s")
         elif self._partial_since is not None and now - self._partial_since > FRAME_SECONDS:
-            self.end("too_slow", "timed out receiving a frame")
-        elif now - self._said_at > PING_SECONDS:
+            self.close("too_slow", "timed out receiving a frame")
+        elif now - self._sent_at > PING_SECONDS:
             self.send([ping])
 
-    def forgive_silence(self, now: float) -> None:
+    def extend_timeouts(self, now: float) -> None:
         """Restart the timeouts after a local stall."""
-        self._heard_at = self._began_at = now
+        self._received_at = self._started_at = now
         if self._partial_since is not None:
             self._partial_since = now
 
-    def end(self, reason: str, problem: str) -> None:
+    def close(self, reason: str, problem: str) -> None:
         """Close the connection and notify the transport. Idempotent."""
-        if self.is_over:
+        if self.is_closed:
             return
-        self.is_over = True
+        self.is_closed = True
         self._queue.clear()
         self._queued = 0
         if self._stream is not None:
             self._stream.abort()
         else:
-            self.give_up()
-        self._owner.ended(self, reason, problem)
+            self.cancel_dial()
+        self._owner.on_connection_closed(self, reason, problem)
 
     # Stream callbacks
 
-    def opened(self, stream: Stream) -> None:
+    def on_open(self, stream: Stream) -> None:
         """Start the handshake if this side dialled."""
         self._stream = stream
-        if self.is_over:
+        if self.is_closed:
             stream.abort()
-        elif stream.is_to_itself:
-            self.end("unreachable", "the socket connected to itself")
+        elif stream.is_self_connected:
+            self.close("unreachable", "the socket connected to itself")
         elif self.dialled:
-            first = self.channel.begin()
+            first = self.channel.start_handshake()
             if first:
                 stream.write(first)
-            self._say_hello_when_open()
+            self._send_hello_if_open()
 
-    def received(self, data: memoryview) -> None:
+    def on_data(self, data: memoryview) -> None:
         """Decrypt and process incoming bytes."""
-        if self.is_over or self._stream is None:
+        if self.is_closed or self._stream is None:
             return
         try:
             pieces = self.channel.receive(data)
         except ChannelError as error:
-            self._flush()
-            self.end(error.reason, str(error))
+            self._flush_tls()
+            self.close(error.reason, str(error))
             return
-        self._flush()
+        self._flush_tls()
         if self.dialled:
-            self._say_hello_when_open()
-        if pieces and not self.is_over:
-            self._take(pieces)
+            self._send_hello_if_open()
+        if pieces and not self.is_closed:
+            self._on_plaintext(pieces)
 
-    def drained(self) -> None:
+    def on_drain(self) -> None:
         """Resume sending queued frames."""
-        if not self.is_over:
-            self._pump()
+        if not self.is_closed:
+            self._drain_queue()
 
-    def closed(self, problem: str) -> None:
+    def on_close(self, problem: str) -> None:
         """Handle a closed connection or a failed connection attempt."""
-        reason = "closed" if self.is_live else "hung_up" if self._stream else "unreachable"
-        self.end(reason, problem)
+        reason = "closed" if self.is_established else "hung_up" if self._stream else "unreachable"
+        self.close(reason, problem)
 
-    def _take(self, pieces: list[bytes]) -> None:
-        self._heard_at = self._clock.monotonic()
+    def _on_plaintext(self, pieces: list[bytes]) -> None:
+        self._received_at = self._clock.monotonic()
         assembler = self._assembler
         try:
             for piece in pieces:
-                for head, body in assembler.feed(piece):
-                    self._frame(head, body)
-                    if self.is_over:
+                for header, body in assembler.feed(piece):
+                    self._on_frame(header, body)
+                    if self.is_closed:
                         return
-        except BadMessage as bad:
-            self.end(bad.reason, str(bad))
+        except BadMessage as error:
+            self.close(error.reason, str(error))
             return
         if not assembler.has_partial:
             self._partial_since = None
         elif self._partial_since is None:
-            self._partial_since = self._heard_at
-        if self.is_live:
-            self._owner.heard(self)
+            self._partial_since = self._received_at
+        if self.is_established:
+            self._owner.on_read_complete(self)
 
-    def _frame(self, head: bytes, body: Body) -> None:
-        if self.is_live:
+    def _on_frame(self, header: bytes, body: Body) -> None:
+        if self.is_established:
             try:
-                message = decode(head, body)
-            except BadMessage as bad:
-                self._owner.dropped(self, bad)
+                message = decode(header, body)
+            except BadMessage as error:
+                self._owner.on_bad_message(self, error)
                 return
-            self._owner.message(self, message)
+            self._owner.on_peer_message(self, message)
             return
-        message = decode(head, body)
+        message = decode(header, body)
         if message["type"] != "hello":
             raise BadMessage("no_hello", f"received {message['type']} before hello")
-        problem = self._owner.judge(self, message)
+        problem = self._owner.check_hello(self, message)
         if problem:
-            self.end(problem, f"the peer identifies itself as {message['from']!r}")
+            self.close(problem, f"the peer identifies itself as {message['from']!r}")
             return
         self.peer = message["from"]
-        self._say_hello()
-        self._assembler.allow(
-            head_bytes_max=HEAD_BYTES_MAX, body_bytes_max=self._owner.body_bytes_max
+        self._send_hello()
+        self._assembler.set_limits(
+            header_bytes_max=HEADER_BYTES_MAX, body_bytes_max=self._owner.body_bytes_max
         )
-        self.is_live = True
-        self._owner.went_live(self)
+        self.is_established = True
+        self._owner.on_established(self)
 
-    def _say_hello_when_open(self) -> None:
+    def _send_hello_if_open(self) -> None:
         if self.channel.is_open:
-            self._say_hello()
+            self._send_hello()
 
-    def _say_hello(self) -> None:
-        if not self._has_said_hello and self._stream is not None:
-            self._has_said_hello = True
-            self._stream.write(self.channel.seal(self._owner.hello_to(self.dialled or self.peer)))
+    def _send_hello(self) -> None:
+        if not self._hello_sent and self._stream is not None:
+            self._hello_sent = True
+            self._stream.write(
+                self.channel.encrypt(self._owner.build_hello(self.dialled or self.peer))
+            )
 
-    def _flush(self) -> None:
+    def _flush_tls(self) -> None:
         """Send pending TLS handshake data and alerts."""
-        if self._stream is not None and (data := self.channel.take()):
+        if self._stream is not None and (data := self.channel.take_outgoing()):
             self._stream.write(data)
 
-    def _pump(self) -> None:
+    def _drain_queue(self) -> None:
         """Send queued data until the stream's buffer is full."""
         queue, stream = self._queue, self._stream
         assert stream is not None
@@ -250,4 +258,4 @@ class Link:
             else:
                 queue[0] = queue[0][PIECE_BYTES:]
             self._queued -= len(piece)
-            stream.write(self.channel.seal(piece))
+            stream.write(self.channel.encrypt(piece))

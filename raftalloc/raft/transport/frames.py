@@ -35,12 +35,12 @@ Body = bytes | memoryview
 """A frame body, passed as a view when that avoids a copy."""
 
 LENGTHS: Final = struct.Struct(">II")
-HEAD_BYTES_MAX: Final = 1 << 20
+HEADER_BYTES_MAX: Final = 1 << 20
 FRAME_ENTRIES_MAX: Final = 10_000
 FRAME_BODY_BYTES: Final = 1 << 20
 """Entries are split across frames at this size. A larger entry gets its own frame."""
 HELLO_BYTES_MAX: Final = 1 << 10
-_NONE: Final = (b"", ())
+_NO_ENTRIES: Final = (b"", ())
 
 
 class Encoder:
@@ -48,11 +48,11 @@ class Encoder:
 
     def __init__(self) -> None:
         self._pack = msgpack.Packer(use_bin_type=True, autoreset=True).pack
-        self._last_head: Message = {}
+        self._last_header: Message = {}
         self._last_entries: Sequence[LogEntry] = ()
-        self._last: list[bytes] = []
+        self._last_frames: list[bytes] = []
 
-    def frames(self, message: Message) -> list[bytes]:
+    def encode_message(self, message: Message) -> list[bytes]:
         """Encode a message as one or more frames. O(entries), or O(1) on a cache hit."""
         known = FIELDS.get(message["type"], frozenset())
         assert message.keys() <= known, (
@@ -60,58 +60,62 @@ class Encoder:
         )
         entries = message.get("entries")
         if entries is None:
-            return [self.frame(message)]
-        head = {name: value for name, value in message.items() if name != "entries"}
-        if not self._is_last(head, entries):
-            self._last = [self._frame_of(head, part) for part in _parts(entries)]
-            self._last_head, self._last_entries = head, entries
-        return self._last
+            return [self.encode_frame(message)]
+        header = {name: value for name, value in message.items() if name != "entries"}
+        if not self._is_cached(header, entries):
+            self._last_frames = [
+                self._encode_entries(header, part) for part in _split_entries(entries)
+            ]
+            self._last_header, self._last_entries = header, entries
+        return self._last_frames
 
-    def frame(self, head: Message, body: Sequence[bytes] = ()) -> bytes:
+    def encode_frame(self, header: Message, body: Sequence[bytes] = ()) -> bytes:
         """Encode a single frame, copying the body once."""
-        packed: bytes = self._pack(head)
-        assert len(packed) <= HEAD_BYTES_MAX, (
-            f"{head['type']} header is too large: {len(packed)} bytes"
+        packed: bytes = self._pack(header)
+        assert len(packed) <= HEADER_BYTES_MAX, (
+            f"{header['type']} header is too large: {len(packed)} bytes"
         )
         if not body:
             return LENGTHS.pack(len(packed), 0) + packed
         lengths = LENGTHS.pack(len(packed), sum(map(len, body)))
         return b"".join((lengths, packed, *body))
 
-    def _is_last(self, head: Message, entries: Sequence[LogEntry]) -> bool:
+    def _is_cached(self, header: Message, entries: Sequence[LogEntry]) -> bool:
         """Check for a cache hit. Slices of one log with the same endpoints are identical."""
         before = self._last_entries
         return (
-            head == self._last_head
+            header == self._last_header
             and len(entries) == len(before)
             and (not entries or (entries[0] is before[0] and entries[-1] is before[-1]))
         )
 
-    def _frame_of(self, head: Message, part: tuple[LogEntry | None, Sequence[LogEntry]]) -> bytes:
+    def _encode_entries(
+        self, header: Message, part: tuple[LogEntry | None, Sequence[LogEntry]]
+    ) -> bytes:
         before, entries = part
         if before is not None:
-            head = {**head, "prevLogIdx": before[1], "prevLogTerm": before[2]}
+            header = {**header, "prevLogIdx": before[1], "prevLogTerm": before[2]}
         if not entries:
-            return self.frame({**head, "entries": _NONE})
+            return self.encode_frame({**header, "entries": _NO_ENTRIES})
         commands = [entry[0] for entry in entries]
         lengths = struct.pack(f"<{len(commands)}I", *map(len, commands))
         first, last = entries[0][2], entries[-1][2]
         # Terms never decrease, so equal endpoints mean a single run.
-        terms = [first, len(commands)] if first == last else _runs(entries)
-        return self.frame({**head, "entries": [lengths, terms]}, commands)
+        terms = [first, len(commands)] if first == last else _encode_terms(entries)
+        return self.encode_frame({**header, "entries": [lengths, terms]}, commands)
 
 
 class Assembler:
     """Reassembles frames from arbitrarily split bytes."""
 
-    def __init__(self, *, head_bytes_max: int, body_bytes_max: int) -> None:
+    def __init__(self, *, header_bytes_max: int, body_bytes_max: int) -> None:
         self._partial = bytearray()
         self._needed = LENGTHS.size
-        self.allow(head_bytes_max=head_bytes_max, body_bytes_max=body_bytes_max)
+        self.set_limits(header_bytes_max=header_bytes_max, body_bytes_max=body_bytes_max)
 
-    def allow(self, *, head_bytes_max: int, body_bytes_max: int) -> None:
+    def set_limits(self, *, header_bytes_max: int, body_bytes_max: int) -> None:
         """Set the size limits, starting with the next frame."""
-        self._head_bytes_max = head_bytes_max
+        self._header_bytes_max = header_bytes_max
         self._body_bytes_max = body_bytes_max
 
     @property
@@ -130,40 +134,40 @@ class Assembler:
             if len(self._partial) < self._needed:
                 return
             data, self._partial = memoryview(self._partial), bytearray()
-        at, end = 0, len(data)
-        while end - at >= LENGTHS.size:
-            head_bytes, body_bytes = LENGTHS.unpack_from(data, at)
-            if head_bytes > self._head_bytes_max or body_bytes > self._body_bytes_max:
-                problem = f"a frame of {head_bytes} + {body_bytes} bytes is too large"
+        offset, end = 0, len(data)
+        while end - offset >= LENGTHS.size:
+            header_bytes, body_bytes = LENGTHS.unpack_from(data, offset)
+            if header_bytes > self._header_bytes_max or body_bytes > self._body_bytes_max:
+                problem = f"a frame of {header_bytes} + {body_bytes} bytes is too large"
                 raise BadMessage("too_large", problem)
-            head_at = at + LENGTHS.size
-            body_at = head_at + head_bytes
+            header_at = offset + LENGTHS.size
+            body_at = header_at + header_bytes
             if body_at + body_bytes > end:
-                self._needed = body_at + body_bytes - at
+                self._needed = body_at + body_bytes - offset
                 break
-            at = body_at + body_bytes
-            yield bytes(data[head_at:body_at]), data[body_at:at]
+            offset = body_at + body_bytes
+            yield bytes(data[header_at:body_at]), data[body_at:offset]
         else:
             self._needed = LENGTHS.size
-        if at < end:
-            self._partial += data[at:] if at else data
+        if offset < end:
+            self._partial += data[offset:] if offset else data
 
 
-def decode(head: bytes, body: Body) -> Message:
+def decode(header: bytes, body: Body) -> Message:
     """Decode and validate a frame. Raises `BadMessage`."""
-    message = unpack(head)
+    message = unpack(header)
     if type(message) is dict and "entries" in message:
-        message["entries"] = _entries_of(message.get("prevLogIdx"), message["entries"], body)
+        message["entries"] = _decode_entries(message.get("prevLogIdx"), message["entries"], body)
     elif body:
         raise BadMessage("malformed", "the frame has a body but no entries")
     return check(message)
 
 
-def unpack(head: bytes) -> object:
+def unpack(header: bytes) -> object:
     """Decode a header into scalars, lists and dictionaries. Raises `BadMessage`."""
     try:
         return msgpack.unpackb(
-            head,
+            header,
             raw=False,
             strict_map_key=True,
             max_array_len=max(ITEMS_MAX, 2 * FRAME_ENTRIES_MAX),
@@ -174,7 +178,9 @@ def unpack(head: bytes) -> object:
         raise BadMessage("malformed", f"invalid msgpack header: {type(error).__name__}") from error
 
 
-def _parts(entries: Sequence[LogEntry]) -> Iterator[tuple[LogEntry | None, Sequence[LogEntry]]]:
+def _split_entries(
+    entries: Sequence[LogEntry],
+) -> Iterator[tuple[LogEntry | None, Sequence[LogEntry]]]:
     """Yield (last entry of the previous frame or None, entries) for each frame."""
     if len(entries) <= 1:
         yield None, entries
@@ -191,7 +197,7 @@ def _parts(entries: Sequence[LogEntry]) -> Iterator[tuple[LogEntry | None, Seque
     yield before, part
 
 
-def _runs(entries: Sequence[LogEntry]) -> list[int]:
+def _encode_terms(entries: Sequence[LogEntry]) -> list[int]:
     """Run-length encode the terms as [term, count, ...]."""
     runs: list[int] = []
     for term, run in groupby(entries, key=itemgetter(2)):
@@ -199,34 +205,34 @@ def _runs(entries: Sequence[LogEntry]) -> list[int]:
     return runs
 
 
-def _entries_of(previous: object, described: object, body: Body) -> list[LogEntry]:
+def _decode_entries(prev_index: object, descriptor: object, body: Body) -> list[LogEntry]:
     """Rebuild the entries after `prev_index` from the header's descriptor and the body."""
-    if type(previous) is not int or type(described) is not list or len(described) != 2:
+    if type(prev_index) is not int or type(descriptor) is not list or len(descriptor) != 2:
         raise BadMessage("malformed", "invalid entry descriptor")
-    packed, runs = described
+    packed, runs = descriptor
     if type(packed) is not bytes or len(packed) % 4 or type(runs) is not list or len(runs) % 2:
         raise BadMessage("malformed", "invalid entry descriptor")
     count = len(packed) // 4
     lengths = struct.unpack(f"<{count}I", packed)
     if sum(lengths) != len(body) or 0 in lengths:
         raise BadMessage("malformed", "the entry lengths do not match the body")
-    terms = _terms_of(runs, count)
+    terms = _decode_terms(runs, count)
     entries: list[LogEntry] = []
-    at = 0
-    for index, (length, term) in enumerate(zip(lengths, terms, strict=True), previous + 1):
+    offset = 0
+    for index, (length, term) in enumerate(zip(lengths, terms, strict=True), prev_index + 1):
         # No copy is made if the slice covers a whole `bytes` object.
-        entries.append((bytes(body[at : at + length]), index, term))
-        at += length
+        entries.append((bytes(body[offset : offset + length]), index, term))
+        offset += length
     return entries
 
 
-def _terms_of(runs: list[object], count: int) -> list[int]:
+def _decode_terms(runs: list[object], count: int) -> list[int]:
     """Expand run-length encoded terms for `count` entries."""
     terms: list[int] = []
-    for term, times in zip(runs[::2], runs[1::2], strict=True):
-        if not _is_count(term) or not _is_count(times) or times > count - len(terms):
+    for term, run_length in zip(runs[::2], runs[1::2], strict=True):
+        if not _is_count(term) or not _is_count(run_length) or run_length > count - len(terms):
             raise BadMessage("malformed", "invalid term or run length in the entry descriptor")
-        terms += [term] * times
+        terms += [term] * run_length
     if len(terms) != count:
         raise BadMessage("malformed", "not every entry has a term")
     return terms

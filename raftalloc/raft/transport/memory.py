@@ -35,9 +35,9 @@ class LocalNetwork:
     def cut(self, one: str, other: str) -> None:
         """Partition two replicas from each other and notify both."""
         self._cut.add(frozenset((one, other)))
-        for here, there in ((one, other), (other, one)):
-            if here in self._transports and there in self._transports:
-                self.tell_lost(here, there)
+        for local_id, remote_id in ((one, other), (other, one)):
+            if local_id in self._transports and remote_id in self._transports:
+                self.notify_connection_lost(local_id, remote_id)
 
     def heal(self) -> None:
         """Remove all partitions."""
@@ -45,8 +45,8 @@ class LocalNetwork:
         for link in cut:
             one, other = sorted(link)
             if one in self._transports and other in self._transports:
-                self._transports[one].connected(other)
-                self._transports[other].connected(one)
+                self._transports[one].notify_connected(other)
+                self._transports[other].notify_connected(one)
 
     def isolate(self, replica_id: str) -> None:
         """Partition one replica from all others."""
@@ -54,7 +54,7 @@ class LocalNetwork:
             if other != replica_id:
                 self.cut(replica_id, other)
 
-    def reaches(self, one: str, other: str) -> bool:
+    def is_reachable(self, one: str, other: str) -> bool:
         """Return whether both replicas are attached and not partitioned."""
         return (
             one in self._transports
@@ -64,33 +64,33 @@ class LocalNetwork:
 
     def join(self, transport: LocalTransport) -> None:
         """Attach a transport and connect it to all reachable peers."""
-        here = transport.replica_id
-        assert here not in self._transports, f"duplicate replica id {here}"
-        self._transports[here] = transport
-        for there, other in self._transports.items():
-            if there != here and self.reaches(here, there):
-                transport.connected(there)
-                other.connected(here)
+        local_id = transport.replica_id
+        assert local_id not in self._transports, f"duplicate replica id {local_id}"
+        self._transports[local_id] = transport
+        for remote_id, other in self._transports.items():
+            if remote_id != local_id and self.is_reachable(local_id, remote_id):
+                transport.notify_connected(remote_id)
+                other.notify_connected(local_id)
 
     def leave(self, replica_id: str) -> None:
         """Detach a replica and notify its peers."""
         if self._transports.pop(replica_id, None) is not None:
             for other in list(self._transports):
-                self.tell_lost(other, replica_id)
+                self.notify_connection_lost(other, replica_id)
 
-    def tell_lost(self, here: str, there: str) -> None:
+    def notify_connection_lost(self, local_id: str, remote_id: str) -> None:
         """Notify `local_id` that its connection to `remote_id` is lost."""
-        self._transports[here].disconnected(there)
+        self._transports[local_id].notify_disconnected(remote_id)
 
     def send(self, sender: str, receiver: str, message: dict[str, Any]) -> bool:
         """Deliver on the next loop iteration, if the receiver is still reachable then."""
-        if not self.reaches(sender, receiver):
+        if not self.is_reachable(sender, receiver):
             return False
         target = self._transports[receiver]
 
         def deliver() -> None:
-            if self.reaches(sender, receiver) and self._transports[receiver] is target:
-                target.received(sender, message)
+            if self.is_reachable(sender, receiver) and self._transports[receiver] is target:
+                target.receive(sender, message)
 
         self._clock.call_soon(deliver)
         return True
@@ -113,34 +113,34 @@ class LocalTransport(Transport):
         super().open(outgoing, on_event, on_error)
         self._network.join(self)
 
-    def received(self, sender: str, message: dict[str, Any]) -> None:
+    def receive(self, sender: str, message: dict[str, Any]) -> None:
         """Deliver an incoming message to Raft."""
-        node = self._nodes.get(sender) or self.guest(sender)
+        node = self._nodes.get(sender) or self.make_non_member(sender)
         if self.deliver(node, message):
-            self.on_heard()
+            self.on_messages_delivered()
 
     # Methods called by Raft
 
     def addNode(self, node: Any) -> None:  # noqa: N802
         """Add a member."""
         self._nodes[node.id] = node
-        if self._network.reaches(self.replica_id, node.id):
-            self.connected(node.id)
+        if self._network.is_reachable(self.replica_id, node.id):
+            self.notify_connected(node.id)
 
     def dropNode(self, node: Any) -> None:  # noqa: N802
         """Remove a member."""
-        self.disconnected(node.id)
+        self.notify_disconnected(node.id)
         self._nodes.pop(node.id, None)
 
     def pack(self, message: dict[str, Any]) -> dict[str, Any]:
         """Add the outgoing fields. No serialization is needed."""
         return self._outgoing(message)
 
-    def post(self, node: Any, packed: dict[str, Any]) -> bool:
+    def send_packed(self, node: Any, packed: dict[str, Any]) -> bool:
         """Send a message. Return False if the peer is unreachable."""
         return self._network.send(self.replica_id, node.id, packed)
 
     def destroy(self) -> None:
         """Leave the network."""
-        self.forget()
+        self.clear_callbacks()
         self._network.leave(self.replica_id)

@@ -46,7 +46,7 @@ FLAG: Final = Field(bool, 0, 1)
 NAME: Final = Field(str, 0, NAME_CHARACTERS_MAX)
 BLOB: Final = Field(bytes, 0, BLOB_BYTES_MAX)
 INCARNATION: Final = Field(bytes, 0, 16)
-SEATS: Final = Field(bytes, 0, 8 << 10)
+CONFIGURATION: Final = Field(bytes, 0, 8 << 10)
 LIST: Final = Field(list, 0, ITEMS_MAX)
 """Scalars, lists and string-keyed dictionaries, nested up to `DEPTH_MAX`."""
 RECORD: Final = Field(dict, 0, ITEMS_MAX)
@@ -59,7 +59,7 @@ def optional(field: Field) -> Field:
     return replace(field, optional=True)
 
 
-KINDS: Final[Mapping[str, Mapping[str, Field]]] = {
+SCHEMAS: Final[Mapping[str, Mapping[str, Field]]] = {
     "append_entries": {
         "term": COUNT,
         "commit_index": COUNT,
@@ -121,8 +121,8 @@ KINDS: Final[Mapping[str, Mapping[str, Field]]] = {
     "greeting": {
         "inc": INCARNATION,
         "new": FLAG,
-        "promise": SEATS,
-        "founded": SEATS,
+        "promise": CONFIGURATION,
+        "founded": CONFIGURATION,
         "asks": FLAG,
     },
     # Connection-level messages, which never reach Raft's handlers.
@@ -131,14 +131,14 @@ KINDS: Final[Mapping[str, Mapping[str, Field]]] = {
 }
 
 FIELDS: Final[Mapping[str, frozenset[str]]] = {
-    kind: frozenset(("type", *fields)) for kind, fields in KINDS.items()
+    kind: frozenset(("type", *fields)) for kind, fields in SCHEMAS.items()
 }
 
 _ROWS: Final[dict[str, tuple[tuple[str, Any, int, int, bool], ...]]] = {
     kind: tuple(
         (name, field.type, field.low, field.high, field.optional) for name, field in fields.items()
     )
-    for kind, fields in KINDS.items()
+    for kind, fields in SCHEMAS.items()
 }
 """`SCHEMAS` flattened into tuples for fast validation."""
 
@@ -150,22 +150,22 @@ def check(message: object) -> dict[str, Any]:
     kind = message.get("type")
     rows = _ROWS.get(kind) if type(kind) is str else None
     if type(kind) is not str or rows is None:
-        raise BadMessage("unknown_kind", f"unknown message type: {_shown(kind)}")
-    for name, expected, low, high, may_miss in rows:
+        raise BadMessage("unknown_kind", f"unknown message type: {_describe(kind)}")
+    for name, expected, low, high, is_optional in rows:
         value: Any = message.get(name, _MISSING)
-        if value is _MISSING and may_miss:
+        if value is _MISSING and is_optional:
             continue
         if type(value) is not expected:
-            raise BadMessage("bad_field", f"{kind}.{name} is {_shown(value)}")
+            raise BadMessage("bad_field", f"{kind}.{name} is {_describe(value)}")
         size: int = value if expected is int else 0 if expected is bool else len(value)
         if not low <= size <= high:
             raise BadMessage("bad_field", f"{kind}.{name} is out of bounds")
         if expected is dict or (expected is list and name != "entries"):
-            _check_plain(kind, name, value, DEPTH_MAX)
+            _check_nested(kind, name, value, DEPTH_MAX)
     return message
 
 
-def _check_plain(kind: str, name: str, value: object, depth: int) -> None:
+def _check_nested(kind: str, name: str, value: object, depth: int) -> None:
     """Enforce string keys, `DEPTH_MAX` and `ITEMS_MAX` recursively."""
     if type(value) is dict:
         items = list(value.values())
@@ -178,10 +178,10 @@ def _check_plain(kind: str, name: str, value: object, depth: int) -> None:
     if depth == 0 or len(items) > ITEMS_MAX:
         raise BadMessage("bad_field", f"{kind}.{name} is too deep or too long")
     for item in items:
-        _check_plain(kind, name, item, depth - 1)
+        _check_nested(kind, name, item, depth - 1)
 
 
-def _shown(value: object) -> str:
+def _describe(value: object) -> str:
     """Describe an untrusted value briefly enough to log."""
     if value is _MISSING:
         return "missing"

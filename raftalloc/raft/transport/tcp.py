@@ -13,9 +13,9 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.raft.transport.accept_limits import Doorman, Guests
+from raftalloc.raft.transport.accept_limits import AcceptRateLimiter, NonMemberPeers
 from raftalloc.raft.transport.base import Transport
-from raftalloc.raft.transport.connection import Link
+from raftalloc.raft.transport.connection import PeerConnection
 from raftalloc.raft.transport.frames import Encoder
 from raftalloc.security.channel import PlainChannel
 from raftalloc.security.names import REPLICA
@@ -35,8 +35,8 @@ VERSION: Final = 1
 OLDEST_VERSION: Final = 1
 HANDSHAKES_MAX: Final = 64
 """Limit on inbound handshakes. The oldest is evicted, since real peers finish in milliseconds."""
-LOOK_SECONDS: Final = 0.5
-PATIENCE_SECONDS: Final = 1.0
+CHECK_SECONDS: Final = 0.5
+FALLBACK_DIAL_SECONDS: Final = 1.0
 """Time without a connection after which the member with the higher id also dials."""
 STALL_SECONDS: Final = 1.0
 REDIAL_SECONDS: Final = 0.05
@@ -46,7 +46,7 @@ LOG_SECONDS: Final = 10.0
 """Minimum interval between log lines with the same reason."""
 
 
-class Wire(Transport):
+class TcpTransport(Transport):
     """A transport over `ports.Net`, bound to the event loop that opens it."""
 
     def __init__(
@@ -76,19 +76,21 @@ class Wire(Transport):
         self._net, self._clock, self._rng = net, clock, rng
         self._security = security
         self._count = count
-        self._doorman = Doorman(clock)
-        self._guests = Guests(clock, lambda replica_id: self.guest(replica_id))
+        self._accept_limiter = AcceptRateLimiter(clock)
+        self._non_members = NonMemberPeers(
+            clock, lambda replica_id: self.make_non_member(replica_id)
+        )
         self._encoder = Encoder()
-        self._ping = self._encoder.frame({"type": "ping"})
-        self._live: dict[str, Link] = {}
-        self._young: dict[Link, None] = {}
-        self._dialling: dict[str, Link] = {}
+        self._ping = self._encoder.encode_frame({"type": "ping"})
+        self._established: dict[str, PeerConnection] = {}
+        self._handshaking: dict[PeerConnection, None] = {}
+        self._dialling: dict[str, PeerConnection] = {}
         self._redials: dict[str, Timer] = {}
         self._failures: dict[str, int] = {}
-        self._apart_since: dict[str, float] = {}
+        self._disconnected_since: dict[str, float] = {}
         self._logged_at: dict[tuple[str, str], float] = {}
-        self._looked_at = 0.0
-        self._look_timer: Timer | None = None
+        self._checked_at = 0.0
+        self._check_timer: Timer | None = None
         self._stop_listening: Callable[[], None] = lambda: None
         self._is_open = False
 
@@ -102,69 +104,73 @@ class Wire(Transport):
         super().open(outgoing, on_event, on_error)
         self._stop_listening = self._net.listen(*self._address, self._admit, self._accept_failed)
         self._is_open = True
-        self._looked_at = self._clock.monotonic()
-        self._look_timer = self._clock.call_later(LOOK_SECONDS, self._look_after)
+        self._checked_at = self._clock.monotonic()
+        self._check_timer = self._clock.call_later(CHECK_SECONDS, self._check_connections)
         for peer in self._nodes:
-            self._apart_since[peer] = self._looked_at
+            self._disconnected_since[peer] = self._checked_at
             self._dial(peer)
 
     @property
-    def links(self) -> tuple[str, ...]:
+    def connected_peers(self) -> tuple[str, ...]:
         """Ids of the peers with an established connection."""
-        return tuple(self._live)
+        return tuple(self._established)
 
     def unsent(self, node: Any) -> int:
         """Return the bytes queued for a peer, so that bulk senders can back off."""
-        link = self._live.get(node.id)
-        return 0 if link is None else link.unsent
+        connection = self._established.get(node.id)
+        return 0 if connection is None else connection.unsent
 
     # Methods called by Raft
 
     def pack(self, message: dict[str, Any]) -> list[bytes]:
         """Encode a message as frames."""
-        return self._encoder.frames(self._outgoing(message))
+        return self._encoder.encode_message(self._outgoing(message))
 
-    def post(self, node: Any, packed: list[bytes]) -> bool:
+    def send_packed(self, node: Any, packed: list[bytes]) -> bool:
         """Send frames. Return False if the peer is disconnected or its queue overflows."""
-        link = self._live.get(node.id)
-        return link is not None and link.send(packed)
+        connection = self._established.get(node.id)
+        return connection is not None and connection.send(packed)
 
     def addNode(self, node: Any) -> None:  # noqa: N802
         """Add a member or update its address."""
-        before = self._nodes.get(node.id)
+        previous = self._nodes.get(node.id)
         self._nodes[node.id] = node
-        self._guests.leave(node.id)
-        if before is None and node.id in self._live:
-            self.connected(node.id)  # already connected as a non-member
-        if before is not None and before.address != node.address:
-            self._part_from(node.id, "moved")
+        self._non_members.remove(node.id)
+        if previous is None and node.id in self._established:
+            self.notify_connected(node.id)  # already connected as a non-member
+        if previous is not None and previous.address != node.address:
+            self._disconnect(node.id, "moved")
         if self._is_open:
-            self._apart_since.setdefault(node.id, self._clock.monotonic())
+            self._disconnected_since.setdefault(node.id, self._clock.monotonic())
             self._dial(node.id)
 
     def dropNode(self, node: Any) -> None:  # noqa: N802
         """Remove and disconnect a member."""
-        self._part_from(node.id, "removed")
-        for known in (self._nodes, self._failures, self._apart_since):
-            known.pop(node.id, None)
+        self._disconnect(node.id, "removed")
+        for by_peer in (self._nodes, self._failures, self._disconnected_since):
+            by_peer.pop(node.id, None)
 
     def destroy(self) -> None:
         """Close the listener and all connections without notifying Raft."""
-        self.forget()
+        self.clear_callbacks()
         self._is_open = False
         self._stop_listening()
-        if self._look_timer is not None:
-            self._look_timer.cancel()
+        if self._check_timer is not None:
+            self._check_timer.cancel()
         for timer in self._redials.values():
             timer.cancel()
-        for link in [*self._young, *self._dialling.values(), *self._live.values()]:
-            link.end("stopping", "this replica is shutting down")
+        for connection in [
+            *self._handshaking,
+            *self._dialling.values(),
+            *self._established.values(),
+        ]:
+            connection.close("stopping", "this replica is shutting down")
 
     # Connection callbacks
 
-    def hello_to(self, peer: str) -> bytes:
+    def build_hello(self, peer: str) -> bytes:
         """Return the hello frame for a peer."""
-        return self._encoder.frame(
+        return self._encoder.encode_frame(
             {
                 "type": "hello",
                 "version": VERSION,
@@ -175,102 +181,112 @@ class Wire(Transport):
             }
         )
 
-    def judge(self, link: Link, hello: dict[str, Any]) -> str:
+    def check_hello(self, connection: PeerConnection, hello: dict[str, Any]) -> str:
         """Return the reason to refuse a peer, or empty. The certificate is authoritative."""
         if hello["oldest"] > VERSION or hello["version"] < OLDEST_VERSION:
             return "other_version"
         if hello["cluster_id"] != self.cluster_id:
             return "other_cluster"
         if self._security is not None:
-            identity = link.channel.identity
+            identity = connection.channel.identity
             if identity is None or identity.role != REPLICA:
                 return "not_a_replica"
             if identity.cluster_id != self.cluster_id:
                 return "other_cluster"
             if identity.name != hello["from"]:
                 return "other_name"
-        if hello["to"] != self.replica_id or link.dialled not in ("", hello["from"]):
+        if hello["to"] != self.replica_id or connection.dialled not in ("", hello["from"]):
             return "other_name"
-        if hello["from"] not in self._nodes and not self._guests.admits(hello["from"]):
+        if hello["from"] not in self._nodes and not self._non_members.can_connect(hello["from"]):
             return "not_a_member"
         return ""
 
-    def went_live(self, link: Link) -> None:
+    def on_established(self, connection: PeerConnection) -> None:
         """Register a connection, replacing any older one to the same peer."""
-        self._young.pop(link, None)
-        self._dialling.pop(link.peer, None)
-        self._failures.pop(link.peer, None)
-        self._apart_since.pop(link.peer, None)
-        old = self._live.pop(link.peer, None)
+        self._handshaking.pop(connection, None)
+        self._dialling.pop(connection.peer, None)
+        self._failures.pop(connection.peer, None)
+        self._disconnected_since.pop(connection.peer, None)
+        old = self._established.pop(connection.peer, None)
         if old is not None:
-            old.end("replaced", "the peer opened a new connection")
-            self.disconnected(link.peer)
-        self._live[link.peer] = link
-        if link.peer not in self._nodes:
-            self._guests.enter(link.peer)
-        self.connected(link.peer)
+            old.close("replaced", "the peer opened a new connection")
+            self.notify_disconnected(connection.peer)
+        self._established[connection.peer] = connection
+        if connection.peer not in self._nodes:
+            self._non_members.add(connection.peer)
+        self.notify_connected(connection.peer)
 
-    def message(self, link: Link, message: dict[str, Any]) -> None:
+    def on_peer_message(self, connection: PeerConnection, message: dict[str, Any]) -> None:
         """Deliver a message to Raft. Pings and repeated hellos only show liveness."""
         kind = message["type"]
         if kind in ("ping", "hello"):
             return
-        node = self._nodes.get(link.peer) or self._guests.hears(link.peer, kind)
+        node = self._nodes.get(connection.peer) or self._non_members.admit_message(
+            connection.peer, kind
+        )
         if node is None:
             return  # not permitted from a non-member
         if not self.deliver(node, message):
-            link.end("stopping", "this replica has stopped")
+            connection.close("stopping", "this replica has stopped")
 
-    def dropped(self, link: Link, bad: BadMessage) -> None:
+    def on_bad_message(self, connection: PeerConnection, error: BadMessage) -> None:
         """Count and log an invalid message."""
-        self._note("dropped", bad.reason, f"{link.peer}: {bad}")
+        self._record_failure("dropped", error.reason, f"{connection.peer}: {error}")
 
-    def heard(self, link: Link) -> None:  # noqa: ARG002 - required by the protocol
+    def on_read_complete(self, connection: PeerConnection) -> None:  # noqa: ARG002 - required by the protocol
         """Notify Raft that a batch of messages is complete."""
-        self.on_heard()
+        self.on_messages_delivered()
 
-    def ended(self, link: Link, reason: str, problem: str) -> None:
+    def on_connection_closed(self, connection: PeerConnection, reason: str, problem: str) -> None:
         """Unregister a connection and schedule a reconnect if needed."""
-        self._young.pop(link, None)
-        peer = link.peer or link.dialled
-        was_live = self._live.get(peer) is link
-        if self._dialling.get(peer) is link:
+        self._handshaking.pop(connection, None)
+        peer = connection.peer or connection.dialled
+        was_established = self._established.get(peer) is connection
+        if self._dialling.get(peer) is connection:
             del self._dialling[peer]
         if reason == "stopping":
-            self._live.pop(peer, None)
+            self._established.pop(peer, None)
             return
-        kind = "lost" if link.is_live else "refused"
-        self._note(kind, reason, f"{peer or 'unknown peer'} at {link.address}: {problem}")
-        if was_live:
-            del self._live[peer]
-            self._guests.leave(peer)
+        kind = "lost" if connection.is_established else "refused"
+        self._record_failure(
+            kind, reason, f"{peer or 'unknown peer'} at {connection.address}: {problem}"
+        )
+        if was_established:
+            del self._established[peer]
+            self._non_members.remove(peer)
             if peer in self._nodes:
-                self._apart_since[peer] = self._clock.monotonic()
-            self.disconnected(peer)
-        if was_live or link.dialled:
-            self._dial_later(link.dialled or peer)
+                self._disconnected_since[peer] = self._clock.monotonic()
+            self.notify_disconnected(peer)
+        if was_established or connection.dialled:
+            self._dial_later(connection.dialled or peer)
 
     # Connection lifecycle
 
-    def _channel(self, *, server: bool) -> Channel:
-        return PlainChannel() if self._security is None else self._security.channel(server=server)
+    def _create_channel(self, *, server: bool) -> Channel:
+        return (
+            PlainChannel() if self._security is None else self._security.new_channel(server=server)
+        )
 
-    def _admit(self, address: str) -> Link | None:
+    def _admit(self, address: str) -> PeerConnection | None:
         """Accept an inbound connection, subject to the rate and handshake limits."""
-        if not self._doorman.admits(address):
-            self._note("refused", "too_many", f"{address} exceeded the connection rate limit")
+        if not self._accept_limiter.allow(address):
+            self._record_failure(
+                "refused", "too_many", f"{address} exceeded the connection rate limit"
+            )
             return None
-        if len(self._young) >= HANDSHAKES_MAX:
-            oldest = next(iter(self._young))
-            oldest.end("crowded_out", "too many concurrent handshakes")
-        link = Link(self, self._channel(server=True), self._clock, dialled="", address=address)
-        self._young[link] = None
-        return link
+        if len(self._handshaking) >= HANDSHAKES_MAX:
+            oldest = next(iter(self._handshaking))
+            oldest.close("crowded_out", "too many concurrent handshakes")
+        connection = PeerConnection(
+            self, self._create_channel(server=True), self._clock, dialled="", address=address
+        )
+        self._handshaking[connection] = None
+        return connection
 
     def _accept_failed(self, error: OSError) -> None:
-        self._note("refused", "no_resources", f"cannot accept a connection: {error}")
+        self._record_failure("refused", "no_resources", f"cannot accept a connection: {error}")
 
-    def _dial(self, peer: str, *, out_of_turn: bool = False) -> None:
+    def _dial(self, peer: str, *, is_fallback: bool = False) -> None:
         """Dial a disconnected peer if our id is lower, or regardless of id as a fallback."""
         timer = self._redials.pop(peer, None)
         if timer is not None:
@@ -279,16 +295,18 @@ class Wire(Transport):
         if (
             not self._is_open
             or node is None
-            or (self.replica_id > peer and not out_of_turn)
-            or peer in self._live
+            or (self.replica_id > peer and not is_fallback)
+            or peer in self._established
             or peer in self._dialling
         ):
             return
         host, port = node.address
-        channel = self._channel(server=False)
-        link = Link(self, channel, self._clock, dialled=peer, address=f"{host}:{port}")
-        self._dialling[peer] = link
-        link.give_up = self._net.connect(host, port, link)
+        channel = self._create_channel(server=False)
+        connection = PeerConnection(
+            self, channel, self._clock, dialled=peer, address=f"{host}:{port}"
+        )
+        self._dialling[peer] = connection
+        connection.cancel_dial = self._net.connect(host, port, connection)
 
     def _dial_later(self, peer: str) -> None:
         """Schedule a reconnect with exponential backoff and jitter."""
@@ -299,32 +317,32 @@ class Wire(Transport):
         seconds *= 0.5 + self._rng.random() / 2
         self._redials[peer] = self._clock.call_later(seconds, lambda: self._dial(peer))
 
-    def _part_from(self, peer: str, reason: str) -> None:
+    def _disconnect(self, peer: str, reason: str) -> None:
         timer = self._redials.pop(peer, None)
         if timer is not None:
             timer.cancel()
-        for link in (self._dialling.get(peer), self._live.get(peer)):
-            if link is not None:
-                link.end(reason, "the cluster membership has changed")
+        for connection in (self._dialling.get(peer), self._established.get(peer)):
+            if connection is not None:
+                connection.close(reason, "the cluster membership has changed")
 
-    def _look_after(self) -> None:
+    def _check_connections(self) -> None:
         """Check timeouts and dial missing peers. A late call indicates a local stall."""
         now = self._clock.monotonic()
-        links = [*self._young, *self._dialling.values(), *self._live.values()]
-        if now - self._looked_at > LOOK_SECONDS + STALL_SECONDS:
-            for link in links:
-                link.forgive_silence(now)
-        self._looked_at = now
-        for link in links:
-            if not link.is_over:
-                link.look_after(now, self._ping)
-        for peer, since in list(self._apart_since.items()):
-            if now - since > PATIENCE_SECONDS and peer not in self._redials:
-                self._dial(peer, out_of_turn=True)
+        connections = [*self._handshaking, *self._dialling.values(), *self._established.values()]
+        if now - self._checked_at > CHECK_SECONDS + STALL_SECONDS:
+            for connection in connections:
+                connection.extend_timeouts(now)
+        self._checked_at = now
+        for connection in connections:
+            if not connection.is_closed:
+                connection.check_timeouts(now, self._ping)
+        for peer, since in list(self._disconnected_since.items()):
+            if now - since > FALLBACK_DIAL_SECONDS and peer not in self._redials:
+                self._dial(peer, is_fallback=True)
         if self._is_open:
-            self._look_timer = self._clock.call_later(LOOK_SECONDS, self._look_after)
+            self._check_timer = self._clock.call_later(CHECK_SECONDS, self._check_connections)
 
-    def _note(self, kind: str, reason: str, text: str) -> None:
+    def _record_failure(self, kind: str, reason: str, text: str) -> None:
         """Count a failure and log it, rate-limited per reason."""
         self._count(kind, reason)
         now = self._clock.monotonic()

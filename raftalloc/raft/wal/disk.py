@@ -9,7 +9,7 @@ from collections import deque
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from raftalloc.system import SystemDisk, open_patiently, sync_directory
+from raftalloc.system import SystemDisk, open_with_retry, sync_directory
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -62,7 +62,7 @@ class SystemLogFile:
 _Job = tuple["Callable[[], None]", "Callable[[OSError | None], None]"]
 
 
-class _Line(Generic[Item]):
+class _PipeQueue(Generic[Item]):
     """A queue between threads that signals each item with one byte on a pipe.
 
     A pipe write releases the GIL, so the consumer can run immediately. With `queue.Queue` it would
@@ -71,21 +71,21 @@ class _Line(Generic[Item]):
 
     def __init__(self) -> None:
         self._items: deque[Item] = deque()
-        self.ears, self._mouth = os.pipe()
+        self.read_fd, self._write_fd = os.pipe()
 
     def put(self, item: Item) -> None:
         self._items.append(item)
-        os.write(self._mouth, b"\0")
+        os.write(self._write_fd, b"\0")
 
     def get(self) -> Item:
         """Block until an item is available and return it."""
-        os.read(self.ears, 1)
+        os.read(self.read_fd, 1)
         return self._items.popleft()
 
     def close(self) -> list[Item]:
         """Close the pipe and return the unconsumed items."""
-        os.close(self.ears)
-        os.close(self._mouth)
+        os.close(self.read_fd)
+        os.close(self._write_fd)
         return list(self._items)
 
 
@@ -95,8 +95,8 @@ class SystemLogDisk:
     def __init__(self) -> None:
         self._files = SystemDisk()
         self._thread: threading.Thread | None = None
-        self._jobs: _Line[_Job | threading.Event | None]
-        self._answers: _Line[Callable[[], None]]
+        self._jobs: _PipeQueue[_Job | threading.Event | None]
+        self._completions: _PipeQueue[Callable[[], None]]
         self._loop: asyncio.AbstractEventLoop
 
     def make_directory(self, path: str) -> None:
@@ -109,7 +109,7 @@ class SystemLogDisk:
 
     def create(self, path: str, size: int) -> SystemLogFile:
         """Create a preallocated file, so that a full disk fails here and not on a later write."""
-        descriptor = open_patiently(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, _MODE)
+        descriptor = open_with_retry(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, _MODE)
         try:
             os.posix_fallocate(descriptor, 0, size)
         except BaseException:
@@ -141,9 +141,9 @@ class SystemLogDisk:
     def submit(self, work: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
         """Run `work` on the thread, then `done` on the loop. Always call from the same loop."""
         if self._thread is None:
-            self._jobs, self._answers = _Line(), _Line()
+            self._jobs, self._completions = _PipeQueue(), _PipeQueue()
             self._loop = asyncio.get_running_loop()
-            self._loop.add_reader(self._answers.ears, lambda: self._answers.get()())
+            self._loop.add_reader(self._completions.read_fd, lambda: self._completions.get()())
             self._thread = threading.Thread(target=self._run, name="raft-log", daemon=True)
             self._thread.start()
         self._jobs.put((work, done))
@@ -151,9 +151,9 @@ class SystemLogDisk:
     def drain(self) -> None:
         """Block until all submitted work has run."""
         if self._thread is not None:
-            reached = threading.Event()
-            self._jobs.put(reached)
-            reached.wait()
+            drained = threading.Event()
+            self._jobs.put(drained)
+            drained.wait()
 
     def close(self) -> None:
         """Finish the submitted work and stop the thread."""
@@ -163,22 +163,22 @@ class SystemLogDisk:
             self._thread = None
             self._jobs.close()
             # Drop the callbacks if the loop has already closed.
-            is_there = not self._loop.is_closed()
-            if is_there:
-                self._loop.remove_reader(self._answers.ears)
-            for answer in self._answers.close():
-                if is_there:
-                    self._loop.call_soon(answer)
+            is_loop_open = not self._loop.is_closed()
+            if is_loop_open:
+                self._loop.remove_reader(self._completions.read_fd)
+            for completion in self._completions.close():
+                if is_loop_open:
+                    self._loop.call_soon(completion)
 
     def _run(self) -> None:
         while (job := self._jobs.get()) is not None:
             if isinstance(job, threading.Event):
                 job.set()
                 continue
-            self._answers.put(_outcome(*job))
+            self._completions.put(_run_job(*job))
 
 
-def _outcome(
+def _run_job(
     work: Callable[[], None], done: Callable[[OSError | None], None]
 ) -> Callable[[], None]:
     """Run `work` and return the completion callback for the event loop."""

@@ -16,11 +16,11 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, overload
 
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
-from raftalloc.raft.wal.log_state import Contents, vote_record
+from raftalloc.raft.wal.log_state import LogState, vote_record
 from raftalloc.raft.wal.records import BASE, COMMIT, ENTRY, INCARNATION, PROMISE, SKIP, TRUNCATE
 from raftalloc.raft.wal.recovery import check_directory, read_log
-from raftalloc.raft.wal.segments import SUFFIX, UNFINISHED, Identity
-from raftalloc.raft.wal.writer import Appender
+from raftalloc.raft.wal.segments import SUFFIX, TEMP_SUFFIX, Identity
+from raftalloc.raft.wal.writer import SegmentWriter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftalloc.ports import LogDisk
     from raftalloc.raft.wal.log_state import Entry
     from raftalloc.raft.wal.records import Record
-    from raftalloc.raft.wal.writer import Write
+    from raftalloc.raft.wal.writer import BatchWrite
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ INCARNATION_BYTES: Final = 16
 
 
 @contextmanager
-def _said(directory: str) -> Iterator[None]:
+def _translate_os_errors(directory: str) -> Iterator[None]:
     """Convert `OSError` to `DataDirectoryError`."""
     try:
         yield
@@ -52,7 +52,7 @@ def _said(directory: str) -> Iterator[None]:
 
 def check_log(disk: LogDisk, directory: str, identity: Identity) -> None:
     """Verify ownership from the segment headers, read-only. Raises `DataDirectoryError`."""
-    with _said(directory):
+    with _translate_os_errors(directory):
         check_directory(disk, directory, identity)
 
 
@@ -82,67 +82,67 @@ class Journal:
         self.on_fatal: Callable[[Exception], None] = lambda _error: None
         self._disk = disk
         self._directory = directory
-        self._appender = Appender(
+        self._writer = SegmentWriter(
             disk, directory, identity, token=token, segment_bytes=segment_bytes
         )
-        self._contents = Contents()
+        self._state = LogState()
         # Check before locking: the directory may belong to another replica.
         check_log(disk, directory, identity)
-        with _said(directory):
+        with _translate_os_errors(directory):
             self._unlock = disk.lock(f"{directory}/{LOCK}")
             try:
                 self._recover(identity)
             except BaseException:
-                self._appender.close()
+                self._writer.close()
                 self._unlock()
                 raise
         self._pending: list[Record] = []
-        self._writing: Write | None = None
+        self._writing: BatchWrite | None = None
         self._failure: Exception | None = None
         self._is_open = True
-        self._commit_written = self._contents.commit
-        self._mark = 0
-        self._durable_mark = 0
-        self._writing_mark = 0
-        self._durable_index = self._contents.next_index - 1
+        self._commit_written = self._state.commit
+        self._change_sequence = 0
+        self._durable_sequence = 0
+        self._writing_sequence = 0
+        self._durable_index = self._state.next_index - 1
         self._writing_index = self._durable_index
-        self._durable_vote = (self._contents.current_term, self._contents.vote)
+        self._durable_vote = (self._state.current_term, self._state.vote)
         self._writing_vote = self._durable_vote
         self._token = token
 
     def _recover(self, identity: Identity) -> None:
-        found = read_log(self._disk, self._directory, identity)
+        recovered = read_log(self._disk, self._directory, identity)
         for name in self._disk.list(self._directory):
-            if name.endswith(SUFFIX + UNFINISHED):
+            if name.endswith(SUFFIX + TEMP_SUFFIX):
                 self._disk.remove(f"{self._directory}/{name}")
-        if found is None:
+        if recovered is None:
             return
-        if found.torn_end > found.end:
+        if recovered.torn_end > recovered.end:
             logger.warning(
                 "%s: discarding a torn write of up to %d bytes after index %d",
-                found.segments[-1].path,
-                found.torn_end - found.end,
-                found.contents.next_index - 1,
+                recovered.segments[-1].path,
+                recovered.torn_end - recovered.end,
+                recovered.contents.next_index - 1,
             )
-        self._appender.resume(found)
-        self._contents = found.contents
+        self._writer.resume(recovered)
+        self._state = recovered.contents
 
     # State and durability
 
     @property
     def is_new(self) -> bool:
         """Whether no batch has ever been written."""
-        return self._appender.batch == 0
+        return self._writer.batch == 0
 
     @property
-    def mark(self) -> int:
+    def change_sequence(self) -> int:
         """The number of changes made since the log was opened."""
-        return self._mark
+        return self._change_sequence
 
     @property
-    def durable_mark(self) -> int:
+    def durable_sequence(self) -> int:
         """The `change_sequence` up to which all changes are on disk."""
-        return self._durable_mark
+        return self._durable_sequence
 
     @property
     def is_writing(self) -> bool:
@@ -162,56 +162,56 @@ class Journal:
     @property
     def first_index(self) -> int:
         """The index of the first retained entry; 1 before any compaction."""
-        return self._contents.base
+        return self._state.base
 
     @property
     def last_index(self) -> int:
         """The index of the last entry, durable or not; `first_index - 1` if the log is empty."""
-        return self._contents.next_index - 1
+        return self._state.next_index - 1
 
     @property
     def incarnation(self) -> bytes:
         """The random id assigned when this data directory was created."""
-        return self._contents.incarnation
+        return self._state.incarnation
 
     @property
     def promise(self) -> bytes:
         """The configuration promised during bootstrap, or empty. Immutable once set."""
-        return self._contents.promise
+        return self._state.promise
 
-    def identify(self, incarnation: bytes = b"") -> bool:
+    def ensure_incarnation(self, incarnation: bytes = b"") -> bool:
         """Assign an incarnation, random by default, if the log has none.
 
         Returns True for a legacy log, which has records but had no incarnation.
         """
-        if self._contents.incarnation:
+        if self._state.incarnation:
             return False
-        self._change((INCARNATION, 0, 0, incarnation or self._token(INCARNATION_BYTES)))
-        return self._appender.batch > 0
+        self._add_record((INCARNATION, 0, 0, incarnation or self._token(INCARNATION_BYTES)))
+        return self._writer.batch > 0
 
     def set_promise(self, members: bytes) -> None:
         """Record the bootstrap promise, once. It becomes durable with the next sync."""
-        assert not self._contents.promise, "the bootstrap promise is already set"
-        self._change((PROMISE, 0, 0, members))
+        assert not self._state.promise, "the bootstrap promise is already set"
+        self._add_record((PROMISE, 0, 0, members))
 
     @property
     def base_members(self) -> bytes:
         """The encoded configuration as of `first_index - 1`, or empty if none was recorded."""
-        return self._contents.base_members
+        return self._state.base_members
 
     def term_at(self, index: int) -> int:
         """Return the term of a retained entry or of the last compacted one, otherwise -1."""
-        contents = self._contents
-        at = index - contents.start
-        if 0 <= at < len(contents.entries):
-            return contents.entries[at][2]
-        return contents.base_term if index == contents.base - 1 > 0 else -1
+        state = self._state
+        position = index - state.start
+        if 0 <= position < len(state.entries):
+            return state.entries[position][2]
+        return state.base_term if index == state.base - 1 > 0 else -1
 
     def batch_from(self, index: int, bytes_max: int) -> tuple[list[Entry], int]:
         """Return entries from `index` and their size, stopping once it reaches `bytes_max`."""
-        at = index - self._contents.start
-        assert at >= 0, f"entry {index} has been compacted"
-        batch = self._contents.entries[at : at + BATCH_ENTRIES_MAX]
+        position = index - self._state.start
+        assert position >= 0, f"entry {index} has been compacted"
+        batch = self._state.entries[position : position + BATCH_ENTRIES_MAX]
         size = 0
         for count, (command, _, _) in enumerate(batch, 1):
             size += len(command)
@@ -220,26 +220,26 @@ class Journal:
                 break
         return batch, size
 
-    def tail_from(self, last_index: int, entries_max: int, bytes_max: int) -> int:
+    def find_tail_start(self, last_index: int, entries_max: int, bytes_max: int) -> int:
         """Return the start of the longest range that ends at `last_index` within both limits."""
-        entries, start = self._contents.entries, self._contents.start
-        at = last_index + 1 - start
-        lowest, size = max(0, at - entries_max), 0
-        while at > lowest:
-            size += len(entries[at - 1][0])
+        entries, start = self._state.entries, self._state.start
+        position = last_index + 1 - start
+        lowest, size = max(0, position - entries_max), 0
+        while position > lowest:
+            size += len(entries[position - 1][0])
             if size > bytes_max:
                 break
-            at -= 1
-        return start + at
+            position -= 1
+        return start + position
 
     @property
     def skips(self) -> Mapping[int, str]:
         """The reason for each skipped entry, by index, excluding compacted entries."""
-        return self._contents.skips
+        return self._state.skips
 
     def skip(self, index: int, at_ms: int, reason: str) -> None:
         """Mark an existing entry so that it is never applied."""
-        self._change((SKIP, index, at_ms, reason.encode()))
+        self._add_record((SKIP, index, at_ms, reason.encode()))
 
     @property
     def failure(self) -> Exception | None:
@@ -249,128 +249,128 @@ class Journal:
     def sync(self) -> None:
         """Start writing pending records. If a write is in progress, they follow it."""
         if self._writing is None and self._pending and self._failure is None and self._is_open:
-            write = self._plan()
-            self._disk.submit(write.run, lambda error: self._finish(write, error))
+            write = self._prepare_write()
+            self._disk.submit(write.run, lambda error: self._on_write_done(write, error))
 
     def flush(self) -> None:
         """Block until all records are durable or a write fails. Does not call `on_durable`."""
         self._disk.drain()
         if self._writing is not None:
-            self._settle(self._writing.error)
+            self._record_write_result(self._writing.error)
         while self._pending and self._failure is None:
-            write = self._plan()
+            write = self._prepare_write()
             try:
                 write.run()
             except OSError as error:
-                self._settle(error)
+                self._record_write_result(error)
             else:
-                self._settle(None)
+                self._record_write_result(None)
 
-    def close(self, *, refused: bool = False) -> None:
+    def close(self, *, discard_pending: bool = False) -> None:
         """Flush, unless `discard_pending` is set, and release the lock. Idempotent."""
         if not self._is_open:
             return
         self._is_open = False
-        if refused:
+        if discard_pending:
             self._pending.clear()
         else:
-            self._hint_commit()
+            self._queue_commit_hint()
         self.flush()
-        self._appender.close()
+        self._writer.close()
         self._disk.close()
         self._unlock()
 
-    def _plan(self) -> Write:
+    def _prepare_write(self) -> BatchWrite:
         records, self._pending = self._pending, []
-        if self._contents.commit != self._commit_written and records[-1][0] != COMMIT:
+        if self._state.commit != self._commit_written and records[-1][0] != COMMIT:
             # The commit index is only a hint, so piggyback it on this batch.
-            records.append((COMMIT, self._contents.commit, 0, b""))
-        self._commit_written = self._contents.commit
-        self._writing = write = self._appender.plan(records, self._contents)
+            records.append((COMMIT, self._state.commit, 0, b""))
+        self._commit_written = self._state.commit
+        self._writing = write = self._writer.plan(records, self._state)
         if any(record[0] == BASE for record in records):
-            write.drops = self._appender.drop_below(self._contents.base)
-        self._writing_mark = self._mark
+            write.obsolete_segments = self._writer.drop_below(self._state.base)
+        self._writing_sequence = self._change_sequence
         self._writing_index = self.last_index
-        self._writing_vote = (self._contents.current_term, self._contents.vote)
+        self._writing_vote = (self._state.current_term, self._state.vote)
         return write
 
-    def _finish(self, write: Write, error: OSError | None) -> None:
+    def _on_write_done(self, write: BatchWrite, error: OSError | None) -> None:
         if self._writing is not write:
             return
-        self._settle(error)
+        self._record_write_result(error)
         if self._failure is None and self._is_open:
             # Start the next write before the callback: the disk is the critical path.
             self.sync()
             self.on_durable()
 
-    def _settle(self, error: OSError | None) -> None:
+    def _record_write_result(self, error: OSError | None) -> None:
         self._writing = None
         if error is None:
-            self._durable_mark = self._writing_mark
+            self._durable_sequence = self._writing_sequence
             self._durable_index = self._writing_index
             self._durable_vote = self._writing_vote
             return
         # Never retry: the kernel may have dropped the dirty pages, so a later sync proves nothing.
         self._failure = ReplicaFailed(
-            f"{self._appender.path}: cannot write the Raft log ({error.strerror or error}); "
+            f"{self._writer.path}: cannot write the Raft log ({error.strerror or error}); "
             f"no entry after index {self._durable_index} was acknowledged; "
             "free disk space or replace the disk, then restart this replica"
         )
         self._failure.__cause__ = error
         self.on_fatal(self._failure)
 
-    def _change(self, record: Record) -> None:
-        self._contents.add([record])
+    def _add_record(self, record: Record) -> None:
+        self._state.apply_records([record])
         self._pending.append(record)
-        self._mark += 1
+        self._change_sequence += 1
 
     # Log operations, including pysyncobj's journal interface
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append an entry. An empty log accepts any index from `first_index` on."""
-        contents = self._contents
-        if not contents.entries and idx != contents.next_index:
-            self._change((BASE, idx, 0, b""))
-        contents.append(command, idx, term)
+        state = self._state
+        if not state.entries and idx != state.next_index:
+            self._add_record((BASE, idx, 0, b""))
+        state.append(command, idx, term)
         self._pending.append((ENTRY, idx, term, command))
-        self._mark += 1
+        self._change_sequence += 1
 
     def extend(self, commands: Sequence[bytes], term: int) -> int:
         """Append one or more commands in one term and return the first new index."""
-        first = self._contents.next_index
-        self._contents.append(commands[0], first, term)
-        self._contents.entries += [
+        first = self._state.next_index
+        self._state.append(commands[0], first, term)
+        self._state.entries += [
             (command, index, term) for index, command in enumerate(commands[1:], first + 1)
         ]
         self._pending += [
             (ENTRY, index, term, command) for index, command in enumerate(commands, first)
         ]
-        self._mark += len(commands)
+        self._change_sequence += len(commands)
         return first
 
-    def take(self, entries: Sequence[Entry]) -> None:
+    def append_entries(self, entries: Sequence[Entry]) -> None:
         """Append one or more consecutive entries received from the leader."""
-        contents, first = self._contents, entries[0][1]
-        if not contents.entries and first != contents.next_index:
-            self._change((BASE, first, 0, b""))
-        contents.extend(entries)
+        state, first = self._state, entries[0][1]
+        if not state.entries and first != state.next_index:
+            self._add_record((BASE, first, 0, b""))
+        state.extend(entries)
         self._pending += [(ENTRY, index, term, command) for command, index, term in entries]
-        self._mark += len(entries)
+        self._change_sequence += len(entries)
 
     def clear(self) -> None:
         """Discard all entries."""
-        if self._contents.entries:
-            self._truncate(self._contents.start - 1)
+        if self._state.entries:
+            self._truncate(self._state.start - 1)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803
         """Truncate conflicting entries from this list position (not log index) on."""
-        if entryFrom < len(self._contents.entries):
-            self._truncate(self._contents.start + entryFrom - 1)
+        if entryFrom < len(self._state.entries):
+            self._truncate(self._state.start + entryFrom - 1)
 
     def deleteEntriesTo(self, entryTo: int) -> None:  # noqa: N802, N803
         """Compact the entries before this list position (not log index)."""
-        if 0 < entryTo <= len(self._contents.entries):
-            before = self._contents.entries[entryTo - 1]
+        if 0 < entryTo <= len(self._state.entries):
+            before = self._state.entries[entryTo - 1]
             self.rebase(before[1] + 1, before[2])
 
     def rebase(self, first_index: int, term_before: int, members: bytes = b"") -> None:
@@ -379,7 +379,7 @@ class Journal:
         `term_before` and `members` describe the snapshot at `first_index - 1`. Obsolete segments
         are deleted once the change is durable.
         """
-        self._change((BASE, first_index, term_before, members))
+        self._add_record((BASE, first_index, term_before, members))
 
     def install(self, index: int, term: int, members: bytes) -> None:
         """Rebase onto a snapshot, keeping later entries only if the log matches it."""
@@ -388,7 +388,7 @@ class Journal:
         self.rebase(index + 1, term, members or self.base_members)
 
     def _truncate(self, last_index: int) -> None:
-        self._change((TRUNCATE, last_index, 0, b""))
+        self._add_record((TRUNCATE, last_index, 0, b""))
         self._durable_index = min(self._durable_index, last_index)
         self._writing_index = min(self._writing_index, last_index)
 
@@ -397,50 +397,50 @@ class Journal:
     @overload
     def __getitem__(self, item: slice) -> list[Entry]: ...
     def __getitem__(self, item: int | slice) -> Entry | list[Entry]:
-        entries = self._contents.entries
-        if entries or isinstance(item, slice) or self._contents.base == 1:
+        entries = self._state.entries
+        if entries or isinstance(item, slice) or self._state.base == 1:
             return entries[item]
         # pysyncobj assumes a non-empty log, so present the snapshot's last entry as a no-op.
-        return (_NO_OP, self._contents.base - 1, self._contents.base_term)
+        return (_NO_OP, self._state.base - 1, self._state.base_term)
 
     def entries_after(self, index: int, last: int, limit: int = BATCH_ENTRIES_MAX) -> list[Entry]:
         """Return at most `limit` entries in the range (index, last]."""
-        start = self._contents.start
-        return self._contents.entries[index + 1 - start : min(last, index + limit) + 1 - start]
+        start = self._state.start
+        return self._state.entries[index + 1 - start : min(last, index + limit) + 1 - start]
 
     def __len__(self) -> int:
         """Count entries for pysyncobj. A fully compacted log has one placeholder."""
-        return len(self._contents.entries) or int(self._contents.base > 1)
+        return len(self._state.entries) or int(self._state.base > 1)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
         """Record the commit hint, to be written with the next batch or by `onOneSecondTimer`."""
-        self._contents.commit = raftCommitIndex
+        self._state.commit = raftCommitIndex
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
         """Return the commit hint, clamped to the log. pysyncobj requires at least 1."""
-        return max(1, self.first_index - 1, min(self._contents.commit, self.last_index))
+        return max(1, self.first_index - 1, min(self._state.commit, self.last_index))
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
         """Record the term and vote. They become durable with the next sync."""
-        if (term, votedForNodeId) != (self._contents.current_term, self._contents.vote):
-            self._change(vote_record(term, votedForNodeId))
+        if (term, votedForNodeId) != (self._state.current_term, self._state.vote):
+            self._add_record(vote_record(term, votedForNodeId))
 
     def getCurrentTerm(self) -> int:  # noqa: N802
         """Return the current term."""
-        return self._contents.current_term
+        return self._state.current_term
 
     def getVotedForNodeId(self) -> str | None:  # noqa: N802
         """Return the candidate voted for in the current term, if any."""
-        return self._contents.vote
+        return self._state.vote
 
     def onOneSecondTimer(self) -> None:  # noqa: N802
         """Persist the commit hint if no other write has carried it."""
-        self._hint_commit()
+        self._queue_commit_hint()
         self.sync()
 
-    def _hint_commit(self) -> None:
-        if not self._pending and self._contents.commit != self._commit_written:
-            self._pending.append((COMMIT, self._contents.commit, 0, b""))
+    def _queue_commit_hint(self) -> None:
+        if not self._pending and self._state.commit != self._commit_written:
+            self._pending.append((COMMIT, self._state.commit, 0, b""))
 
     def _destroy(self) -> None:
         self.close()

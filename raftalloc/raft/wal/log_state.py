@@ -29,7 +29,7 @@ class Impossible(Exception):
 
 
 @dataclass(slots=True)
-class Contents:
+class LogState:
     """Consecutive entries, with the term, vote and other persistent state.
 
     Attributes:
@@ -66,25 +66,25 @@ class Contents:
     def append(self, command: bytes, index: int, term: int) -> None:
         """Append an entry, or raise `Impossible` if it is out of sequence."""
         entries = self.entries
-        before = entries[-1][2] if entries else self.base_term
-        if index != self.start + len(entries) or term < before:
+        prev_term = entries[-1][2] if entries else self.base_term
+        if index != self.start + len(entries) or term < prev_term:
             raise Impossible(
-                f"entry {index} of term {term} follows {self.next_index - 1} of term {before}"
+                f"entry {index} of term {term} follows {self.next_index - 1} of term {prev_term}"
             )
         entries.append((command, index, term))
 
     def extend(self, entries: Sequence[Entry]) -> None:
         """Append all entries, or none and raise `Impossible` if one is out of sequence."""
-        expected, before = self.next_index, self.last_term
+        expected, prev_term = self.next_index, self.last_term
         for _, index, term in entries:
-            if index != expected or term < before:
+            if index != expected or term < prev_term:
                 raise Impossible(
-                    f"entry {index} of term {term} follows {expected - 1} of term {before}"
+                    f"entry {index} of term {term} follows {expected - 1} of term {prev_term}"
                 )
-            expected, before = index + 1, term
+            expected, prev_term = index + 1, term
         self.entries += entries
 
-    def add(self, records: list[Record]) -> None:
+    def apply_records(self, records: list[Record]) -> None:
         """Apply records in order. Raises `Impossible` on an inconsistent record."""
         entries = self.entries
         expected = self.start + len(entries)
@@ -96,11 +96,11 @@ class Contents:
                 entries.append((payload, a, b))
                 expected, term = a + 1, b
             else:
-                self._add_other(kind, a, b, payload)
+                self._apply_metadata_record(kind, a, b, payload)
                 expected = self.start + len(entries)
                 term = self.last_term
 
-    def _add_other(self, kind: int, a: int, b: int, payload: bytes) -> None:
+    def _apply_metadata_record(self, kind: int, a: int, b: int, payload: bytes) -> None:
         if kind == VOTE:
             if a < self.current_term:
                 raise Impossible(f"term {a} follows term {self.current_term}")
@@ -151,7 +151,9 @@ class Contents:
 
     def _keep_skips(self, first: int, last: int) -> None:
         if self.skips:
-            self.skips = {index: why for index, why in self.skips.items() if first <= index <= last}
+            self.skips = {
+                index: reason for index, reason in self.skips.items() if first <= index <= last
+            }
 
 
 def vote_record(term: int, vote: str | None) -> Record:

@@ -57,9 +57,9 @@ PAYLOAD_BYTES_MAX: Final = (1 << 31) - 1
 _ALIGN: Final = 8
 _CRC: Final = struct.Struct("<I")
 _BODY: Final = struct.Struct("<IB3xQQ")
-_HEAD: Final = struct.Struct("<IIB3xQQ")
-RECORD_BYTES: Final = _HEAD.size
-HEAD_BYTES: Final = RECORD_BYTES + NONCE_BYTES
+_RECORD_HEADER: Final = struct.Struct("<IIB3xQQ")
+RECORD_HEADER_BYTES: Final = _RECORD_HEADER.size
+BATCH_HEADER_BYTES: Final = RECORD_HEADER_BYTES + NONCE_BYTES
 
 
 class Damage(Exception):
@@ -81,8 +81,10 @@ def encode_record(record: Record, seed: int) -> bytes:
 
 def batch_bytes(records: list[Record]) -> int:
     """Return the encoded size of a batch of these records."""
-    content = RECORD_BYTES * len(records) + sum([len(payload) for _, _, _, payload in records])
-    return _aligned(HEAD_BYTES + content) + NONCE_BYTES
+    content = RECORD_HEADER_BYTES * len(records) + sum(
+        [len(payload) for _, _, _, payload in records]
+    )
+    return _align_up(BATCH_HEADER_BYTES + content) + NONCE_BYTES
 
 
 def encode_batch(
@@ -101,39 +103,45 @@ def encode_batch(
     return b"".join(parts)
 
 
-def decode_head(data: bytes, at: int, *, seed: int, nonce: bytes) -> tuple[int, int]:
+def decode_batch_header(data: bytes, offset: int, *, seed: int, nonce: bytes) -> tuple[int, int]:
     """Return the number and length of the batch at `offset`. Raises `Damage`."""
-    if at + HEAD_BYTES > len(data):
-        raise Damage(at, "truncated batch header")
-    crc, length, kind, number, total = _HEAD.unpack_from(data, at)
-    if extend(seed, data[at + 4 : at + HEAD_BYTES]) != crc:
-        raise Damage(at, "batch header checksum mismatch")
-    if kind != BATCH or length != NONCE_BYTES or data[at + RECORD_BYTES : at + HEAD_BYTES] != nonce:
-        raise Damage(at, "expected a batch header")
+    if offset + BATCH_HEADER_BYTES > len(data):
+        raise Damage(offset, "truncated batch header")
+    crc, length, kind, number, total = _RECORD_HEADER.unpack_from(data, offset)
+    if extend(seed, data[offset + 4 : offset + BATCH_HEADER_BYTES]) != crc:
+        raise Damage(offset, "batch header checksum mismatch")
+    if (
+        kind != BATCH
+        or length != NONCE_BYTES
+        or data[offset + RECORD_HEADER_BYTES : offset + BATCH_HEADER_BYTES] != nonce
+    ):
+        raise Damage(offset, "expected a batch header")
     return number, total
 
 
-def decode_records(data: bytes, at: int, total: int, *, seed: int, nonce: bytes) -> list[Record]:
+def decode_records(
+    data: bytes, offset: int, total: int, *, seed: int, nonce: bytes
+) -> list[Record]:
     """Decode a batch whose header is valid. Raises `Damage` at the first bad record."""
-    end = at + total - NONCE_BYTES
+    end = offset + total - NONCE_BYTES
     if end + NONCE_BYTES > len(data):
-        raise Damage(at, "a batch extends past the end of the file")
+        raise Damage(offset, "a batch extends past the end of the file")
     records: list[Record] = []
-    position = at + HEAD_BYTES
-    unpack, size = _HEAD.unpack_from, RECORD_BYTES
+    position = offset + BATCH_HEADER_BYTES
+    unpack, size = _RECORD_HEADER.unpack_from, RECORD_HEADER_BYTES
     while position + size <= end:
         crc, length, kind, a, b = unpack(data, position)
-        after = position + size + length
-        if after > end:
+        record_end = position + size + length
+        if record_end > end:
             raise Damage(position, "a record is longer than its batch")
-        if extend(seed, data[position + 4 : after]) != crc:
+        if extend(seed, data[position + 4 : record_end]) != crc:
             raise Damage(position, "record checksum mismatch")
-        records.append((kind, a, b, data[position + size : after]))
-        position = after
+        records.append((kind, a, b, data[position + size : record_end]))
+        position = record_end
     if data[position:end].strip(b"\0") or data[end : end + NONCE_BYTES] != nonce:
         raise Damage(position, "corrupt batch trailer")
     return records
 
 
-def _aligned(length: int) -> int:
+def _align_up(length: int) -> int:
     return -(-length // _ALIGN) * _ALIGN

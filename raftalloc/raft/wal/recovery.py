@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.raft.wal.log_state import Contents, Impossible
-from raftalloc.raft.wal.records import Damage, Record, decode_head, decode_records
+from raftalloc.raft.wal.log_state import Impossible, LogState
+from raftalloc.raft.wal.records import Damage, Record, decode_batch_header, decode_records
 from raftalloc.raft.wal.segments import (
     FORMAT,
     HEADER_BYTES,
@@ -21,8 +21,8 @@ from raftalloc.raft.wal.segments import (
     NewerFormat,
     check_torn,
     decode_header,
-    seal_of,
-    sequence_of,
+    encode_seal,
+    parse_sequence,
 )
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from raftalloc.ports import LogDisk
 
-STOCK_JOURNAL: Final = "journal"
+PYSYNCOBJ_JOURNAL: Final = "journal"
 """File name of pysyncobj's journal, which is not supported."""
 REMEDY: Final = (
     "nothing was changed; check the disk; if a majority of the cluster is healthy without this "
@@ -47,7 +47,7 @@ class Segment:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class RecoveredLog:
     """The result of reading a WAL. Offsets refer to the last segment unless noted.
 
     Attributes:
@@ -61,14 +61,14 @@ class Found:
     """
 
     segments: list[Segment]
-    contents: Contents
-    last: int
-    last_at: int
-    last_bytes: bytes
+    contents: LogState
+    last_batch: int
+    last_batch_offset: int
+    last_batch_data: bytes
     end: int
     torn_end: int
     size: int
-    sealed_at: int
+    seal_offset: int
 
 
 def check_directory(disk: LogDisk, directory: str, identity: Identity | None) -> list[Segment]:
@@ -77,14 +77,14 @@ def check_directory(disk: LogDisk, directory: str, identity: Identity | None) ->
     All segments must belong to `identity` or, if that is None, to the same replica.
     """
     names = disk.list(directory)
-    if STOCK_JOURNAL in names:
+    if PYSYNCOBJ_JOURNAL in names:
         raise DataDirectoryError(
-            f"{directory}/{STOCK_JOURNAL}: unsupported log format from an older raftalloc; "
+            f"{directory}/{PYSYNCOBJ_JOURNAL}: unsupported log format from an older raftalloc; "
             "nothing was changed; use that version, or another data directory"
         )
     segments: list[Segment] = []
     for name in names:
-        sequence = sequence_of(name)
+        sequence = parse_sequence(name)
         if sequence is None:
             continue
         path = f"{directory}/{name}"
@@ -92,7 +92,7 @@ def check_directory(disk: LogDisk, directory: str, identity: Identity | None) ->
         _check_identity(path, header, identity)
         identity = header.identity
         if header.sequence != sequence:
-            raise _refusal(path, Damage(0, f"the file holds segment {header.sequence}"))
+            raise _corruption_error(path, Damage(0, f"the file holds segment {header.sequence}"))
         if segments and sequence != segments[-1].header.sequence + 1:
             missing = segments[-1].header.sequence + 1
             raise DataDirectoryError(f"{directory}: segment {missing} is missing; {REMEDY}")
@@ -105,7 +105,7 @@ def read_log(
     directory: str,
     identity: Identity | None,
     visit: Callable[[Segment, int, int, list[Record]], None] | None = None,
-) -> Found | None:
+) -> RecoveredLog | None:
     """Read the whole log, or return None if it has no segments. Raises `DataDirectoryError`.
 
     `visit` is called with the segment, offset, number and records of each batch.
@@ -114,7 +114,7 @@ def read_log(
     if not segments:
         return None
     first = segments[0].header
-    contents = Contents(
+    contents = LogState(
         start=first.next_index,
         base=first.base,
         base_term=first.base_term,
@@ -125,41 +125,41 @@ def read_log(
         incarnation=first.incarnation,
         promise=first.promise,
     )
-    number, sealed_at = first.batch, 0
-    for segment, after in zip(segments, [*segments[1:], None], strict=True):
-        scan = _Scan(segment, contents, number, visit)
+    number, seal_offset = first.batch, 0
+    for segment, next_segment in zip(segments, [*segments[1:], None], strict=True):
+        scan = _SegmentScanner(segment, contents, number, visit)
         try:
             data = _read_whole(disk, segment.path)
-            scan.run(data, None if after is None else after.header.batch)
+            scan.run(data, None if next_segment is None else next_segment.header.batch)
         except Damage as damage:
-            raise _refusal(segment.path, damage) from damage
+            raise _corruption_error(segment.path, damage) from damage
         number = scan.number
-        sealed_at = sealed_at if after is None else scan.end
+        seal_offset = seal_offset if next_segment is None else scan.end
     if contents.start > contents.base:
         raise DataDirectoryError(
             f"{directory}: entries {contents.base}..{contents.start - 1} are missing, "
             f"in segments before {first.sequence}; {REMEDY}"
         )
-    return Found(
+    return RecoveredLog(
         segments=segments,
         contents=contents,
-        last=number,
-        last_at=scan.last_at,
-        last_bytes=data[scan.last_at : scan.end] if scan.last_at else b"",
+        last_batch=number,
+        last_batch_offset=scan.last_batch_offset,
+        last_batch_data=data[scan.last_batch_offset : scan.end] if scan.last_batch_offset else b"",
         end=scan.end,
         torn_end=scan.torn_end,
         size=len(data),
-        sealed_at=sealed_at,
+        seal_offset=seal_offset,
     )
 
 
-class _Scan:
+class _SegmentScanner:
     """Applies the batches of one segment to a `LogState`."""
 
     def __init__(
         self,
         segment: Segment,
-        contents: Contents,
+        contents: LogState,
         number: int,
         visit: Callable[[Segment, int, int, list[Record]], None] | None,
     ) -> None:
@@ -167,7 +167,7 @@ class _Scan:
         self._contents = contents
         self._visit = visit
         self.number = number
-        self.last_at = 0
+        self.last_batch_offset = 0
         self.end = HEADER_BYTES
         self.torn_end = HEADER_BYTES
 
@@ -182,13 +182,13 @@ class _Scan:
             )
         while self.end < len(data) and self.number != last_of_segment:
             try:
-                self._batch(data)
+                self._read_batch(data)
             except Damage:
                 if data.endswith(bytes(len(data) - self.end)):
                     break  # unused preallocated space
                 if last_of_segment is not None:
                     raise
-                self._check_last(data)
+                self._check_not_sealed(data)
                 check_torn(data, self.end, self.number + 1, self._segment.header)
                 self.torn_end = len(data.rstrip(b"\0"))
                 return
@@ -196,28 +196,28 @@ class _Scan:
         if last_of_segment is not None and self.number != last_of_segment:
             raise Damage(self.end, f"batches {self.number + 1}..{last_of_segment} are missing")
 
-    def _check_last(self, data: bytes) -> None:
+    def _check_not_sealed(self, data: bytes) -> None:
         """Raise `Damage` if the last segment is sealed, which means its successor is lost."""
         header = self._segment.header
-        if data.startswith(seal_of(header), self.end):
+        if data.startswith(encode_seal(header), self.end):
             following = header.sequence + 1
             raise Damage(self.end, f"the next segment, {following}, is missing")
 
-    def _batch(self, data: bytes) -> None:
-        at, header = self.end, self._segment.header
+    def _read_batch(self, data: bytes) -> None:
+        offset, header = self.end, self._segment.header
         seed, nonce = header.seed, header.nonce
-        number, length = decode_head(data, at, seed=seed, nonce=nonce)
-        records = decode_records(data, at, length, seed=seed, nonce=nonce)
+        number, length = decode_batch_header(data, offset, seed=seed, nonce=nonce)
+        records = decode_records(data, offset, length, seed=seed, nonce=nonce)
         if number != self.number + 1:
-            raise Damage(at, f"batch {number} follows batch {self.number}")
+            raise Damage(offset, f"batch {number} follows batch {self.number}")
         try:
-            self._contents.add(records)
+            self._contents.apply_records(records)
         except Impossible as error:
             # The checksums are valid, so this is not a torn write and must not be discarded.
-            raise _refusal(self._segment.path, Damage(at, str(error))) from error
+            raise _corruption_error(self._segment.path, Damage(offset, str(error))) from error
         if self._visit is not None:
-            self._visit(self._segment, at, number, records)
-        self.number, self.last_at, self.end = number, at, at + length
+            self._visit(self._segment, offset, number, records)
+        self.number, self.last_batch_offset, self.end = number, offset, offset + length
 
 
 def _read_header(disk: LogDisk, path: str) -> Header:
@@ -230,7 +230,7 @@ def _read_header(disk: LogDisk, path: str) -> Header:
             "nothing was changed; use a newer raftalloc"
         ) from error
     except Damage as damage:
-        raise _refusal(path, damage) from damage
+        raise _corruption_error(path, damage) from damage
     finally:
         file.close()
 
@@ -252,5 +252,5 @@ def _check_identity(path: str, header: Header, identity: Identity | None) -> Non
     )
 
 
-def _refusal(path: str, damage: Damage) -> DataDirectoryError:
+def _corruption_error(path: str, damage: Damage) -> DataDirectoryError:
     return DataDirectoryError(f"{path}: offset {damage.offset}: {damage.problem}; {REMEDY}")

@@ -21,20 +21,20 @@ import msgpack
 from google_crc32c import value
 
 from raftalloc.raft.wal.records import (
-    HEAD_BYTES,
+    BATCH_HEADER_BYTES,
     NONCE_BYTES,
     SEAL,
     Damage,
-    decode_head,
+    decode_batch_header,
     encode_record,
 )
 
 FORMAT: Final = 1
 MAGIC: Final = b"raftalog"
 SUFFIX: Final = ".wal"
-UNFINISHED: Final = ".tmp"
+TEMP_SUFFIX: Final = ".tmp"
 HEADER_BYTES: Final = 4096
-SEAL_BYTES: Final = HEAD_BYTES
+SEAL_BYTES: Final = BATCH_HEADER_BYTES
 SECTOR: Final = 512
 """The unit that a disk writes atomically, in bytes."""
 _PREFIX: Final = struct.Struct("<8sII")
@@ -93,18 +93,18 @@ class Header:
         return int(value(self.nonce))
 
 
-def name_of(sequence: int) -> str:
+def segment_name(sequence: int) -> str:
     """Return a segment's file name, zero-padded so that names sort numerically."""
     return f"{sequence:020d}{SUFFIX}"
 
 
-def sequence_of(name: str) -> int | None:
+def parse_sequence(name: str) -> int | None:
     """Return the sequence number in a file name, or None if it is not a segment."""
     stem = name.removesuffix(SUFFIX)
     return int(stem) if stem != name and len(stem) == 20 and stem.isdecimal() else None
 
 
-def nonce_of(token: bytes) -> bytes:
+def make_nonce(token: bytes) -> bytes:
     """Replace the zero bytes in `token`, so that a nonce never looks like unwritten space."""
     assert len(token) == NONCE_BYTES
     return bytes(byte or 1 for byte in token)
@@ -119,7 +119,7 @@ def encode_header(header: Header) -> bytes:
     return data.ljust(HEADER_BYTES, b"\0")
 
 
-def seal_of(header: Header) -> bytes:
+def encode_seal(header: Header) -> bytes:
     """Encode the record that marks this segment as having a successor."""
     return encode_record((SEAL, header.sequence + 1, 0, header.nonce), header.seed)
 
@@ -128,26 +128,26 @@ def decode_header(data: bytes) -> Header:
     """Decode and verify a header. Raises `NewerFormat` or `Damage`."""
     if len(data) < HEADER_BYTES:
         raise Damage(0, "truncated segment header")
-    magic, found, length = _PREFIX.unpack_from(data)
+    magic, version, length = _PREFIX.unpack_from(data)
     if magic != MAGIC:
         raise Damage(0, "not a Raft log segment")
     if value(data[: _PREFIX.size]) != _CRC.unpack_from(data, _PREFIX.size)[0]:
         raise Damage(0, "segment header prefix checksum mismatch")
-    if found > FORMAT:
-        raise NewerFormat(found)
+    if version > FORMAT:
+        raise NewerFormat(version)
     body = data[_BODY_AT : _BODY_AT + length]
-    after = _BODY_AT + length
-    if after + _CRC.size > HEADER_BYTES or value(body) != _CRC.unpack_from(data, after)[0]:
+    body_end = _BODY_AT + length
+    if body_end + _CRC.size > HEADER_BYTES or value(body) != _CRC.unpack_from(data, body_end)[0]:
         raise Damage(_BODY_AT, "segment header checksum mismatch")
-    if data[after + _CRC.size : HEADER_BYTES].strip(b"\0"):
-        raise Damage(after + _CRC.size, "non-zero padding in the segment header")
+    if data[body_end + _CRC.size : HEADER_BYTES].strip(b"\0"):
+        raise Damage(body_end + _CRC.size, "non-zero padding in the segment header")
     try:
         return Header(**msgpack.unpackb(body))
     except (ValueError, TypeError) as error:
         raise Damage(_BODY_AT, f"cannot decode the segment header ({error})") from error
 
 
-def check_torn(data: bytes, at: int, number: int, header: Header) -> None:
+def check_torn(data: bytes, offset: int, number: int, header: Header) -> None:
     """Raise `Damage` unless the unreadable batch at `offset` is a torn final write.
 
     A batch is torn if no later batch follows it and one of its sectors is all zeros, since segments
@@ -156,23 +156,23 @@ def check_torn(data: bytes, at: int, number: int, header: Header) -> None:
     write.
     """
     seed, nonce = header.seed, header.nonce
-    found = data.find(nonce, at)
-    while found >= 0:
-        start = found - (HEAD_BYTES - NONCE_BYTES)
-        if start > at and _number_at(data, start, seed, nonce) > number:
-            raise Damage(at, f"corrupt batch, followed by a valid batch at offset {start}")
-        found = data.find(nonce, found + 1)
+    nonce_offset = data.find(nonce, offset)
+    while nonce_offset >= 0:
+        start = nonce_offset - (BATCH_HEADER_BYTES - NONCE_BYTES)
+        if start > offset and _batch_number_at(data, start, seed, nonce) > number:
+            raise Damage(offset, f"corrupt batch, followed by a valid batch at offset {start}")
+        nonce_offset = data.find(nonce, nonce_offset + 1)
     try:
-        _, length = decode_head(data, at, seed=seed, nonce=nonce)
+        _, length = decode_batch_header(data, offset, seed=seed, nonce=nonce)
     except Damage:
-        length = HEAD_BYTES
-    if not _has_unwritten_sector(data, at, min(at + length, len(data))):
-        raise Damage(at, "corrupt batch: every sector was written, so it is not a torn write")
+        length = BATCH_HEADER_BYTES
+    if not _has_unwritten_sector(data, offset, min(offset + length, len(data))):
+        raise Damage(offset, "corrupt batch: every sector was written, so it is not a torn write")
 
 
-def _number_at(data: bytes, at: int, seed: int, nonce: bytes) -> int:
+def _batch_number_at(data: bytes, offset: int, seed: int, nonce: bytes) -> int:
     try:
-        return decode_head(data, at, seed=seed, nonce=nonce)[0]
+        return decode_batch_header(data, offset, seed=seed, nonce=nonce)[0]
     except Damage:
         return -1
 
@@ -180,8 +180,8 @@ def _number_at(data: bytes, at: int, seed: int, nonce: bytes) -> int:
 def _has_unwritten_sector(data: bytes, begin: int, end: int) -> bool:
     position = begin
     while position < end:
-        after = min(end, position // SECTOR * SECTOR + SECTOR)
-        if not data[position:after].strip(b"\0"):
+        sector_end = min(end, position // SECTOR * SECTOR + SECTOR)
+        if not data[position:sector_end].strip(b"\0"):
             return True
-        position = after
+        position = sector_end
     return False

@@ -19,55 +19,55 @@ from raftalloc.raft.wal.recovery import Segment
 from raftalloc.raft.wal.segments import (
     HEADER_BYTES,
     SEAL_BYTES,
-    UNFINISHED,
+    TEMP_SUFFIX,
     Header,
     Identity,
     encode_header,
-    name_of,
-    nonce_of,
-    seal_of,
+    encode_seal,
+    make_nonce,
+    segment_name,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftalloc.ports import LogDisk, LogFile
-    from raftalloc.raft.wal.log_state import Contents
-    from raftalloc.raft.wal.recovery import Found
+    from raftalloc.raft.wal.log_state import LogState
+    from raftalloc.raft.wal.recovery import RecoveredLog
 
 FIRST_SEGMENT_BYTES: Final = 1 << 20
 """Segments double from this size up to the configured limit, so a small log uses little space."""
 
 
 @dataclass(slots=True)
-class Write:
+class BatchWrite:
     """A planned write of one batch.
 
     If the batch does not fit, `new_segment` is created for it, and `seal` is written at
     `seal_offset` in the previous segment, if any.
     """
 
-    appender: Appender
+    writer: SegmentWriter
     offset: int
     content: bytes
-    begins: Segment | None
+    new_segment: Segment | None
     size: int
     seal: bytes = b""
-    seal_at: int = 0
-    drops: list[Segment] = field(default_factory=list)
+    seal_offset: int = 0
+    obsolete_segments: list[Segment] = field(default_factory=list)
     error: OSError | None = None
 
     def run(self) -> None:
         """Write and sync the batch. After an `OSError`, no further write is allowed."""
         try:
-            self.appender.write(self)
+            self.writer.write(self)
         except OSError as error:
             self.error = error
             raise
 
 
 @dataclass(frozen=True, slots=True)
-class _Before:
+class _HeaderState:
     """The log's state after the previous batch, for the next segment header."""
 
     next_index: int = 1
@@ -81,7 +81,7 @@ class _Before:
     promise: bytes = b""
 
 
-class Appender:
+class SegmentWriter:
     """Tracks the write position and rotates segments."""
 
     def __init__(
@@ -101,60 +101,60 @@ class Appender:
         self._file: LogFile | None = None
         self._offset = 0
         self._size = 0
-        self._before = _Before()
-        self._seeded: Header | None = None
+        self._header_state = _HeaderState()
+        self._seed_header: Header | None = None
         self._seed = 0
         self.batch = 0
         self.segments: list[Segment] = []
 
-    def resume(self, found: Found) -> None:
+    def resume(self, recovered: RecoveredLog) -> None:
         """Make a recovered log durable and prepare to append to it. Raises `OSError`.
 
         After a crash or failed sync, the last batch may exist only in the page cache. It is
         rewritten because a sync alone skips pages marked clean. A torn write is zeroed so that its
         remains cannot follow later batches.
         """
-        self.segments = list(found.segments)
-        self._file = file = self._disk.open(found.segments[-1].path, writable=True)
-        if found.torn_end > found.end:
-            file.write_at(found.end, bytes(found.torn_end - found.end))
-        if found.last_at:
-            file.write_at(found.last_at, found.last_bytes)
+        self.segments = list(recovered.segments)
+        self._file = file = self._disk.open(recovered.segments[-1].path, writable=True)
+        if recovered.torn_end > recovered.end:
+            file.write_at(recovered.end, bytes(recovered.torn_end - recovered.end))
+        if recovered.last_batch_offset:
+            file.write_at(recovered.last_batch_offset, recovered.last_batch_data)
         file.sync()
         self._disk.sync_directory(self._directory)
-        if found.sealed_at:
-            self._seal_again(found.segments[-2], found.sealed_at)
-        self._offset, self._size, self.batch = found.end, found.size, found.last
-        self._remember(found.contents)
+        if recovered.seal_offset:
+            self._reseal(recovered.segments[-2], recovered.seal_offset)
+        self._offset, self._size, self.batch = recovered.end, recovered.size, recovered.last_batch
+        self._save_header_state(recovered.contents)
 
-    def _seal_again(self, segment: Segment, at: int) -> None:
+    def _reseal(self, segment: Segment, offset: int) -> None:
         """Rewrite a seal, which a crash or an older version may have omitted."""
         file = self._disk.open(segment.path, writable=True)
         try:
-            file.write_at(at, seal_of(segment.header))
+            file.write_at(offset, encode_seal(segment.header))
             file.sync()
         finally:
             file.close()
 
-    def plan(self, records: list[Record], after: Contents) -> Write:
+    def plan(self, records: list[Record], state_after: LogState) -> BatchWrite:
         """Encode and position the next batch. `state_after` must already include `records`."""
         length = batch_bytes(records)
-        begins: Segment | None = None
-        seal, seal_at = b"", self._offset
+        new_segment: Segment | None = None
+        seal, seal_offset = b"", self._offset
         if self._offset + length + SEAL_BYTES > self._size:
-            seal = seal_of(self.segments[-1].header) if self.segments else b""
-            begins = self._next_segment(length)
+            seal = encode_seal(self.segments[-1].header) if self.segments else b""
+            new_segment = self._next_segment(length)
         header = self.segments[-1].header
         self.batch += 1
-        if header is not self._seeded:
-            self._seeded, self._seed = header, header.seed
+        if header is not self._seed_header:
+            self._seed_header, self._seed = header, header.seed
         content = encode_batch(
             self.batch, records, seed=self._seed, nonce=header.nonce, length=length
         )
         assert len(content) == length
-        write = Write(self, self._offset, content, begins, self._size, seal, seal_at)
+        write = BatchWrite(self, self._offset, content, new_segment, self._size, seal, seal_offset)
         self._offset += length
-        self._remember(after)
+        self._save_header_state(state_after)
         return write
 
     def drop_below(self, index: int) -> list[Segment]:
@@ -176,28 +176,28 @@ class Appender:
             self._file.close()
             self._file = None
 
-    def write(self, write: Write) -> None:
+    def write(self, write: BatchWrite) -> None:
         """Perform a planned write and delete its obsolete segments."""
-        if write.begins is not None:
-            self._begin(write.begins, write)
+        if write.new_segment is not None:
+            self._rotate(write.new_segment, write)
         assert self._file is not None
         self._file.write_at(write.offset, write.content)
         self._file.sync()
-        for segment in write.drops:
+        for segment in write.obsolete_segments:
             self._disk.remove(segment.path)
             # Sync each removal so that a crash cannot leave a gap between segments.
             self._disk.sync_directory(self._directory)
 
-    def _begin(self, segment: Segment, write: Write) -> None:
-        unfinished = segment.path + UNFINISHED
-        file = self._disk.create(unfinished, write.size)
+    def _rotate(self, segment: Segment, write: BatchWrite) -> None:
+        temp_path = segment.path + TEMP_SUFFIX
+        file = self._disk.create(temp_path, write.size)
         try:
             file.write_at(0, encode_header(segment.header))
             file.sync()
-            self._disk.rename(unfinished, segment.path)
+            self._disk.rename(temp_path, segment.path)
             self._disk.sync_directory(self._directory)
             if self._file is not None:
-                self._file.write_at(write.seal_at, write.seal)
+                self._file.write_at(write.seal_offset, write.seal)
                 self._file.sync()
         except BaseException:
             file.close()
@@ -207,33 +207,33 @@ class Appender:
         self._file = file
 
     def _next_segment(self, length: int) -> Segment:
-        before, identity = self._before, self._identity
+        state, identity = self._header_state, self._identity
         sequence = self.segments[-1].header.sequence + 1 if self.segments else 1
         header = Header(
             cluster_id=identity.cluster_id,
             replica_id=identity.replica_id,
             sequence=sequence,
             batch=self.batch,
-            next_index=before.next_index,
-            base=before.base,
-            base_term=before.base_term,
-            base_members=before.base_members,
-            current_term=before.current_term,
-            vote=before.vote,
-            commit=before.commit,
-            incarnation=before.incarnation,
-            promise=before.promise,
-            nonce=nonce_of(self._token(NONCE_BYTES)),
+            next_index=state.next_index,
+            base=state.base,
+            base_term=state.base_term,
+            base_members=state.base_members,
+            current_term=state.current_term,
+            vote=state.vote,
+            commit=state.commit,
+            incarnation=state.incarnation,
+            promise=state.promise,
+            nonce=make_nonce(self._token(NONCE_BYTES)),
         )
-        segment = Segment(posixpath.join(self._directory, name_of(sequence)), header)
+        segment = Segment(posixpath.join(self._directory, segment_name(sequence)), header)
         self.segments.append(segment)
         wanted = max(FIRST_SEGMENT_BYTES, 2 * self._size)
         self._size = max(min(wanted, self._segment_bytes), HEADER_BYTES + length + SEAL_BYTES)
         self._offset = HEADER_BYTES
         return segment
 
-    def _remember(self, contents: Contents) -> None:
-        self._before = _Before(
+    def _save_header_state(self, contents: LogState) -> None:
+        self._header_state = _HeaderState(
             next_index=contents.next_index,
             base=contents.base,
             base_term=contents.base_term,

@@ -28,136 +28,144 @@ from raftalloc.core.model.events import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.model.commands import Asked
-    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.commands import CommandEnvelope
+    from raftalloc.core.model.events import EventRecord
 
-_ATTEMPTS: Final = ("KEY_EXPIRED", "KEY_REUSED", "KEYS_EXHAUSTED")
+_IDEMPOTENCY_CODES: Final = ("KEY_EXPIRED", "KEY_REUSED", "KEYS_EXHAUSTED")
 """Rejection codes that concern the idempotency key and not the request itself."""
 
 
-class Following:
+class BaselineIndex:
     """Grant times, follow-up commands and no-ops of the baseline log."""
 
     def __init__(self) -> None:
         self.arrivals = 0
         """Number of requests, excluding retries. A job array counts once."""
         self._granted_ms: dict[int, int] = {}
-        self._followed: dict[int, list[tuple[int, Asked]]] = {}
-        self._idle: dict[tuple[int, int], None] = {}
-        self._bases: list[int] = []
+        self._follow_ups: dict[int, list[tuple[int, CommandEnvelope]]] = {}
+        self._no_ops: dict[tuple[int, int], None] = {}
+        self._request_ids: list[int] = []
 
-    def take(self, block: entries.Block) -> Sequence[Happened]:
+    def add_block(self, block: entries.Block) -> Sequence[EventRecord]:
         """Index the next block and return its decoded events."""
-        happened = entries.decode_events(block.events)
+        events = entries.decode_events(block.events)
         effects: dict[int, bool] = {}
-        for item in happened:
+        for item in events:
             event = item.event
             if type(event) is Granted:
                 self._granted_ms[event.allocation_id] = block.at_ms
             if type(event) is Granted or type(event) is Queued:
-                self._note_base(event.request_id)
+                self._record_request_id(event.request_id)
             elif type(event) is ReservationMade:
-                self._note_base(event.reservation_id)
+                self._record_request_id(event.reservation_id)
             if item.cause >= 0 and type(event) is not Answered:
-                attempt = type(event) is Refused and event.code in _ATTEMPTS
-                effects[item.cause] = effects.get(item.cause, False) or not attempt
-        if is_skipped(happened):
-            return happened
-        refused = {item.cause for item in happened if type(item.event) is Refused}
-        for row, asked in enumerate(entries.decode_entry(block.entry).asked):
-            self._note(block, row, asked, has_effect=effects.get(row, False), refused=refused)
-        return happened
+                is_key_error = type(event) is Refused and event.code in _IDEMPOTENCY_CODES
+                effects[item.cause] = effects.get(item.cause, False) or not is_key_error
+        if is_skipped(events):
+            return events
+        rejected = {item.cause for item in events if type(item.event) is Refused}
+        for row, envelope in enumerate(entries.decode_entry(block.entry).envelopes):
+            self._record_command(
+                block, row, envelope, has_effect=effects.get(row, False), rejected=rejected
+            )
+        return events
 
     def granted_ms(self, allocation_id: int) -> int:
         """Return the baseline grant time, or 0 if it is outside the indexed blocks."""
         return self._granted_ms.get(allocation_id, 0)
 
-    def of(self, allocation_id: int) -> Sequence[tuple[int, Asked]]:
+    def follow_ups(self, allocation_id: int) -> Sequence[tuple[int, CommandEnvelope]]:
         """Return the (time, command) pairs that acted on an allocation, in order."""
-        return self._followed.get(allocation_id, ())
+        return self._follow_ups.get(allocation_id, ())
 
-    def is_idle(self, index: int, row: int) -> bool:
+    def is_no_op(self, index: int, row: int) -> bool:
         """Return whether a baseline command was a retry or a rejected change."""
-        return (index, row) in self._idle
+        return (index, row) in self._no_ops
 
-    def base_of(self, number: int) -> int:
+    def owning_request(self, baseline_id: int) -> int:
         """Return the request or reservation that owns an id: the highest one not above it."""
-        place = bisect_right(self._bases, number)
-        return self._bases[place - 1] if place else number
+        position = bisect_right(self._request_ids, baseline_id)
+        return self._request_ids[position - 1] if position else baseline_id
 
-    def _note_base(self, number: int) -> None:
+    def _record_request_id(self, baseline_id: int) -> None:
         # Ids increase, but a queued request reappears out of order when it is granted.
-        if not self._bases or number > self._bases[-1]:
-            self._bases.append(number)
+        if not self._request_ids or baseline_id > self._request_ids[-1]:
+            self._request_ids.append(baseline_id)
 
-    def _note(
-        self, block: entries.Block, row: int, asked: Asked, *, has_effect: bool, refused: set[int]
+    def _record_command(
+        self,
+        block: entries.Block,
+        row: int,
+        envelope: CommandEnvelope,
+        *,
+        has_effect: bool,
+        rejected: set[int],
     ) -> None:
-        command = asked.command
+        command = envelope.command
         allocation_id = getattr(command, "allocation_id", 0)
         if isinstance(command, Tick):
             return
         if allocation_id:
-            if not has_effect or row in refused:
-                self._idle[block.index, row] = None
+            if not has_effect or row in rejected:
+                self._no_ops[block.index, row] = None
             else:
-                self._followed.setdefault(allocation_id, []).append((block.at_ms, asked))
-        elif isinstance(command, ApplyQuotas) and row in refused:
-            self._idle[block.index, row] = None
+                self._follow_ups.setdefault(allocation_id, []).append((block.at_ms, envelope))
+        elif isinstance(command, ApplyQuotas) and row in rejected:
+            self._no_ops[block.index, row] = None
         elif isinstance(command, Allocate | Reserve):
             if not has_effect:
-                self._idle[block.index, row] = None
+                self._no_ops[block.index, row] = None
             elif isinstance(command, Allocate):
                 self.arrivals += 1
 
 
-def is_skipped(happened: Sequence[Happened]) -> bool:
+def is_skipped(events: Sequence[EventRecord]) -> bool:
     """Return whether the entry was skipped. Such an entry may not even be decodable."""
-    return any(type(item.event) is EntrySkipped for item in happened)
+    return any(type(item.event) is EntrySkipped for item in events)
 
 
-class Again:
+class RequeueTracker:
     """Tracks requeued victims in both the baseline and the counterfactual run."""
 
     def __init__(self) -> None:
-        self._victims_there: dict[int, int] = {}
-        self._became: dict[int, int] = {}
-        self._numbers: dict[int, int] = {}
-        self._waiting: dict[int, int] = {}
+        self._baseline_victims: dict[int, int] = {}
+        self._requeued_as: dict[int, int] = {}
+        self._baseline_ids: dict[int, int] = {}
+        self._pending: dict[int, int] = {}
 
-    def lived(self, happened: Sequence[Happened]) -> None:
+    def add_baseline_events(self, events: Sequence[EventRecord]) -> None:
         """Record the requeues among baseline events."""
-        for item in happened:
+        for item in events:
             if type(item.event) is Queued and item.event.again_of:
-                self._victims_there[item.event.request_id] = item.event.again_of
+                self._baseline_victims[item.event.request_id] = item.event.again_of
 
-    def victim_of(self, number: int) -> int:
+    def baseline_victim(self, baseline_id: int) -> int:
         """Return the victim that a baseline request was requeued from, or 0."""
-        return self._victims_there.get(number, 0)
+        return self._baseline_victims.get(baseline_id, 0)
 
-    def is_here(self, allocation_id: int, number: int) -> None:
+    def link(self, allocation_id: int, baseline_id: int) -> None:
         """Associate a counterfactual allocation with its baseline id."""
-        self._numbers[allocation_id] = number
+        self._baseline_ids[allocation_id] = baseline_id
 
-    def waits(self, event: Queued, same_below: int) -> int:
+    def on_requeued(self, event: Queued, shared_id_limit: int) -> int:
         """Record a counterfactual requeue; return its baseline id, or 0 if unknown or repeated."""
-        if event.again_of in self._became:
+        if event.again_of in self._requeued_as:
             return 0
-        self._became[event.again_of] = event.request_id
-        unchanged = event.again_of if event.again_of < same_below else 0
-        number = self._numbers.get(event.again_of, unchanged)
-        self._waiting[event.request_id] = number
-        return number
+        self._requeued_as[event.again_of] = event.request_id
+        unchanged = event.again_of if event.again_of < shared_id_limit else 0
+        baseline_id = self._baseline_ids.get(event.again_of, unchanged)
+        self._pending[event.request_id] = baseline_id
+        return baseline_id
 
-    def started(self, event: Granted) -> int:
+    def on_granted(self, event: Granted) -> int:
         """Return the baseline id if this grant restarts a requeued victim, else 0."""
-        number = self._waiting.pop(event.request_id, 0)
-        if number:
-            self._numbers[event.allocation_id] = number
-        return number
+        baseline_id = self._pending.pop(event.request_id, 0)
+        if baseline_id:
+            self._baseline_ids[event.allocation_id] = baseline_id
+        return baseline_id
 
-    def latest(self, allocation_id: int) -> int:
+    def current_id(self, allocation_id: int) -> int:
         """Follow a counterfactual allocation through all its requeues to its current id."""
-        while allocation_id in self._became:
-            allocation_id = self._became[allocation_id]
+        while allocation_id in self._requeued_as:
+            allocation_id = self._requeued_as[allocation_id]
         return allocation_id

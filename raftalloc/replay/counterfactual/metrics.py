@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.analytics.fairness import Shares, jain_ppm
+from raftalloc.analytics.fairness import DominantShares, jain_ppm
 from raftalloc.analytics.tally import Tally
 from raftalloc.core.model.commands import PRIORITY_NAMES, Allocate
 from raftalloc.core.model.events import Refused
@@ -14,51 +14,51 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.core.model.commands import Entry
-    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.events import EventRecord
     from raftalloc.core.state.root import State
 
 MILLION: Final = 1_000_000
-ALL: Final = 1 << 62
+UNLIMITED: Final = 1 << 62
 
 
-class Account:
+class RunMetrics:
     """Accumulates the statistics of a run, one entry at a time."""
 
     def __init__(self, state: State) -> None:
         """Start from `state`. Its allocations count as usage but not as grants."""
         self._tally = Tally()
-        self._shares = Shares()
+        self._shares = DominantShares()
         if state.now_ms:
             self._tally.usage.advance(state.now_ms)
             self._shares.advance(state.now_ms)
-        for node in views.nodes(state, limit=ALL):
+        for node in views.nodes(state, limit=UNLIMITED):
             self._tally.usage.register(node.node_id, node.capacity)
-        for each in views.allocations(state, limit=ALL):
-            self._tally.begin(each.allocation_id, each.demand)
-            self._shares.begin(each.allocation_id, each.agent_type, each.demand)
+        for each in views.allocations(state, limit=UNLIMITED):
+            self._tally.seed(each.allocation_id, each.demand)
+            self._shares.seed(each.allocation_id, each.agent_type, each.demand)
 
-    def add(self, entry: Entry, happened: Sequence[Happened]) -> None:
+    def add(self, entry: Entry, events: Sequence[EventRecord]) -> None:
         """Count an entry's events, ignoring rejections of commands other than Allocate."""
-        commands = [asked.command for asked in entry.asked]
-        counts = [one.count if isinstance(one, Allocate) else 1 for one in commands]
-        told = [
+        commands = [envelope.command for envelope in entry.envelopes]
+        counts = [command.count if isinstance(command, Allocate) else 1 for command in commands]
+        counted = [
             item
-            for item in happened
+            for item in events
             if type(item.event) is not Refused
             or (item.cause >= 0 and isinstance(commands[item.cause], Allocate))
         ]
-        self._tally.add(entry.at_ms, told, counts)
-        self._shares.add(entry.at_ms, happened)
+        self._tally.add(entry.at_ms, counted, counts)
+        self._shares.add(entry.at_ms, events)
 
     def finish(self, at_ms: int) -> None:
         """Close the measurement interval at `at_ms`."""
         self._tally.usage.advance(at_ms)
-        self._tally.usage.close_mean()
+        self._tally.usage.freeze_mean()
         self._shares.advance(at_ms)
 
-    def figures(self, state: State) -> dict[str, object]:
+    def summarize(self, state: State) -> dict[str, object]:
         """Return JSON statistics for the final `state`: times in seconds, shares in 0..1."""
-        rows = views.waiting_requests(state, limit=ALL)
+        rows = views.pending_requests(state, limit=UNLIMITED)
         tally, usage = self._tally, self._tally.usage
         dominant = self._shares.dominant_ppm(usage.capacity_ms())
         return {
@@ -70,7 +70,8 @@ class Account:
             "ended": dict(sorted(tally.ended.items())),
             "preempted": tally.preempted,
             "waits_s": {
-                PRIORITY_NAMES[each]: self._waits(each) for each in tally.waits.priorities()
+                PRIORITY_NAMES[each]: self._summarize_waits(each)
+                for each in tally.waits.priorities()
             },
             "utilisation": {kind: usage.mean_ppm(kind) / MILLION for kind in usage.kinds()},
             "fairness": {
@@ -79,7 +80,7 @@ class Account:
             },
         }
 
-    def _waits(self, priority: int) -> dict[str, float]:
+    def _summarize_waits(self, priority: int) -> dict[str, float]:
         waits = self._tally.waits
         return {
             "granted": waits.count(priority),

@@ -6,12 +6,12 @@ import json
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.analytics.waits import Waits
-from raftalloc.core.decide.quotas import as_it_is, ruled
+from raftalloc.analytics.waits import WaitHistogram
+from raftalloc.core.decide.quotas import current_quota_node, with_adjustment
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.events import Granted
-from raftalloc.core.model.quantities import scale_of
+from raftalloc.core.model.quantities import unit_scale
 from raftalloc.server.convert import quotas
 from raftalloc.server.convert.events import detail_json
 
@@ -20,57 +20,58 @@ if TYPE_CHECKING:
 
     from raftalloc.api.v1 import quotas_pb2
     from raftalloc.core.model.adjustments import Adjustment
-    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.events import EventRecord
     from raftalloc.core.state.root import State
 
-TOLD_MAX: Final = 1_000
+LISTED_EVENTS_MAX: Final = 1_000
 """Maximum adjustment events listed in a report. Further firings are only counted."""
 
 
 @dataclass(frozen=True, slots=True)
-class Trial:
+class QuotaTrial:
     """A rule to add to a quota, replacing any rule of the same name."""
 
     quota: str
     rule: Adjustment
 
     @classmethod
-    def of(cls, quota: str, rule: quotas_pb2.Adjustment) -> Trial:
+    def from_proto(cls, quota: str, rule: quotas_pb2.Adjustment) -> QuotaTrial:
         """Build a trial from an API message. Raise InvalidRequest if the rule is invalid."""
-        return cls(quota, quotas.adjustments("rule", [rule])[0])
+        return cls(quota, quotas.parse_adjustments("rule", [rule])[0])
 
-    def missing(self, state: State) -> ApplyQuotas | None:
+    def install_command(self, state: State) -> ApplyQuotas | None:
         """Return a command that adds the rule; None if it is present or the quota is absent."""
-        node = as_it_is(state, self.quota)
+        node = current_quota_node(state, self.quota)
         if node is None or self.rule in node.allowance.adjustments:
             return None
-        return ApplyQuotas((ruled(node, self.rule),))
+        return ApplyQuotas((with_adjustment(node, self.rule),))
 
-    def changed(self, command: ApplyQuotas) -> ApplyQuotas:
+    def preserve_rule(self, command: ApplyQuotas) -> ApplyQuotas:
         """Rewrite a baseline quota change so that it keeps the rule."""
         nodes = (
-            ruled(node, self.rule) if node.name == self.quota else node for node in command.nodes
+            with_adjustment(node, self.rule) if node.name == self.quota else node
+            for node in command.nodes
         )
         return replace(command, nodes=tuple(nodes))
 
 
-class QuotaFigures:
+class QuotaMetrics:
     """Accumulates one run's statistics for a quota and its descendants."""
 
     def __init__(self, quota: str) -> None:
         self.seen = False
         """Whether the quota existed at any point."""
         self._quota = quota
-        self._waits = Waits()
+        self._waits = WaitHistogram()
         self._used: dict[str, int] = {}
-        self._sums: dict[str, int] = {}
+        self._usage_integrals: dict[str, int] = {}
         self._since_ms = self._now_ms = 0
-        self._told: list[dict[str, Any]] = []
+        self._adjustment_events: list[dict[str, Any]] = []
         self._fired = 0
 
-    def add(self, state: State, happened: Sequence[Happened]) -> None:
+    def add(self, state: State, events: Sequence[EventRecord]) -> None:
         """Record an entry's events, given the state after it."""
-        self.finish(state.now_ms)
+        self.advance(state.now_ms)
         quotas = state.quotas
         row = quotas.row(self._quota)
         if row < 0:
@@ -78,50 +79,52 @@ class QuotaFigures:
             return
         self.seen = True
         self._used = {
-            name: quotas.taken(row, column) for column, name in enumerate(state.kinds.names)
+            name: quotas.charged(row, column) for column, name in enumerate(state.kinds.names)
         }
-        for item in happened:
+        for item in events:
             event = item.event
             if isinstance(event, Granted):
-                if quotas.is_below(quotas.charged_row(event.agent_type), row):
+                if quotas.in_subtree(quotas.charged_row(event.agent_type), row):
                     self._waits.add(0, event.waited_ms)
             elif isinstance(event, QuotaAdjusted | AdjustmentEnded) and event.quota == self._quota:
                 self._fired += isinstance(event, QuotaAdjusted)
-                if len(self._told) < TOLD_MAX:
+                if len(self._adjustment_events) < LISTED_EVENTS_MAX:
                     detail = json.loads(detail_json(event))
-                    self._told.append(
+                    self._adjustment_events.append(
                         {"at_ms": state.now_ms, "type": type(event).__name__, **detail}
                     )
 
-    def finish(self, now_ms: int) -> None:
+    def advance(self, now_ms: int) -> None:
         """Integrate the current usage up to `now_ms`."""
         self._since_ms = self._since_ms or now_ms
         for kind, amount in self._used.items():
-            self._sums[kind] = self._sums.get(kind, 0) + amount * (now_ms - self._now_ms)
+            self._usage_integrals[kind] = self._usage_integrals.get(kind, 0) + amount * (
+                now_ms - self._now_ms
+            )
         self._now_ms = now_ms
 
-    def figures(self, state: State) -> dict[str, Any]:
+    def summarize(self, state: State) -> dict[str, Any]:
         """Return JSON statistics: times in seconds, mean usage in whole units."""
         span_ms, waits = max(1, self._now_ms - self._since_ms), self._waits
         row = state.quotas.row(self._quota)
-        waiting = [
-            one
-            for one in state.queue.requests.values()
-            if state.quotas.is_below(state.quotas.charged_row(one.queued.agent_type), row)
+        pending = [
+            request
+            for request in state.queue.requests.values()
+            if state.quotas.in_subtree(state.quotas.charged_row(request.queued.agent_type), row)
         ]
         return {
             "granted": waits.count(0),
-            "waiting": sum(one.left for one in waiting),
+            "waiting": sum(request.remaining for request in pending),
             "waits_s": {
                 "mean": waits.mean_ms(0) / 1000,
                 "p50": waits.quantile_ms(0, 50) / 1000,
                 "p99": waits.quantile_ms(0, 99) / 1000,
             },
             "used": {
-                kind: total / span_ms / scale_of(kind)
-                for kind, total in self._sums.items()
+                kind: total / span_ms / unit_scale(kind)
+                for kind, total in self._usage_integrals.items()
                 if total
             },
             "fired": self._fired,
-            "adjusted": self._told,
+            "adjusted": self._adjustment_events,
         }

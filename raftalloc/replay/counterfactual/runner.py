@@ -20,15 +20,15 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
 from raftalloc.core.model.commands import (
-    LEAVE,
     ORDER_NAMES,
     POLICY_NAMES,
+    UNCHANGED,
     Allocate,
     ApplyQuotas,
-    Asked,
     Cancel,
     CancelReservation,
     Command,
+    CommandEnvelope,
     Entry,
     OpenSession,
     Origin,
@@ -41,17 +41,17 @@ from raftalloc.core.model.quota_spec import ANY_VERSION
 from raftalloc.core.model.rejections import UNKNOWN_QUOTA
 from raftalloc.core.query import views
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
-from raftalloc.replay.counterfactual.matching import Again, Following, is_skipped
-from raftalloc.replay.counterfactual.metrics import Account
-from raftalloc.replay.counterfactual.quota_trial import QuotaFigures, Trial
+from raftalloc.replay.counterfactual.matching import BaselineIndex, RequeueTracker, is_skipped
+from raftalloc.replay.counterfactual.metrics import RunMetrics
+from raftalloc.replay.counterfactual.quota_trial import QuotaMetrics, QuotaTrial
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.records import Outcome
     from raftalloc.core.state.root import State
-    from raftalloc.replay.counterfactual.source import History
+    from raftalloc.replay.counterfactual.source import LogSource
 
 PROPOSER: Final = "evaluation"
 ASSUMPTIONS: Final = (
@@ -63,7 +63,7 @@ ASSUMPTIONS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class Overrides:
     """The settings that differ in the counterfactual run.
 
     Attributes:
@@ -74,144 +74,155 @@ class Change:
 
     policy: int = 0
     queue: SetQueue = field(default_factory=SetQueue)
-    trial: Trial | None = None
+    trial: QuotaTrial | None = None
 
-    def wanted(self) -> dict[str, int]:
+    def queue_settings(self) -> dict[str, int]:
         """Return the overridden queue settings by name."""
         names = (item.name for item in fields(self.queue) if item.name != "initial")
         given = {name: getattr(self.queue, name) for name in names}
-        return {name: value for name, value in given.items() if value != LEAVE}
+        return {name: value for name, value in given.items() if value != UNCHANGED}
 
 
-class LivedRun:
+class BaselineRun:
     """Folds the recorded events. Call `add_block` for each block, then `finish`."""
 
     def __init__(self, state: State, chain: bytes, quota: str = "") -> None:
         """Take ownership of `state`. `quota` names a quota to report on separately."""
         self.state = state
         self.chain = chain
-        self.account = Account(state)
-        self.quota = QuotaFigures(quota)
+        self.metrics = RunMetrics(state)
+        self.quota = QuotaMetrics(quota)
 
-    def take(self, block: entries.Block, happened: Sequence[Happened]) -> None:
+    def add_block(self, block: entries.Block, records: Sequence[EventRecord]) -> None:
         """Fold one block. Raise DataDirectoryError if the hash chain is broken."""
         self.chain = entries.next_chain(self.chain, block.index, block.entry, block.events)
         if self.chain != block.chain:
             raise DataDirectoryError(f"the log is corrupt or incomplete at index {block.index}")
-        machine.fold(self.state, happened, index=block.index, at_ms=block.at_ms)
-        if not is_skipped(happened):
-            self.account.add(entries.decode_entry(block.entry), happened)
-            self.quota.add(self.state, happened)
+        machine.fold(self.state, records, index=block.index, at_ms=block.at_ms)
+        if not is_skipped(records):
+            self.metrics.add(entries.decode_entry(block.entry), records)
+            self.quota.add(self.state, records)
 
     def finish(self, at_ms: int) -> None:
         """Close the metrics at the log's end time."""
-        self.account.finish(at_ms)
-        self.quota.finish(at_ms)
+        self.metrics.finish(at_ms)
+        self.quota.advance(at_ms)
 
 
-class OtherRun:
+class CounterfactualRun:
     """Decides the recorded commands again. Call `add_block` for each block, then `finish`."""
 
-    def __init__(self, state: State, chain: bytes, change: Change, following: Following) -> None:
+    def __init__(
+        self, state: State, chain: bytes, overrides: Overrides, baseline_index: BaselineIndex
+    ) -> None:
         """Take ownership of `state`."""
         self.state = state
         self.chain = chain
         self.diverged_at = 0
         """Index of the first entry whose commands or events differ from the baseline, or 0."""
-        self.account = Account(state)
-        self._change = change
-        self._following = following
-        self._same_below = state.next_id
-        self._ids: dict[int, int] = {}
-        self._origins: dict[int, int] = {}
-        self._moved: dict[int, None] = {}
-        self._again = Again()
-        self._later: list[tuple[int, int, int, Asked]] = []
-        self._later_count = 0
-        self.quota = QuotaFigures(change.trial.quota if change.trial else "")
+        self.metrics = RunMetrics(state)
+        self._overrides = overrides
+        self._baseline = baseline_index
+        self._shared_id_limit = state.next_id
+        self._from_baseline: dict[int, int] = {}
+        self._to_baseline: dict[int, int] = {}
+        self._rescheduled: dict[int, None] = {}
+        self._requeues = RequeueTracker()
+        self._follow_up_heap: list[tuple[int, int, int, CommandEnvelope]] = []
+        self._follow_up_sequence = 0
+        self.quota = QuotaMetrics(overrides.trial.quota if overrides.trial else "")
 
-    def take(self, block: entries.Block, happened: Sequence[Happened]) -> None:
+    def add_block(self, block: entries.Block, records: Sequence[EventRecord]) -> None:
         """Decide one baseline entry again, given the events that it originally produced."""
-        if is_skipped(happened):
+        if is_skipped(records):
             if not self.diverged_at:
-                machine.fold(self.state, happened, index=block.index, at_ms=block.at_ms)
+                machine.fold(self.state, records, index=block.index, at_ms=block.at_ms)
                 self.chain = block.chain
             return
-        self._again.lived(happened)
+        self._requeues.add_baseline_events(records)
         entry = entries.decode_entry(block.entry)
-        if self._set_up(block.index, entry):
+        if self._install_overrides(block.index, entry):
             self._diverge(block.index)
         if self.diverged_at:
-            self._until(entry.at_ms)
+            self._advance_to(entry.at_ms)
             rows = [
-                (row, self._translated(block.index, row, one))
-                for row, one in enumerate(entry.asked)
+                (row, self._translate(block.index, row, envelope))
+                for row, envelope in enumerate(entry.envelopes)
             ]
-            kept = [(row, one) for row, one in rows if one is not None]
+            kept = [(row, envelope) for row, envelope in rows if envelope is not None]
         else:
-            kept = [(row, self._changed(one)) for row, one in enumerate(entry.asked)]
+            kept = [
+                (row, self._with_overrides(envelope))
+                for row, envelope in enumerate(entry.envelopes)
+            ]
         if self.diverged_at and not kept:
             return
         index = max(block.index, self.state.index + 1)
-        self._same_below = self._same_below if self.diverged_at else self.state.next_id
-        decided = Entry(entry.at_ms, entry.proposer, tuple(one for _, one in kept))
+        self._shared_id_limit = self._shared_id_limit if self.diverged_at else self.state.next_id
+        decided = Entry(entry.at_ms, entry.proposer, tuple(envelope for _, envelope in kept))
         applied, data, events = self._apply(decided, index)
         if not self.diverged_at:
             self.chain = entries.next_chain(self.chain, index, data, events)
             if data != block.entry or events != block.events:
                 self._diverge(block.index)
-        self._learn(kept, applied, happened)
+        self._map_ids(kept, applied, records)
 
     def finish(self, at_ms: int) -> None:
         """Run up to the log's end time and close the metrics."""
         if self.diverged_at:
-            self._until(at_ms + 1)
-        self.account.finish(at_ms)
-        self.quota.finish(at_ms)
+            self._advance_to(at_ms + 1)
+        self.metrics.finish(at_ms)
+        self.quota.advance(at_ms)
 
     # Applying entries
 
-    def _apply(self, entry: Entry, index: int) -> tuple[machine.Applied, bytes, bytes]:
+    def _apply(self, entry: Entry, index: int) -> tuple[machine.ApplyResult, bytes, bytes]:
         """Apply an entry through the codec, as a replica does, and update the metrics."""
         data = entries.encode_entry(entry)
         applied = machine.apply(self.state, entries.decode_entry(data), index)
-        self.account.add(entry, applied.happened)
-        self.quota.add(self.state, applied.happened)
+        self.metrics.add(entry, applied.events)
+        self.quota.add(self.state, applied.events)
         if self.diverged_at:
-            self._schedule(applied.happened, entry.at_ms)
-        return applied, data, entries.encode_events(applied.happened)
+            self._reschedule(applied.events, entry.at_ms)
+        return applied, data, entries.encode_events(applied.events)
 
-    def _until(self, at_ms: int) -> None:
+    def _advance_to(self, at_ms: int) -> None:
         """Apply the rescheduled follow-ups and ticks that are due before `at_ms`."""
         while True:
             due_ms = machine.next_due_ms(self.state) or at_ms
-            if self._later and self._later[0][0] <= min(due_ms, at_ms - 1):
-                later_ms, _, allocation_id, asked = heapq.heappop(self._later)
-                command = self._of_here(asked.command, allocation_id)
+            if self._follow_up_heap and self._follow_up_heap[0][0] <= min(due_ms, at_ms - 1):
+                follow_up_ms, _, allocation_id, envelope = heapq.heappop(self._follow_up_heap)
+                command = self._retarget(envelope.command, allocation_id)
                 if command is None:
                     continue  # The allocation has already ended.
-                self._alone(max(later_ms, self.state.now_ms), Asked(command, _plain(asked.origin)))
+                self._apply_one(
+                    max(follow_up_ms, self.state.now_ms),
+                    CommandEnvelope(command, _without_idempotency(envelope.origin)),
+                )
             elif due_ms < at_ms:
-                self._alone(max(due_ms, self.state.now_ms), Asked(Tick()))
+                self._apply_one(max(due_ms, self.state.now_ms), CommandEnvelope(Tick()))
             else:
                 return
 
-    def _alone(self, at_ms: int, asked: Asked) -> None:
-        self._apply(Entry(at_ms, PROPOSER, (asked,)), self.state.index + 1)
+    def _apply_one(self, at_ms: int, envelope: CommandEnvelope) -> None:
+        self._apply(Entry(at_ms, PROPOSER, (envelope,)), self.state.index + 1)
 
-    def _set_up(self, index: int, entry: Entry) -> bool:
+    def _install_overrides(self, index: int, entry: Entry) -> bool:
         """Apply missing queue and quota overrides ahead of requests; return whether any were."""
-        if not any(isinstance(asked.command, Allocate) for asked in entry.asked):
+        if not any(isinstance(envelope.command, Allocate) for envelope in entry.envelopes):
             return False
-        settings, wanted = self.state.queue.settings, self._change.wanted()
-        is_served = all(getattr(settings, name) == value for name, value in wanted.items())
-        rule = self._change.trial.missing(self.state) if self._change.trial else None
-        commands = (*(() if is_served else (self._change.queue,)), *((rule,) if rule else ()))
+        settings, wanted = self.state.queue.settings, self._overrides.queue_settings()
+        queue_matches = all(getattr(settings, name) == value for name, value in wanted.items())
+        rule = self._overrides.trial.install_command(self.state) if self._overrides.trial else None
+        commands = (
+            *(() if queue_matches else (self._overrides.queue,)),
+            *((rule,) if rule else ()),
+        )
         if not commands:
             return False
         at_ms = max(self.state.now_ms, entry.at_ms)
-        own = Entry(at_ms, PROPOSER, tuple(map(Asked, commands)))
-        self._apply(own, max(self.state.index + 1, index))
+        setup_entry = Entry(at_ms, PROPOSER, tuple(map(CommandEnvelope, commands)))
+        self._apply(setup_entry, max(self.state.index + 1, index))
         return True
 
     def _diverge(self, index: int) -> None:
@@ -219,49 +230,53 @@ class OtherRun:
 
     # Translating baseline commands
 
-    def _changed(self, asked: Asked) -> Asked:
+    def _with_overrides(self, envelope: CommandEnvelope) -> CommandEnvelope:
         """Rewrite a command to respect the overrides."""
-        command = asked.command
-        if isinstance(command, Allocate) and self._change.policy:
+        command = envelope.command
+        if isinstance(command, Allocate) and self._overrides.policy:
             # Explicit scorers would take precedence over the policy.
             terms = replace(command.terms, scorers=())
-            policy = self._change.policy
-            return Asked(replace(command, policy=policy, terms=terms), asked.origin)
+            policy = self._overrides.policy
+            return CommandEnvelope(replace(command, policy=policy, terms=terms), envelope.origin)
         if isinstance(command, SetQueue):
-            other = {
-                name: LEAVE
-                for name, value in self._change.wanted().items()
-                if getattr(command, name) not in (value, LEAVE)
+            masked = {
+                name: UNCHANGED
+                for name, value in self._overrides.queue_settings().items()
+                if getattr(command, name) not in (value, UNCHANGED)
             }
             # int fields only
-            return Asked(replace(command, **other), asked.origin)  # type: ignore[arg-type]
-        if isinstance(command, ApplyQuotas) and self._change.trial:
-            return Asked(self._change.trial.changed(command), asked.origin)
-        return asked
+            return CommandEnvelope(replace(command, **masked), envelope.origin)  # type: ignore[arg-type]
+        if isinstance(command, ApplyQuotas) and self._overrides.trial:
+            return CommandEnvelope(self._overrides.trial.preserve_rule(command), envelope.origin)
+        return envelope
 
-    def _translated(self, index: int, row: int, asked: Asked) -> Asked | None:
+    def _translate(self, index: int, row: int, envelope: CommandEnvelope) -> CommandEnvelope | None:
         """Adapt a command to the diverged run; return None if it is unneeded or rescheduled."""
-        asked = self._changed(asked)
-        command: Command | None = asked.command
-        if isinstance(command, Tick | OpenSession) or self._following.is_idle(index, row):
+        envelope = self._with_overrides(envelope)
+        command: Command | None = envelope.command
+        if isinstance(command, Tick | OpenSession) or self._baseline.is_no_op(index, row):
             return None
         allocation_id = getattr(command, "allocation_id", 0)
         if allocation_id:
-            is_moved = allocation_id in self._moved
-            command = None if is_moved else self._of_here(asked.command, allocation_id)
+            is_moved = allocation_id in self._rescheduled
+            command = None if is_moved else self._retarget(envelope.command, allocation_id)
         elif isinstance(command, ApplyQuotas):
-            command = as_now(command)
+            command = without_versions(command)
         elif isinstance(command, Cancel):
-            command = replace(command, request_id=self._id(command.request_id))
+            command = replace(command, request_id=self._translate_id(command.request_id))
         elif isinstance(command, CancelReservation) or (
             isinstance(command, Allocate) and command.reservation_id
         ):
-            command = replace(command, reservation_id=self._id(command.reservation_id))
-        return None if command is None else Asked(command, _plain(asked.origin))
+            command = replace(command, reservation_id=self._translate_id(command.reservation_id))
+        return (
+            None
+            if command is None
+            else CommandEnvelope(command, _without_idempotency(envelope.origin))
+        )
 
-    def _of_here(self, command: Command, allocation_id: int) -> Command | None:
+    def _retarget(self, command: Command, allocation_id: int) -> Command | None:
         """Point a command at this run's matching allocation; return None if it is not live."""
-        live = views.allocation(self.state, self._id(allocation_id))
+        live = views.allocation(self.state, self._translate_id(allocation_id))
         if live is None:
             return None
         fields: dict[str, int] = {"allocation_id": live.allocation_id}
@@ -269,104 +284,112 @@ class OtherRun:
             fields["token"] = live.token
         return replace(command, **fields)  # type: ignore[arg-type]  # the command has these fields
 
-    def _id(self, number: int) -> int:
+    def _translate_id(self, baseline_id: int) -> int:
         """Translate a baseline id to this run's id, or 0 if it has no counterpart."""
-        if number < self._same_below:
-            return self._again.latest(number)
-        victim = self._again.victim_of(number)
+        if baseline_id < self._shared_id_limit:
+            return self._requeues.current_id(baseline_id)
+        victim = self._requeues.baseline_victim(baseline_id)
         if victim:
-            return self._id(victim)
-        base = self._following.base_of(number)
-        here = self._ids.get(base)
-        return 0 if here is None else self._again.latest(here + number - base)
+            return self._translate_id(victim)
+        base = self._baseline.owning_request(baseline_id)
+        translated = self._from_baseline.get(base)
+        return (
+            0 if translated is None else self._requeues.current_id(translated + baseline_id - base)
+        )
 
-    def _learn(
+    def _map_ids(
         self,
-        kept: Sequence[tuple[int, Asked]],
-        applied: machine.Applied,
-        happened: Sequence[Happened],
+        kept: Sequence[tuple[int, CommandEnvelope]],
+        applied: machine.ApplyResult,
+        records: Sequence[EventRecord],
     ) -> None:
         """Pair the ids that both runs assigned in an entry, then reschedule its follow-ups."""
-        there = made_by(happened)
-        for (row, asked), outcome in zip(kept, applied.outcomes, strict=True):
-            if isinstance(asked.command, Allocate | Reserve) and row in there and _made(outcome):
-                self._ids[there[row]] = outcome.subject
-                self._origins[outcome.subject] = there[row]
+        baseline_ids = created_ids(records)
+        for (row, envelope), outcome in zip(kept, applied.outcomes, strict=True):
+            if (
+                isinstance(envelope.command, Allocate | Reserve)
+                and row in baseline_ids
+                and _has_id(outcome)
+            ):
+                self._from_baseline[baseline_ids[row]] = outcome.subject
+                self._to_baseline[outcome.subject] = baseline_ids[row]
         if self.diverged_at:
-            self._schedule(applied.happened, self.state.now_ms)
+            self._reschedule(applied.events, self.state.now_ms)
 
-    def _schedule(self, happened: Sequence[Happened], at_ms: int) -> None:
+    def _reschedule(self, records: Sequence[EventRecord], at_ms: int) -> None:
         """Reschedule the follow-ups of grants made at a different time than in the baseline."""
-        for item in happened:
+        for item in records:
             event = item.event
             if type(event) is Queued and event.again_of:
-                self._waits_again(event)
+                self._on_requeued(event)
             if type(event) is not Granted:
                 continue
-            started_again = self._again.started(event)
-            if started_again:
-                self._follow(started_again, at_ms)
+            restarted_id = self._requeues.on_granted(event)
+            if restarted_id:
+                self._schedule_follow_ups(restarted_id, at_ms)
                 continue
-            base = self._origins.get(event.request_id)
-            if event.request_id < self._same_below:
+            base = self._to_baseline.get(event.request_id)
+            if event.request_id < self._shared_id_limit:
                 base = event.request_id
             if base is None:
                 continue  # Not mapped yet, or never granted in the baseline.
-            number = base + event.allocation_id - event.request_id
-            self._again.is_here(event.allocation_id, number)
-            granted_ms = self._following.granted_ms(number)
-            if granted_ms and granted_ms != at_ms and number not in self._moved:
-                self._moved[number] = None
-                self._follow(number, at_ms)
+            baseline_id = base + event.allocation_id - event.request_id
+            self._requeues.link(event.allocation_id, baseline_id)
+            granted_ms = self._baseline.granted_ms(baseline_id)
+            if granted_ms and granted_ms != at_ms and baseline_id not in self._rescheduled:
+                self._rescheduled[baseline_id] = None
+                self._schedule_follow_ups(baseline_id, at_ms)
 
-    def _follow(self, number: int, at_ms: int) -> None:
+    def _schedule_follow_ups(self, baseline_id: int, at_ms: int) -> None:
         """Schedule an allocation's follow-ups at their recorded delays after `at_ms`."""
-        granted_ms = self._following.granted_ms(number)
-        for followed_ms, asked in self._following.of(number):
-            self._later_count += 1
-            when = at_ms + followed_ms - granted_ms
-            heapq.heappush(self._later, (when, self._later_count, number, asked))
+        granted_ms = self._baseline.granted_ms(baseline_id)
+        for recorded_ms, envelope in self._baseline.follow_ups(baseline_id):
+            self._follow_up_sequence += 1
+            when = at_ms + recorded_ms - granted_ms
+            heapq.heappush(
+                self._follow_up_heap, (when, self._follow_up_sequence, baseline_id, envelope)
+            )
 
-    def _waits_again(self, event: Queued) -> None:
+    def _on_requeued(self, event: Queued) -> None:
         """Drop a victim's scheduled follow-ups. They are scheduled again when it restarts."""
-        number = self._again.waits(event, self._same_below)
-        if number:
-            self._moved[number] = None
-            self._later = [each for each in self._later if each[2] != number]
-            heapq.heapify(self._later)
+        baseline_id = self._requeues.on_requeued(event, self._shared_id_limit)
+        if baseline_id:
+            self._rescheduled[baseline_id] = None
+            self._follow_up_heap = [each for each in self._follow_up_heap if each[2] != baseline_id]
+            heapq.heapify(self._follow_up_heap)
 
 
-def as_now(command: ApplyQuotas) -> ApplyQuotas:
+def without_versions(command: ApplyQuotas) -> ApplyQuotas:
     """Remove version preconditions: versions are log indices, which differ between runs."""
     nodes = tuple(replace(node, version=ANY_VERSION) for node in command.nodes)
     deleted = tuple((name, ANY_VERSION) for name, _ in command.deleted)
     return replace(command, nodes=nodes, deleted=deleted)
 
 
-def made_by(happened: Sequence[Happened]) -> dict[int, int]:
+def created_ids(records: Sequence[EventRecord]) -> dict[int, int]:
     """Map each command's index to the id of the request or reservation that it created."""
     found: dict[int, int] = {}
-    for item in happened:
+    for item in records:
         if item.cause >= 0 and item.cause not in found:
             event = item.event
-            number = getattr(event, "request_id", 0) or getattr(event, "reservation_id", 0)
-            if number and type(event).__name__ in ("Granted", "Queued", "ReservationMade"):
-                found[item.cause] = number
+            baseline_id = getattr(event, "request_id", 0) or getattr(event, "reservation_id", 0)
+            if baseline_id and type(event).__name__ in ("Granted", "Queued", "ReservationMade"):
+                found[item.cause] = baseline_id
     return found
 
 
-def _made(outcome: Outcome) -> bool:
+def _has_id(outcome: Outcome) -> bool:
     return outcome.rejection is None or bool(outcome.subject)
 
 
-def _plain(origin: Origin) -> Origin:
+def _without_idempotency(origin: Origin) -> Origin:
     """Keep only the principal. Baseline retries have already been filtered out."""
     return Origin(origin.principal)
 
 
 async def evaluate(
-    history: History,
-    change: Change,
+    history: LogSource,
+    overrides: Overrides,
     *,
     index: int = 0,
     time_ms: int = 0,
@@ -384,53 +407,55 @@ async def evaluate(
     """
     start = await history.start(index, time_ms)
     first_index, first_ms = start.state.index, start.state.now_ms
-    following, last = Following(), 0
+    baseline_index, last = BaselineIndex(), 0
     async for block in history.blocks(first_index):
-        following.take(block)
+        baseline_index.add_block(block)
         last = block.index
     if not last:
         raise InvalidRequest(
             "since", "the log has no later entries", "use an earlier index or time"
         )
-    other = OtherRun(_copy(start.state), start.chain, change, following)
-    quota = change.trial.quota if change.trial else ""
-    lived = LivedRun(start.state, start.chain, quota)
+    counterfactual = CounterfactualRun(
+        _copy_state(start.state), start.chain, overrides, baseline_index
+    )
+    quota = overrides.trial.quota if overrides.trial else ""
+    baseline = BaselineRun(start.state, start.chain, quota)
     async for block in history.blocks(first_index):
         if block.index > last:
             break
-        happened = entries.decode_events(block.events)
-        lived.take(block, happened)
-        other.take(block, happened)
+        records = entries.decode_events(block.events)
+        baseline.add_block(block, records)
+        counterfactual.add_block(block, records)
         first_ms = first_ms or block.at_ms
         progress(block.index, block.at_ms)
-    end_ms = lived.state.now_ms
-    if quota and not lived.quota.seen:
+    end_ms = baseline.state.now_ms
+    if quota and not baseline.quota.seen:
         message = f"quota {quota} does not exist in this log"
         raise Rejected(UNKNOWN_QUOTA, message, field="quota", remedy="create the quota first")
-    lived.finish(end_ms)
-    other.finish(end_ms)
-    runs: dict[str, LivedRun | OtherRun] = {"lived": lived, "other": other}
-    figures: dict[str, object] = {
-        name: run.account.figures(run.state) for name, run in runs.items()
+    baseline.finish(end_ms)
+    counterfactual.finish(end_ms)
+    runs: dict[str, BaselineRun | CounterfactualRun] = {"lived": baseline, "other": counterfactual}
+    statistics: dict[str, object] = {
+        name: run.metrics.summarize(run.state) for name, run in runs.items()
     }
     if quota:
-        figures["quota"] = {name: run.quota.figures(run.state) for name, run in runs.items()}
+        statistics["quota"] = {name: run.quota.summarize(run.state) for name, run in runs.items()}
     return {
-        "policy": POLICY_NAMES.get(change.policy, "as asked"),
-        "queue_policy": ORDER_NAMES.get(change.queue.order, "as set"),
-        "queue_settings": change.wanted(),
+        "policy": POLICY_NAMES.get(overrides.policy, "as asked"),
+        "queue_policy": ORDER_NAMES.get(overrides.queue.order, "as set"),
+        "queue_settings": overrides.queue_settings(),
         "from_index": first_index + 1,
         "to_index": last,
         "from_ms": first_ms,
         "to_ms": end_ms,
-        "arrivals": following.arrivals,
-        "diverged_at": other.diverged_at,
-        "same": not other.diverged_at and other.chain == lived.chain,
-        "chain": lived.chain.hex(),
-        **figures,
+        "arrivals": baseline_index.arrivals,
+        "diverged_at": counterfactual.diverged_at,
+        "same": not counterfactual.diverged_at and counterfactual.chain == baseline.chain,
+        "chain": baseline.chain.hex(),
+        **statistics,
         "assumptions": list(ASSUMPTIONS),
     }
 
 
-def _copy(state: State) -> State:
+def _copy_state(state: State) -> State:
     return entries.decode_state(entries.encode_state(state))

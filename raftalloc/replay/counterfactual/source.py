@@ -9,10 +9,10 @@ from raftalloc.api.v1 import admin_pb2, events_pb2
 from raftalloc.core.codec import entries
 from raftalloc.core.state.root import State
 from raftalloc.errors import Compacted, InvalidRequest
-from raftalloc.service.fsm.retention import first_since
-from raftalloc.service.reads.rewind import MissingBlocks, Rewound
+from raftalloc.service.fsm.retention import first_index_since
+from raftalloc.service.reads.rewind import MissingBlocks, StateCursor
 from raftalloc.storage.rocks import RocksStore
-from raftalloc.storage.snapshots import Snapshots
+from raftalloc.storage.snapshots import SnapshotStore
 from raftalloc.system import SystemDisk
 
 if TYPE_CHECKING:
@@ -25,17 +25,17 @@ INDEX_MAX: Final = (1 << 63) - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Start:
+class StartingPoint:
     """A starting state and the chain hash at its index."""
 
     state: State
     chain: bytes
 
 
-class History(Protocol):
+class LogSource(Protocol):
     """Provides a past state and the blocks that follow it."""
 
-    async def start(self, index: int, time_ms: int) -> Start:
+    async def start(self, index: int, time_ms: int) -> StartingPoint:
         """Return the state at `index` or as of `time_ms`; the oldest state if both are 0."""
 
     def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
@@ -45,7 +45,7 @@ class History(Protocol):
         """Release the source's resources."""
 
 
-class DirectoryHistory:
+class DirectorySource:
     """Reads a replica's data directory, preferably that of a stopped replica or a copy."""
 
     def __init__(self, path: str) -> None:
@@ -56,7 +56,7 @@ class DirectoryHistory:
             raise InvalidRequest(
                 "directory", f"{path} contains no event store", "use a replica's data directory"
             )
-        self._snapshots = Snapshots(disk, f"{events}/snapshots")
+        self._snapshots = SnapshotStore(disk, f"{events}/snapshots")
         self._store = RocksStore(disk, events, read_only=True)
 
     async def end_ms(self) -> int:
@@ -65,7 +65,7 @@ class DirectoryHistory:
         last = await self._store.read(head, 1)
         return entries.decode_block(last[0][1]).at_ms if last else 0
 
-    async def start(self, index: int, time_ms: int) -> Start:
+    async def start(self, index: int, time_ms: int) -> StartingPoint:
         """Rebuild the starting state from a snapshot and the blocks after it."""
         _, head = await self._store.bounds()
         if index > head:
@@ -73,10 +73,12 @@ class DirectoryHistory:
                 "since", f"{index} is beyond the last index, {head}", "use an earlier index"
             )
         if time_ms:
-            index = max(0, await first_since(self._store, time_ms + 1) - 1)
+            index = max(0, await first_index_since(self._store, time_ms + 1) - 1)
         elif not index:
-            index = 0 if await self._is_whole() else min(self._snapshots.indices(), default=0)
-        rewound = Rewound(self._snapshots)
+            index = (
+                0 if await self._has_first_block() else min(self._snapshots.indices(), default=0)
+            )
+        rewound = StateCursor(self._snapshots)
         reached = rewound.rewind(index)
         try:
             while reached < index:
@@ -85,12 +87,12 @@ class DirectoryHistory:
                     break
                 rewound.fold(page, index)
                 reached = page[-1][0]
-            if not index and not await self._is_whole():
+            if not index and not await self._has_first_block():
                 raise MissingBlocks(0)
         except MissingBlocks as missing:
             lowest = min(self._snapshots.indices(), default=head)
             raise Compacted(index, lowest) from missing
-        return Start(rewound.state, rewound.chain)
+        return StartingPoint(rewound.state, rewound.chain)
 
     async def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
         """Yield the blocks after an index, reading one page at a time."""
@@ -104,7 +106,7 @@ class DirectoryHistory:
         """Close the event store."""
         await self._store.close()
 
-    async def _is_whole(self) -> bool:
+    async def _has_first_block(self) -> bool:
         """Return whether the store still holds the log's first block."""
         lowest = await self._store.read(0, 1)
         if not lowest:
@@ -114,39 +116,41 @@ class DirectoryHistory:
         return block.chain == first
 
 
-class GroupHistory:
+class ClusterSource:
     """Reads the log that a replica of a running cluster has stored."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
 
-    async def start(self, index: int, time_ms: int) -> Start:
+    async def start(self, index: int, time_ms: int) -> StartingPoint:
         """Return the genesis state, or download a past state that a replica rebuilds."""
         if index or time_ms:
-            return await self._made_again(index, time_ms)
+            return await self._download_state(index, time_ms)
         page = await self._client.events.read_blocks(events_pb2.ReadBlocksRequest(page_size=1))
         if page.from_the_first:
-            return Start(State.genesis(), entries.CHAIN_START)
+            return StartingPoint(State.genesis(), entries.CHAIN_START)
         try:
-            return await self._made_again(page.lowest_index, 0)
-        except Compacted as gone:
+            return await self._download_state(page.lowest_index, 0)
+        except Compacted as compacted:
             # No snapshot precedes the oldest events, so start at the oldest snapshot.
-            return await self._made_again(gone.lowest_index, 0)
+            return await self._download_state(compacted.lowest_index, 0)
 
-    async def _made_again(self, index: int, time_ms: int) -> Start:
+    async def _download_state(self, index: int, time_ms: int) -> StartingPoint:
         request = admin_pb2.ReadStateRequest(at_index=index, at_time_ms=time_ms)
         parts: list[bytes] = []
         while True:
-            answer = await self._client.admin.read_state(request)
-            parts.append(answer.part)
+            response = await self._client.admin.read_state(request)
+            parts.append(response.part)
             request = admin_pb2.ReadStateRequest(
-                at_index=answer.index, offset=request.offset + len(answer.part)
+                at_index=response.index, offset=request.offset + len(response.part)
             )
-            if request.offset >= answer.total_bytes:
+            if request.offset >= response.total_bytes:
                 break
-        if not answer.index:
-            return Start(State.genesis(), entries.CHAIN_START)
-        return Start(entries.decode_state(b"".join(parts)), bytes.fromhex(answer.chain_digest))
+        if not response.index:
+            return StartingPoint(State.genesis(), entries.CHAIN_START)
+        return StartingPoint(
+            entries.decode_state(b"".join(parts)), bytes.fromhex(response.chain_digest)
+        )
 
     async def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
         """Yield blocks up to the head index reported with the first page."""
@@ -155,9 +159,9 @@ class GroupHistory:
             request = events_pb2.ReadBlocksRequest(from_index=position, page_size=PAGE_BLOCKS)
             page = await self._client.events.read_blocks(request)
             head = min(head, page.head_index)
-            for each in page.blocks:
-                if each.index <= head:
-                    yield entries.decode_block(each.block)
+            for stored in page.blocks:
+                if stored.index <= head:
+                    yield entries.decode_block(stored.block)
             position = page.next_index
 
     async def close(self) -> None:

@@ -49,7 +49,7 @@ class Connection:
         self._timeout = timeout
         self._router = Router(endpoints, self._connect, loop_time)
         self._routers = [self._router]
-        caller = self._caller(self._router)
+        caller = self._add_caller(self._router)
         self.allocator = AllocatorService(caller)
         self.fleet = FleetService(caller)
 
@@ -60,29 +60,31 @@ class Connection:
         for router in self._routers:
             await router.close()
 
-    def events_aside(self) -> EventsService:
+    def follower_events(self) -> EventsService:
         """Return a stub for stale event reads that rotates over the current followers."""
-        aside = [each for each in self._router.endpoints if each != self._router.leader]
-        router = Router(aside or self._router.endpoints, self._connect, loop_time)
+        followers = [
+            endpoint for endpoint in self._router.endpoints if endpoint != self._router.leader
+        ]
+        router = Router(followers or self._router.endpoints, self._connect, loop_time)
         self._routers.append(router)
-        return EventsService(self._caller(router))
+        return EventsService(self._add_caller(router))
 
     @property
-    def faults(self) -> int:
+    def failed_attempts(self) -> int:
         """Number of failed RPC attempts so far."""
         return sum(caller.faults for caller in self._callers)
 
-    def _caller(self, router: Router) -> Caller:
+    def _add_caller(self, router: Router) -> Caller:
         caller = Caller(router, timeout=self._timeout, attempt_timeout=ATTEMPT_TIMEOUT_S)
         self._callers.append(caller)
         return caller
 
 
-async def each(
+async def run_concurrently(
     items: Iterable[Item],
     call: Callable[[Item], Awaitable[None]],
     progress: Progress,
-    what: str,
+    phase: str,
     stop: asyncio.Event | None = None,
 ) -> None:
     """Start `call` for each item in order, `CALLS_MAX` at a time, until `stop` is set."""
@@ -92,7 +94,7 @@ async def each(
     async def work() -> None:
         while pending and not (stop is not None and stop.is_set()):
             await call(pending.popleft())
-            progress(what, total - len(pending), total)
+            progress(phase, total - len(pending), total)
 
     async with task_group() as tasks:
         for _ in range(min(CALLS_MAX, total)):

@@ -23,10 +23,10 @@ election timeout.
 """
 CALLS_MAX: Final = 4
 """Calls in flight. The leader may merge them into one entry."""
-LOOK_S: Final = 0.02
+POLL_INTERVAL_S: Final = 0.02
 """Minimum sleep between polls. Requests due within it may share a call."""
 
-Answered = Callable[[Submission, allocator_pb2.AllocateResponse], None]
+ResponseCallback = Callable[[Submission, allocator_pb2.AllocateResponse], None]
 """Called with each submission and its response."""
 
 
@@ -39,16 +39,21 @@ class Pacer:
     """
 
     def __init__(
-        self, connection: Connection, workload: Workload, *, speed: float, answered: Answered
+        self,
+        connection: Connection,
+        workload: Workload,
+        *,
+        speed: float,
+        on_response: ResponseCallback,
     ) -> None:
-        self.behind_s_max = 0.0
+        self.max_lag_s = 0.0
         self.submitted = 0
         self.sent_ms = 0
         self._connection = connection
         self._submissions = workload.submissions
         self._speed = speed
-        self._answered = answered
-        self._room = asyncio.Semaphore(CALLS_MAX)
+        self._on_response = on_response
+        self._call_slots = asyncio.Semaphore(CALLS_MAX)
         self._calls: set[asyncio.Task[None]] = set()
 
     async def send_all(self, stop: asyncio.Event) -> bool:
@@ -56,19 +61,19 @@ class Pacer:
 
         An error from any call propagates.
         """
-        began = asyncio.get_running_loop().time()
+        start_time = asyncio.get_running_loop().time()
         position = 0
         try:
             while position < len(self._submissions) and not stop.is_set():
                 self._raise_failures()
-                elapsed_s = asyncio.get_running_loop().time() - began
+                elapsed_s = asyncio.get_running_loop().time() - start_time
                 due_s = self._submissions[position].at_ms / 1000 / self._speed
                 if due_s > elapsed_s:
-                    await pause(stop, max(LOOK_S, due_s - elapsed_s))
+                    await sleep_unless_stopped(stop, max(POLL_INTERVAL_S, due_s - elapsed_s))
                     continue
-                self.behind_s_max = max(self.behind_s_max, elapsed_s - due_s)
+                self.max_lag_s = max(self.max_lag_s, elapsed_s - due_s)
                 end = self._batch_end(position, elapsed_s * self._speed * 1000)
-                await self._room.acquire()
+                await self._call_slots.acquire()
                 self._start(self._submissions[position:end])
                 self.sent_ms = self._submissions[end - 1].at_ms
                 position = end
@@ -93,19 +98,21 @@ class Pacer:
     def _start(self, batch: Sequence[Submission]) -> None:
         call = asyncio.create_task(self._send(batch))
         self._calls.add(call)
-        call.add_done_callback(lambda _: self._room.release())
+        call.add_done_callback(lambda _: self._call_slots.release())
 
     async def _send(self, batch: Sequence[Submission]) -> None:
         """Send one batch. The client retries it idempotently."""
-        requests = [message_of(submission.command, self._speed) for submission in batch]
+        requests = [build_request(submission.command, self._speed) for submission in batch]
         if len(requests) == 1:
             responses = [await self._connection.allocator.allocate(requests[0])]
         else:
-            whole = allocator_pb2.AllocateBatchRequest(requests=requests)
-            responses = list((await self._connection.allocator.allocate_batch(whole)).responses)
+            batch_request = allocator_pb2.AllocateBatchRequest(requests=requests)
+            responses = list(
+                (await self._connection.allocator.allocate_batch(batch_request)).responses
+            )
         for submission, response in zip(batch, responses, strict=True):
             self.submitted += submission.command.count
-            self._answered(submission, response)
+            self._on_response(submission, response)
 
     def _raise_failures(self) -> None:
         """Raise the error of any call that exhausted its retries, which ends the replay."""
@@ -119,7 +126,7 @@ class Pacer:
             self._raise_failures()
 
 
-async def pause(stop: asyncio.Event, seconds: float) -> None:
+async def sleep_unless_stopped(stop: asyncio.Event, seconds: float) -> None:
     """Sleep for `seconds` or until `stop` is set."""
     try:
         async with asyncio.timeout(seconds):
@@ -128,7 +135,7 @@ async def pause(stop: asyncio.Event, seconds: float) -> None:
         return
 
 
-def message_of(command: Allocate, speed: float) -> allocator_pb2.AllocateRequest:
+def build_request(command: Allocate, speed: float) -> allocator_pb2.AllocateRequest:
     """Convert a command to an API request, scaling its duration by the replay speed."""
     duration_ms = max(1, round(command.duration_ms / speed)) if command.duration_ms else 0
     return allocator_pb2.AllocateRequest(

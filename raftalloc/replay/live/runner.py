@@ -15,29 +15,29 @@ from typing import Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import Unavailable
-from raftalloc.replay.live.cleanup import Belongings
+from raftalloc.replay.live.cleanup import ReplayResources
 from raftalloc.replay.live.connection import Connection, Progress, task_group
-from raftalloc.replay.live.pacing import Pacer, pause
-from raftalloc.replay.live.verify import Audit, vector_of
-from raftalloc.replay.report import Facts
+from raftalloc.replay.live.pacing import Pacer, sleep_unless_stopped
+from raftalloc.replay.live.verify import GrantVerifier, to_vector
+from raftalloc.replay.report import RunInfo
 from raftalloc.replay.traces.fleet import NodeSpec
 from raftalloc.replay.traces.workload import Workload
 
-FIT_S: Final = 600.0
+TARGET_DURATION_S: Final = 600.0
 """At the default speed, all requests are due within this many seconds."""
-DRAIN_S: Final = 10.0
+DRAIN_TIMEOUT_S: Final = 10.0
 """Time allowed for the queue to drain after the last submission."""
-CATCH_UP_S: Final = 60.0
+CATCH_UP_TIMEOUT_S: Final = 60.0
 """Time allowed for the log reader to catch up at the end."""
-LOOK_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 
 
-def fitting_speed(workload: Workload) -> float:
+def default_speed(workload: Workload) -> float:
     """Return the speed-up, at least 1, that fits the trace into `TARGET_DURATION_S`."""
-    return max(1.0, workload.span_ms / 1000 / FIT_S)
+    return max(1.0, workload.span_ms / 1000 / TARGET_DURATION_S)
 
 
-class GroupReplay:
+class ClusterReplay:
     """One live replay. Its statistics are available after `run`, even if that failed."""
 
     def __init__(
@@ -50,16 +50,20 @@ class GroupReplay:
         keep: bool = False,
     ) -> None:
         """Prepare a replay. `keep` leaves its nodes, allocations and requests in the cluster."""
-        self.audit = Audit(submission.command.agent_id for submission in workload.submissions)
-        self.pacer = Pacer(connection, workload, speed=speed, answered=self.audit.answered)
+        self.verifier = GrantVerifier(
+            submission.command.agent_id for submission in workload.submissions
+        )
+        self.pacer = Pacer(
+            connection, workload, speed=speed, on_response=self.verifier.record_response
+        )
         self.wall_s = 0.0
-        self.began = False
+        self.started = False
         self._connection = connection
         self._fleet = fleet
         self._workload = workload
         self._keep = keep
         self._speed = speed
-        self._belongings = Belongings(connection, fleet)
+        self._resources = ReplayResources(connection, fleet)
 
     async def run(self, progress: Progress, stop: asyncio.Event) -> bool:
         """Run the replay and return True, or False if it was stopped early.
@@ -68,29 +72,29 @@ class GroupReplay:
         stays unreachable for a whole call timeout, that error propagates and cleanup is skipped.
         """
         finished = False
-        await self._belongings.bring(progress, stop)
-        self.began = True
-        await self._look()
+        await self._resources.register_nodes(progress, stop)
+        self.started = True
+        await self._record_capacity()
         if not stop.is_set():
-            after_index = await self._head()
+            after_index = await self._fetch_head_index()
             async with task_group() as tasks:
                 helpers = (
                     tasks.create_task(
-                        self.audit.follow(self._connection.events_aside(), after_index)
+                        self.verifier.follow(self._connection.follower_events(), after_index)
                     ),
-                    tasks.create_task(self._show(progress)),
+                    tasks.create_task(self._report_progress(progress)),
                 )
                 finished = await self._submit(stop)
                 for helper in helpers:
                     helper.cancel()
         if not self._keep:
-            await self._belongings.take_back(self.audit.asked, progress)
+            await self._resources.clean_up(self.verifier.owns_request, progress)
         return finished
 
-    def facts(self, *, policy: str, finished: bool) -> Facts:
+    def run_info(self, *, policy: str, finished: bool) -> RunInfo:
         """Return the report inputs that do not come from events."""
         submitted_ms = self.pacer.sent_ms if not finished else self._workload.span_ms
-        return Facts(
+        return RunInfo(
             mode="group",
             policy=policy,
             speed=self._speed,
@@ -98,18 +102,18 @@ class GroupReplay:
             rows=self._workload.rows,
             submitted=self.pacer.submitted,
             skipped=dict(self._workload.skipped),
-            acknowledged=self.audit.acknowledged,
-            lost=self.audit.lost,
+            acknowledged=self.verifier.acknowledged,
+            lost=self.verifier.lost,
             wall_s=self.wall_s,
             trace_s=submitted_ms / 1000,
             interrupted=not finished,
             extras={
-                "failovers": self.audit.tally.leaders,
-                "retries": self._connection.faults,
-                "duplicated": self.audit.duplicated,
-                "unacknowledged": self.audit.unacknowledged,
-                "behind_s": round(self.pacer.behind_s_max, 3),
-                "foreign_nodes": self._belongings.foreign_nodes,
+                "failovers": self.verifier.tally.leaders,
+                "retries": self._connection.failed_attempts,
+                "duplicated": self.verifier.duplicated,
+                "unacknowledged": self.verifier.unacknowledged,
+                "behind_s": round(self.pacer.max_lag_s, 3),
+                "foreign_nodes": self._resources.foreign_nodes,
                 "nodes_left": self.nodes_left,
             },
         )
@@ -117,57 +121,57 @@ class GroupReplay:
     @property
     def nodes_left(self) -> dict[str, str]:
         """Nodes that cleanup did not remove, each with the command that removes it."""
-        left = () if self._keep else self._belongings.nodes
+        left = () if self._keep else self._resources.nodes
         return {node_id: f"raftalloc node remove {quote(node_id)}" for node_id in left}
 
-    async def _look(self) -> None:
+    async def _record_capacity(self) -> None:
         """Record the capacity of all nodes, including those of other clients."""
         async for node in self._connection.fleet.list_all_nodes():
-            self.audit.tally.usage.register(node.node_id, vector_of(dict(node.capacity)))
+            self.verifier.tally.usage.register(node.node_id, to_vector(dict(node.capacity)))
 
     async def _submit(self, stop: asyncio.Event) -> bool:
         clock = asyncio.get_running_loop().time
-        began = clock()
+        start_time = clock()
         try:
             finished = await self.pacer.send_all(stop)
             await self._catch_up()
-            self.audit.tally.usage.close_mean()
+            self.verifier.tally.usage.freeze_mean()
             if finished:
                 await self._drain(stop)
         finally:
-            self.wall_s = clock() - began
+            self.wall_s = clock() - start_time
         await self._catch_up()
         return finished
 
-    async def _show(self, progress: Progress) -> None:
+    async def _report_progress(self, progress: Progress) -> None:
         while True:
             progress("submitting", self.pacer.submitted, self._workload.members)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _drain(self, stop: asyncio.Event) -> None:
         """Wait until no replay request is pending, for at most `DRAIN_TIMEOUT_S`."""
         clock = asyncio.get_running_loop().time
-        until = clock() + DRAIN_S
-        while self._waiting() > 0 and clock() < until and not stop.is_set():
-            await pause(stop, LOOK_S)
+        deadline = clock() + DRAIN_TIMEOUT_S
+        while self._pending_count() > 0 and clock() < deadline and not stop.is_set():
+            await sleep_unless_stopped(stop, POLL_INTERVAL_S)
 
-    def _waiting(self) -> int:
-        tally = self.audit.tally
-        gone = tally.placed + tally.rejected.total() + tally.withdrawn.total()
-        return self.pacer.submitted - gone
+    def _pending_count(self) -> int:
+        tally = self.verifier.tally
+        resolved = tally.placed + tally.rejected.total() + tally.withdrawn.total()
+        return self.pacer.submitted - resolved
 
     async def _catch_up(self) -> None:
         """Wait until the verifier has read the log up to its current head."""
-        head = await self._head()
+        head = await self._fetch_head_index()
         try:
-            async with asyncio.timeout(CATCH_UP_S):
-                await self.audit.reach(head)
+            async with asyncio.timeout(CATCH_UP_TIMEOUT_S):
+                await self.verifier.wait_for_index(head)
         except TimeoutError as error:
             raise Unavailable(
-                f"timed out reading the event log at index {self.audit.index} of {head}"
+                f"timed out reading the event log at index {self.verifier.index} of {head}"
             ) from error
 
-    async def _head(self) -> int:
+    async def _fetch_head_index(self) -> int:
         """Return the leader's current log index."""
         request = allocator_pb2.ListRequest(page_size=1)
         return (await self._connection.allocator.list(request)).index

@@ -21,8 +21,8 @@ from raftalloc.core.model.commands import COUNT_MAX
 from raftalloc.core.model.events import (
     Ended,
     Event,
+    EventRecord,
     Granted,
-    Happened,
     LeaderTook,
     NodeRegistered,
     NodeRemoved,
@@ -31,18 +31,18 @@ from raftalloc.core.model.events import (
 from raftalloc.core.model.quantities import Vector
 from raftalloc.replay.traces.workload import Submission
 
-TYPES: Final = {
+EVENT_TYPES: Final = {
     kind.__name__: kind
     for kind in (Granted, Ended, Withdrawn, LeaderTook, NodeRegistered, NodeRemoved)
 }
 """The event types that the statistics need."""
 PAGE_ENTRIES: Final = 8
 """Entries per read. Kept small because one entry can hold thousands of events."""
-IDLE_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 """Poll interval once the reader has caught up."""
 
 
-class Audit:
+class GrantVerifier:
     """Detects lost, duplicated and unacknowledged grants."""
 
     def __init__(self, users: Iterable[str]) -> None:
@@ -52,50 +52,52 @@ class Audit:
         self.acknowledged = 0
         self.duplicated = 0
         self._users = frozenset(users)
-        self._told: dict[int, int] = {}
-        self._logged: dict[int, int] = {}
-        self._moved: dict[int, int] = {}
+        self._acknowledged_masks: dict[int, int] = {}
+        self._logged_masks: dict[int, int] = {}
+        self._migrated_from: dict[int, int] = {}
         self._advanced = asyncio.Event()
 
-    def answered(self, submission: Submission, response: allocator_pb2.AllocateResponse) -> None:
+    def record_response(
+        self, submission: Submission, response: allocator_pb2.AllocateResponse
+    ) -> None:
         """Record the outcome that the cluster returned for a request."""
         match response.WhichOneof("outcome"):
             case "granted":
                 for allocation in response.granted.allocations:
                     bit = 1 << (allocation.id - allocation.request_id)
-                    known = self._told.get(allocation.request_id, 0)
-                    self._told[allocation.request_id] = known | bit
+                    known = self._acknowledged_masks.get(allocation.request_id, 0)
+                    self._acknowledged_masks[allocation.request_id] = known | bit
                 self.acknowledged += len(response.granted.allocations)
             case "queued":
-                self._told.setdefault(response.queued.request_id, 0)
+                self._acknowledged_masks.setdefault(response.queued.request_id, 0)
             case _:
                 self.tally.rejected[response.rejected.code] += submission.command.count
 
     async def follow(self, log: EventsService, after_index: int) -> None:
         """Read the log after `after_index` until cancelled."""
         self.index = after_index
-        wanted = events_pb2.EventFilter(types=list(TYPES))
+        event_filter = events_pb2.EventFilter(types=list(EVENT_TYPES))
         while True:
             request = events_pb2.ReadRequest(
-                from_index=self.index + 1, page_size=PAGE_ENTRIES, filter=wanted
+                from_index=self.index + 1, page_size=PAGE_ENTRIES, filter=event_filter
             )
             page = await log.read(request, stale=True)
-            self.take(page.events, page.next_index - 1)
+            self.record_events(page.events, page.next_index - 1)
             if page.next_index > page.head_index:
-                await asyncio.sleep(IDLE_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
 
-    def take(self, messages: Sequence[events_pb2.Event], index: int) -> None:
+    def record_events(self, messages: Sequence[events_pb2.Event], index: int) -> None:
         """Count the events of complete entries, in order, up to and including `index`."""
-        for _, together in groupby(messages, key=attrgetter("index")):
-            entry = list(together)
-            events = [event_of(message) for message in entry]
-            ours = [event for event in events if self._is_ours(event)]
-            self._log(ours)
-            self.tally.add(entry[0].at_ms, [Happened(event, -1) for event in ours])
+        for _, group in groupby(messages, key=attrgetter("index")):
+            entry = list(group)
+            events = [parse_event(message) for message in entry]
+            relevant = [event for event in events if self._is_relevant(event)]
+            self._record_grants(relevant)
+            self.tally.add(entry[0].at_ms, [EventRecord(event, -1) for event in relevant])
         self.index = max(self.index, index)  # This replica may lag behind the previous one.
         self._advanced.set()
 
-    async def reach(self, index: int) -> None:
+    async def wait_for_index(self, index: int) -> None:
         """Wait until all entries up to `index` have been counted."""
         while self.index < index:
             self._advanced.clear()
@@ -105,8 +107,8 @@ class Audit:
     def lost(self) -> int:
         """Number of acknowledged grants that are missing from the log."""
         return sum(
-            (told & ~self._logged.get(request_id, 0)).bit_count()
-            for request_id, told in self._told.items()
+            (mask & ~self._logged_masks.get(request_id, 0)).bit_count()
+            for request_id, mask in self._acknowledged_masks.items()
         )
 
     @property
@@ -114,56 +116,56 @@ class Audit:
         """Number of logged grants whose request appeared in no response."""
         return sum(
             logged.bit_count()
-            for request_id, logged in self._logged.items()
-            if request_id not in self._told
+            for request_id, logged in self._logged_masks.items()
+            if request_id not in self._acknowledged_masks
         )
 
-    def asked(self, request_id: int) -> bool:
+    def owns_request(self, request_id: int) -> bool:
         """Return whether a response named this request, or the request it migrated from.
 
         Real agents may share the workload's agent ids, so the log cannot establish ownership.
         Responses can: a call whose response is lost is retried, and the retry returns the original
         request id.
         """
-        return self._moved.get(request_id, request_id) in self._told
+        return self._migrated_from.get(request_id, request_id) in self._acknowledged_masks
 
-    def _is_ours(self, event: Event) -> bool:
+    def _is_relevant(self, event: Event) -> bool:
         return not isinstance(event, Granted | Withdrawn) or event.agent_id in self._users
 
-    def _log(self, events: Sequence[Event]) -> None:
+    def _record_grants(self, events: Sequence[Event]) -> None:
         for event in events:
             if isinstance(event, Granted):
                 bit = 1 << (event.allocation_id - event.request_id)
-                logged = self._logged.get(event.request_id, 0)
+                logged = self._logged_masks.get(event.request_id, 0)
                 self.duplicated += bool(logged & bit)
-                self._logged[event.request_id] = logged | bit
+                self._logged_masks[event.request_id] = logged | bit
                 if event.replaces:
-                    first = self._request_of(event.replaces)
-                    self._moved[event.request_id] = self._moved.get(first, first)
+                    first = self._find_request(event.replaces)
+                    self._migrated_from[event.request_id] = self._migrated_from.get(first, first)
 
-    def _request_of(self, allocation_id: int) -> int:
+    def _find_request(self, allocation_id: int) -> int:
         """Return the request id of a logged grant, or 0. Requests have disjoint id ranges."""
         ids = range(allocation_id, max(0, allocation_id - COUNT_MAX), -1)
-        return next((number for number in ids if number in self._logged), 0)
+        return next((number for number in ids if number in self._logged_masks), 0)
 
 
-def event_of(message: events_pb2.Event) -> Event:
+def parse_event(message: events_pb2.Event) -> Event:
     """Convert an API event to a core event, ignoring unknown fields."""
-    kind: Callable[..., Event] = TYPES[message.type]
-    names = TYPES[message.type].__dataclass_fields__
+    kind: Callable[..., Event] = EVENT_TYPES[message.type]
+    names = EVENT_TYPES[message.type].__dataclass_fields__
     detail = json.loads(message.detail_json)
-    return kind(**{name: _value(value) for name, value in detail.items() if name in names})
+    return kind(**{name: _from_json(value) for name, value in detail.items() if name in names})
 
 
-def _value(value: object) -> object:
+def _from_json(value: object) -> object:
     """Convert JSON arrays and objects to tuples, recursively."""
     if isinstance(value, dict):
-        return vector_of(value)
+        return to_vector(value)
     if isinstance(value, list):
-        return tuple(_value(item) for item in value)
+        return tuple(_from_json(item) for item in value)
     return value
 
 
-def vector_of(amounts: dict[str, int]) -> Vector:
+def to_vector(amounts: dict[str, int]) -> Vector:
     """Convert an API resource map to a sorted vector."""
     return tuple(sorted(amounts.items()))

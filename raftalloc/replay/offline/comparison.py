@@ -25,7 +25,7 @@ from raftalloc.core.model.commands import (
     PRIORITY_WITH_FAIRSHARE,
     SetQueue,
 )
-from raftalloc.core.model.quantities import scale_of
+from raftalloc.core.model.quantities import unit_scale
 
 MS_PER_MINUTE: Final = 60_000
 
@@ -39,7 +39,7 @@ class Variant:
     backfill: int = CONSERVATIVE
     preemption: int = NO_PREEMPTION
 
-    def queue(self) -> SetQueue:
+    def queue_command(self) -> SetQueue:
         """Build the command that applies these queue settings and leaves the rest unchanged."""
         return SetQueue(order=self.order, backfill=self.backfill, preemption=self.preemption)
 
@@ -53,7 +53,7 @@ class Variant:
         }
 
 
-def variants(priorities: int, *, base: Variant | None = None) -> Iterator[Variant]:
+def variants(priority_count: int, *, base: Variant | None = None) -> Iterator[Variant]:
     """Yield the baseline, then each variant that differs from it in one setting."""
     base = base or Variant()
     yield base
@@ -66,11 +66,11 @@ def variants(priorities: int, *, base: Variant | None = None) -> Iterator[Varian
     for backfill in BACKFILLS:
         if backfill != base.backfill:
             yield Variant(base.policy, base.order, backfill, base.preemption)
-    if priorities > 1 and base.preemption == NO_PREEMPTION:
+    if priority_count > 1 and base.preemption == NO_PREEMPTION:
         yield Variant(base.policy, base.order, base.backfill, LOWER_PRIORITY)
 
 
-def row_of(variant: Variant, report: Mapping[str, Any]) -> dict[str, Any]:
+def build_row(variant: Variant, report: Mapping[str, Any]) -> dict[str, Any]:
     """Build a comparison table row from a run's report."""
     placed = report["placed"]
     names = ("placed", "rejected", "waiting", "waits_s", "utilisation", "preempted", "wall_s")
@@ -85,15 +85,15 @@ def row_of(variant: Variant, report: Mapping[str, Any]) -> dict[str, Any]:
 def wasted_minutes(report: Mapping[str, Any]) -> dict[str, float]:
     """Return the work lost to preemption, in unit-minutes per resource kind."""
     return {
-        kind: round(amount / scale_of(kind) / MS_PER_MINUTE, 1)
+        kind: round(amount / unit_scale(kind) / MS_PER_MINUTE, 1)
         for kind, amount in sorted(report.get("wasted_ms", {}).items())
     }
 
 
-def changed(row: Mapping[str, Any], base: Mapping[str, Any]) -> str:
+def describe_difference(row: Mapping[str, Any], base: Mapping[str, Any]) -> str:
     """Describe the settings that differ from `base`, or all of them for the baseline itself."""
     names = ("policy", "order", "backfill", "preemption")
-    differ: Sequence[str] = [name for name in names if row[name] != base[name]]
-    return ", ".join(f"{name} {row[name]}" for name in differ) or ", ".join(
+    differing: Sequence[str] = [name for name in names if row[name] != base[name]]
+    return ", ".join(f"{name} {row[name]}" for name in differing) or ", ".join(
         str(row[name]) for name in names if row[name] != "none"
     )

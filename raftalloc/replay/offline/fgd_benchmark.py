@@ -21,13 +21,13 @@ from raftalloc.core.model.commands import (
     FGD,
     POLICY_NAMES,
     Allocate,
-    Asked,
     Command,
+    CommandEnvelope,
     Entry,
     RegisterNode,
 )
-from raftalloc.core.model.events import Happened, WorkloadSet
-from raftalloc.core.model.placement_spec import Typical
+from raftalloc.core.model.events import EventRecord, WorkloadSet
+from raftalloc.core.model.placement_spec import TypicalDemand
 from raftalloc.core.model.quantities import GPU
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
@@ -44,14 +44,14 @@ PUBLISHED: Final = (
 )
 """Percentage of 6,212 GPUs allocated on the paper's `default` trace; mean of ten seeds."""
 
-_ASKED_OF_TEN: Final = 13
+_TARGET_LOAD_TENTHS: Final = 13
 _COVERED_PERCENT: Final = 95
-_BLOCK: Final = 100
-_DRAW_MASK: Final = (1 << 64) - 1
+_BATCH_SIZE: Final = 100
+_MASK_64: Final = (1 << 64) - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Packing:
+class PackingResult:
     """The result of one run. `percent` is the share of GPU capacity allocated at the end."""
 
     policy: int
@@ -61,18 +61,18 @@ class Packing:
     dropped: int
 
 
-class _Draws:
+class _SplitMix64:
     """SplitMix64 (Steele et al., OOPSLA'14), reproducible on every platform."""
 
     def __init__(self, seed: int) -> None:
-        self._at = seed & _DRAW_MASK
+        self._state = seed & _MASK_64
 
     def below(self, limit: int) -> int:
         """Return an integer in [0, limit). Modulo bias is below 2^-40 for the limits used."""
-        self._at = (self._at + 0x9E3779B97F4A7C15) & _DRAW_MASK
-        mixed = self._at
-        mixed = ((mixed ^ mixed >> 30) * 0xBF58476D1CE4E5B9) & _DRAW_MASK
-        mixed = ((mixed ^ mixed >> 27) * 0x94D049BB133111EB) & _DRAW_MASK
+        self._state = (self._state + 0x9E3779B97F4A7C15) & _MASK_64
+        mixed = self._state
+        mixed = ((mixed ^ mixed >> 30) * 0xBF58476D1CE4E5B9) & _MASK_64
+        mixed = ((mixed ^ mixed >> 27) * 0x94D049BB133111EB) & _MASK_64
         return (mixed ^ mixed >> 31) % limit
 
     def shuffled(self, items: Iterable[int]) -> list[int]:
@@ -84,14 +84,14 @@ class _Draws:
         return order
 
 
-def packing(
+def run_packing(
     fleet: Sequence[NodeSpec],
     tasks: Sequence[Task],
     policy: int,
     seed: int,
     *,
     progress: Callable[[int, int], None] = lambda _done, _total: None,
-) -> Packing:
+) -> PackingResult:
     """Benchmark one policy and seed. Raise InvalidRequest if fleet or trace has no GPUs."""
     capacity = sum(dict(node.capacity).get(GPU, 0) for node in fleet)
     pods = [task for task in tasks if task.demand]
@@ -101,51 +101,54 @@ def packing(
             "requires GPUs in both the fleet and the trace",
             "use node and trace files that set num_gpu",
         )
-    draws = _Draws(seed)
-    order = inflated(pods, capacity, draws)
+    rng = _SplitMix64(seed)
+    order = inflate_workload(pods, capacity, rng)
     state = State.genesis()
-    index = _register(state, fleet, draws)
+    index = _register(state, fleet, rng)
     if policy == FGD:
         index += 1
-        declared = WorkloadSet(0, typical(pods), declared=True)
-        fold(state, (Happened(declared, -1),), index=index, at_ms=1)
+        declared = WorkloadSet(0, find_typical_demands(pods), declared=True)
+        fold(state, (EventRecord(declared, -1),), index=index, at_ms=1)
     placed = 0
-    for start in range(0, len(order), _BLOCK):
-        block = [_command(pods[at], policy) for at in order[start : start + _BLOCK]]
+    for start in range(0, len(order), _BATCH_SIZE):
+        batch = [
+            _build_request(pods[position], policy)
+            for position in order[start : start + _BATCH_SIZE]
+        ]
         index += 1
-        applied = apply(state, Entry(1, "replay", tuple(map(Asked, block))), index)
+        applied = apply(state, Entry(1, "replay", tuple(map(CommandEnvelope, batch))), index)
         placed += sum(outcome.count for outcome in applied.outcomes if outcome.rejection is None)
-        progress(start + len(block), len(order))
-    allocated = state.quotas.taken(state.quotas.row("root"), state.kinds.column(GPU))
+        progress(start + len(batch), len(order))
+    allocated = state.quotas.charged(state.quotas.row("root"), state.kinds.column(GPU))
     percent = 100 * allocated / capacity
-    return Packing(policy, seed, percent, placed, len(order) - placed)
+    return PackingResult(policy, seed, percent, placed, len(order) - placed)
 
 
-def inflated(pods: Sequence[Task], capacity: int, draws: _Draws) -> list[int]:
+def inflate_workload(pods: Sequence[Task], capacity: int, rng: _SplitMix64) -> list[int]:
     """Return indices into `pods`: a shuffle, then samples until demand is 1.3 x capacity."""
     gpu = [dict(pod.demand).get(GPU, 0) for pod in pods]
-    order = draws.shuffled(range(len(pods)))
-    asked = sum(gpu)
-    while asked * 10 < capacity * _ASKED_OF_TEN:
-        drawn = draws.below(len(pods))
+    order = rng.shuffled(range(len(pods)))
+    requested = sum(gpu)
+    while requested * 10 < capacity * _TARGET_LOAD_TENTHS:
+        drawn = rng.below(len(pods))
         order.append(drawn)
-        asked += gpu[drawn]
+        requested += gpu[drawn]
     return order
 
 
-def typical(pods: Iterable[Task]) -> tuple[Typical, ...]:
+def find_typical_demands(pods: Iterable[Task]) -> tuple[TypicalDemand, ...]:
     """Return the most frequent demands that cover 95% of tasks, as in the published FGD."""
     counts = Counter(pod.demand for pod in pods)
-    most, covered = [], 0
+    frequent, covered = [], 0
     for demand, count in sorted(counts.items(), key=lambda item: (-item[1], item[0])):
         if covered * 100 >= _COVERED_PERCENT * counts.total():
             break
-        most.append(Typical(demand, count))
+        frequent.append(TypicalDemand(demand, count))
         covered += count
-    return tuple(most)
+    return tuple(frequent)
 
 
-def row_of(runs: Sequence[Packing]) -> dict[str, Any]:
+def summarize_runs(runs: Sequence[PackingResult]) -> dict[str, Any]:
     """Summarize one policy's runs over several seeds as a table row."""
     percents = [run.percent for run in runs]
     return {
@@ -157,21 +160,21 @@ def row_of(runs: Sequence[Packing]) -> dict[str, Any]:
     }
 
 
-def _register(state: State, fleet: Sequence[NodeSpec], draws: _Draws) -> int:
+def _register(state: State, fleet: Sequence[NodeSpec], rng: _SplitMix64) -> int:
     """Register the nodes in shuffled order and return the log index used."""
-    order = draws.shuffled(range(len(fleet)))
-    commands: Iterator[Command] = (_registration(fleet[at]) for at in order)
-    apply(state, Entry(1, "replay", tuple(map(Asked, commands))), 1)
+    order = rng.shuffled(range(len(fleet)))
+    commands: Iterator[Command] = (_build_registration(fleet[position]) for position in order)
+    apply(state, Entry(1, "replay", tuple(map(CommandEnvelope, commands))), 1)
     return 1
 
 
-def _registration(node: NodeSpec) -> RegisterNode:
+def _build_registration(node: NodeSpec) -> RegisterNode:
     return RegisterNode(
         node.node_id, provider=False, capacity=node.capacity, devices=node.devices, static=True
     )
 
 
-def _command(pod: Task, policy: int) -> Allocate:
+def _build_request(pod: Task, policy: int) -> Allocate:
     return Allocate(
         agent_id="replay",
         agent_type="replay",

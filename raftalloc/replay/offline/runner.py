@@ -22,23 +22,23 @@ from raftalloc.core.codec import entries
 from raftalloc.core.model.commands import (
     LOWER_PRIORITY,
     Allocate,
-    Asked,
     Command,
+    CommandEnvelope,
     Entry,
     RegisterNode,
     SetQueue,
     Tick,
 )
-from raftalloc.core.model.events import PREEMPTED, Ended, Granted, Happened
+from raftalloc.core.model.events import PREEMPTED, Ended, EventRecord, Granted
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.state.root import State
-from raftalloc.replay.report import Facts
+from raftalloc.replay.report import RunInfo
 from raftalloc.replay.traces.fleet import NodeSpec
 from raftalloc.replay.traces.workload import WAIT_MS, Submission, Workload
 
 OnPreempt = Literal["ask", "requeue", "end"]
-ASK: Final = "ask"
+RESUBMIT: Final = "ask"
 REQUEUE: Final = "requeue"
 END: Final = "end"
 ORIGIN_MS: Final = 1_000
@@ -53,39 +53,39 @@ Progress = Callable[[int, int], None]
 """Progress callback: (tasks submitted, trace time in ms)."""
 
 
-class Losses:
+class PreemptionTracker:
     """Tracks work lost to preemption. `wasted_ms` holds amount x ms per resource kind."""
 
-    def __init__(self, submissions: Iterable[Submission], on_preempt: OnPreempt = ASK) -> None:
+    def __init__(self, submissions: Iterable[Submission], on_preempt: OnPreempt = RESUBMIT) -> None:
         self.wasted_ms: Counter[str] = Counter()
         self.restarts = 0
         self._on_preempt = on_preempt
-        self._asked: dict[tuple[str, int, Vector], Allocate] = {}
+        self._requests: dict[tuple[str, int, Vector], Allocate] = {}
         self._live: dict[int, tuple[Allocate, int]] = {}
-        for one in submissions:
-            command = one.command
+        for submission in submissions:
+            command = submission.command
             key = (command.workflow_id, command.priority, command.demand)
-            self._asked.setdefault(key, command)
+            self._requests.setdefault(key, command)
 
-    def add(self, at_ms: int, happened: Sequence[Happened]) -> list[Allocate]:
+    def add(self, at_ms: int, events: Sequence[EventRecord]) -> list[Allocate]:
         """Record an entry's events and return the requests that its victims resubmit."""
-        again: list[Allocate] = []
-        for one in happened:
-            event = one.event
+        resubmissions: list[Allocate] = []
+        for record in events:
+            event = record.event
             if type(event) is Granted:
                 key = (event.workflow_id, event.priority, event.demand)
-                self._live[event.allocation_id] = (self._asked[key], at_ms)
+                self._live[event.allocation_id] = (self._requests[key], at_ms)
             elif type(event) is Ended:
                 command, since_ms = self._live.pop(event.allocation_id)
                 if event.reason == PREEMPTED:
                     for kind, amount in command.demand:
                         self.wasted_ms[kind] += amount * (at_ms - since_ms)
-                    again.append(_alone(command))
-        self.restarts += len(again) if self._on_preempt != END else 0
-        return again if self._on_preempt == ASK else []
+                    resubmissions.append(_single_member(command))
+        self.restarts += len(resubmissions) if self._on_preempt != END else 0
+        return resubmissions if self._on_preempt == RESUBMIT else []
 
 
-def _alone(command: Allocate) -> Allocate:
+def _single_member(command: Allocate) -> Allocate:
     """Build a request for a single member of the original request."""
     return Allocate(
         agent_id=command.agent_id,
@@ -100,7 +100,7 @@ def _alone(command: Allocate) -> Allocate:
     )
 
 
-class EmbeddedReplay:
+class OfflineReplay:
     """One offline replay. Its statistics are available after `run`.
 
     `queue` overrides the default queue settings.
@@ -117,7 +117,7 @@ class EmbeddedReplay:
         *,
         queue: SetQueue | None = None,
         keep_blocks: bool = False,
-        on_preempt: OnPreempt = ASK,
+        on_preempt: OnPreempt = RESUBMIT,
     ) -> None:
         self.state = State.genesis()
         self.tally = Tally()
@@ -134,25 +134,25 @@ class EmbeddedReplay:
         self._fleet = fleet
         self._workload = workload
         self._queue = queue
-        self._again: list[Allocate] = []
+        self._resubmissions: list[Allocate] = []
         preempts = queue is not None and queue.preemption == LOWER_PRIORITY
-        self.losses = Losses(workload.submissions, on_preempt) if preempts else None
+        self.preemptions = PreemptionTracker(workload.submissions, on_preempt) if preempts else None
 
     def run(self, progress: Progress, should_stop: Callable[[], bool]) -> bool:
         """Run the replay and return True, or False if it was stopped early."""
         self._register()
-        began = perf_counter()
+        start_time = perf_counter()
         finished = True
         for _ in self._submit_all():
             progress(self.submitted, self.at_ms - ORIGIN_MS)
             if should_stop():
-                self.tally.usage.close_mean()
+                self.tally.usage.freeze_mean()
                 finished = False
                 break
-        self.wall_s = perf_counter() - began
+        self.wall_s = perf_counter() - start_time
         return finished
 
-    def facts(self, *, policy: str, finished: bool) -> Facts:
+    def run_info(self, *, policy: str, finished: bool) -> RunInfo:
         """Return the report inputs that do not come from events."""
         extras: dict[str, object] = {
             "entries": self.index,
@@ -160,15 +160,15 @@ class EmbeddedReplay:
             "chain": self.chain.hex(),
             "digest": entries.content_digest(self.state),
         }
-        if self.losses is not None:
-            extras["restarted"] = self.losses.restarts
-            extras["wasted_ms"] = dict(self.losses.wasted_ms)
-            gone = self.tally.rejected.total() + self.tally.withdrawn.total()
-            asked = self.submitted + self.losses.restarts
-            extras["waiting"] = asked - self.tally.placed - gone
+        if self.preemptions is not None:
+            extras["restarted"] = self.preemptions.restarts
+            extras["wasted_ms"] = dict(self.preemptions.wasted_ms)
+            dropped = self.tally.rejected.total() + self.tally.withdrawn.total()
+            requested = self.submitted + self.preemptions.restarts
+            extras["waiting"] = requested - self.tally.placed - dropped
         if self._keep_blocks:
             extras["violations"] = self.verify()
-        return Facts(
+        return RunInfo(
             mode="embedded",
             policy=policy,
             speed=1.0,
@@ -210,16 +210,16 @@ class EmbeddedReplay:
             self._apply(ORIGIN_MS, [self._queue], ())
 
     def _submit_all(self) -> Iterator[None]:
-        blocks = self._workload.blocks(commands_max=COMMANDS_MAX, members_max=MEMBERS_MAX)
+        blocks = self._workload.batches(commands_max=COMMANDS_MAX, members_max=MEMBERS_MAX)
         for block in blocks:
             at_ms = ORIGIN_MS + block[0].at_ms
             yield from self._tick_until(at_ms)
             self._submit(at_ms, block)
             yield
-        self.tally.usage.close_mean()
+        self.tally.usage.freeze_mean()
         # Drain the queue as tasks finish, without waiting for tasks that never end.
         horizon_ms = ORIGIN_MS + WAIT_MS
-        while self.state.waiting_count() or self._again:
+        while self.state.pending_count() or self._resubmissions:
             due_ms = self._next_ms()
             if not due_ms or due_ms >= horizon_ms:
                 break
@@ -237,12 +237,12 @@ class EmbeddedReplay:
 
     def _next_ms(self) -> int:
         """Return the time of the next resubmission or timer, or 0 if there is none."""
-        return self.at_ms if self._again else machine.next_due_ms(self.state)
+        return self.at_ms if self._resubmissions else machine.next_due_ms(self.state)
 
     def _step(self, due_ms: int) -> None:
         """Resubmit victims if there are any; otherwise fire the due timers."""
-        again, self._again = self._again, []
-        self._apply(max(due_ms, self.at_ms), again or [Tick()], ())
+        resubmissions, self._resubmissions = self._resubmissions, []
+        self._apply(max(due_ms, self.at_ms), resubmissions or [Tick()], ())
 
     def _submit(self, at_ms: int, block: Sequence[Submission]) -> None:
         counts = [submission.command.count for submission in block]
@@ -252,23 +252,23 @@ class EmbeddedReplay:
             if outcome.status == GRANTED:
                 granted = range(outcome.subject, outcome.subject + outcome.count)
                 self.acknowledged += len(granted)
-                self.lost += self.tally.missing(granted)
+                self.lost += self.tally.count_missing(granted)
 
     def _apply(
         self, at_ms: int, commands: Sequence[Command], counts: Sequence[int]
-    ) -> machine.Applied:
+    ) -> machine.ApplyResult:
         self.index += 1
         self.at_ms = at_ms
-        asked = tuple(Asked(command) for command in commands)
-        entry = entries.encode_entry(Entry(at_ms, PROPOSER, asked))
+        envelopes = tuple(CommandEnvelope(command) for command in commands)
+        entry = entries.encode_entry(Entry(at_ms, PROPOSER, envelopes))
         applied = machine.apply(self.state, entries.decode_entry(entry), self.index)
-        events = entries.encode_events(applied.happened)
+        events = entries.encode_events(applied.events)
         self.chain = entries.next_chain(self.chain, self.index, entry, events)
         if self._keep_blocks:
             block = entries.Block(self.index, at_ms, entry, events, self.chain)
             self.blocks.append(entries.encode_block(block))
-        self.events += len(applied.happened)
-        self.tally.add(at_ms, applied.happened, counts)
-        if self.losses is not None:
-            self._again += self.losses.add(at_ms, applied.happened)
+        self.events += len(applied.events)
+        self.tally.add(at_ms, applied.events, counts)
+        if self.preemptions is not None:
+            self._resubmissions += self.preemptions.add(at_ms, applied.events)
         return applied

@@ -24,22 +24,22 @@ class Row:
     columns: Mapping[str, int]
     cells: Sequence[str]
 
-    def bad(self, column: str, problem: str, remedy: str) -> InvalidRequest:
+    def error(self, column: str, problem: str, remedy: str) -> InvalidRequest:
         """Build the error for an invalid cell."""
         return InvalidRequest(f"{self.path}, line {self.line}, column {column}", problem, remedy)
 
     def text(self, column: str) -> str:
         """Return the cell without surrounding whitespace."""
-        at = self.columns.get(column)
-        return "" if at is None else self.cells[at].strip()
+        index = self.columns.get(column)
+        return "" if index is None else self.cells[index].strip()
 
     def name(self, column: str, default: str = "") -> str:
         """Parse a printable identifier of 1 to 256 bytes, using `default` for an empty cell."""
         value = self.text(column) or default
         if not value:
-            raise self.bad(column, "is empty", "use a name of 1 to 256 bytes")
+            raise self.error(column, "is empty", "use a name of 1 to 256 bytes")
         if len(value.encode()) > NAME_BYTES_MAX or not value.isprintable():
-            raise self.bad(
+            raise self.error(
                 column,
                 f"{value[:32]!r} is not a valid name",
                 "use 1 to 256 bytes without control characters",
@@ -56,7 +56,9 @@ class Row:
         else:
             value = _ceiling(self._decimal(column, cell))
         if not low <= value <= high:
-            raise self.bad(column, f"{cell} is out of range", f"use a number from {low} to {high}")
+            raise self.error(
+                column, f"{cell} is out of range", f"use a number from {low} to {high}"
+            )
         return value
 
     def milliseconds(self, column: str) -> int | None:
@@ -66,7 +68,7 @@ class Row:
             return None
         value = _ceiling(self._decimal(column, cell) * 1000)
         if not 0 <= value <= MILLISECONDS_MAX:
-            raise self.bad(
+            raise self.error(
                 column,
                 f"{cell} s is out of range",
                 "use a non-negative number of seconds, e.g. 12 or 12.345",
@@ -80,7 +82,7 @@ class Row:
             value = Decimal("NaN")
         # Check the exponent before any arithmetic, so that 1e999999999 is cheap to reject.
         if not value.is_finite() or value.adjusted() > 18:
-            raise self.bad(column, f"{cell[:32]!r} is not a valid number", "use a decimal number")
+            raise self.error(column, f"{cell[:32]!r} is not a valid number", "use a decimal number")
         return value
 
 
@@ -90,7 +92,7 @@ def _ceiling(value: Decimal) -> int:
 
 
 @contextmanager
-def reading(
+def open_csv(
     path: str, *, required: Sequence[str], optional: Sequence[str]
 ) -> Iterator[Iterator[Row]]:
     """Open a CSV file and provide a lazy iterator over its rows, ignoring unknown columns.
@@ -101,20 +103,20 @@ def reading(
     """
     try:
         with open(path, encoding="utf-8-sig", newline="") as file:
-            yield _rows(path, file, required, optional)
+            yield _read_rows(path, file, required, optional)
     except OSError as error:
         raise InvalidRequest(path, error.strerror or str(error), "check the path") from error
     except UnicodeDecodeError as error:
         raise InvalidRequest(path, "is not UTF-8 text", "save the CSV file as UTF-8") from error
 
 
-def _rows(
+def _read_rows(
     path: str, file: Iterable[str], required: Sequence[str], optional: Sequence[str]
 ) -> Iterator[Row]:
     reader = csv.reader(file)
     try:
         header = next(reader, [])
-        columns = _columns(path, [cell.strip() for cell in header], required, optional)
+        columns = _parse_header(path, [cell.strip() for cell in header], required, optional)
         for cells in reader:
             line = reader.line_num  # The row's last line, if a quoted cell spans several.
             if not cells:
@@ -132,19 +134,19 @@ def _rows(
         ) from error
 
 
-def _columns(
+def _parse_header(
     path: str, header: Sequence[str], required: Sequence[str], optional: Sequence[str]
 ) -> dict[str, int]:
-    where = f"{path}, line 1"
+    location = f"{path}, line 1"
     missing = [column for column in required if column not in header]
     if missing:
         raise InvalidRequest(
-            where,
+            location,
             f"the header has no column {', '.join(missing)}",
             f"the columns are {', '.join([*required, *optional])} (see docs/guides/replay.md)",
         )
     known = [column for column in header if column in required or column in optional]
     for column in known:
         if known.count(column) > 1:
-            raise InvalidRequest(where, f"duplicate column {column}", "remove one of them")
+            raise InvalidRequest(location, f"duplicate column {column}", "remove one of them")
     return {column: header.index(column) for column in known}

@@ -14,12 +14,12 @@ from raftalloc.core.model.quantities import (
     GPU,
     NODE,
     Vector,
-    is_kind,
-    scale_of,
-    scope_of,
+    is_valid_kind,
+    kind_scope,
+    unit_scale,
 )
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.traces.csv_reader import Row, reading
+from raftalloc.replay.traces.csv_reader import Row, open_csv
 
 REQUIRED: Final = ("node_id", "cpu_milli", "memory_mib")
 OPTIONAL: Final = ("num_gpu", "gpu_model")
@@ -38,23 +38,23 @@ class NodeSpec:
     devices: tuple[str, ...] = ()
 
 
-def read_fleet(given: str) -> list[NodeSpec]:
+def read_fleet(source: str) -> list[NodeSpec]:
     """Read nodes in order from a CSV path or `uniform:` spec. Raise InvalidRequest if invalid."""
-    nodes = _uniform(given) if given.startswith(UNIFORM) else _from_file(given)
+    nodes = _parse_uniform(source) if source.startswith(UNIFORM) else _from_file(source)
     if not nodes:
-        raise InvalidRequest(given, "has no nodes", "add at least one row")
+        raise InvalidRequest(source, "has no nodes", "add at least one row")
     return nodes
 
 
 def _from_file(path: str) -> list[NodeSpec]:
     nodes: list[NodeSpec] = []
     lines: dict[str, int] = {}
-    with reading(path, required=REQUIRED, optional=OPTIONAL) as rows:
+    with open_csv(path, required=REQUIRED, optional=OPTIONAL) as rows:
         for row in rows:
-            spec = _node(row)
+            spec = _parse_node(row)
             first = lines.setdefault(spec.node_id, row.line)
             if first != row.line:
-                raise row.bad(
+                raise row.error(
                     "node_id",
                     f"{spec.node_id} is already defined on line {first}",
                     "use unique node ids",
@@ -63,7 +63,7 @@ def _from_file(path: str) -> list[NodeSpec]:
     return nodes
 
 
-def _node(row: Row) -> NodeSpec:
+def _parse_node(row: Row) -> NodeSpec:
     amounts = [
         ("cpu", row.integer("cpu_milli", low=0, high=AMOUNT_MAX)),
         ("memory", row.integer("memory_mib", low=0, high=AMOUNT_MAX)),
@@ -72,62 +72,62 @@ def _node(row: Row) -> NodeSpec:
     devices: tuple[str, ...] = ()
     if device_count:
         devices = (row.name("gpu_model", MODEL_UNKNOWN),) * device_count
-    return NodeSpec(row.name("node_id"), _capacity(amounts, device_count), devices)
+    return NodeSpec(row.name("node_id"), _build_capacity(amounts, device_count), devices)
 
 
-def _capacity(amounts: Sequence[tuple[str, int]], device_count: int) -> Vector:
+def _build_capacity(amounts: Sequence[tuple[str, int]], device_count: int) -> Vector:
     with_gpus = [*amounts, (GPU, device_count * DEVICE_UNITS)]
     return tuple(sorted((kind, amount) for kind, amount in with_gpus if amount))
 
 
-def _uniform(given: str) -> list[NodeSpec]:
-    count_text, *pairs = given.removeprefix(UNIFORM).split(",")
-    count = _whole(given, "the number of nodes", count_text, NODES_MAX)
+def _parse_uniform(source: str) -> list[NodeSpec]:
+    count_text, *pairs = source.removeprefix(UNIFORM).split(",")
+    count = _parse_count(source, "the number of nodes", count_text, NODES_MAX)
     amounts: dict[str, int] = {}
     model, device_count = MODEL_UNKNOWN, 0
     for pair in pairs:
         kind, equals, value = pair.strip().partition("=")
         if kind in amounts or (kind == GPU and device_count):
-            raise InvalidRequest(given, f"duplicate resource {kind}", "list each resource once")
+            raise InvalidRequest(source, f"duplicate resource {kind}", "list each resource once")
         if kind == "gpu_model" and value:
             model = value
         elif kind == GPU:
-            device_count = _whole(given, GPU, value, DEVICES_PER_NODE_MAX)
-        elif equals and is_kind(kind) and scope_of(kind) == NODE:
-            amounts[kind] = _amount(given, kind, value)
+            device_count = _parse_count(source, GPU, value, DEVICES_PER_NODE_MAX)
+        elif equals and is_valid_kind(kind) and kind_scope(kind) == NODE:
+            amounts[kind] = _parse_amount(source, kind, value)
         else:
             raise InvalidRequest(
-                given,
+                source,
                 f"{pair!r} is not a valid node capacity",
                 "use a spec such as uniform:1300,cpu=64,memory=96,gpu=8,gpu_model=A100",
             )
     if not amounts and not device_count:
         raise InvalidRequest(
-            given, "the nodes have no capacity", "add resources, e.g. cpu=64,memory=96"
+            source, "the nodes have no capacity", "add resources, e.g. cpu=64,memory=96"
         )
-    capacity = _capacity(list(amounts.items()), device_count)
+    capacity = _build_capacity(list(amounts.items()), device_count)
     width = len(str(count - 1))
     return [NodeSpec(f"u-{n:0{width}d}", capacity, (model,) * device_count) for n in range(count)]
 
 
-def _whole(given: str, what: str, text: str, high: int) -> int:
+def _parse_count(source: str, label: str, text: str, high: int) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 10 and 1 <= int(text) <= high):
         raise InvalidRequest(
-            given, f"invalid value {text!r} for {what}", f"use an integer from 1 to {high}"
+            source, f"invalid value {text!r} for {label}", f"use an integer from 1 to {high}"
         )
     return int(text)
 
 
-def _amount(given: str, kind: str, text: str) -> int:
+def _parse_amount(source: str, kind: str, text: str) -> int:
     """Convert whole units to canonical units, rounding down as for any capacity."""
     try:
         value = Decimal(text)
     except InvalidOperation:
         value = Decimal("NaN")
     if value.is_finite() and value.adjusted() < 18:
-        amount = int(value * scale_of(kind))
+        amount = int(value * unit_scale(kind))
         if 0 < amount <= AMOUNT_MAX:
             return amount
     raise InvalidRequest(
-        given, f"{kind}={text} is not a valid amount", f"use a positive number, e.g. {kind}=64"
+        source, f"{kind}={text} is not a valid amount", f"use a positive number, e.g. {kind}=64"
     )

@@ -25,65 +25,67 @@ _FACTOR_MAX: Final = FACTOR_ONE << 10
 Item = TypeVar("Item")
 
 
-def every(items: Sequence[Item], step: int) -> list[Item]:
+def sample_every(items: Sequence[Item], step: int) -> list[Item]:
     """Return every `step`-th item, starting with the first."""
     return list(items[::step])
 
 
-def in_time(tasks: Sequence[Task]) -> list[Task]:
+def sort_by_submit_time(tasks: Sequence[Task]) -> list[Task]:
     """Sort tasks by submission time, keeping file order for ties."""
     return sorted(tasks, key=attrgetter("submit_ms"))
 
 
-def load_of(tasks: Sequence[Task], fleet: Sequence[NodeSpec], factor: int = FACTOR_ONE) -> float:
+def offered_load(
+    tasks: Sequence[Task], fleet: Sequence[NodeSpec], factor: int = FACTOR_ONE
+) -> float:
     """Return the offered load with arrival gaps scaled by `factor`; 0 if they span no time."""
-    capacity = _totals(fleet)
+    capacity = _total_capacity(fleet)
     if not tasks or not capacity:
         return 0.0
-    origin_ms, last_ms = _ends(tasks)
+    origin_ms, last_ms = _submit_range(tasks)
     scale = factor / FACTOR_ONE
     span = (last_ms - origin_ms) * scale
     if span <= 0:
         return 0.0
-    asked = dict.fromkeys(capacity, 0.0)
+    demand = dict.fromkeys(capacity, 0.0)
     for task in tasks:
-        left = (last_ms - task.submit_ms) * scale
-        weight = task.count * min(task.duration_ms or left, left)
+        remaining_ms = (last_ms - task.submit_ms) * scale
+        weight = task.count * min(task.duration_ms or remaining_ms, remaining_ms)
         for kind, amount in task.demand:
-            asked[kind] = asked.get(kind, 0.0) + amount * weight
-    return max(asked[kind] / (span * total) for kind, total in capacity.items())
+            demand[kind] = demand.get(kind, 0.0) + amount * weight
+    return max(demand[kind] / (span * total) for kind, total in capacity.items())
 
 
-def at_load(tasks: Sequence[Task], fleet: Sequence[NodeSpec], percent: float) -> list[Task]:
+def scale_to_load(tasks: Sequence[Task], fleet: Sequence[NodeSpec], percent: float) -> list[Task]:
     """Rescale submission times so that the offered load is `percent`.
 
     Raises InvalidRequest if even simultaneous arrival gives a lower load, or if all tasks have the
     same submission time.
     """
-    most = load_of(tasks, fleet, 1) * 100
-    if most < percent:
-        problem = f"{percent:g}% cannot be reached: this trace offers at most {most:.1f}%"
+    max_load = offered_load(tasks, fleet, 1) * 100
+    if max_load < percent:
+        problem = f"{percent:g}% cannot be reached: this trace offers at most {max_load:.1f}%"
         raise InvalidRequest("load", problem, "use fewer nodes (--nodes-every) or a lower load")
     low, high = 1, _FACTOR_MAX
     while high - low > 1:
         middle = (low + high) // 2
-        if load_of(tasks, fleet, middle) * 100 >= percent:
+        if offered_load(tasks, fleet, middle) * 100 >= percent:
             low = middle
         else:
             high = middle
-    origin_ms, _ = _ends(tasks)
+    origin_ms, _ = _submit_range(tasks)
     return [
         replace(task, submit_ms=(task.submit_ms - origin_ms) * low // FACTOR_ONE) for task in tasks
     ]
 
 
-def _ends(tasks: Sequence[Task]) -> tuple[int, int]:
+def _submit_range(tasks: Sequence[Task]) -> tuple[int, int]:
     """Return the first and last submission times."""
     times = [task.submit_ms for task in tasks]
     return min(times), max(times)
 
 
-def _totals(fleet: Sequence[NodeSpec]) -> dict[str, int]:
+def _total_capacity(fleet: Sequence[NodeSpec]) -> dict[str, int]:
     totals: dict[str, int] = {}
     for node in fleet:
         for kind, amount in node.capacity:

@@ -25,7 +25,7 @@ from raftalloc.core.model.quantities import (
     GPU,
     Vector,
 )
-from raftalloc.replay.traces.csv_reader import Row, reading
+from raftalloc.replay.traces.csv_reader import Row, open_csv
 
 REQUIRED: Final = ("job_id", "submit_time_s", "duration_s", "cpu_milli", "memory_mib")
 OPTIONAL: Final = (
@@ -43,7 +43,7 @@ ARRAY_MAX: Final = 10_000_000
 """Maximum tasks per row."""
 MODELS_MAX: Final = 16
 """Maximum accepted GPU models per row."""
-NOBODY: Final = "trace"
+DEFAULT_USER: Final = "trace"
 _BY_NAME: Final = {name: value for value, name in PRIORITY_NAMES.items()}
 _GOOGLE: Final = {
     **dict.fromkeys((0, 1), LOW),
@@ -75,16 +75,18 @@ class Task:
 
 def read_trace(path: str, *, limit: int | None = None) -> Iterator[Task]:
     """Yield tasks in file order, from at most `limit` rows."""
-    with reading(path, required=REQUIRED, optional=OPTIONAL) as rows:
+    with open_csv(path, required=REQUIRED, optional=OPTIONAL) as rows:
         for row in islice(rows, limit):
-            yield _task(row)
+            yield _parse_task(row)
 
 
-def _task(row: Row) -> Task:
+def _parse_task(row: Row) -> Task:
     submit_ms = row.milliseconds("submit_time_s")
     if submit_ms is None:
-        raise row.bad("submit_time_s", "is empty", "enter the seconds since the start of the trace")
-    gpu, models = _gpu(row)
+        raise row.error(
+            "submit_time_s", "is empty", "enter the seconds since the start of the trace"
+        )
+    gpu, models = _parse_gpu(row)
     demand = (
         ("cpu", row.integer("cpu_milli", low=0, high=AMOUNT_MAX)),
         (GPU, gpu),
@@ -93,10 +95,10 @@ def _task(row: Row) -> Task:
     return Task(
         line=row.line,
         job_id=row.name("job_id"),
-        user=row.name("user", NOBODY),
+        user=row.name("user", DEFAULT_USER),
         submit_ms=submit_ms,
-        duration_ms=_duration(row),
-        priority=priority_of(row),
+        duration_ms=_parse_duration(row),
+        priority=parse_priority(row),
         count=row.integer("count", default=1, low=1, high=ARRAY_MAX),
         # Traces use 0 for resources that were not measured.
         demand=tuple((kind, amount) for kind, amount in demand if amount),
@@ -104,19 +106,19 @@ def _task(row: Row) -> Task:
     )
 
 
-def _duration(row: Row) -> int:
+def _parse_duration(row: Row) -> int:
     duration_ms = row.milliseconds("duration_s")
     if duration_ms is None:
         return 0
     if duration_ms > DURATION_MS_MAX:
-        raise row.bad(
+        raise row.error(
             "duration_s", "exceeds ten years", "leave it empty for a task that never ends"
         )
     # To the core, 0 means "never ends", so a zero-length task gets 1 ms.
     return max(1, duration_ms)
 
 
-def _gpu(row: Row) -> tuple[int, tuple[str, ...]]:
+def _parse_gpu(row: Row) -> tuple[int, tuple[str, ...]]:
     """Return GPU units (a share of one device, or whole devices) and the accepted models."""
     devices = row.integer("num_gpu", default=0, low=0, high=DEVICES_PER_NODE_MAX)
     if not devices:
@@ -124,13 +126,15 @@ def _gpu(row: Row) -> tuple[int, tuple[str, ...]]:
     share = row.integer("gpu_milli", default=DEVICE_UNITS, low=1, high=DEVICE_UNITS)
     models = tuple(dict.fromkeys(filter(None, map(str.strip, row.text("gpu_spec").split("|")))))
     if len(models) > MODELS_MAX:
-        raise row.bad("gpu_spec", f"too many models ({len(models)})", f"list at most {MODELS_MAX}")
+        raise row.error(
+            "gpu_spec", f"too many models ({len(models)})", f"list at most {MODELS_MAX}"
+        )
     if devices == 1 and share < DEVICE_UNITS:
         return share, models
     return devices * DEVICE_UNITS, models
 
 
-def priority_of(row: Row) -> int:
+def parse_priority(row: Row) -> int:
     """Map a row's priority. Raise InvalidRequest for a number outside its trace's scale."""
     cell = row.text("priority")
     qos = row.text("qos")
@@ -138,11 +142,11 @@ def priority_of(row: Row) -> int:
         return MEDIUM
     if cell.upper() in _BY_NAME:
         return _BY_NAME[cell.upper()]
-    scheme = _scheme_of(qos)
+    scheme = _select_priority_scheme(qos)
     number = row.integer("priority", low=0, high=1000)
     if number not in scheme:
         known = ", ".join(str(value) for value in sorted(scheme))
-        raise row.bad(
+        raise row.error(
             "priority",
             f"{cell} is not valid for qos {qos or '(none)'}, which allows {known}",
             "use LOW, MEDIUM, HIGH or CRITICAL",
@@ -150,7 +154,7 @@ def priority_of(row: Row) -> int:
     return scheme[number]
 
 
-def _scheme_of(qos: str) -> dict[int, int]:
+def _select_priority_scheme(qos: str) -> dict[int, int]:
     if qos in _OPENB_QOS:
         return _OPENB
     # Without a qos the scales can be merged: they share only 0, which is LOW in both.

@@ -48,19 +48,19 @@ class Workload:
         """Time from the first submission to the last."""
         return self.submissions[-1].at_ms if self.submissions else 0
 
-    def blocks(self, *, commands_max: int, members_max: int) -> Iterator[list[Submission]]:
+    def batches(self, *, commands_max: int, members_max: int) -> Iterator[list[Submission]]:
         """Yield bounded batches of simultaneous submissions. An oversized one gets its own."""
-        for _, together in groupby(self.submissions, key=attrgetter("at_ms")):
-            block: list[Submission] = []
+        for _, simultaneous in groupby(self.submissions, key=attrgetter("at_ms")):
+            batch: list[Submission] = []
             members = 0
-            for submission in together:
+            for submission in simultaneous:
                 count = submission.command.count
-                if block and (len(block) == commands_max or members + count > members_max):
-                    yield block
-                    block, members = [], 0
-                block.append(submission)
+                if batch and (len(batch) == commands_max or members + count > members_max):
+                    yield batch
+                    batch, members = [], 0
+                batch.append(submission)
                 members += count
-            yield block
+            yield batch
 
 
 def make_workload(
@@ -85,22 +85,22 @@ def make_workload(
         elif gang and task.count > COUNT_MAX:
             workload.skipped[GANG_TOO_LARGE] += task.count
         else:
-            command = _command(task, policy, gang=gang, requeue=requeue)
+            command = _build_request(task, policy, gang=gang, requeue=requeue)
             at_ms = task.submit_ms - origin_ms
-            for count in _parts(task.count, task.count if gang else members_max):
+            for count in _split_count(task.count, task.count if gang else members_max):
                 part = command if count == task.count else replace(command, count=count)
                 workload.submissions.append(Submission(at_ms, part))
             workload.members += task.count
     return workload
 
 
-def _parts(count: int, size_max: int) -> Iterator[int]:
+def _split_count(count: int, size_max: int) -> Iterator[int]:
     while count > 0:
         yield min(count, size_max)
         count -= size_max
 
 
-def _command(task: Task, policy: int, *, gang: bool, requeue: bool) -> Allocate:
+def _build_request(task: Task, policy: int, *, gang: bool, requeue: bool) -> Allocate:
     return Allocate(
         agent_id=task.user,
         agent_type=task.user,

@@ -26,11 +26,11 @@ from raftalloc.api.v1.allocator_pb2 import (
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.client.batching import columns
 from raftalloc.core.columnar import varints
-from raftalloc.core.columnar.columns import repeated
+from raftalloc.core.columnar.columns import broadcast
 from raftalloc.server.convert import batch_request
 from raftalloc.server.convert.request_cache import BATCH_MAX
-from raftalloc.server.convert.requests import no_surplus
-from raftalloc.server.rpc import parsed
+from raftalloc.server.convert.requests import reject_unknown_fields
+from raftalloc.server.rpc import parse_message
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,13 +40,13 @@ if TYPE_CHECKING:
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.commands import Allocate
     from raftalloc.server.auth import Roles
-    from raftalloc.server.convert.request_cache import Forms
+    from raftalloc.server.convert.request_cache import RequestCache
 
-_NUMBER: Final = rb"([\x80-\xff]{0,9}[\x00-\x7f])"
-_ATTEMPT: Final = re.compile(rb"\x7a([\x04-\x16])\x08%s\x10%s\Z" % (_NUMBER, _NUMBER))
+_VARINT: Final = rb"([\x80-\xff]{0,9}[\x00-\x7f])"
+_IDEMPOTENCY: Final = re.compile(rb"\x7a([\x04-\x16])\x08%s\x10%s\Z" % (_VARINT, _VARINT))
 """Matches a trailing `idempotency {session, sequence}`, the last field of a simple request."""
-_ATTEMPT_BYTES_MAX: Final = 24
-_NESTED: Final = 2
+_IDEMPOTENCY_BYTES_MAX: Final = 24
+_LENGTH_DELIMITED: Final = 2
 """Wire type of a nested message. Varints have wire type 0."""
 _COLUMNS: Final = {
     Allocation.ID_FIELD_NUMBER: "allocation_id",
@@ -59,7 +59,7 @@ _COLUMNS: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Requests:
+class ParsedRequests:
     """A parsed AllocateBatchRequest.
 
     Attributes:
@@ -67,52 +67,58 @@ class Requests:
         form: Shape (rows,). Each row's zero-based index into `forms`.
     """
 
-    rows: batch_request.Rows
+    rows: batch_request.ParsedBatch
     forms: Sequence[bytes]
     form: Sequence[int]
 
 
-def read(request: Message, principal: str, forms: Forms, roles: Roles) -> Requests:
+def parse(request: Message, principal: str, cache: RequestCache, roles: Roles) -> ParsedRequests:
     """Convert an AllocateBatchRequest or its `unparsed` variant.
 
     Raises InvalidRequest or Forbidden for the first invalid request.
     """
-    no_surplus(request)
-    found = _whole(unparsed.as_type(unparsed.BatchRequest, request).requests, principal, forms)
-    if found is not None:
-        return found
-    requests = parsed(AllocateBatchRequest, request.SerializeToString()).requests
+    reject_unknown_fields(request)
+    columnar = _parse_columnar(
+        unparsed.as_type(unparsed.BatchRequest, request).requests, principal, cache
+    )
+    if columnar is not None:
+        return columnar
+    requests = parse_message(AllocateBatchRequest, request.SerializeToString()).requests
     roles.check(requests, principal, batch=True)
-    asked, each = forms.batch(requests, principal), range(len(requests))
-    agent_types = [cast("Allocate", one.command).agent_type for one in asked]
-    rows = batch_request.Rows(len(asked), principal, agent_types, asked, each, {})
-    return Requests(rows, list(map(columns.form_of, requests)), each)
+    envelopes, row_numbers = cache.parse_batch(requests, principal), range(len(requests))
+    agent_types = [cast("Allocate", envelope.command).agent_type for envelope in envelopes]
+    rows = batch_request.ParsedBatch(
+        len(envelopes), principal, agent_types, envelopes, row_numbers, {}
+    )
+    return ParsedRequests(rows, list(map(columns.serialize_form, requests)), row_numbers)
 
 
-def _whole(requests: Sequence[bytes], principal: str, forms: Forms) -> Requests | None:
+def _parse_columnar(
+    requests: Sequence[bytes], principal: str, cache: RequestCache
+) -> ParsedRequests | None:
     """Parse the batch as columns, or return None if it needs row-by-row validation."""
     if not 0 < len(requests) <= BATCH_MAX:
         return None
-    asked, sessions, sequences = zip(*map(_apart, requests[:]), strict=True)
-    places = {data: place for place, data in enumerate(dict.fromkeys(asked))}
-    form = list(map(places.__getitem__, asked))
+    bodies, sessions, sequences = zip(*map(_split_idempotency, requests[:]), strict=True)
+    form_indexes = {data: index for index, data in enumerate(dict.fromkeys(bodies))}
+    form = list(map(form_indexes.__getitem__, bodies))
     columns = unparsed.ApplyRequest(
-        forms=list(places),
+        forms=list(form_indexes),
         form=[varints.write(np.array(form) + 1)],
         session=[b"".join(sessions)],
         sequence=[b"".join(sequences)],
     )
-    rows = batch_request.whole(columns, principal, forms)
-    return None if rows is None else Requests(rows, list(places), form)
+    rows = batch_request.parse_columnar(columns, principal, cache)
+    return None if rows is None else ParsedRequests(rows, list(form_indexes), form)
 
 
-def _apart(data: bytes) -> tuple[bytes, bytes, bytes]:
+def _split_idempotency(data: bytes) -> tuple[bytes, bytes, bytes]:
     """Split a request into its body and its session and sequence varints.
 
     If the end of a string only resembles an idempotency field, the body is cut mid-field and fails
     to parse, so a false match is safe.
     """
-    found = _ATTEMPT.search(data, len(data) - _ATTEMPT_BYTES_MAX)
+    found = _IDEMPOTENCY.search(data, len(data) - _IDEMPOTENCY_BYTES_MAX)
     if found is not None:
         length, session, sequence = found.groups()
         if length[0] == 2 + len(session) + len(sequence):
@@ -120,33 +126,37 @@ def _apart(data: bytes) -> tuple[bytes, bytes, bytes]:
     return data, b"\0", b"\0"
 
 
-def answer_of(requests: Requests, told: ApplyResponse) -> Any:
+def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
     """Build an `unparsed` AllocateBatchResponse whose rows equal single Allocate responses."""
-    shared = columns.Grants(requests.forms, told).shared
-    rests = [
+    shared = columns.GrantDecoder(requests.forms, applied).serialize_shared_fields
+    suffixes = [
         shared(form, place - 1) if place > 0 else b""
-        for form, place in zip(requests.form, told.place[:], strict=True)
+        for form, place in zip(requests.form, applied.place[:], strict=True)
     ]
-    responses = list(map(concat, _heads(told, np.array(list(map(len, rests)))), rests))
-    for other in told.others:
+    responses = list(
+        map(concat, _encode_prefixes(applied, np.array(list(map(len, suffixes)))), suffixes)
+    )
+    for other in applied.others:
         responses[other.row] = other.allocate.SerializeToString()
-    return unparsed.BatchResponse(responses=responses, index=told.index)
+    return unparsed.BatchResponse(responses=responses, index=applied.index)
 
 
-def _heads(told: ApplyResponse, rest: Column) -> list[bytes]:
+def _encode_prefixes(applied: ApplyResponse, suffix_sizes: Column) -> list[bytes]:
     """Encode each AllocateResponse up to its shared suffix. The prefix is all varints."""
-    columns, size = unparsed.as_type(unparsed.ApplyResponse, told), rest.copy()
+    columns, size = unparsed.as_type(unparsed.ApplyResponse, applied), suffix_sizes.copy()
     numbers: list[Column] = []
 
     def prepend(tag: int, values: Column) -> None:
-        numbers[:0] = repeated(tag, len(rest)), values.copy()
+        numbers[:0] = broadcast(tag, len(suffix_sizes)), values.copy()
         size[:] += varints.sizes(numbers[0][:1]) + varints.sizes(values)
 
     for field, name in _COLUMNS.items():
         for data in getattr(columns, name):
             prepend(field << 3, varints.read(data))
-    prepend(Granted.ALLOCATIONS_FIELD_NUMBER << 3 | _NESTED, size)
-    prepend(AllocateResponse.GRANTED_FIELD_NUMBER << 3 | _NESTED, size)
-    prepend(AllocateResponse.INDEX_FIELD_NUMBER << 3, repeated(told.index, len(rest)))
+    prepend(Granted.ALLOCATIONS_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, size)
+    prepend(AllocateResponse.GRANTED_FIELD_NUMBER << 3 | _LENGTH_DELIMITED, size)
+    prepend(AllocateResponse.INDEX_FIELD_NUMBER << 3, broadcast(applied.index, len(suffix_sizes)))
     data = varints.write(np.stack(numbers, axis=1).reshape(-1))
-    return [data[start:end] for start, end in pairwise([0, *(size - rest).cumsum().tolist()])]
+    return [
+        data[start:end] for start, end in pairwise([0, *(size - suffix_sizes).cumsum().tolist()])
+    ]

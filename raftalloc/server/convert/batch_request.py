@@ -15,18 +15,23 @@ from google.protobuf.message import DecodeError
 
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.core.codec.entries import BLOCK_MIN
+from raftalloc.core.codec.entries import COLUMNAR_MIN
 from raftalloc.core.columnar import varints
-from raftalloc.core.columnar.columns import are_within, bounds, repeated
-from raftalloc.core.encoding.blocks import COMMANDS, ORIGINS, Asks, Columns
-from raftalloc.core.encoding.blocks import Rows as Records
-from raftalloc.core.model.commands import Allocate, Asked, Origin, Release, Renew
+from raftalloc.core.columnar.columns import all_in_range, bounds, broadcast
+from raftalloc.core.encoding.blocks import COMMANDS, ORIGINS, CommandColumns, RecordColumns
+from raftalloc.core.encoding.blocks import MixedRecords as Records
+from raftalloc.core.model.commands import Allocate, CommandEnvelope, Origin, Release, Renew
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
-from raftalloc.server.convert.request_cache import BATCH_MAX, FORMS_MAX, few_members, unnamed
-from raftalloc.server.rpc import parsed
+from raftalloc.server.convert.request_cache import (
+    BATCH_MAX,
+    CACHED_REQUESTS_MAX,
+    check_total_count,
+    reject_idempotency,
+)
+from raftalloc.server.rpc import parse_message
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,15 +39,15 @@ if TYPE_CHECKING:
     from raftalloc.core.columnar.columns import Column
     from raftalloc.core.model.commands import Command
     from raftalloc.server.auth import Roles
-    from raftalloc.server.convert.request_cache import Forms
+    from raftalloc.server.convert.request_cache import RequestCache
 
-_ALLOCATE: Final = COMMANDS.numbers[Allocate]
-_RELEASE: Final = COMMANDS.numbers[Release]
-_RENEW: Final = COMMANDS.numbers[Renew]
-_BY_SIGN: Final = np.array([_RELEASE, _ALLOCATE, _RENEW], np.uint8)
+_ALLOCATE: Final = COMMANDS.type_ids[Allocate]
+_RELEASE: Final = COMMANDS.type_ids[Release]
+_RENEW: Final = COMMANDS.type_ids[Renew]
+_COMMAND_BY_SIGN: Final = np.array([_RELEASE, _ALLOCATE, _RENEW], np.uint8)
 """Command type, indexed by the sign of a row's `form` value."""
-_LISTS_OF_AGENTS: Final = 8
-_GO_ON: Final = bytes(range(128, 256))
+_AGENT_LISTS_MAX: Final = 8
+_CONTINUATION_BYTES: Final = bytes(range(128, 256))
 """Bytes that do not end a varint. Deleting them leaves one byte per value."""
 RELEASE: Final = 0
 RENEW: Final = -1
@@ -57,144 +62,158 @@ _COLUMNS: Final = (
 
 
 @dataclass(slots=True)
-class Rows:
+class ParsedBatch:
     """A parsed batch. `envelopes[i]` is row `row_numbers[i]`; other rows are in `failures`."""
 
     count: int
     principal: str
     agent_types: Sequence[str]
-    asked: Sequence[Asked]
-    places: Sequence[int]
+    envelopes: Sequence[CommandEnvelope]
+    row_numbers: Sequence[int]
     failures: dict[int, Exception]
     brief_renewals: bool = False
 
 
-def read(request: Any, principal: str, forms: Forms, roles: Roles) -> Rows:
+def parse(request: Any, principal: str, cache: RequestCache, roles: Roles) -> ParsedBatch:
     """Convert an ApplyRequest or its `unparsed` variant.
 
     Raises InvalidRequest if the columns are inconsistent.
     """
     request = unparsed.as_type(unparsed.ApplyRequest, request)
-    rows = whole(request, principal, forms)
+    rows = parse_columnar(request, principal, cache)
     if rows is None:
-        message = parsed(allocator_pb2.ApplyRequest, request.SerializeToString())
-        rows = _checked(message, principal, forms, roles)
+        message = parse_message(allocator_pb2.ApplyRequest, request.SerializeToString())
+        rows = _parse_message(message, principal, cache, roles)
     rows.brief_renewals = request.brief_renewals
     return rows
 
 
-def counted(data: bytes) -> tuple[bytes, int]:
+def normalize_and_count(data: bytes) -> tuple[bytes, int]:
     """Return an ApplyRequest's canonical encoding and row count. Raises InvalidRequest."""
-    request = parsed(unparsed.ApplyRequest, data)
-    if _is_usual(request):
-        return data, len(request.form[0].translate(None, _GO_ON))
-    message = parsed(allocator_pb2.ApplyRequest, data)
+    request = parse_message(unparsed.ApplyRequest, data)
+    if _is_canonical(request):
+        return data, len(request.form[0].translate(None, _CONTINUATION_BYTES))
+    message = parse_message(allocator_pb2.ApplyRequest, data)
     return message.SerializeToString(), len(message.form)
 
 
-def _is_usual(request: Any) -> bool:
+def _is_canonical(request: Any) -> bool:
     """Check for one packed chunk per column, bounded lists and no unknown fields."""
     return (
         len(request.form) == 1
         and all(len(getattr(request, name)) <= 1 for name in _COLUMNS)
         and max(len(request.forms), len(request.agents)) <= BATCH_MAX
-        and unparsed.first_unknown(request) is None
+        and unparsed.first_unknown_field(request) is None
     )
 
 
-def _checked(
-    request: allocator_pb2.ApplyRequest, principal: str, forms: Forms, roles: Roles
-) -> Rows:
-    requests.no_surplus(request)
+def _parse_message(
+    request: allocator_pb2.ApplyRequest, principal: str, cache: RequestCache, roles: Roles
+) -> ParsedBatch:
+    requests.reject_unknown_fields(request)
     form = request.form[:]
     if not form:
         raise InvalidRequest("form", "is empty", f"send 1 to {BATCH_MAX} rows")
-    validation.at_most("form", form, BATCH_MAX)
-    validation.at_most("forms", request.forms, BATCH_MAX)
-    validation.at_most("agents", request.agents, BATCH_MAX)
+    validation.max_items("form", form, BATCH_MAX)
+    validation.max_items("forms", request.forms, BATCH_MAX)
+    validation.max_items("agents", request.agents, BATCH_MAX)
     columns = [_column(request, name, len(form)) for name in _COLUMNS]
     agents = list(request.agents)
-    known = [_form(each, principal, forms, roles) for each in request.forms]
-    return _one_by_one(form, columns, agents, known, principal)
+    templates = [_parse_form(each, principal, cache, roles) for each in request.forms]
+    return _parse_rows(form, columns, agents, templates, principal)
 
 
-def _one_by_one(
+def _parse_rows(
     form: Sequence[int],
     columns: Sequence[Sequence[int]],
     agents: Sequence[str],
-    known: Sequence[Allocate | Exception],
+    templates: Sequence[Allocate | Exception],
     principal: str,
-) -> Rows:
+) -> ParsedBatch:
     """Convert a small or partly invalid batch, recording an error for each invalid row."""
-    asked: list[Asked] = []
-    places: list[int] = []
+    envelopes: list[CommandEnvelope] = []
+    row_numbers: list[int] = []
     failures: dict[int, Exception] = {}
     members = 0
-    for row, (kind, agent, number, token, extension, session, sequence) in enumerate(
+    for row, (kind, agent, allocation_id, token, extension, session, sequence) in enumerate(
         zip(form, *columns, strict=True)
     ):
         try:
             command: Command
             if kind > 0:
-                command = _of(known, kind)
+                command = _lookup_form(templates, kind)
                 members += command.count
             else:
-                command = _held(kind, _name(agents, agent), number, token, extension)
+                command = _parse_release_or_renew(
+                    kind, _lookup_agent(agents, agent), allocation_id, token, extension
+                )
             origin = _origin(principal, session, sequence)
         except (InvalidRequest, Forbidden) as error:
             failures[row] = error
             continue
-        asked.append(Asked(command, origin))
-        places.append(row)
-    few_members("forms", members)
-    agent_types = [each.agent_type if isinstance(each, Allocate) else "" for each in known]
-    return Rows(len(form), principal, agent_types, asked, places, failures)
+        envelopes.append(CommandEnvelope(command, origin))
+        row_numbers.append(row)
+    check_total_count("forms", members)
+    agent_types = [each.agent_type if isinstance(each, Allocate) else "" for each in templates]
+    return ParsedBatch(len(form), principal, agent_types, envelopes, row_numbers, failures)
 
 
-def whole(request: Any, principal: str, forms: Forms) -> Rows | None:
+def parse_columnar(request: Any, principal: str, cache: RequestCache) -> ParsedBatch | None:
     """Decode a batch into arrays, or return None if it needs row-by-row conversion."""
-    if not _is_usual(request):
+    if not _is_canonical(request):
         return None
     try:
-        kinds = _array(request.form)
-        if not BLOCK_MIN <= len(kinds) <= BATCH_MAX:
+        kinds = _decode_column(request.form)
+        if not COLUMNAR_MIN <= len(kinds) <= BATCH_MAX:
             return None
-        *of_holders, session, sequence = (
-            _array(getattr(request, name), len(kinds)) for name in _COLUMNS
+        *allocation_columns, session, sequence = (
+            _decode_column(getattr(request, name), len(kinds)) for name in _COLUMNS
         )
-        listed, agents = forms.listed(tuple(request.forms[:])), _agents(tuple(request.agents[:]))
+        cached, agents = (
+            cache.parse_list(tuple(request.forms[:])),
+            _decode_agents(tuple(request.agents[:])),
+        )
     except (ValueError, DecodeError, InvalidRequest):
         return None
-    known = listed.columns
+    templates = cached.columns
     if not (
-        known.says_nothing("protected")
-        and are_within(kinds, RENEW, known.count)
-        and _are_attempts(session, sequence)
+        templates.is_all_default("protected")
+        and all_in_range(kinds, RENEW, templates.count)
+        and _is_valid_idempotency(session, sequence)
     ):
         return None
-    numbers, found = _BY_SIGN[np.sign(kinds)].tobytes(), {}
-    for number, kind in ((_RELEASE, RELEASE), (_RENEW, RENEW)):
-        if number in numbers:
-            held = _all_held(number, (kinds == kind).nonzero()[0], of_holders, agents)
-            if held is None:
+    numbers, by_type = _COMMAND_BY_SIGN[np.sign(kinds)].tobytes(), {}
+    for command_type, kind in ((_RELEASE, RELEASE), (_RENEW, RENEW)):
+        if command_type in numbers:
+            command_columns = _release_or_renew_columns(
+                command_type, (kinds == kind).nonzero()[0], allocation_columns, agents
+            )
+            if command_columns is None:
                 return None
-            found[number] = held
+            by_type[command_type] = command_columns
     if _ALLOCATE in numbers:
-        places = kinds[kinds > 0] - 1
-        if not known.says_nothing("count") and known.column("count")[places].sum() > BATCH_MAX:
+        form_indexes = kinds[kinds > 0] - 1
+        if (
+            not templates.is_all_default("count")
+            and templates.column("count")[form_indexes].sum() > BATCH_MAX
+        ):
             return None
-        found[_ALLOCATE] = known.take(places)
-    who = {"principal": (repeated(0, len(kinds)),), "session": (session,), "sequence": (sequence,)}
-    origins = Columns(ORIGINS, len(kinds), (principal,), who)
-    asked = Asks(Records(COMMANDS, numbers, found), origins)
-    return Rows(len(kinds), principal, listed.agent_types, asked, range(len(kinds)), {})
+        by_type[_ALLOCATE] = templates.take(form_indexes)
+    origin_columns = {
+        "principal": (broadcast(0, len(kinds)),),
+        "session": (session,),
+        "sequence": (sequence,),
+    }
+    origins = RecordColumns(ORIGINS, len(kinds), (principal,), origin_columns)
+    envelopes = CommandColumns(Records(COMMANDS, numbers, by_type), origins)
+    return ParsedBatch(len(kinds), principal, cached.agent_types, envelopes, range(len(kinds)), {})
 
 
-def _array(pieces: Sequence[bytes], rows: int = 0) -> Column:
+def _decode_column(chunks: Sequence[bytes], rows: int = 0) -> Column:
     """Decode a packed column, checking its length if `rows` is non-zero. Raises ValueError."""
-    if not pieces:
-        return repeated(0, rows)
-    (data,) = pieces
+    if not chunks:
+        return broadcast(0, rows)
+    (data,) = chunks
     if len(data) > varints.BYTES_MAX * BATCH_MAX:
         raise ValueError("column is too long")
     numbers = varints.read(data)
@@ -203,36 +222,38 @@ def _array(pieces: Sequence[bytes], rows: int = 0) -> Column:
     return numbers
 
 
-def _are_attempts(session: Column, sequence: Column) -> bool:
+def _is_valid_idempotency(session: Column, sequence: Column) -> bool:
     """Return whether every row sets both session and sequence, or neither."""
     least = min(bounds(session)[0], bounds(sequence)[0])
     return least > 0 or (least == 0 and bool(((session == 0) == (sequence == 0)).all()))
 
 
-def _all_held(
-    number: int, rows: Column, columns: Sequence[Column], agents: Sequence[str]
-) -> Columns | None:
+def _release_or_renew_columns(
+    command_type: int, rows: Column, columns: Sequence[Column], agents: Sequence[str]
+) -> RecordColumns | None:
     """Build the Release or Renew columns for `rows`, or return None if any row is invalid."""
     agent, ids, tokens, extension_ms = (column[rows] for column in columns)
-    if not (are_within(agent, 0, len(agents) - 1) and are_within(ids, 1) and are_within(tokens, 1)):
+    if not (
+        all_in_range(agent, 0, len(agents) - 1) and all_in_range(ids, 1) and all_in_range(tokens, 1)
+    ):
         return None
     streams = {"allocation_id": (ids,), "token": (tokens,), "agent_id": (agent,)}
-    if number == _RENEW:
-        if not are_within(extension_ms, 0, DURATION_MS_MAX):
+    if command_type == _RENEW:
+        if not all_in_range(extension_ms, 0, DURATION_MS_MAX):
             return None
         streams["extension_ms"] = (extension_ms,)
-    return Columns(COMMANDS.layouts[number], len(rows), agents, streams)
+    return RecordColumns(COMMANDS.layouts[command_type], len(rows), agents, streams)
 
 
-@lru_cache(_LISTS_OF_AGENTS)
-def _agents(sent: tuple[bytes, ...]) -> Sequence[str]:
+@lru_cache(_AGENT_LISTS_MAX)
+def _decode_agents(encoded: tuple[bytes, ...]) -> Sequence[str]:
     """Decode agent ids, which repeat across batches. Raises ValueError or InvalidRequest."""
-    return list(map(_agent, sent))
+    return list(map(_decode_agent, encoded))
 
 
-@lru_cache(FORMS_MAX)
-def _agent(sent: bytes) -> str:
-    return validation.required_name("agent_id", sent.decode())
+@lru_cache(CACHED_REQUESTS_MAX)
+def _decode_agent(encoded: bytes) -> str:
+    return validation.required_name("agent_id", encoded.decode())
 
 
 def _column(request: allocator_pb2.ApplyRequest, name: str, rows: int) -> Sequence[int]:
@@ -246,29 +267,31 @@ def _column(request: allocator_pb2.ApplyRequest, name: str, rows: int) -> Sequen
     return values
 
 
-def _form(
-    request: allocator_pb2.AllocateRequest, principal: str, forms: Forms, roles: Roles
+def _parse_form(
+    request: allocator_pb2.AllocateRequest, principal: str, cache: RequestCache, roles: Roles
 ) -> Allocate | Exception:
     """Return the command, or the error to report for every row that uses this request."""
     try:
-        unnamed(request)
+        reject_idempotency(request)
         if request.non_preemptible:
             roles.check((request,), principal)
-        return forms.allocate(request)
+        return cache.parse_command(request)
     except (InvalidRequest, Forbidden) as error:
         return error
 
 
-def _of(known: Sequence[Allocate | Exception], kind: int) -> Allocate:
-    if kind > len(known):
-        raise InvalidRequest("form", f"{kind} is out of range", f"the batch has {len(known)} forms")
-    command = known[kind - 1]
+def _lookup_form(templates: Sequence[Allocate | Exception], kind: int) -> Allocate:
+    if kind > len(templates):
+        raise InvalidRequest(
+            "form", f"{kind} is out of range", f"the batch has {len(templates)} forms"
+        )
+    command = templates[kind - 1]
     if isinstance(command, Exception):
         raise command
     return command
 
 
-def _name(agents: Sequence[str], number: int) -> str:
+def _lookup_agent(agents: Sequence[str], number: int) -> str:
     if not 0 <= number < len(agents):
         raise InvalidRequest(
             "agent", f"{number} is out of range", f"the batch has {len(agents)} agents"
@@ -276,9 +299,11 @@ def _name(agents: Sequence[str], number: int) -> str:
     return validation.required_name("agent_id", agents[number])
 
 
-def _held(kind: int, agent_id: str, number: int, token: int, extension: int) -> Command:
-    allocation_id = validation.required_identifier("allocation_id", number)
-    token = requests.token(token)
+def _parse_release_or_renew(
+    kind: int, agent_id: str, number: int, token: int, extension: int
+) -> Command:
+    allocation_id = validation.required_id("allocation_id", number)
+    token = requests.parse_fencing_token(token)
     if kind == RELEASE:
         return Release(allocation_id, token, agent_id)
     if kind == RENEW:
@@ -290,5 +315,5 @@ def _held(kind: int, agent_id: str, number: int, token: int, extension: int) -> 
 
 def _origin(principal: str, session: int, sequence: int) -> Origin:
     if session or sequence:
-        requests.check_pair(session, sequence)
+        requests.check_session_sequence(session, sequence)
     return Origin(principal, session, sequence)

@@ -17,37 +17,42 @@ from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.core.columnar import varints
 from raftalloc.core.columnar.unique import distinct
-from raftalloc.core.encoding.results import Answers, Outcomes
-from raftalloc.core.model.commands import Allocate, Asked, Release, Renew
+from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
+from raftalloc.core.model.commands import Allocate, CommandEnvelope, Release, Renew
 from raftalloc.core.model.records import DONE, GRANTED, REJECTED
 from raftalloc.core.query import views
-from raftalloc.core.query.allocation_columns import TEXTS, Held, is_usual, listing
-from raftalloc.core.query.rejection_details import as_told
-from raftalloc.core.state.fleet import PLACES_MAX, Place
+from raftalloc.core.query.allocation_columns import (
+    STRING_COLUMNS,
+    AllocationBatch,
+    build_listing,
+    fits_listing,
+)
+from raftalloc.core.query.rejection_details import add_rejection_details
+from raftalloc.core.state.fleet import LOCATIONS_MAX, Location
 from raftalloc.server.convert import responses
-from raftalloc.server.convert.batch_request import Rows
+from raftalloc.server.convert.batch_request import ParsedBatch
 from raftalloc.server.convert.responses import allocate_response
-from raftalloc.server.status import ERROR, detail_of, rejected, status_of
+from raftalloc.server.status import ERROR, error_details, error_to_status, rejection_to_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
     from raftalloc.core.columnar.columns import Column
-    from raftalloc.core.model.records import Outcome, Waiting
+    from raftalloc.core.model.records import Outcome, PendingRequestView
     from raftalloc.core.query.allocation_columns import Listing
     from raftalloc.core.state.fleet import Mask
     from raftalloc.core.state.root import State
-    from raftalloc.service.leader.proposer import Answer
+    from raftalloc.service.leader.proposer import ProposalResult
 
 IN_OTHERS: Final = -1
-_GRANTED: Final = {
+_GRANT_COLUMNS: Final = {
     "id": "allocation_id",
     "token": "fencing_token",
     "expires_ms": "expires_ms",
     "ends_ms": "ends_ms",
 }
 """Maps the per-grant columns of the allocation table to response fields."""
-_UNUSUAL: Final = ("preempt_ms", "replacement", "replaces")
+_TRANSITION_COLUMNS: Final = ("preempt_ms", "replacement", "replaces")
 """Zero in a new grant unless it is already being preempted or is part of a migration."""
 Message = allocator_pb2.AllocationColumns
 _LENGTH_DELIMITED: Final = 2
@@ -70,164 +75,191 @@ _COLUMNS: Final = {
 """Maps message fields to listing columns."""
 
 
-def answer_of(state: State, rows: Rows, answer: Answer | None) -> allocator_pb2.ApplyResponse:
+def build_response(
+    state: State, rows: ParsedBatch, result: ProposalResult | None
+) -> allocator_pb2.ApplyResponse:
     """Build the outcome of every row. `result` is None if no row was valid.
 
     `state` is the current state. A retried renewal of an allocation that has since ended is left
     without its allocation; see `incomplete_renewals`.
     """
     message = allocator_pb2.ApplyResponse(principal=rows.principal, agent_types=rows.agent_types)
-    table = _Table(rows.count)
-    others = {row: _failed(row, error) for row, error in rows.failures.items()}
-    if answer is not None:
-        message.index, message.at_ms = answer.index, answer.at_ms
-        at, outcomes = 0, answer.outcomes
-        places = np.arange(rows.count) if len(rows.places) == rows.count else np.array(rows.places)
+    table = _ResponseColumns(rows.count)
+    others = {row: _failed_row(row, error) for row, error in rows.failures.items()}
+    if result is not None:
+        message.index, message.at_ms = result.index, result.at_ms
+        offset, outcomes = 0, result.outcomes
+        row_numbers = (
+            np.arange(rows.count)
+            if len(rows.row_numbers) == rows.count
+            else np.array(rows.row_numbers)
+        )
         for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):
-            given, back, renewed = _sorts(state, rows, part, at)
-            said = table.take(places[at : at + len(given)], given, back, renewed, answer, at)
-            for each in (at + np.flatnonzero(~said)).tolist():
-                row = rows.places[each]
-                others[row] = _told(row, state, rows.asked[each], answer, each)
-            at += len(given)
-    message.MergeFromString(table.as_bytes())
+            is_grant, is_release, is_renewal = _classify_outcomes(state, rows, part, offset)
+            encoded = table.add(
+                row_numbers[offset : offset + len(is_grant)],
+                is_grant,
+                is_release,
+                is_renewal,
+                result,
+                offset,
+            )
+            for each in (offset + np.flatnonzero(~encoded)).tolist():
+                row = rows.row_numbers[each]
+                others[row] = _row_outcome(row, state, rows.envelopes[each], result, each)
+            offset += len(is_grant)
+    message.MergeFromString(table.serialize())
     message.others.extend(others[row] for row in sorted(others))
     return message
 
 
-def _sorts(
-    state: State, rows: Rows, part: Answers | Sequence[Outcome], at: int
+def _classify_outcomes(
+    state: State, rows: ParsedBatch, part: OutcomeColumns | Sequence[Outcome], offset: int
 ) -> tuple[Mask, Mask, Mask]:
     """Return masks of candidate single grants, simple releases and brief renewals."""
-    if isinstance(part, Answers):
-        granted, back = part.status == GRANTED, part.token == 0
-        return granted & (part.count == 1), back, ~(granted | back) & rows.brief_renewals
-    given, back, renewed = np.array(
+    if isinstance(part, OutcomeColumns):
+        granted, is_release = part.status == GRANTED, part.token == 0
+        return (
+            granted & (part.count == 1),
+            is_release,
+            ~(granted | is_release) & rows.brief_renewals,
+        )
+    is_grant, is_release, is_renewal = np.array(
         [
-            (_is_grant_of_one(*each), _is_return(state, *each), _is_renewal(*each))
-            for each in zip(rows.asked[at : at + len(part)], part, strict=True)
+            (_is_single_grant(*each), _is_simple_release(state, *each), _is_renewal(*each))
+            for each in zip(rows.envelopes[offset : offset + len(part)], part, strict=True)
         ]
     ).T
-    return given, back, renewed & rows.brief_renewals
+    return is_grant, is_release, is_renewal & rows.brief_renewals
 
 
-def lacking(
-    message: allocator_pb2.ApplyResponse, rows: Rows
+def incomplete_renewals(
+    message: allocator_pb2.ApplyResponse, rows: ParsedBatch
 ) -> Iterator[tuple[allocator_pb2.RowOutcome, int]]:
     """Yield (outcome, allocation id) for ended allocations, which only the event store has."""
     for other in message.others:
         if other.WhichOneof("outcome") == "renew" and not other.renew.allocation.id:
-            command = rows.asked[bisect_left(rows.places, other.row)].command
+            command = rows.envelopes[bisect_left(rows.row_numbers, other.row)].command
             assert isinstance(command, Renew), "a renew outcome must come from a Renew command"
             yield other, command.allocation_id
 
 
-class _Table:
+class _ResponseColumns:
     """Accumulates the columns of an ApplyResponse."""
 
     def __init__(self, count: int) -> None:
         self._place = np.full(count, IN_OTHERS, np.int64)
-        self._columns = [np.zeros(count, np.int64) for _ in _GRANTED]
-        self._places: Sequence[Place] = ()
+        self._columns = [np.zeros(count, np.int64) for _ in _GRANT_COLUMNS]
+        self._places: Sequence[Location] = ()
 
-    def take(
-        self, rows: Column, given: Mask, back: Mask, renewed: Mask, answer: Answer, at: int
+    def add(
+        self,
+        rows: Column,
+        is_grant: Mask,
+        is_release: Mask,
+        is_renewal: Mask,
+        result: ProposalResult,
+        offset: int,
     ) -> Mask:
         """Record outcomes from `offset` on. Return a (rows,) mask of those fully encoded."""
-        self._place[rows[back]] = 0
-        held = answer.granted.held
-        if len(held):
-            positions = answer.granted.only(at, at + len(rows))
-            (told,) = ((given | renewed) & (positions >= 0)).nonzero()
-            its = positions[told]
-            usual = renewed[told] | (held.column("granted_ms")[its] == answer.at_ms)
-            for name in _UNUSUAL:
-                usual &= held.column(name)[its] == 0
-            told, its = told[usual], its[usual]
-            self._places, there = held.places, rows[told]
-            self._place[there] = (1 + held.place[its]) * given[told]
-            for name, column in zip(_GRANTED, self._columns, strict=True):
-                column[there] = held.column(name)[its]
-        said: Mask = self._place[rows] != IN_OTHERS
-        return said
+        self._place[rows[is_release]] = 0
+        allocations = result.granted.batch
+        if len(allocations):
+            positions = result.granted.single_positions(offset, offset + len(rows))
+            (selected,) = ((is_grant | is_renewal) & (positions >= 0)).nonzero()
+            sources = positions[selected]
+            is_simple = is_renewal[selected] | (
+                allocations.column("granted_ms")[sources] == result.at_ms
+            )
+            for name in _TRANSITION_COLUMNS:
+                is_simple &= allocations.column(name)[sources] == 0
+            selected, sources = selected[is_simple], sources[is_simple]
+            self._places, targets = allocations.locations, rows[selected]
+            self._place[targets] = (1 + allocations.location_index[sources]) * is_grant[selected]
+            for name, column in zip(_GRANT_COLUMNS, self._columns, strict=True):
+                column[targets] = allocations.column(name)[sources]
+        encoded: Mask = self._place[rows] != IN_OTHERS
+        return encoded
 
-    def as_bytes(self) -> bytes:
+    def serialize(self) -> bytes:
         """Serialize the columns and their placements, in order of first reference."""
         message, place = unparsed.ApplyResponse(), self._place.copy()
         if self._places:
             (grants,) = (place > 0).nonzero()
-            named, which = distinct(place[grants] - 1)
-            place[grants] = 1 + which
-            message.places.extend(map(_place_bytes, map(self._places.__getitem__, named)))
-            for field, column in zip(_GRANTED.values(), self._columns, strict=True):
+            unique, inverse = distinct(place[grants] - 1)
+            place[grants] = 1 + inverse
+            message.places.extend(map(_place_bytes, map(self._places.__getitem__, unique)))
+            for field, column in zip(_GRANT_COLUMNS.values(), self._columns, strict=True):
                 if np.count_nonzero(column):
                     getattr(message, field).append(varints.write(column))
         message.place.append(varints.write(place))
         return bytes(message.SerializeToString())
 
 
-@lru_cache(PLACES_MAX)
-def _place_bytes(place: Place) -> bytes:
+@lru_cache(LOCATIONS_MAX)
+def _place_bytes(place: Location) -> bytes:
     return allocator_pb2.ApplyResponse.Place(
         node_id=place.node_id, suppliers=place.suppliers, devices=place.devices
     ).SerializeToString()
 
 
-def _is_renewal(asked: Asked, outcome: Outcome) -> bool:
-    return not outcome.replayed and outcome.status == DONE and isinstance(asked.command, Renew)
+def _is_renewal(envelope: CommandEnvelope, outcome: Outcome) -> bool:
+    return not outcome.replayed and outcome.status == DONE and isinstance(envelope.command, Renew)
 
 
-def _is_grant_of_one(asked: Asked, outcome: Outcome) -> bool:
-    command = asked.command
+def _is_single_grant(envelope: CommandEnvelope, outcome: Outcome) -> bool:
+    command = envelope.command
     if outcome.replayed or outcome.status != GRANTED or not isinstance(command, Allocate):
         return False
     return command.count == 1 and not command.terms.alternatives
 
 
-def _is_return(state: State, asked: Asked, outcome: Outcome) -> bool:
+def _is_simple_release(state: State, envelope: CommandEnvelope, outcome: Outcome) -> bool:
     """Return whether this is a first-time release of an allocation with no replacement."""
-    if outcome.replayed or outcome.status != DONE or not isinstance(asked.command, Release):
+    if outcome.replayed or outcome.status != DONE or not isinstance(envelope.command, Release):
         return False
-    return not _replacement(state, asked.command)
+    return not _replacement(state, envelope.command)
 
 
 def _replacement(state: State, command: Release) -> int:
     """Return the id that replaced a released allocation in a migration, or 0."""
-    ended = views.ended(state, command.allocation_id)
+    ended = views.tombstone(state, command.allocation_id)
     return ended.replacement if ended is not None else 0
 
 
-def _told(
-    row: int, state: State, asked: Asked, answer: Answer, at: int
+def _row_outcome(
+    row: int, state: State, envelope: CommandEnvelope, result: ProposalResult, offset: int
 ) -> allocator_pb2.RowOutcome:
     """Build the message that a single call would have returned for this row."""
-    outcome, command = answer.outcomes[at], asked.command
-    told = allocator_pb2.RowOutcome(row=row)
+    outcome, command = result.outcomes[offset], envelope.command
+    message = allocator_pb2.RowOutcome(row=row)
     if isinstance(command, Allocate):
-        told.allocate.CopyFrom(allocate_response(state, asked, answer, at))
+        message.allocate.CopyFrom(allocate_response(state, envelope, result, offset))
     elif outcome.status == REJECTED:
         assert outcome.rejection is not None, "a rejected outcome must have a rejection"
-        return _failed(row, rejected(as_told(state, asked, outcome.rejection)))
+        return _failed_row(
+            row, rejection_to_error(add_rejection_details(state, envelope, outcome.rejection))
+        )
     elif isinstance(command, Release):
-        told.release.index = outcome.index
-        told.release.replacement_id = _replacement(state, command)
+        message.release.index = outcome.index
+        message.release.replacement_id = _replacement(state, command)
     else:
-        told.renew.index = outcome.index
-        for record in answer.granted[at]:
-            told.renew.allocation.CopyFrom(responses.allocation(record))
-    return told
+        message.renew.index = outcome.index
+        for record in result.granted[offset]:
+            message.renew.allocation.CopyFrom(responses.allocation_to_proto(record))
+    return message
 
 
-def failure(error: Exception) -> allocator_pb2.Failure:
+def failure_to_proto(error: Exception) -> allocator_pb2.Failure:
     """Convert an exception to a Failure with the same details as its gRPC status."""
-    status = status_of(error)
+    status = error_to_status(error)
     return allocator_pb2.Failure(
-        error=str(dict(status.trailing)[ERROR]), message=status.text, rejection=detail_of(error)
+        error=str(dict(status.trailing)[ERROR]), message=status.text, rejection=error_details(error)
     )
 
 
-def _failed(row: int, error: Exception) -> allocator_pb2.RowOutcome:
-    return allocator_pb2.RowOutcome(row=row, failure=failure(error))
+def _failed_row(row: int, error: Exception) -> allocator_pb2.RowOutcome:
+    return allocator_pb2.RowOutcome(row=row, failure=failure_to_proto(error))
 
 
 def fill_columns(
@@ -235,7 +267,7 @@ def fill_columns(
     state: State,
     ids: Column,
     rows: Column,
-    waiting: Iterable[tuple[int, Waiting]] = (),
+    waiting: Iterable[tuple[int, PendingRequestView]] = (),
 ) -> None:
     """Fill `message` with the allocations and pending requests in `ids`.
 
@@ -243,54 +275,61 @@ def fill_columns(
     pending request with its response row.
     """
     live = rows >= 0
-    usual = live.copy()
-    usual[live] = is_usual(state, rows[live])
+    is_simple = live.copy()
+    is_simple[live] = fits_listing(state, rows[live])
     others = [
-        *_unusual(state, np.flatnonzero(live & ~usual), rows),
-        *(Message.Other(row=row, allocation=responses.waiting(each)) for row, each in waiting),
+        *_fallback_rows(state, np.flatnonzero(live & ~is_simple), rows),
+        *(
+            Message.Other(row=row, allocation=responses.pending_to_proto(each))
+            for row, each in waiting
+        ),
     ]
     message.others.extend(sorted(others, key=lambda other: other.row))
-    places = np.flatnonzero(usual)
-    found = listing(state, rows[places])
-    message.texts.extend(found.texts)
-    for each in found.holdings:
+    row_numbers = np.flatnonzero(is_simple)
+    listed = build_listing(state, rows[row_numbers])
+    message.texts.extend(listed.strings)
+    for each in listed.holdings:
         message.holdings.add(resources=dict(each.demand), providers=dict(each.providers))
-    message.MergeFromString(b"".join(_packed(found, places, ids)))
+    message.MergeFromString(b"".join(_encode_columns(listed, row_numbers, ids)))
 
 
-def _unusual(state: State, places: Column, rows: Column) -> Iterator[Message.Other]:
+def _fallback_rows(state: State, row_numbers: Column, rows: Column) -> Iterator[Message.Other]:
     """Yield full messages for allocations that the columns cannot represent."""
-    if not len(places):  # The common case.
+    if not len(row_numbers):  # The common case.
         return
-    held = Held(state, rows[places])
-    for position, place in enumerate(places.tolist()):
-        yield Message.Other(row=place, allocation=responses.allocation(held.record(position)))
+    allocations = AllocationBatch(state, rows[row_numbers])
+    for position, place in enumerate(row_numbers.tolist()):
+        yield Message.Other(
+            row=place, allocation=responses.allocation_to_proto(allocations.record(position))
+        )
 
 
-def _packed(found: Listing, places: Column, ids: Column) -> Iterator[bytes]:
+def _encode_columns(listed: Listing, row_numbers: Column, ids: Column) -> Iterator[bytes]:
     """Yield the columns in wire format, copied from the arrays without building lists."""
-    yield _field("id", ids)
-    yield _field("holding", _among(found.holding + 1, places, len(ids)))
+    yield _encode_field("id", ids)
+    yield _encode_field("holding", _scatter(listed.holding + 1, row_numbers, len(ids)))
     for name, source in _COLUMNS.items():
-        column = found.columns[source]
-        if source in TEXTS:
+        column = listed.columns[source]
+        if source in STRING_COLUMNS:
             column = column + 1
         if not column.any():
             continue
         is_shared = (column == column[0]).all()
-        yield _field(name, column[:1] if is_shared else _among(column, places, len(ids)))
+        yield _encode_field(
+            name, column[:1] if is_shared else _scatter(column, row_numbers, len(ids))
+        )
 
 
-def _among(column: Column, places: Column, count: int) -> Column:
+def _scatter(column: Column, row_numbers: Column, count: int) -> Column:
     """Scatter `column` into a zero-filled array of shape (count,)."""
-    if len(places) == count:
+    if len(row_numbers) == count:
         return column
-    whole = np.zeros(count, np.int64)
-    whole[places] = column
-    return whole
+    expanded = np.zeros(count, np.int64)
+    expanded[row_numbers] = column
+    return expanded
 
 
-def _field(name: str, column: Column) -> bytes:
+def _encode_field(name: str, column: Column) -> bytes:
     field = Message.DESCRIPTOR.fields_by_name[name]
     width = "<i8" if field.type == field.TYPE_SFIXED64 else "<u4"
     data = column.astype(width).tobytes()

@@ -13,7 +13,7 @@ from raftalloc.api.v1 import events_pb2
 from raftalloc.core.encoding.layout import Layout
 from raftalloc.core.encoding.results import EVENTS
 from raftalloc.core.model import events
-from raftalloc.service.fsm.indexing import about
+from raftalloc.service.fsm.indexing import event_attributes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -22,31 +22,35 @@ if TYPE_CHECKING:
     from raftalloc.core.model.commands import Constraint
     from raftalloc.core.model.quantities import Vector
     from raftalloc.service.reads.history import HistoryRow
-    from raftalloc.service.watch.subscriptions import Seen
+    from raftalloc.service.watch.subscriptions import LoggedEvent
 
 EVENT_TYPES: Final[tuple[str, ...]] = tuple(kind.__name__ for kind in get_args(events.Event))
 
 
 def detail_json(event: events.Event) -> str:
     """Encode an event as JSON, with vectors as objects and constraints as [key, op, values]."""
-    form = _FORMS[type(event)]
-    values = form.row(event)
-    if values[form.needed :] == form.defaults:  # The common case.
-        return form.usual % tuple(map(call, form.writers, values[: form.needed]))
-    return form.whole % tuple(map(call, form.writers, values))
+    template = _TEMPLATES[type(event)]
+    values = template.row(event)
+    if values[template.required_count :] == template.defaults:  # The common case.
+        return template.with_defaults % tuple(
+            map(call, template.writers, values[: template.required_count])
+        )
+    return template.full % tuple(map(call, template.writers, values))
 
 
-def _said(value: object) -> dict[str, object]:
+def _non_default_fields(value: object) -> dict[str, object]:
     assert is_dataclass(value), f"cannot encode {type(value).__name__} in an event"
-    said = ((item.name, getattr(value, item.name), item.default) for item in fields(value))
-    return {name: found for name, found, default in said if found != default}
+    items = ((item.name, getattr(value, item.name), item.default) for item in fields(value))
+    return {name: actual for name, actual, default in items if actual != default}
 
 
-_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, default=_said).encode
+_json: Final = json.JSONEncoder(
+    separators=(",", ":"), ensure_ascii=False, default=_non_default_fields
+).encode
 
 
 @lru_cache(maxsize=1_024)
-def _vector(value: Vector) -> str:
+def _encode_vector(value: Vector) -> str:
     return (
         "{"
         + ",".join([f"{encode_basestring(kind)}:{amount}" for kind, amount in dict(value).items()])
@@ -55,15 +59,15 @@ def _vector(value: Vector) -> str:
 
 
 @lru_cache(maxsize=4_096)
-def _texts(value: tuple[str, ...]) -> str:
+def _encode_strings(value: tuple[str, ...]) -> str:
     return "[" + ",".join(map(encode_basestring, value)) + "]"
 
 
-def _pairs(value: Iterable[tuple[str, object]]) -> str:
+def _encode_pairs(value: Iterable[tuple[str, object]]) -> str:
     return _json(dict(value))
 
 
-def _constraints(value: Iterable[Constraint]) -> str:
+def _encode_constraints(value: Iterable[Constraint]) -> str:
     return _json([[each.key, each.operator, list(each.values)] for each in value])
 
 
@@ -72,20 +76,20 @@ def _constraints(value: Iterable[Constraint]) -> str:
 _WRITERS: Final[dict[str, Callable[[Any], str]]] = {
     "int": str,
     "str": encode_basestring,
-    "Vector": _vector,
-    "tuple[str, ...]": _texts,
-    "tuple[Constraint, ...]": _constraints,
+    "Vector": _encode_vector,
+    "tuple[str, ...]": _encode_strings,
+    "tuple[Constraint, ...]": _encode_constraints,
 }
 
 
-def _writer(item: Field[Any]) -> Callable[[Any], str]:
+def _select_writer(item: Field[Any]) -> Callable[[Any], str]:
     annotation = str(item.type)
     if annotation in _WRITERS:
         return _WRITERS[annotation]
-    return _pairs if annotation.startswith("tuple[tuple[str") else _json
+    return _encode_pairs if annotation.startswith("tuple[tuple[str") else _json
 
 
-class _Form:
+class _JsonTemplate:
     """Precomputed format strings for one event type.
 
     `full` has a placeholder for every field. `with_defaults` has placeholders for only the first
@@ -94,32 +98,34 @@ class _Form:
 
     def __init__(self, layout: Layout) -> None:
         items = fields(layout.record_type)
-        self.row, self.writers = layout.row, list(map(_writer, items))
-        self.needed = layout.defaults.count(MISSING)
-        self.defaults = layout.defaults[self.needed :]
-        self.whole = "{" + ",".join(f'"{item.name}":%s' for item in items) + "}"
-        written = map(call, self.writers[self.needed :], self.defaults)
-        self.usual = self.whole % (
-            *["%s"] * self.needed,
+        self.row, self.writers = layout.row, list(map(_select_writer, items))
+        self.required_count = layout.defaults.count(MISSING)
+        self.defaults = layout.defaults[self.required_count :]
+        self.full = "{" + ",".join(f'"{item.name}":%s' for item in items) + "}"
+        written = map(call, self.writers[self.required_count :], self.defaults)
+        self.with_defaults = self.full % (
+            *["%s"] * self.required_count,
             *(each.replace("%", "%%") for each in written),
         )
 
 
-_FORMS: Final = {layout.record_type: _Form(layout) for layout in EVENTS.layouts}
+_TEMPLATES: Final = {layout.record_type: _JsonTemplate(layout) for layout in EVENTS.layouts}
 
 
-def event_message(seen: Seen, message: events_pb2.Event | None = None) -> events_pb2.Event:
+def event_to_proto(
+    record: LoggedEvent, message: events_pb2.Event | None = None
+) -> events_pb2.Event:
     """Convert an event and its log position. Pass an empty `message` to fill it in place."""
     message = events_pb2.Event() if message is None else message
-    message.index, message.sequence, message.at_ms = seen.index, seen.sequence, seen.at_ms
-    message.type, message.subject, message.agent_id, message.workflow_id, message.node_id = about(
-        seen.event
+    message.index, message.sequence, message.at_ms = record.index, record.sequence, record.at_ms
+    message.type, message.subject, message.agent_id, message.workflow_id, message.node_id = (
+        event_attributes(record.event)
     )
-    message.detail_json = detail_json(seen.event)
+    message.detail_json = detail_json(record.event)
     return message
 
 
-def history_row(row: HistoryRow) -> events_pb2.HistoryResponse.Row:
+def history_row_to_proto(row: HistoryRow) -> events_pb2.HistoryResponse.Row:
     grant = row.granted
     return events_pb2.HistoryResponse.Row(
         allocation_id=grant.allocation_id,

@@ -6,19 +6,19 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.core.codec.entries import decode_block
-from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import POLICY_NAMES, Origin
 from raftalloc.core.model.events import Preempting
-from raftalloc.core.model.periods import text_of_time
-from raftalloc.core.model.quantities import text_of, unit_of
+from raftalloc.core.model.periods import format_unit_seconds
+from raftalloc.core.model.quantities import display_unit, format_quantity
 from raftalloc.core.query import explain, views
-from raftalloc.core.query.blockers import certify
+from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain_migration import explain_move
 from raftalloc.core.quota import checks
 from raftalloc.core.state.quotas import ROOT
 from raftalloc.server.convert import responses
-from raftalloc.service.reads.decisions import decision
+from raftalloc.service.reads.decisions import explain_decision as decision
 
 if TYPE_CHECKING:
     from raftalloc.core.model.commands import Allocate, Migrate
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftalloc.core.state.root import State
     from raftalloc.service.reads.decisions import Decision
 
-_WORDS: Final = {
+_REMEDIES: Final = {
     records.RAISE_QUOTA: "raise the quota {subject} by {amount}",
     records.RAISE_BUDGET: "raise the budget of {subject} by {amount}",
     records.FREE: "release {amount} on {subject}",
@@ -38,7 +38,7 @@ _WORDS: Final = {
     records.SHORTER: "reduce the duration to {count} ms or less",
     records.ATTRIBUTE: "set the attribute {subject} on the nodes",
 }
-_OF_RULES: Final = {
+_QUOTA_RULE_REMEDIES: Final = {
     checks.BORROWING: "raise the borrowing limit of quota {subject} by {amount}",
     checks.ALLOCATIONS: "raise the allocation limit of quota {subject} by {allocations}",
     checks.AGENT: "raise the per-agent limit of quota {subject} by {amount}",
@@ -46,34 +46,42 @@ _OF_RULES: Final = {
     checks.DELEGATION: "delegate another {amount} from the budget of {subject}",
 }
 """Remedies for quota rules other than the resource limit and the budget."""
-_OF_ROOT: Final = "raise the nominal quota of {subject} by {amount}"
+_ROOT_REMEDY: Final = "raise the nominal quota of {subject} by {amount}"
 """The root quota cannot borrow, so raising its borrowing limit would not help."""
 
 
-def of_request(
+def for_request(
     state: State, command: Allocate, principal: str, index: int
 ) -> allocator_pb2.ExplainResponse:
     """Explain the outcome that a request would have if submitted now."""
-    told = explain.explain(state, command, principal=principal)
-    queued = as_queued(state, command, Origin(principal))
-    return explanation(told, certify(state, queued), index)
+    result = explain.explain(state, command, principal=principal)
+    queued = to_queued(state, command, Origin(principal))
+    return build_response(result, find_blocker_sets(state, queued), index)
 
 
-def of_waiting(state: State, request_id: int, index: int) -> allocator_pb2.ExplainResponse | None:
+def for_pending(state: State, request_id: int, index: int) -> allocator_pb2.ExplainResponse | None:
     """Explain why a request is pending, or return None if it is not."""
-    told = explain.explain_waiting(state, request_id)
-    if told is None:
+    result = explain.explain_pending(state, request_id)
+    if result is None:
         return None
-    return explanation(told, certify(state, state.queue.requests[request_id].queued), index)
+    return build_response(
+        result, find_blocker_sets(state, state.queue.requests[request_id].queued), index
+    )
 
 
-def of_move(state: State, command: Migrate, index: int) -> allocator_pb2.ExplainResponse | None:
+def for_migration(
+    state: State, command: Migrate, index: int
+) -> allocator_pb2.ExplainResponse | None:
     """Explain a proposed migration, or return None if the allocation is not live."""
     live = views.allocation(state, command.allocation_id)
     if live is None:
         return None
-    told = explain_move(state, command.allocation_id, live.node_id, command.to)
-    return explanation(told.explanation, told.certificate, index) if told is not None else None
+    result = explain_move(state, command.allocation_id, live.node_id, command.to)
+    return (
+        build_response(result.explanation, result.blocker_sets, index)
+        if result is not None
+        else None
+    )
 
 
 def explain_decision(state: State, block: bytes, sequence: int) -> bytes:
@@ -81,34 +89,34 @@ def explain_decision(state: State, block: bytes, sequence: int) -> bytes:
 
     `state` is the state before the block, and is modified. Raises InvalidRequest.
     """
-    found = decision(state, decode_block(block), sequence)
-    response = explanation(found.explanation, found.certificate, found.index)
-    response.decision.CopyFrom(_decision(found))
+    record = decision(state, decode_block(block), sequence)
+    response = build_response(record.explanation, record.blockers, record.index)
+    response.decision.CopyFrom(_decision_to_proto(record))
     return response.SerializeToString()
 
 
-def explanation(
-    told: records.Explanation, proof: records.Certificate, index: int
+def build_response(
+    result: records.Explanation, blocker_sets: records.BlockerSets, index: int
 ) -> allocator_pb2.ExplainResponse:
     """Convert an explanation, adding blocker sets and remedies unless the request fits."""
-    response = responses.explanation(told, index)
-    if told.verdict == records.FITS_NOW:
+    response = responses.explanation_to_proto(result, index)
+    if result.verdict == records.FITS_NOW:
         return response
-    for blockers in proof.sets:
-        response.sets.add(blockers=[responses.blocker(each) for each in blockers])
-    response.changes.extend(_change(each) for each in proof.changes)
+    for blockers in blocker_sets.sets:
+        response.sets.add(blockers=[responses.blocker_to_proto(each) for each in blockers])
+    response.changes.extend(_change_to_proto(each) for each in blocker_sets.changes)
     return response
 
 
-def _change(change: records.Change) -> allocator_pb2.Change:
+def _change_to_proto(change: records.Change) -> allocator_pb2.Change:
     kind = change.kind
-    text = text_of_time if change.what == records.RAISE_BUDGET else text_of
-    amount = f"{text(kind, change.amount)} of {kind} ({unit_of(kind)})" if kind else ""
-    words = _OF_RULES.get(change.rule, _WORDS[change.what])
+    format_value = format_unit_seconds if change.what == records.RAISE_BUDGET else format_quantity
+    amount = f"{format_value(kind, change.amount)} of {kind} ({display_unit(kind)})" if kind else ""
+    template = _QUOTA_RULE_REMEDIES.get(change.rule, _REMEDIES[change.what])
     if change.rule == checks.BORROWING and change.subject == ROOT:
-        words = _OF_ROOT
+        template = _ROOT_REMEDY
     allocations = f"{change.amount} allocation{'s' * (change.amount > 1)}"
-    message = words.format(
+    message = template.format(
         subject=change.subject or "the fleet",
         amount=amount,
         count=change.amount,
@@ -125,30 +133,30 @@ def _change(change: records.Change) -> allocator_pb2.Change:
     )
 
 
-def _decision(found: Decision) -> allocator_pb2.Decision:
-    event, request = found.event, found.request
+def _decision_to_proto(record: Decision) -> allocator_pb2.Decision:
+    event, request = record.event, record.request
     subject = getattr(event, "allocation_id", 0) or getattr(event, "request_id", 0)
-    chosen, runner_up = (*map(_candidate, found.candidates), None, None)[:2]
+    chosen, runner_up = (*map(_candidate_to_proto, record.candidates), None, None)[:2]
     return allocator_pb2.Decision(
         event=type(event).__name__,
-        index=found.index,
-        at_ms=found.at_ms,
+        index=record.index,
+        at_ms=record.at_ms,
         subject=subject,
         agent_id=request.agent_id,
         node_id=getattr(event, "node_id", ""),
-        runner_up_node_id=found.runner_up,
+        runner_up_node_id=record.runner_up,
         resources=dict(request.demand),
         waited_ms=getattr(event, "waited_ms", 0),
         preemptor_id=max(0, getattr(event, "preemptor", 0)),
         request_id=getattr(event, "request_id", 0),
         chosen=chosen,
         runner_up=runner_up,
-        policy=_policy(request) if chosen else "",
-        quota=found.quota or (event.quota if isinstance(event, Preempting) else ""),
+        policy=_format_policy(request) if chosen else "",
+        quota=record.quota or (event.quota if isinstance(event, Preempting) else ""),
     )
 
 
-def _policy(request: Queued) -> str:
+def _format_policy(request: Queued) -> str:
     """Describe the policy or weighted scorers that ranked the nodes."""
     scorers = request.terms.scorers
     if not scorers:
@@ -156,11 +164,11 @@ def _policy(request: Queued) -> str:
     return ",".join(f"{name}={weight}" for name, weight in scorers)
 
 
-def _candidate(found: Candidate) -> allocator_pb2.Candidate:
+def _candidate_to_proto(record: Candidate) -> allocator_pb2.Candidate:
     return allocator_pb2.Candidate(
-        node_id=found.node_id,
-        cost=found.cost,
-        rules_broken=found.rules_broken,
-        load=dict(found.load),
-        measured=dict(found.measured),
+        node_id=record.node_id,
+        cost=record.cost,
+        rules_broken=record.rules_broken,
+        load=dict(record.load),
+        measured=dict(record.measured),
     )

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.config.source import WEIGHT_MAX
 from raftalloc.core.model import commands, placement_spec
 from raftalloc.core.model.placement_spec import (
-    NO_TERMS,
+    NO_PLACEMENT_SPEC,
     Affinity,
     Alternative,
+    PlacementSpec,
     Spread,
-    Terms,
     Toleration,
 )
 from raftalloc.errors import InvalidRequest
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import types_pb2
     from raftalloc.core.model.quantities import Vector
 
-    Demand = Callable[[Mapping[str, int], Sequence[str]], tuple[Vector, tuple[str, ...]]]
+    DemandParser = Callable[[Mapping[str, int], Sequence[str]], tuple[Vector, tuple[str, ...]]]
 
 TOLERATIONS_MAX: Final = 16
-Preference = int | tuple[tuple[str, int], ...]
+DefaultPolicy = int | tuple[tuple[str, int], ...]
 """The default placement policy: a policy number, or (policy name, weight) pairs."""
 
 LABELS_MAX: Final = 16
@@ -35,10 +35,12 @@ AFFINITY_MAX: Final = 8
 ALTERNATIVES_MAX: Final = 4
 
 
-def terms_of(message: types_pb2.Terms, demand: Demand, *, count: int, gang: bool) -> Terms:
+def parse_placement_spec(
+    message: types_pb2.Terms, parse_demand: DemandParser, *, count: int, gang: bool
+) -> PlacementSpec:
     """Convert `terms`, using `parse_demand` for the resources and models of each alternative."""
     if not message.ByteSize():
-        return NO_TERMS
+        return NO_PLACEMENT_SPEC
     for field, limit in (
         ("scorers", len(commands.POLICIES)),
         ("tolerations", TOLERATIONS_MAX),
@@ -47,24 +49,24 @@ def terms_of(message: types_pb2.Terms, demand: Demand, *, count: int, gang: bool
         ("affinity", AFFINITY_MAX),
         ("alternatives", ALTERNATIVES_MAX),
     ):
-        validation.at_most(f"terms.{field}", getattr(message, field), limit)
+        validation.max_items(f"terms.{field}", getattr(message, field), limit)
     _check_gang(message, count, gang=gang)
-    return Terms(
-        pool=validation.name("terms.pool", message.pool),
-        scorers=_scorers(message.scorers),
-        tolerations=tuple(_tolerations(message)),
-        labels=_labels(message.labels),
-        spread=tuple(_spread(message)),
-        affinity=tuple(_affinity(message)),
-        alternatives=tuple(_alternatives(message, demand)),
+    return PlacementSpec(
+        pool=validation.optional_name("terms.pool", message.pool),
+        scorers=_parse_scorers(message.scorers),
+        tolerations=tuple(_parse_tolerations(message)),
+        labels=_parse_labels(message.labels),
+        spread=tuple(_parse_spread(message)),
+        affinity=tuple(_parse_affinity(message)),
+        alternatives=tuple(_parse_alternatives(message, parse_demand)),
         gang_min=message.gang_min,
         gang_layout=message.gang_layout,
-        gang_key=validation.name("terms.gang_key", message.gang_key),
-        budget=validation.digest_of("terms.budget_token", message.budget_token),
+        gang_key=validation.optional_name("terms.gang_key", message.gang_key),
+        budget=validation.hash_token("terms.budget_token", message.budget_token),
     )
 
 
-def preference_of(text: str) -> Preference:
+def parse_default_policy(text: str) -> DefaultPolicy:
     """Parse an already validated `[placement] policy`, such as `best_fit` or `fgd=2,spread=1`."""
     if "=" not in text:
         return commands.POLICY_NUMBERS[text]
@@ -73,11 +75,11 @@ def preference_of(text: str) -> Preference:
 
 
 def _check_gang(message: types_pb2.Terms, count: int, *, gang: bool) -> None:
-    validation.whole("terms.gang_min", message.gang_min, 0, count)
+    validation.int_in_range("terms.gang_min", message.gang_min, 0, count)
     if message.gang_layout not in placement_spec.GANG_LAYOUT_NAMES:
-        known = ", ".join(placement_spec.GANG_LAYOUT_NAMES.values())
+        choices = ", ".join(placement_spec.GANG_LAYOUT_NAMES.values())
         problem = f"{message.gang_layout} is not a valid gang layout"
-        raise InvalidRequest("terms.gang_layout", problem, f"use one of: {known}")
+        raise InvalidRequest("terms.gang_layout", problem, f"use one of: {choices}")
     if gang and count > 1:
         return
     for field in ("gang_min", "gang_layout", "gang_key"):
@@ -87,69 +89,79 @@ def _check_gang(message: types_pb2.Terms, count: int, *, gang: bool) -> None:
             )
 
 
-def _scorers(scorers: Mapping[str, int]) -> tuple[tuple[str, int], ...]:
+def _parse_scorers(scorers: Mapping[str, int]) -> tuple[tuple[str, int], ...]:
     for name, weight in scorers.items():
         if name not in commands.POLICY_NUMBERS:
-            known = ", ".join(commands.POLICY_NUMBERS)
-            problem = f"{validation.shown(name)} is not a valid policy"
-            raise InvalidRequest("terms.scorers", problem, f"use one of: {known}")
-        validation.whole(f"terms.scorers.{name}", weight, 1, WEIGHT_MAX)
+            choices = ", ".join(commands.POLICY_NUMBERS)
+            problem = f"{validation.quote(name)} is not a valid policy"
+            raise InvalidRequest("terms.scorers", problem, f"use one of: {choices}")
+        validation.int_in_range(f"terms.scorers.{name}", weight, 1, WEIGHT_MAX)
     return tuple(sorted(scorers.items()))
 
 
-def _labels(labels: Mapping[str, str]) -> tuple[placement_spec.Label, ...]:
+def _parse_labels(labels: Mapping[str, str]) -> tuple[placement_spec.Label, ...]:
     for key in placement_spec.IMPLIED_LABELS:
         if key in labels:
             problem = "is a reserved label that is set automatically"
             raise InvalidRequest(f"terms.labels.{key}", problem, "choose another key")
     return tuple(
-        (validation.required_name("terms.labels", key), validation.name("terms.labels", value))
+        (
+            validation.required_name("terms.labels", key),
+            validation.optional_name("terms.labels", value),
+        )
         for key, value in sorted(labels.items())
     )
 
 
-def _tolerations(message: types_pb2.Terms) -> Iterator[Toleration]:
-    for row, each in enumerate(message.tolerations):
+def _parse_tolerations(message: types_pb2.Terms) -> Iterator[Toleration]:
+    for row, item in enumerate(message.tolerations):
         field = f"terms.tolerations[{row}]"
-        validation.at_most(f"{field}.values", each.values, TOLERATIONS_MAX)
-        values = tuple(validation.name(f"{field}.values", value) for value in each.values)
-        yield Toleration(validation.name(f"{field}.key", each.key), values)
+        validation.max_items(f"{field}.values", item.values, TOLERATIONS_MAX)
+        values = tuple(validation.optional_name(f"{field}.values", value) for value in item.values)
+        yield Toleration(validation.optional_name(f"{field}.key", item.key), values)
 
 
-def _label(
-    field: str, each: types_pb2.Terms.Spread | types_pb2.Terms.Affinity
+def _parse_label(
+    field: str, item: types_pb2.Terms.Spread | types_pb2.Terms.Affinity
 ) -> placement_spec.Label:
-    key = validation.required_name(f"{field}.label_key", each.label_key)
-    return key, validation.name(f"{field}.label_value", each.label_value)
+    key = validation.required_name(f"{field}.label_key", item.label_key)
+    return key, validation.optional_name(f"{field}.label_value", item.label_value)
 
 
-def _spread(message: types_pb2.Terms) -> Iterator[Spread]:
-    for row, each in enumerate(message.spread):
+def _parse_spread(message: types_pb2.Terms) -> Iterator[Spread]:
+    for row, item in enumerate(message.spread):
         field = f"terms.spread[{row}]"
-        skew = validation.whole(f"{field}.max_skew", each.max_skew, 0, commands.COUNT_MAX) or 1
-        key = validation.name(f"{field}.key", each.key)
-        yield Spread(key, _label(field, each), skew, each.soft)
-
-
-def _affinity(message: types_pb2.Terms) -> Iterator[Affinity]:
-    hard: dict[tuple[str, placement_spec.Label], tuple[bool, int]] = {}
-    for row, each in enumerate(message.affinity):
-        field = f"terms.affinity[{row}]"
-        found = Affinity(
-            validation.name(f"{field}.key", each.key), _label(field, each), each.anti, each.soft
+        skew = (
+            validation.int_in_range(f"{field}.max_skew", item.max_skew, 0, commands.COUNT_MAX) or 1
         )
-        if not each.soft:
-            anti, first = hard.setdefault((found.key, found.label), (each.anti, row))
-            if anti != each.anti:
+        key = validation.optional_name(f"{field}.key", item.key)
+        yield Spread(key, _parse_label(field, item), skew, item.soft)
+
+
+def _parse_affinity(message: types_pb2.Terms) -> Iterator[Affinity]:
+    hard: dict[tuple[str, placement_spec.Label], tuple[bool, int]] = {}
+    for row, item in enumerate(message.affinity):
+        field = f"terms.affinity[{row}]"
+        affinity = Affinity(
+            validation.optional_name(f"{field}.key", item.key),
+            _parse_label(field, item),
+            item.anti,
+            item.soft,
+        )
+        if not item.soft:
+            anti, first = hard.setdefault((affinity.key, affinity.label), (item.anti, row))
+            if anti != item.anti:
                 problem = f"contradicts terms.affinity[{first}]"
                 raise InvalidRequest(field, problem, "remove one of them or make it soft")
-        yield found
+        yield affinity
 
 
-def _alternatives(message: types_pb2.Terms, demand: Demand) -> Iterator[Alternative]:
-    for row, each in enumerate(message.alternatives):
+def _parse_alternatives(
+    message: types_pb2.Terms, parse_demand: DemandParser
+) -> Iterator[Alternative]:
+    for row, item in enumerate(message.alternatives):
         try:
-            yield Alternative(*demand(each.resources, each.gpu_models))
+            yield Alternative(*parse_demand(item.resources, item.gpu_models))
         except InvalidRequest as error:
             field = f"terms.alternatives[{row}].{error.field}"
             raise InvalidRequest(field, error.problem, error.remedy) from error

@@ -9,36 +9,36 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.model.adjustments import COOLDOWN_MS
+from raftalloc.client.model.adjustments import DEFAULT_COOLDOWN_MS
 from raftalloc.core.model import commands
 from raftalloc.core.model.adjustments import (
     BORROWING,
-    BY_MAX,
     CONDITIONS_MAX,
     COOLDOWN_MS_MIN,
     LIMIT,
     MEASURE_NAMES,
     NOMINAL,
-    OF_WEIGHT,
-    ONE,
+    OLDEST_WAIT,
+    PENDING_COUNT,
+    PERMILLE,
+    RELATIVE_STEP_MAX,
     RULES_PER_QUOTA_MAX,
     TARGET_NAMES,
-    WAITING,
-    WAITS,
     WEIGHT,
+    WEIGHT_KEY,
     Adjustment,
     Condition,
 )
 from raftalloc.core.model.calendars import DAY_MS
 from raftalloc.core.model.commands import WEIGHT_MAX, DelegateBudget
 from raftalloc.core.model.periods import (
-    ALL,
     AMOUNT_S_MAX,
+    DEFAULT_WARNINGS,
+    EXHAUSTED,
     PERIOD_NAMES,
     ROLLING,
     ROLLING_MS_MAX,
     ROLLING_MS_MIN,
-    WARNINGS,
 )
 from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
@@ -46,22 +46,22 @@ from raftalloc.core.model.quantities import (
     KINDS_MAX,
     KINDS_PER_REQUEST_MAX,
     Vector,
-    is_kind,
-    scale_of,
+    is_valid_kind,
+    unit_scale,
 )
 from raftalloc.core.model.quota_spec import (
     ANY_VERSION,
     BUDGETS_MAX,
-    NO_ALLOWANCE,
+    NO_QUOTA_SPEC,
     REFUSE,
     SAME_WEIGHT,
     WARNINGS_MAX,
-    Allowance,
     Budget,
     QuotaNode,
+    QuotaSpec,
 )
 from raftalloc.core.model.rejections import NUMBER_MAX
-from raftalloc.core.query.agent_usage import NO_RULE, AgentUse
+from raftalloc.core.query.agent_usage import NO_RULE, AgentUsage
 from raftalloc.core.state.quotas import DEFAULT, ROOT
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
@@ -76,71 +76,73 @@ NODES_MAX: Final = 10_000
 """Maximum number of quotas set, and of quotas deleted, in one request."""
 _INDEX_MAX: Final = 1 << 62
 _WAITING_MAX: Final = 1 << 30
-_SHARE_MAX: Final = 100 * ONE
+_SHARE_MAX: Final = 100 * PERMILLE
 
 
-def apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.ApplyQuotas:
+def parse_apply_quotas(request: quotas_pb2.ApplyQuotasRequest) -> commands.ApplyQuotas:
     """Convert a set of quota updates and deletions. Each name may appear only once."""
-    requests.no_surplus(request)
-    validation.at_most("nodes", request.nodes, NODES_MAX)
-    validation.at_most("deleted", request.deleted, NODES_MAX)
+    requests.reject_unknown_fields(request)
+    validation.max_items("nodes", request.nodes, NODES_MAX)
+    validation.max_items("deleted", request.deleted, NODES_MAX)
     if not request.nodes and not request.deleted:
         raise InvalidRequest(
             "nodes", "is empty", f"list 1 to {NODES_MAX} quotas in nodes or deleted"
         )
-    nodes = [_node(f"nodes[{at}]", each) for at, each in enumerate(request.nodes)]
-    deleted = [_deletion(f"deleted[{at}]", each) for at, each in enumerate(request.deleted)]
-    named: dict[str, str] = {}
+    nodes = [_parse_node(f"nodes[{index}]", item) for index, item in enumerate(request.nodes)]
+    deleted = [
+        _parse_deletion(f"deleted[{index}]", item) for index, item in enumerate(request.deleted)
+    ]
+    field_by_name: dict[str, str] = {}
     for field, name in (
-        *((f"nodes[{at}].name", node.name) for at, node in enumerate(nodes)),
-        *((f"deleted[{at}].name", name) for at, (name, _) in enumerate(deleted)),
+        *((f"nodes[{index}].name", node.name) for index, node in enumerate(nodes)),
+        *((f"deleted[{index}].name", name) for index, (name, _) in enumerate(deleted)),
     ):
-        if name in named:
+        if name in field_by_name:
             raise InvalidRequest(
                 field,
-                f"{validation.shown(name)} also appears in {named[name]}",
+                f"{validation.quote(name)} also appears in {field_by_name[name]}",
                 "list each quota once",
             )
-        named[name] = field
+        field_by_name[name] = field
     return commands.ApplyQuotas(tuple(nodes), tuple(deleted))
 
 
-def _deletion(field: str, message: quotas_pb2.QuotaDeletion) -> tuple[str, int]:
-    requests.no_surplus(message)
+def _parse_deletion(field: str, message: quotas_pb2.QuotaDeletion) -> tuple[str, int]:
+    requests.reject_unknown_fields(message)
     name = validation.required_name(f"{field}.name", message.name)
-    return name, _version(field, message)
+    return name, _parse_version(field, message)
 
 
-def _version(field: str, message: quotas_pb2.QuotaDeletion | quotas_pb2.QuotaNode) -> int:
+def _parse_version(field: str, message: quotas_pb2.QuotaDeletion | quotas_pb2.QuotaNode) -> int:
     if not message.HasField("version"):
         return ANY_VERSION
-    return validation.whole(f"{field}.version", message.version, 0, _INDEX_MAX)
+    return validation.int_in_range(f"{field}.version", message.version, 0, _INDEX_MAX)
 
 
-def _node(field: str, message: quotas_pb2.QuotaNode) -> QuotaNode:
-    requests.no_surplus(message)
+def _parse_node(field: str, message: quotas_pb2.QuotaNode) -> QuotaNode:
+    requests.reject_unknown_fields(message)
     name = validation.required_name(f"{field}.name", message.name)
-    parent = validation.name(f"{field}.parent", message.parent)
+    parent = validation.optional_name(f"{field}.parent", message.parent)
     if name == ROOT and parent:
         raise InvalidRequest(f"{field}.parent", "the root quota cannot have a parent", "omit it")
     weight = SAME_WEIGHT
     if message.HasField("weight"):
-        weight = validation.whole(f"{field}.weight", message.weight, 0, commands.WEIGHT_MAX)
+        weight = validation.int_in_range(f"{field}.weight", message.weight, 0, commands.WEIGHT_MAX)
     limits = validation.vector(f"{field}.limits", message.limits, KINDS_MAX, 0)
-    allowance = _allowance(f"{field}.allowance", name, message.allowance)
-    check_targets(f"{field}.allowance.adjustments", limits, allowance)
+    quota_spec = _parse_quota_spec(f"{field}.allowance", name, message.allowance)
+    check_targets(f"{field}.allowance.adjustments", limits, quota_spec)
     return QuotaNode(
         name=name,
         parent="" if name == ROOT else parent or ROOT,
         limits=limits,
         weight=weight,
-        allowance=allowance,
-        version=_version(field, message),
+        allowance=quota_spec,
+        version=_parse_version(field, message),
     )
 
 
-def _allowance(field: str, name: str, message: quotas_pb2.Allowance) -> Allowance:
-    requests.no_surplus(message)
+def _parse_quota_spec(field: str, name: str, message: quotas_pb2.Allowance) -> QuotaSpec:
+    requests.reject_unknown_fields(message)
     if name == ROOT and (message.borrowing_limits or message.lending_limits):
         problem = "the root quota cannot borrow or lend"
         raise InvalidRequest(
@@ -149,7 +151,7 @@ def _allowance(field: str, name: str, message: quotas_pb2.Allowance) -> Allowanc
     if name != DEFAULT and message.refuse_unknown:
         raise InvalidRequest(
             f"{field}.refuse_unknown",
-            f"cannot be set on quota {validation.shown(name)}",
+            f"cannot be set on quota {validation.quote(name)}",
             f"set it on the {DEFAULT} quota",
         )
     if message.burst and not message.burst_ms:
@@ -163,7 +165,7 @@ def _allowance(field: str, name: str, message: quotas_pb2.Allowance) -> Allowanc
         for spec in FIELDS
         if spec.name in present
     }
-    return Allowance(**values)
+    return QuotaSpec(**values)
 
 
 def _record_value(field: str, spec: QuotaField, value: Any) -> Any:
@@ -175,158 +177,168 @@ def _record_value(field: str, spec: QuotaField, value: Any) -> Any:
             remedy = f"use at least {commands.WEIGHT_ONE} (100% of the limits), or 0 to disable"
             raise InvalidRequest(field, f"{value} is too small", remedy)
         case FieldType.COUNT | FieldType.DURATION | FieldType.MULTIPLIER | FieldType.PRIORITY:
-            return validation.whole(field, value, 0, spec.maximum)
+            return validation.int_in_range(field, value, 0, spec.maximum)
         case FieldType.ENFORCEMENT | FieldType.BOOLEAN:
             return value
         case FieldType.BUDGETS:
-            return _budgets(field, value)
+            return _parse_budgets(field, value)
         case FieldType.ADJUSTMENTS:
-            return adjustments(field, value)
+            return parse_adjustments(field, value)
         case _:
             assert_never(spec.type)
 
 
-def _budgets(field: str, messages: Sequence[quotas_pb2.Budget]) -> tuple[Budget, ...]:
+def _parse_budgets(field: str, messages: Sequence[quotas_pb2.Budget]) -> tuple[Budget, ...]:
     """Convert budgets, allowing one per resource kind and period."""
-    validation.at_most(field, messages, BUDGETS_MAX)
-    found: dict[tuple[str, int, int], Budget] = {}
-    for at, message in enumerate(messages):
-        budget = _budget(f"{field}[{at}]", message)
-        if budget.key in found:
+    validation.max_items(field, messages, BUDGETS_MAX)
+    by_key: dict[tuple[str, int, int], Budget] = {}
+    for index, message in enumerate(messages):
+        budget = _parse_budget(f"{field}[{index}]", message)
+        if budget.key in by_key:
             problem = f"duplicates another {budget.kind} budget for the same period"
-            raise InvalidRequest(f"{field}[{at}]", problem, "set one budget per kind and period")
-        found[budget.key] = budget
-    return tuple(found.values())
+            raise InvalidRequest(f"{field}[{index}]", problem, "set one budget per kind and period")
+        by_key[budget.key] = budget
+    return tuple(by_key.values())
 
 
-def delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> DelegateBudget:
-    requests.no_surplus(request)
+def parse_delegate_budget(request: quotas_pb2.DelegateBudgetRequest) -> DelegateBudget:
+    requests.reject_unknown_fields(request)
     agent_id = validation.required_name("agent_id", request.agent_id)
     if not request.token:
         raise InvalidRequest(
             "token", "is required", f"use at least {validation.TOKEN_MIN} random characters"
         )
-    validation.at_most("amounts_unit_s", request.amounts_unit_s, KINDS_PER_REQUEST_MAX)
+    validation.max_items("amounts_unit_s", request.amounts_unit_s, KINDS_PER_REQUEST_MAX)
     if not request.amounts_unit_s:
         raise InvalidRequest("amounts_unit_s", "is empty", "delegate at least one resource kind")
     for kind, amount in request.amounts_unit_s.items():
-        field = f"amounts_unit_s.{validation.shown(kind)}"
-        if not is_kind(kind):
+        field = f"amounts_unit_s.{validation.quote(kind)}"
+        if not is_valid_kind(kind):
             raise InvalidRequest(field, "is not a valid resource kind", "use a kind such as gpu")
-        validation.whole(field, amount, 1, AMOUNT_S_MAX)
+        validation.int_in_range(field, amount, 1, AMOUNT_S_MAX)
     return DelegateBudget(
-        token=validation.digest_of("token", request.token),
+        token=validation.hash_token("token", request.token),
         agent_id=agent_id,
-        agent_type=validation.name("agent_type", request.agent_type)
-        or requests.agent_type_of(agent_id),
+        agent_type=validation.optional_name("agent_type", request.agent_type)
+        or requests.infer_agent_type(agent_id),
         amounts=tuple(sorted(request.amounts_unit_s.items())),
-        ttl_ms=validation.whole("ttl_ms", request.ttl_ms, 0, 31 * DAY_MS) or DAY_MS,
-        parent=validation.digest_of("parent_token", request.parent_token),
-        quota=validation.name("quota", request.quota),
+        ttl_ms=validation.int_in_range("ttl_ms", request.ttl_ms, 0, 31 * DAY_MS) or DAY_MS,
+        parent=validation.hash_token("parent_token", request.parent_token),
+        quota=validation.optional_name("quota", request.quota),
     )
 
 
-def _budget(field: str, message: quotas_pb2.Budget) -> Budget:
-    requests.no_surplus(message)
-    if not is_kind(message.kind):
-        problem = f"{validation.shown(message.kind)} is not a valid resource kind"
+def _parse_budget(field: str, message: quotas_pb2.Budget) -> Budget:
+    requests.reject_unknown_fields(message)
+    if not is_valid_kind(message.kind):
+        problem = f"{validation.quote(message.kind)} is not a valid resource kind"
         raise InvalidRequest(f"{field}.kind", problem, "use a kind such as gpu or disk.nvme")
     if message.period not in PERIOD_NAMES:
         raise InvalidRequest(
             f"{field}.period", "is missing or invalid", "use day, week, month or rolling"
         )
-    least, most = (ROLLING_MS_MIN, ROLLING_MS_MAX) if message.period == ROLLING else (0, 0)
-    validation.at_most(f"{field}.warnings", message.warnings, WARNINGS_MAX)
-    for at, each in enumerate(message.warnings):
-        validation.whole(f"{field}.warnings[{at}]", each, 1, ALL)
-    warnings = tuple(sorted({each for each in message.warnings if each != ALL}))
+    minimum, maximum = (ROLLING_MS_MIN, ROLLING_MS_MAX) if message.period == ROLLING else (0, 0)
+    validation.max_items(f"{field}.warnings", message.warnings, WARNINGS_MAX)
+    for index, item in enumerate(message.warnings):
+        validation.int_in_range(f"{field}.warnings[{index}]", item, 1, EXHAUSTED)
+    warnings = tuple(sorted({item for item in message.warnings if item != EXHAUSTED}))
     return Budget(
         kind=message.kind,
-        amount=validation.whole(f"{field}.amount_unit_s", message.amount_unit_s, 1, AMOUNT_S_MAX),
+        amount=validation.int_in_range(
+            f"{field}.amount_unit_s", message.amount_unit_s, 1, AMOUNT_S_MAX
+        ),
         period=message.period,
-        length_ms=validation.whole(f"{field}.length_ms", message.length_ms, least, most),
+        length_ms=validation.int_in_range(
+            f"{field}.length_ms", message.length_ms, minimum, maximum
+        ),
         at_zero=message.at_zero or REFUSE,
-        warnings=warnings if message.warnings else WARNINGS,
+        warnings=warnings if message.warnings else DEFAULT_WARNINGS,
     )
 
 
-def adjustments(field: str, messages: Sequence[quotas_pb2.Adjustment]) -> tuple[Adjustment, ...]:
+def parse_adjustments(
+    field: str, messages: Sequence[quotas_pb2.Adjustment]
+) -> tuple[Adjustment, ...]:
     """Convert adjustment rules, whose names must be unique."""
-    validation.at_most(field, messages, RULES_PER_QUOTA_MAX)
-    found: dict[str, Adjustment] = {}
-    for at, message in enumerate(messages):
-        rule = _adjustment(f"{field}[{at}]", message)
-        if rule.name in found:
-            problem = f"{validation.shown(rule.name)} appears more than once"
-            raise InvalidRequest(f"{field}[{at}].name", problem, "give each rule a unique name")
-        found[rule.name] = rule
-    return tuple(found.values())
+    validation.max_items(field, messages, RULES_PER_QUOTA_MAX)
+    by_key: dict[str, Adjustment] = {}
+    for index, message in enumerate(messages):
+        rule = _parse_adjustment(f"{field}[{index}]", message)
+        if rule.name in by_key:
+            problem = f"{validation.quote(rule.name)} appears more than once"
+            raise InvalidRequest(f"{field}[{index}].name", problem, "give each rule a unique name")
+        by_key[rule.name] = rule
+    return tuple(by_key.values())
 
 
-def check_targets(field: str, limits: Vector, allowance: Allowance) -> None:
+def check_targets(field: str, limits: Vector, quota_spec: QuotaSpec) -> None:
     """Check that the quota sets the value that each of its rules adjusts."""
-    there = {LIMIT: limits, NOMINAL: allowance.nominal, BORROWING: allowance.borrowing}
-    for at, rule in enumerate(allowance.adjustments):
-        kinds = [kind for kind, _ in there.get(rule.target, ())]
+    by_target = {LIMIT: limits, NOMINAL: quota_spec.nominal, BORROWING: quota_spec.borrowing}
+    for index, rule in enumerate(quota_spec.adjustments):
+        kinds = [kind for kind, _ in by_target.get(rule.target, ())]
         if rule.target == WEIGHT or rule.kind in kinds or (kinds and not rule.kind):
             continue
         name = f"{TARGET_NAMES[rule.target]} for {rule.kind or 'any kind'}"
         remedy = "set it first with `raftalloc quota set` (0 is allowed)"
-        raise InvalidRequest(f"{field}[{at}].target", f"the quota has no {name} to adjust", remedy)
+        raise InvalidRequest(
+            f"{field}[{index}].target", f"the quota has no {name} to adjust", remedy
+        )
 
 
-def _adjustment(field: str, message: quotas_pb2.Adjustment) -> Adjustment:
-    requests.no_surplus(message)
+def _parse_adjustment(field: str, message: quotas_pb2.Adjustment) -> Adjustment:
+    requests.reject_unknown_fields(message)
     name = validation.required_name(f"{field}.name", message.name)
     if message.target not in TARGET_NAMES:
-        known = ", ".join(TARGET_NAMES.values())
-        raise InvalidRequest(f"{field}.target", "is missing or invalid", f"use one of: {known}")
-    validation.at_most(f"{field}.conditions", message.conditions, CONDITIONS_MAX)
+        choices = ", ".join(TARGET_NAMES.values())
+        raise InvalidRequest(f"{field}.target", "is missing or invalid", f"use one of: {choices}")
+    validation.max_items(f"{field}.conditions", message.conditions, CONDITIONS_MAX)
     if not message.conditions:
         problem, remedy = "is empty", "add a condition, such as waits>5m"
         raise InvalidRequest(f"{field}.conditions", problem, remedy)
-    lasts_ms = _length(f"{field}.lasts_ms", message.lasts_ms)
-    cooldown_ms = _length(f"{field}.cooldown_ms", message.cooldown_ms)
+    lasts_ms = _parse_duration(f"{field}.lasts_ms", message.lasts_ms)
+    cooldown_ms = _parse_duration(f"{field}.cooldown_ms", message.cooldown_ms)
     return Adjustment(
         name=name,
         conditions=tuple(
-            _condition(f"{field}.conditions[{at}]", each)
-            for at, each in enumerate(message.conditions)
+            _parse_condition(f"{field}.conditions[{index}]", item)
+            for index, item in enumerate(message.conditions)
         ),
         target=message.target,
-        by=_by(field, message),
+        by=_parse_step(field, message),
         share=message.share,
-        kind=_kind(f"{field}.kind", message.kind) if message.target != WEIGHT else "",
+        kind=_parse_kind(f"{field}.kind", message.kind) if message.target != WEIGHT else "",
         lasts_ms=lasts_ms,
-        cooldown_ms=cooldown_ms or lasts_ms or COOLDOWN_MS,
-        bounds=_bounds(f"{field}.bounds", message),
+        cooldown_ms=cooldown_ms or lasts_ms or DEFAULT_COOLDOWN_MS,
+        bounds=_parse_bounds(f"{field}.bounds", message),
         expires_ms=validation.time_ms(f"{field}.expires_ms", message.expires_ms),
     )
 
 
-def _length(field: str, value: int) -> int:
-    return validation.whole(field, value, COOLDOWN_MS_MIN, DURATION_MS_MAX) if value else 0
+def _parse_duration(field: str, value: int) -> int:
+    return validation.int_in_range(field, value, COOLDOWN_MS_MIN, DURATION_MS_MAX) if value else 0
 
 
-def _condition(field: str, message: quotas_pb2.Adjustment.Condition) -> Condition:
-    requests.no_surplus(message)
+def _parse_condition(field: str, message: quotas_pb2.Adjustment.Condition) -> Condition:
+    requests.reject_unknown_fields(message)
     if message.measure not in MEASURE_NAMES:
-        known = ", ".join(MEASURE_NAMES.values())
-        raise InvalidRequest(f"{field}.measure", "is missing or invalid", f"use one of: {known}")
-    most = {WAITS: DURATION_MS_MAX, WAITING: _WAITING_MAX}.get(message.measure, _SHARE_MAX)
-    kind = message.kind if message.measure > WAITING else ""
-    amount = validation.whole(f"{field}.amount", message.amount, 0, most)
-    return Condition(message.measure, amount, message.below, _kind(f"{field}.kind", kind))
+        choices = ", ".join(MEASURE_NAMES.values())
+        raise InvalidRequest(f"{field}.measure", "is missing or invalid", f"use one of: {choices}")
+    maximum = {OLDEST_WAIT: DURATION_MS_MAX, PENDING_COUNT: _WAITING_MAX}.get(
+        message.measure, _SHARE_MAX
+    )
+    kind = message.kind if message.measure > PENDING_COUNT else ""
+    amount = validation.int_in_range(f"{field}.amount", message.amount, 0, maximum)
+    return Condition(message.measure, amount, message.below, _parse_kind(f"{field}.kind", kind))
 
 
-def _kind(field: str, kind: str) -> str:
-    if kind and not validation.known_kind(kind):
-        problem = f"{validation.shown(kind)} is not a valid resource kind"
+def _parse_kind(field: str, kind: str) -> str:
+    if kind and not validation.is_valid_kind(kind):
+        problem = f"{validation.quote(kind)} is not a valid resource kind"
         raise InvalidRequest(field, problem, "use a kind such as gpu or disk.nvme")
     return kind
 
 
-def _by(field: str, message: quotas_pb2.Adjustment) -> int:
+def _parse_step(field: str, message: quotas_pb2.Adjustment) -> int:
     """Validate the step size. An absolute amount needs a kind, because units differ by kind."""
     if not message.by:
         raise InvalidRequest(f"{field}.by", "must not be 0", "use a positive or negative amount")
@@ -336,29 +348,37 @@ def _by(field: str, message: quotas_pb2.Adjustment) -> int:
             "is required for an absolute amount",
             "set a resource kind, or adjust by a percentage",
         )
-    most = BY_MAX if message.share else WEIGHT_MAX if message.target == WEIGHT else AMOUNT_MAX
-    return validation.whole(f"{field}.by", message.by, -most, most)
+    maximum = (
+        RELATIVE_STEP_MAX
+        if message.share
+        else WEIGHT_MAX
+        if message.target == WEIGHT
+        else AMOUNT_MAX
+    )
+    return validation.int_in_range(f"{field}.by", message.by, -maximum, maximum)
 
 
-def _bounds(field: str, message: quotas_pb2.Adjustment) -> Vector:
+def _parse_bounds(field: str, message: quotas_pb2.Adjustment) -> Vector:
     """Convert the per-kind bounds, or the single bound of a weight rule."""
     if message.target != WEIGHT:
         return validation.vector(field, message.bounds, KINDS_MAX, 0)
-    if any(name != OF_WEIGHT for name in message.bounds):
+    if any(name != WEIGHT_KEY for name in message.bounds):
         raise InvalidRequest(
-            field, "a weight rule cannot have per-kind bounds", f"use the key {OF_WEIGHT}"
+            field, "a weight rule cannot have per-kind bounds", f"use the key {WEIGHT_KEY}"
         )
-    name = f"{field}.{OF_WEIGHT}"
+    name = f"{field}.{WEIGHT_KEY}"
     bounds = message.bounds.items()
-    return tuple((key, validation.whole(name, bound, 0, WEIGHT_MAX)) for key, bound in bounds)
+    return tuple(
+        (key, validation.int_in_range(name, bound, 0, WEIGHT_MAX)) for key, bound in bounds
+    )
 
 
-def allowance(record: Allowance) -> quotas_pb2.Allowance:
+def quota_spec_to_proto(record: QuotaSpec) -> quotas_pb2.Allowance:
     """Convert a quota spec to its message. Fields that have their default value stay unset."""
     values = {}
     for spec in FIELDS:
         value = getattr(record, spec.attribute)
-        if value != getattr(NO_ALLOWANCE, spec.attribute):
+        if value != getattr(NO_QUOTA_SPEC, spec.attribute):
             values[spec.name] = _message_value(spec, value)
     return quotas_pb2.Allowance(**values)
 
@@ -368,34 +388,34 @@ def _message_value(spec: QuotaField, value: Any) -> Any:
         case FieldType.AMOUNTS:
             return dict(value)
         case FieldType.BUDGETS:
-            return map(budget, value)
+            return map(budget_to_proto, value)
         case FieldType.ADJUSTMENTS:
-            return map(adjustment, value)
+            return map(adjustment_to_proto, value)
         case _:
             return value
 
 
-def node(record: QuotaNode) -> quotas_pb2.QuotaNode:
+def node_to_proto(record: QuotaNode) -> quotas_pb2.QuotaNode:
     """Convert a quota for read-modify-write. The weight is unset, which preserves it."""
     return quotas_pb2.QuotaNode(
         name=record.name,
         parent=record.parent,
         limits=dict(record.limits),
-        allowance=allowance(record.allowance),
+        allowance=quota_spec_to_proto(record.allowance),
     )
 
 
-def adjustment(record: Adjustment) -> quotas_pb2.Adjustment:
+def adjustment_to_proto(record: Adjustment) -> quotas_pb2.Adjustment:
     return quotas_pb2.Adjustment(
         name=record.name,
         conditions=[
             quotas_pb2.Adjustment.Condition(
-                measure=quotas_pb2.Adjustment.Measure.ValueType(each.measure),
-                amount=each.amount,
-                below=each.below,
-                kind=each.kind,
+                measure=quotas_pb2.Adjustment.Measure.ValueType(item.measure),
+                amount=item.amount,
+                below=item.below,
+                kind=item.kind,
             )
-            for each in record.conditions
+            for item in record.conditions
         ],
         target=quotas_pb2.Adjustment.Target.ValueType(record.target),
         by=record.by,
@@ -408,27 +428,33 @@ def adjustment(record: Adjustment) -> quotas_pb2.Adjustment:
     )
 
 
-def budget(record: Budget) -> quotas_pb2.Budget:
+def budget_to_proto(record: Budget) -> quotas_pb2.Budget:
     return quotas_pb2.Budget(
         kind=record.kind,
         amount_unit_s=record.amount,
         period=quotas_pb2.Budget.Period.ValueType(record.period),
         length_ms=record.length_ms,
         at_zero=quotas_pb2.Budget.AtZero.ValueType(record.at_zero),
-        warnings=record.warnings or (ALL,),
+        warnings=record.warnings or (EXHAUSTED,),
     )
 
 
-def quota(record: records.Quota) -> quotas_pb2.QuotaUsage:
+def usage_to_proto(record: records.Quota) -> quotas_pb2.QuotaUsage:
     """Convert a quota's usage, listing each kind that it uses or that it or an ancestor limits."""
-    limits, limits_now, used = map(dict, (record.limits, record.limits_now, record.used))
-    own, borrowed = dict(record.own), dict(record.borrowed)
+    limits, limits_now, used = map(dict, (record.limits, record.effective_limits, record.used))
+    nominal, borrowed = dict(record.own), dict(record.borrowed)
     lent, available = dict(record.lent), dict(record.available)
-    entitlement, past = dict(record.entitlement), dict(record.past)
-    wanted = {kind for kind in (*entitlement, *past) if entitlement.get(kind) or past.get(kind)}
-    busy = {kind for kind, amount in used.items() if amount}
-    named = {*own, *record.allowance.kinds}
-    kinds = sorted(limits.keys() | available.keys() | busy | named | wanted)
+    entitlement, historical = dict(record.entitlement), dict(record.past)
+    fair_share_kinds = {
+        kind
+        for kind in (*entitlement, *historical)
+        if entitlement.get(kind) or historical.get(kind)
+    }
+    used_kinds = {kind for kind, amount in used.items() if amount}
+    configured_kinds = {*nominal, *record.spec.kinds}
+    kinds = sorted(
+        limits.keys() | available.keys() | used_kinds | configured_kinds | fair_share_kinds
+    )
     message = quotas_pb2.QuotaUsage(
         agent_type=record.name,
         parent=record.parent,
@@ -438,20 +464,20 @@ def quota(record: records.Quota) -> quotas_pb2.QuotaUsage:
                 used=used.get(kind, 0),
                 limited=kind in limits,
                 limit=limits.get(kind, 0),
-                limit_now=_other(limits_now.get(kind), limits.get(kind)),
-                nominal=own.get(kind, 0),
+                limit_now=_if_adjusted(limits_now.get(kind), limits.get(kind)),
+                nominal=nominal.get(kind, 0),
                 borrowed=borrowed.get(kind, 0),
                 lent=lent.get(kind, 0),
                 bounded=kind in available,
                 available=available.get(kind, 0),
-                scale=scale_of(kind),
+                scale=unit_scale(kind),
                 entitled=kind in entitlement,
                 entitlement=entitlement.get(kind, 0),
-                past_use=past.get(kind, 0),
+                past_use=historical.get(kind, 0),
             )
             for kind in kinds
         ],
-        allowance=allowance(record.allowance),
+        allowance=quota_spec_to_proto(record.spec),
         version=record.version,
         overrun_ms=record.overrun_ms,
         burst_until_ms=record.burst_until_ms,
@@ -459,7 +485,7 @@ def quota(record: records.Quota) -> quotas_pb2.QuotaUsage:
         allocations_count=record.allocations,
         implicit=record.implicit,
         weight=record.weight,
-        weight_now=_other(record.weight_now, record.weight),
+        weight_now=_if_adjusted(record.effective_weight, record.weight),
         adjusted=[
             quotas_pb2.AdjustmentUsage(
                 name=use.name,
@@ -473,7 +499,7 @@ def quota(record: records.Quota) -> quotas_pb2.QuotaUsage:
         share_millionths=record.share_millionths,
         budgets=[
             quotas_pb2.BudgetUsage(
-                budget=budget(use.budget),
+                budget=budget_to_proto(use.budget),
                 spent_unit_s=min(use.spent, NUMBER_MAX),
                 left_unit_s=max(use.left, -NUMBER_MAX),
                 ends_ms=use.ends_ms,
@@ -481,14 +507,14 @@ def quota(record: records.Quota) -> quotas_pb2.QuotaUsage:
             )
             for use in record.budgets
         ],
-        delegations=map(delegation, record.delegations),
+        delegations=map(delegation_to_proto, record.delegations),
     )
     if record.factor_millionths >= 0:
         message.fair_share_factor_millionths = record.factor_millionths
     return message
 
 
-def delegation(record: records.DelegationUse) -> quotas_pb2.DelegationUsage:
+def delegation_to_proto(record: records.DelegationUse) -> quotas_pb2.DelegationUsage:
     return quotas_pb2.DelegationUsage(
         delegation_id=record.delegation_id,
         parent_id=record.parent,
@@ -503,11 +529,11 @@ def delegation(record: records.DelegationUse) -> quotas_pb2.DelegationUsage:
     )
 
 
-def _other(now: int | None, as_set: int | None) -> int | None:
-    return now if now != as_set else None
+def _if_adjusted(effective: int | None, configured: int | None) -> int | None:
+    return effective if effective != configured else None
 
 
-def agent_use(record: AgentUse) -> quotas_pb2.AgentUsage:
+def agent_usage_to_proto(record: AgentUsage) -> quotas_pb2.AgentUsage:
     """Convert an agent's usage, listing each kind that it holds or has a limit for."""
     used, limits, limited_by = dict(record.used), dict(record.limits), dict(record.limited_by)
     message = quotas_pb2.AgentUsage(

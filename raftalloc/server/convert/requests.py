@@ -12,12 +12,12 @@ from dataclasses import replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.api.unparsed import first_unknown
+from raftalloc.api.unparsed import first_unknown_field
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.model import commands
 from raftalloc.core.model.calendars import PERIOD_NAMES
 from raftalloc.core.model.commands import MeasureNode
-from raftalloc.core.model.constraints import contradictory
+from raftalloc.core.model.constraints import find_contradiction
 from raftalloc.core.model.quantities import (
     DEVICE_UNITS,
     DEVICES_PER_NODE_MAX,
@@ -27,16 +27,16 @@ from raftalloc.core.model.quantities import (
     KINDS_PER_REQUEST_MAX,
     NODE,
     Vector,
-    scope_of,
-    text_of,
+    format_quantity,
+    kind_scope,
 )
-from raftalloc.core.state.node_load import FULL
-from raftalloc.core.state.planned_starts import PROMISES_MAX
+from raftalloc.core.state.node_load import FULL_UTILIZATION
+from raftalloc.core.state.planned_starts import PLANNED_STARTS_MAX
 from raftalloc.core.state.usage_history import HALF_LIFE_MS_MIN, PAST_WEIGHT_MAX
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import placement
-from raftalloc.service.leader.heartbeats import VALID_MS
+from raftalloc.service.leader.heartbeats import REPORT_TTL_MS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -67,25 +67,27 @@ SHARES_MAX: Final = 10_000
 """Measurements per heartbeat: enough for ten kinds on each of 1,000 nodes."""
 
 
-def no_surplus(message: Message) -> None:
+def reject_unknown_fields(message: Message) -> None:
     """Raise InvalidRequest for an unknown field, which protobuf would silently ignore."""
-    number = first_unknown(message)
+    number = first_unknown_field(message)
     if number is not None:
-        known = message.DESCRIPTOR.full_name
+        message_name = message.DESCRIPTOR.full_name
         raise InvalidRequest(
-            f"field {number}", f"is not a known field of {known}", "omit it or upgrade the server"
+            f"field {number}",
+            f"is not a known field of {message_name}",
+            "omit it or upgrade the server",
         )
 
 
-def agent_type_of(agent_id: str) -> str:
+def infer_agent_type(agent_id: str) -> str:
     """Derive the default agent type by removing a trailing `_<digits>` from the id."""
     match = _NUMBERED.fullmatch(agent_id)
     return match[1] if match else agent_id
 
 
-def origin(principal: str, idempotency: types_pb2.Idempotency) -> commands.Origin:
+def parse_origin(principal: str, idempotency: types_pb2.Idempotency) -> commands.Origin:
     """Combine the principal with the request's validated idempotency fields."""
-    no_surplus(idempotency)
+    reject_unknown_fields(idempotency)
     session, sequence, key = idempotency.session, idempotency.sequence, idempotency.key
     if not (session or sequence or key):
         return commands.Origin(principal)
@@ -94,11 +96,11 @@ def origin(principal: str, idempotency: types_pb2.Idempotency) -> commands.Origi
             problem = "cannot be combined with session and sequence"
             raise InvalidRequest("idempotency.key", problem, "use either a key or a session")
         return keyed_origin(principal, "idempotency.key", key)
-    check_pair(session, sequence)
+    check_session_sequence(session, sequence)
     return commands.Origin(principal, session, sequence)
 
 
-def check_pair(session: int, sequence: int) -> None:
+def check_session_sequence(session: int, sequence: int) -> None:
     """Raise InvalidRequest unless both values are positive."""
     for field, value in (("session", session), ("sequence", sequence)):
         if value <= 0:
@@ -116,23 +118,25 @@ def keyed_origin(principal: str, field: str, key: str) -> commands.Origin:
         raise InvalidRequest(field, problem, f"use at most {KEY_BYTES_MAX} bytes")
     # Scope keys by principal so that a caller never receives another's outcome. NUL is a safe
     # separator because principals cannot contain it.
-    named = f"{principal}\0{key}".encode()
-    return commands.Origin(principal, key=blake2b(named, digest_size=16).hexdigest())
+    scoped_key = f"{principal}\0{key}".encode()
+    return commands.Origin(principal, key=blake2b(scoped_key, digest_size=16).hexdigest())
 
 
-def allocate(
-    request: allocator_pb2.AllocateRequest, default_policy: placement.Preference
+def parse_allocate(
+    request: allocator_pb2.AllocateRequest, default_policy: placement.DefaultPolicy
 ) -> commands.Allocate:
-    no_surplus(request)
+    reject_unknown_fields(request)
     if request.HasField("columns"):
         raise InvalidRequest(
             "columns", "is not allowed in this call", "send columns through AllocateStream"
         )
-    count = validation.whole("count", request.count, 0, commands.COUNT_MAX) or 1
+    count = validation.int_in_range("count", request.count, 0, commands.COUNT_MAX) or 1
     agent_id = validation.required_name("agent_id", request.agent_id)
-    agent_type = validation.name("agent_type", request.agent_type)
-    demand, models = _demand(request.resources, request.gpu_models)
-    terms = placement.terms_of(request.terms, _demand, count=count, gang=request.gang)
+    agent_type = validation.optional_name("agent_type", request.agent_type)
+    demand, models = _parse_demand(request.resources, request.gpu_models)
+    terms = placement.parse_placement_spec(
+        request.terms, _parse_demand, count=count, gang=request.gang
+    )
     if not isinstance(default_policy, int):
         if not (request.policy or terms.scorers):
             terms = replace(terms, scorers=default_policy)
@@ -145,29 +149,29 @@ def allocate(
         )
     return commands.Allocate(
         agent_id=agent_id,
-        agent_type=agent_type or agent_type_of(agent_id),
-        workflow_id=validation.name("workflow_id", request.workflow_id),
-        priority=_priority(request.priority),
+        agent_type=agent_type or infer_agent_type(agent_id),
+        workflow_id=validation.optional_name("workflow_id", request.workflow_id),
+        priority=_parse_priority(request.priority),
         demand=demand,
         gpu_models=models,
-        constraints=_constraints(request.constraints),
+        constraints=_parse_constraints(request.constraints),
         count=count,
         gang=request.gang,
         duration_ms=validation.duration_ms("duration_ms", request.duration_ms),
         lease_ttl_ms=validation.duration_ms("lease_ttl_ms", request.lease_ttl_ms, LEASE_TTL_MS_MIN),
         wait_ms=wait_ms,
-        policy=_policy(request.policy, default_policy),
-        reservation_id=validation.identifier("reservation_id", request.reservation_id),
+        policy=_parse_policy(request.policy, default_policy),
+        reservation_id=validation.optional_id("reservation_id", request.reservation_id),
         protected=request.non_preemptible,
         terms=terms,
-        requeue=_requeue(request, wait_ms),
+        requeue=_parse_requeue(request, wait_ms),
     )
 
 
-def _requeue(request: allocator_pb2.AllocateRequest, wait_ms: int) -> bool:
+def _parse_requeue(request: allocator_pb2.AllocateRequest, wait_ms: int) -> bool:
     """Return whether to requeue on preemption. The request must be preemptible and able to wait."""
-    asked = allocator_pb2.AllocateRequest.OnPreempt
-    if request.on_preempt not in asked.values():
+    choices = allocator_pb2.AllocateRequest.OnPreempt
+    if request.on_preempt not in choices.values():
         problem = f"{request.on_preempt} is not a valid choice"
         raise InvalidRequest("on_preempt", problem, "use END or REQUEUE, or omit it")
     if request.on_preempt != allocator_pb2.AllocateRequest.ON_PREEMPT_REQUEUE:
@@ -183,120 +187,123 @@ def _requeue(request: allocator_pb2.AllocateRequest, wait_ms: int) -> bool:
     return True
 
 
-def renew(request: allocator_pb2.RenewRequest) -> commands.Renew:
-    no_surplus(request)
+def parse_renew(request: allocator_pb2.RenewRequest) -> commands.Renew:
+    reject_unknown_fields(request)
     return commands.Renew(
-        allocation_id=validation.required_identifier("allocation_id", request.allocation_id),
-        token=token(request.fencing_token),
+        allocation_id=validation.required_id("allocation_id", request.allocation_id),
+        token=parse_fencing_token(request.fencing_token),
         agent_id=validation.required_name("agent_id", request.agent_id),
         extension_ms=validation.duration_ms("extension_ms", request.extension_ms),
     )
 
 
-def resize(request: allocator_pb2.ResizeRequest) -> commands.Resize:
-    no_surplus(request)
-    demand, _ = _demand(request.resources, ())
+def parse_resize(request: allocator_pb2.ResizeRequest) -> commands.Resize:
+    reject_unknown_fields(request)
+    demand, _ = _parse_demand(request.resources, ())
     return commands.Resize(
-        allocation_id=validation.required_identifier("allocation_id", request.allocation_id),
-        token=token(request.fencing_token),
+        allocation_id=validation.required_id("allocation_id", request.allocation_id),
+        token=parse_fencing_token(request.fencing_token),
         agent_id=validation.required_name("agent_id", request.agent_id),
         demand=demand,
     )
 
 
-def migrate(request: allocator_pb2.MigrateRequest) -> commands.Migrate:
-    no_surplus(request)
+def parse_migrate(request: allocator_pb2.MigrateRequest) -> commands.Migrate:
+    reject_unknown_fields(request)
     return commands.Migrate(
-        allocation_id=validation.required_identifier("allocation_id", request.allocation_id),
-        to=validation.name("to_node_id", request.to_node_id),
+        allocation_id=validation.required_id("allocation_id", request.allocation_id),
+        to=validation.optional_name("to_node_id", request.to_node_id),
         grace_ms=validation.duration_ms("grace_ms", request.grace_ms),
     )
 
 
-def release(request: allocator_pb2.ReleaseRequest) -> commands.Release:
-    no_surplus(request)
+def parse_release(request: allocator_pb2.ReleaseRequest) -> commands.Release:
+    reject_unknown_fields(request)
     return commands.Release(
-        allocation_id=validation.required_identifier("allocation_id", request.allocation_id),
-        token=token(request.fencing_token),
+        allocation_id=validation.required_id("allocation_id", request.allocation_id),
+        token=parse_fencing_token(request.fencing_token),
         agent_id=validation.required_name("agent_id", request.agent_id),
     )
 
 
-def cancel(request: allocator_pb2.CancelRequest) -> commands.Cancel:
-    no_surplus(request)
+def parse_cancel(request: allocator_pb2.CancelRequest) -> commands.Cancel:
+    reject_unknown_fields(request)
     return commands.Cancel(
-        request_id=validation.required_identifier("request_id", request.request_id),
+        request_id=validation.required_id("request_id", request.request_id),
         agent_id=validation.required_name("agent_id", request.agent_id),
     )
 
 
-def reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
-    no_surplus(request)
+def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
+    reject_unknown_fields(request)
     workflow_id = validation.required_name("workflow_id", request.workflow_id)
-    agent_id = validation.name("agent_id", request.agent_id)
-    agent_type = validation.name("agent_type", request.agent_type)
+    agent_id = validation.optional_name("agent_id", request.agent_id)
+    agent_type = validation.optional_name("agent_type", request.agent_type)
     if request.start_ms == 0:
         raise InvalidRequest("start_ms", "is required", "use a time in the future")
     if request.duration_ms == 0:
         raise InvalidRequest("duration_ms", "is required", "use a positive duration")
-    demand, models = _demand(request.resources, request.gpu_models)
+    demand, models = _parse_demand(request.resources, request.gpu_models)
     return commands.Reserve(
         agent_id=agent_id,
-        agent_type=agent_type or agent_type_of(agent_id) or DEFAULT_QUOTA,
+        agent_type=agent_type or infer_agent_type(agent_id) or DEFAULT_QUOTA,
         workflow_id=workflow_id,
-        priority=_priority(request.priority),
+        priority=_parse_priority(request.priority),
         demand=demand,
         start_ms=validation.time_ms("start_ms", request.start_ms),
         duration_ms=validation.duration_ms("duration_ms", request.duration_ms),
         gpu_models=models,
-        constraints=_constraints(request.constraints),
+        constraints=_parse_constraints(request.constraints),
     )
 
 
-def register_node(request: fleet_pb2.RegisterNodeRequest) -> commands.RegisterNode:
+def parse_register_node(request: fleet_pb2.RegisterNodeRequest) -> commands.RegisterNode:
     """Convert a node or provider registration. Kinds with zero capacity are dropped."""
-    no_surplus(request)
-    validation.at_most("devices", request.devices, DEVICES_PER_NODE_MAX)
-    validation.at_most("attributes", request.attributes, ATTRIBUTES_MAX)
+    reject_unknown_fields(request)
+    validation.max_items("devices", request.devices, DEVICES_PER_NODE_MAX)
+    validation.max_items("attributes", request.attributes, ATTRIBUTES_MAX)
     node_id = validation.required_name("node_id", request.node_id)
-    devices = _names("devices", request.devices)
+    devices = _parse_names("devices", request.devices)
     if request.provider and devices:
         problem = "a provider cannot have GPUs"
         raise InvalidRequest("devices", problem, "omit devices, or register a node instead")
     attributes = tuple(
-        (validation.required_name("attributes", key), validation.name(f"attributes.{key}", value))
+        (
+            validation.required_name("attributes", key),
+            validation.optional_name(f"attributes.{key}", value),
+        )
         for key, value in sorted(request.attributes.items())
     )
     return commands.RegisterNode(
         node_id=node_id,
         provider=request.provider,
-        capacity=_capacity(request, len(devices) * DEVICE_UNITS),
+        capacity=_parse_capacity(request, len(devices) * DEVICE_UNITS),
         devices=devices,
         attributes=attributes,
         static=request.static,
-        taints=_taints("taints", request.taints),
-        soft_taints=_taints("soft_taints", request.soft_taints),
+        taints=_parse_taints("taints", request.taints),
+        soft_taints=_parse_taints("soft_taints", request.soft_taints),
     )
 
 
-def _taints(field: str, taints: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
-    validation.at_most(field, taints, placement.TOLERATIONS_MAX)
+def _parse_taints(field: str, taints: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    validation.max_items(field, taints, placement.TOLERATIONS_MAX)
     return tuple(
-        (validation.required_name(field, key), validation.name(f"{field}.{key}", value))
+        (validation.required_name(field, key), validation.optional_name(f"{field}.{key}", value))
         for key, value in sorted(taints.items())
     )
 
 
-def node_ids(values: Sequence[str]) -> list[str]:
+def parse_node_ids(values: Sequence[str]) -> list[str]:
     """Validate the node ids of a heartbeat."""
     if not values:
         raise InvalidRequest("node_ids", "is empty", f"send 1 to {HEARTBEATS_MAX} node ids")
-    validation.at_most("node_ids", values, HEARTBEATS_MAX)
+    validation.max_items("node_ids", values, HEARTBEATS_MAX)
     return [validation.required_name("node_ids", value) for value in values]
 
 
-def drain(request: fleet_pb2.DrainRequest) -> commands.Drain:
-    no_surplus(request)
+def parse_drain(request: fleet_pb2.DrainRequest) -> commands.Drain:
+    reject_unknown_fields(request)
     return commands.Drain(
         node_id=validation.required_name("node_id", request.node_id),
         deadline_ms=validation.time_ms("deadline_ms", request.deadline_ms),
@@ -304,54 +311,54 @@ def drain(request: fleet_pb2.DrainRequest) -> commands.Drain:
     )
 
 
-def set_quota(request: quotas_pb2.SetQuotaRequest) -> commands.SetQuota:
+def parse_set_quota(request: quotas_pb2.SetQuotaRequest) -> commands.SetQuota:
     """Convert a request that replaces a quota's limits. A limit of 0 forbids the kind."""
-    no_surplus(request)
+    reject_unknown_fields(request)
     return commands.SetQuota(
         name=validation.required_name("agent_type", request.agent_type),
-        parent=validation.name("parent", request.parent),
+        parent=validation.optional_name("parent", request.parent),
         limits=validation.vector("limits", request.limits, KINDS_MAX, 0),
-        weight=validation.whole("weight", request.weight, 0, commands.WEIGHT_MAX),
+        weight=validation.int_in_range("weight", request.weight, 0, commands.WEIGHT_MAX),
     )
 
 
-def set_queue(request: queue_pb2.SetQueueRequest) -> commands.SetQueue:
+def parse_set_queue(request: queue_pb2.SetQueueRequest) -> commands.SetQueue:
     """Convert a queue settings update. Unset fields keep their current values."""
-    no_surplus(request)
-    _one_of("order", request.order, commands.ORDER_NAMES)
-    _one_of("backfill", request.backfill, commands.BACKFILL_NAMES)
-    _one_of("preemption", request.preemption, commands.PREEMPTION_NAMES)
-    _one_of("reclaim", request.reclaim, commands.RECLAIM_NAMES)
+    reject_unknown_fields(request)
+    _check_enum("order", request.order, commands.ORDER_NAMES)
+    _check_enum("backfill", request.backfill, commands.BACKFILL_NAMES)
+    _check_enum("preemption", request.preemption, commands.PREEMPTION_NAMES)
+    _check_enum("reclaim", request.reclaim, commands.RECLAIM_NAMES)
     return commands.SetQueue(
-        order=request.order or commands.LEAVE,
-        ageing_ms=_unless_absent(request, "ageing_ms"),
-        backfill=request.backfill or commands.LEAVE,
-        depth=_unless_absent(request, "backfill_depth", 1, PROMISES_MAX),
-        preemption=request.preemption or commands.LEAVE,
-        grace_ms=_unless_absent(request, "grace_ms"),
-        min_run_ms=_unless_absent(request, "min_run_ms"),
-        per_hour=_unless_absent(request, "preemptions_per_hour", 0, 1_000_000),
-        half_life_ms=_half_life(request),
-        reset=request.reset - 1 if request.reset else commands.LEAVE,
-        past_weight=_unless_absent(request, "past_weight", 0, PAST_WEIGHT_MAX),
-        reclaim=request.reclaim or commands.LEAVE,
+        order=request.order or commands.UNCHANGED,
+        ageing_ms=_parse_optional_int(request, "ageing_ms"),
+        backfill=request.backfill or commands.UNCHANGED,
+        depth=_parse_optional_int(request, "backfill_depth", 1, PLANNED_STARTS_MAX),
+        preemption=request.preemption or commands.UNCHANGED,
+        grace_ms=_parse_optional_int(request, "grace_ms"),
+        min_run_ms=_parse_optional_int(request, "min_run_ms"),
+        per_hour=_parse_optional_int(request, "preemptions_per_hour", 0, 1_000_000),
+        half_life_ms=_parse_half_life(request),
+        reset=request.reset - 1 if request.reset else commands.UNCHANGED,
+        past_weight=_parse_optional_int(request, "past_weight", 0, PAST_WEIGHT_MAX),
+        reclaim=request.reclaim or commands.UNCHANGED,
     )
 
 
-def _half_life(request: queue_pb2.SetQueueRequest) -> int:
+def _parse_half_life(request: queue_pb2.SetQueueRequest) -> int:
     """Validate `half_life_ms`, which cannot be combined with a periodic reset."""
-    _one_of(
+    _check_enum(
         "reset", request.reset, {1: "none", **{n + 1: name for n, name in PERIOD_NAMES.items()}}
     )
     if not request.half_life_ms:
-        return _unless_absent(request, "half_life_ms")
+        return _parse_optional_int(request, "half_life_ms")
     if request.reset > 1:
         problem = "cannot be combined with half_life_ms"
         raise InvalidRequest("reset", problem, "set only one of them")
-    return _unless_absent(request, "half_life_ms", HALF_LIFE_MS_MIN)
+    return _parse_optional_int(request, "half_life_ms", HALF_LIFE_MS_MIN)
 
 
-def _one_of(field: str, value: int, names: Mapping[int, str]) -> None:
+def _check_enum(field: str, value: int, names: Mapping[int, str]) -> None:
     """Check that an enum value is unset or in `names`."""
     if value and value not in names:
         raise InvalidRequest(
@@ -359,85 +366,91 @@ def _one_of(field: str, value: int, names: Mapping[int, str]) -> None:
         )
 
 
-def _unless_absent(
+def _parse_optional_int(
     request: queue_pb2.SetQueueRequest, field: str, low: int = 0, high: int = DURATION_MS_MAX
 ) -> int:
     """Return the range-checked field, or the "unchanged" sentinel if it is unset."""
     if not request.HasField(field):  # type: ignore[arg-type]  # The stubs require a literal.
-        return commands.LEAVE
-    return validation.whole(field, getattr(request, field), low, high)
+        return commands.UNCHANGED
+    return validation.int_in_range(field, getattr(request, field), low, high)
 
 
-def _demand(resources: Mapping[str, int], models: Sequence[str]) -> tuple[Vector, tuple[str, ...]]:
+def _parse_demand(
+    resources: Mapping[str, int], models: Sequence[str]
+) -> tuple[Vector, tuple[str, ...]]:
     """Return the requested amounts and the acceptable GPU models."""
     if not resources:
         raise InvalidRequest("resources", "is empty", "request at least one resource")
     demand = validation.vector("resources", resources, KINDS_PER_REQUEST_MAX, 1)
-    validation.at_most("gpu_models", models, MODELS_MAX)
+    validation.max_items("gpu_models", models, MODELS_MAX)
     gpu = resources.get(GPU, 0)
     if gpu > DEVICE_UNITS and gpu % DEVICE_UNITS:
-        problem = f"{text_of(GPU, gpu)} is not a valid number of GPUs"
+        problem = f"{format_quantity(GPU, gpu)} is not a valid number of GPUs"
         remedy = "request a fraction of one GPU or a whole number of GPUs"
         raise InvalidRequest("resources.gpu", problem, remedy)
     if models and not gpu:
         problem = "is set, but the request has no gpu"
         raise InvalidRequest("gpu_models", problem, "request gpu or omit gpu_models")
-    return demand, _names("gpu_models", models)
+    return demand, _parse_names("gpu_models", models)
 
 
-def _names(field: str, values: Iterable[str]) -> tuple[str, ...]:
+def _parse_names(field: str, values: Iterable[str]) -> tuple[str, ...]:
     return tuple(
         validation.required_name(f"{field}[{row}]", value) for row, value in enumerate(values)
     )
 
 
-def _priority(value: int) -> int:
+def _parse_priority(value: int) -> int:
     """Validate a priority. The API and the core use the same numbers, except for 0 (unset)."""
     if value == types_pb2.PRIORITY_UNSPECIFIED:
         return commands.MEDIUM
     if value not in commands.PRIORITIES:
-        known = ", ".join(commands.PRIORITY_NAMES.values())
-        raise InvalidRequest("priority", f"{value} is not a valid priority", f"use one of: {known}")
+        choices = ", ".join(commands.PRIORITY_NAMES.values())
+        raise InvalidRequest(
+            "priority", f"{value} is not a valid priority", f"use one of: {choices}"
+        )
     return value
 
 
-def _policy(value: int, default: int) -> int:
+def _parse_policy(value: int, default: int) -> int:
     """Validate a policy. The API and the core use the same numbers, except for 0 (unset)."""
     if value == types_pb2.POLICY_UNSPECIFIED:
         return default
     if value not in commands.POLICIES:
-        known = ", ".join(commands.POLICY_NAMES.values())
-        raise InvalidRequest("policy", f"{value} is not a valid policy", f"use one of: {known}")
+        choices = ", ".join(commands.POLICY_NAMES.values())
+        raise InvalidRequest("policy", f"{value} is not a valid policy", f"use one of: {choices}")
     return value
 
 
-def token(value: int) -> int:
+def parse_fencing_token(value: int) -> int:
     if value <= 0:
         problem = "is required" if value == 0 else f"{value} is not a valid fencing token"
         raise InvalidRequest("fencing_token", problem, "use the token returned with the allocation")
     return value
 
 
-def _constraints(values: Sequence[types_pb2.Constraint]) -> tuple[commands.Constraint, ...]:
-    validation.at_most("constraints", values, CONSTRAINTS_MAX)
-    found = tuple(_constraint(f"constraints[{row}]", value) for row, value in enumerate(values))
-    key = contradictory(found)
+def _parse_constraints(values: Sequence[types_pb2.Constraint]) -> tuple[commands.Constraint, ...]:
+    validation.max_items("constraints", values, CONSTRAINTS_MAX)
+    parsed = tuple(
+        _parse_constraint(f"constraints[{row}]", value) for row, value in enumerate(values)
+    )
+    key = find_contradiction(parsed)
     if key is not None:
-        problem = f"the constraints on {validation.shown(key)} contradict each other"
+        problem = f"the constraints on {validation.quote(key)} contradict each other"
         remedy = "remove one, or list all acceptable values in a single constraint"
         raise InvalidRequest("constraints", problem, remedy)
-    return found
+    return parsed
 
 
-def _constraint(field: str, value: types_pb2.Constraint) -> commands.Constraint:
-    no_surplus(value)
+def _parse_constraint(field: str, value: types_pb2.Constraint) -> commands.Constraint:
+    reject_unknown_fields(value)
     operator = _OPERATORS.get(value.operator)
     if operator is None:
-        known = ", ".join(commands.OPERATOR_NAMES.values())
+        choices = ", ".join(commands.OPERATOR_NAMES.values())
         problem = (
             "is required" if value.operator == 0 else f"{value.operator} is not a valid operator"
         )
-        raise InvalidRequest(f"{field}.operator", problem, f"use one of: {known}")
+        raise InvalidRequest(f"{field}.operator", problem, f"use one of: {choices}")
     low, high = {
         commands.EXISTS: (0, 0),
         commands.GT: (1, 1),
@@ -445,18 +458,18 @@ def _constraint(field: str, value: types_pb2.Constraint) -> commands.Constraint:
     }.get(operator, (1, CONSTRAINT_VALUES_MAX))
     if not low <= len(value.values) <= high:
         problem = f"has {len(value.values)} items"
-        wanted = str(low) if low == high else f"{low} to {high}"
-        remedy = f"operator {commands.OPERATOR_NAMES[operator]} takes {wanted}"
+        expected = str(low) if low == high else f"{low} to {high}"
+        remedy = f"operator {commands.OPERATOR_NAMES[operator]} takes {expected}"
         raise InvalidRequest(f"{field}.values", problem, remedy)
     key = validation.required_name(f"{field}.key", value.key)
-    values = tuple(validation.name(f"{field}.values", item) for item in value.values)
+    values = tuple(validation.optional_name(f"{field}.values", item) for item in value.values)
     if operator in (commands.GT, commands.LT) and not _INTEGER.fullmatch(values[0]):
-        problem = f"{validation.shown(values[0])} is not a valid integer"
+        problem = f"{validation.quote(values[0])} is not a valid integer"
         raise InvalidRequest(f"{field}.values", problem, "use up to 18 digits")
     return commands.Constraint(key, operator, values)
 
 
-def _capacity(request: fleet_pb2.RegisterNodeRequest, devices: int) -> Vector:
+def _parse_capacity(request: fleet_pb2.RegisterNodeRequest, devices: int) -> Vector:
     """Return the non-zero capacities. GPU capacity is derived from the device list."""
     capacity = dict(validation.vector("capacity", request.capacity, KINDS_MAX, 0))
     if capacity.setdefault(GPU, devices) != devices:
@@ -471,36 +484,36 @@ def _capacity(request: fleet_pb2.RegisterNodeRequest, devices: int) -> Vector:
     return offered
 
 
-def measured(request: fleet_pb2.HeartbeatRequest) -> dict[str, dict[str, int]]:
+def parse_measurements(request: fleet_pb2.HeartbeatRequest) -> dict[str, dict[str, int]]:
     """Return the load reported in a heartbeat, by node and resource kind."""
-    validation.at_most("measured", request.measured, len(request.node_ids))
-    total = sum(len(use.shares) for use in request.measured)
+    validation.max_items("measured", request.measured, len(request.node_ids))
+    total = sum(len(load.shares) for load in request.measured)
     if total > SHARES_MAX:
         remedy = f"send at most {SHARES_MAX} per heartbeat"
         raise InvalidRequest("measured", f"has too many shares ({total})", remedy)
-    heard, found = frozenset(request.node_ids), {}
-    for place, use in enumerate(request.measured):
-        field = f"measured[{place}]"
-        if use.node_id not in heard or use.node_id in found:
-            problem = f"{validation.shown(use.node_id)} is repeated or is not in node_ids"
+    reporting_nodes, parsed = frozenset(request.node_ids), {}
+    for index, load in enumerate(request.measured):
+        field = f"measured[{index}]"
+        if load.node_id not in reporting_nodes or load.node_id in parsed:
+            problem = f"{validation.quote(load.node_id)} is repeated or is not in node_ids"
             raise InvalidRequest(
                 f"{field}.node_id", problem, "report each node in node_ids at most once"
             )
-        found[use.node_id] = dict(_use_shares(f"{field}.shares", use.shares))
-    return found
+        parsed[load.node_id] = dict(_parse_load(f"{field}.shares", load.shares))
+    return parsed
 
 
-def measure_node(request: fleet_pb2.MeasureNodeRequest) -> MeasureNode:
-    no_surplus(request)
+def parse_measure_node(request: fleet_pb2.MeasureNodeRequest) -> MeasureNode:
+    reject_unknown_fields(request)
     node_id = validation.required_name("node_id", request.node_id)
-    return MeasureNode(node_id, _use_shares("shares", request.shares), VALID_MS)
+    return MeasureNode(node_id, _parse_load("shares", request.shares), REPORT_TTL_MS)
 
 
-def _use_shares(field: str, shares: Mapping[str, int]) -> Vector:
+def _parse_load(field: str, shares: Mapping[str, int]) -> Vector:
     """Validate the utilization of node resources, in thousandths."""
-    found = validation.vector(field, shares, KINDS_MAX, 0)
-    for kind, share in found:
-        validation.whole(f"{field}.{kind}", share, 0, FULL)
-        if scope_of(kind) != NODE:
+    parsed = validation.vector(field, shares, KINDS_MAX, 0)
+    for kind, share in parsed:
+        validation.int_in_range(f"{field}.{kind}", share, 0, FULL_UTILIZATION)
+        if kind_scope(kind) != NODE:
             raise InvalidRequest(f"{field}.{kind}", "is not a node resource", "omit it")
-    return found
+    return parsed

@@ -16,21 +16,21 @@ from raftalloc.api.v1 import (
 from raftalloc.core.model import records, rejections
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.events import CORDONED, DRAINING, LOST, READY, QueueSet
-from raftalloc.core.model.periods import text_of_time
-from raftalloc.core.model.quantities import scale_of, text_of, unit_of
+from raftalloc.core.model.periods import format_unit_seconds
+from raftalloc.core.model.quantities import display_unit, format_quantity, unit_scale
 from raftalloc.core.query import views
-from raftalloc.core.query.rejection_details import as_told
+from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.core.quota import checks
-from raftalloc.server.status import rejection_message
-from raftalloc.service.reads.forecast import UNKNOWN_BECAUSE
+from raftalloc.server.status import rejection_to_proto
+from raftalloc.service.reads.forecast import UNKNOWN_REASONS
 
 if TYPE_CHECKING:
-    from raftalloc.core.model.commands import Asked
+    from raftalloc.core.model.commands import CommandEnvelope
     from raftalloc.core.model.quantities import Vector
     from raftalloc.core.state.root import State
-    from raftalloc.service.leader.proposer import Answer
+    from raftalloc.service.leader.proposer import ProposalResult
     from raftalloc.service.reads.forecast import Estimate
-    from raftalloc.service.reads.history import Past
+    from raftalloc.service.reads.history import FinishedRequest
 
 _LIVE: Final = types_pb2.Allocation.STATE_LIVE
 _WAITING: Final = types_pb2.Allocation.STATE_WAITING
@@ -47,7 +47,7 @@ _VERDICTS: Final = {
     records.NEVER_FITS: allocator_pb2.ExplainResponse.VERDICT_NEVER_FITS,
 }
 _PRIORITIES: Final = {value: types_pb2.Priority.ValueType(value) for value in range(5)}
-_IN_PLACE: Final = {
+_BLOCKER_MESSAGES: Final = {
     "ELSEWHERE": "{subject} is the source node or the only allowed destination",
     "NOT_MIGRATABLE": "allocation {subject} cannot be migrated in its current state",
     "UNKNOWN_NODE": "node {subject} not found",
@@ -56,11 +56,11 @@ _IN_PLACE: Final = {
 """Messages for blockers that are not described by a count of matching nodes."""
 
 
-def allocation(record: records.Allocation) -> types_pb2.Allocation:
+def allocation_to_proto(record: records.Allocation) -> types_pb2.Allocation:
     return types_pb2.Allocation(
         id=record.allocation_id,
         request_id=record.request_id,
-        state=_state_of(record),
+        state=_allocation_state(record),
         agent_id=record.agent_id,
         agent_type=record.agent_type,
         workflow_id=record.workflow_id,
@@ -68,7 +68,7 @@ def allocation(record: records.Allocation) -> types_pb2.Allocation:
         priority=_PRIORITIES[record.priority],
         resources=dict(record.demand),
         node_id=record.node_id,
-        suppliers=suppliers(record.demand, record.suppliers),
+        suppliers=suppliers_by_kind(record.demand, record.suppliers),
         devices=device_numbers(record.devices),
         fencing_token=record.token,
         granted_ms=record.granted_ms,
@@ -87,14 +87,14 @@ def allocation(record: records.Allocation) -> types_pb2.Allocation:
     )
 
 
-def _state_of(record: records.Allocation) -> types_pb2.Allocation.State.ValueType:
+def _allocation_state(record: records.Allocation) -> types_pb2.Allocation.State.ValueType:
     if record.preempt_ms:
         return types_pb2.Allocation.STATE_PREEMPTING
     migrating = types_pb2.Allocation.STATE_MIGRATING
     return migrating if record.replacement else _LIVE
 
 
-def waiting(record: records.Waiting) -> types_pb2.Allocation:
+def pending_to_proto(record: records.PendingRequestView) -> types_pb2.Allocation:
     """Represent a pending request as an Allocation whose id is the request id."""
     return types_pb2.Allocation(
         id=record.request_id,
@@ -118,22 +118,24 @@ def waiting(record: records.Waiting) -> types_pb2.Allocation:
     )
 
 
-def estimate(record: Estimate, assumptions: tuple[str, ...] = ()) -> types_pb2.StartEstimate:
+def estimate_to_proto(
+    record: Estimate, assumptions: tuple[str, ...] = ()
+) -> types_pb2.StartEstimate:
     return types_pb2.StartEstimate(
         start_ms=record.start_ms,
         unknown=record.unknown,
-        message=UNKNOWN_BECAUSE.get(record.unknown, ""),
+        message=UNKNOWN_REASONS.get(record.unknown, ""),
         index=record.index,
         at_ms=record.at_ms,
         assumptions=assumptions,
     )
 
 
-def past(number: int, record: Past) -> types_pb2.Allocation:
+def ended_to_proto(allocation_id: int, record: FinishedRequest) -> types_pb2.Allocation:
     """Convert an ended allocation or request read from the event store."""
     source = record.granted or record.queued
     message = types_pb2.Allocation(
-        id=number,
+        id=allocation_id,
         state=_ENDED,
         end_reason=record.reason,
         ended_ms=record.ended_ms,
@@ -154,7 +156,7 @@ def past(number: int, record: Past) -> types_pb2.Allocation:
     if record.granted is not None:
         grant = record.granted
         message.node_id = grant.node_id
-        message.suppliers.update(suppliers(grant.demand, grant.suppliers))
+        message.suppliers.update(suppliers_by_kind(grant.demand, grant.suppliers))
         message.devices.extend(device_numbers(grant.devices))
         message.fencing_token = grant.token
         message.granted_ms = record.granted_ms
@@ -163,16 +165,16 @@ def past(number: int, record: Past) -> types_pb2.Allocation:
     return message
 
 
-def ended_member(
+def ended_member_to_proto(
     command: Allocate,
     principal: str,
-    number: int,
+    allocation_id: int,
     outcome: records.Outcome,
     record: records.EndedRecord | None,
 ) -> types_pb2.Allocation:
     """Reconstruct an ended member of an earlier grant from the retried request."""
     return types_pb2.Allocation(
-        id=number,
+        id=allocation_id,
         request_id=outcome.subject,
         state=_ENDED,
         agent_id=command.agent_id,
@@ -182,7 +184,7 @@ def ended_member(
         priority=_PRIORITIES[command.priority],
         resources=dict(command.demand),
         # Members of one grant have consecutive ids and fencing tokens.
-        fencing_token=outcome.token + number - outcome.subject,
+        fencing_token=outcome.token + allocation_id - outcome.subject,
         lease_ttl_ms=command.lease_ttl_ms,
         reservation_id=command.reservation_id,
         index=outcome.index,
@@ -191,7 +193,7 @@ def ended_member(
     )
 
 
-def suppliers(demand: Vector, rows: tuple[str, ...]) -> dict[str, str]:
+def suppliers_by_kind(demand: Vector, rows: tuple[str, ...]) -> dict[str, str]:
     """Map each resource kind to the node or provider that supplies it."""
     return {kind: row for (kind, _), row in zip(demand, rows, strict=True)}
 
@@ -201,7 +203,7 @@ def device_numbers(devices: Vector) -> list[int]:
     return [int(number) for number, _ in devices]
 
 
-def node(record: records.Node) -> fleet_pb2.Node:
+def node_to_proto(record: records.Node) -> fleet_pb2.Node:
     return fleet_pb2.Node(
         node_id=record.node_id,
         provider=record.provider,
@@ -221,7 +223,7 @@ def node(record: records.Node) -> fleet_pb2.Node:
     )
 
 
-def reservation(record: records.Reservation) -> reservations_pb2.Reservation:
+def reservation_to_proto(record: records.Reservation) -> reservations_pb2.Reservation:
     state = reservations_pb2.Reservation
     return reservations_pb2.Reservation(
         id=record.reservation_id,
@@ -234,7 +236,7 @@ def reservation(record: records.Reservation) -> reservations_pb2.Reservation:
         resources=dict(record.demand),
         remaining=dict(record.remaining),
         node_id=record.node_id,
-        suppliers=suppliers(record.demand, record.suppliers),
+        suppliers=suppliers_by_kind(record.demand, record.suppliers),
         devices=device_numbers(record.devices),
         start_ms=record.start_ms,
         end_ms=record.end_ms,
@@ -242,7 +244,7 @@ def reservation(record: records.Reservation) -> reservations_pb2.Reservation:
     )
 
 
-def utilization(
+def utilization_to_proto(
     record: records.Utilization, index: int, at_ms: int
 ) -> usage_pb2.UtilizationResponse:
     return usage_pb2.UtilizationResponse(
@@ -253,7 +255,7 @@ def utilization(
                 used=use.used,
                 reserved=use.held,
                 available=use.available,
-                scale=scale_of(use.kind),
+                scale=unit_scale(use.kind),
                 measured=use.measured,
                 measured_capacity=use.measured_capacity,
             )
@@ -269,10 +271,10 @@ def utilization(
     )
 
 
-def explanation(record: records.Explanation, index: int) -> allocator_pb2.ExplainResponse:
+def explanation_to_proto(record: records.Explanation, index: int) -> allocator_pb2.ExplainResponse:
     return allocator_pb2.ExplainResponse(
         verdict=_VERDICTS[record.verdict],
-        blockers=[blocker(each) for each in record.blockers],
+        blockers=[blocker_to_proto(item) for item in record.blockers],
         nodes_count=record.nodes,
         filtered=dict(record.filtered),
         feasible_count=record.feasible,
@@ -297,43 +299,47 @@ def explanation(record: records.Explanation, index: int) -> allocator_pb2.Explai
             )
             for quota, use in record.rules
         ],
-        never=rejection_message(record.never) if record.never is not None else None,
+        never=rejection_to_proto(record.never) if record.never is not None else None,
     )
 
 
-def blocker(record: records.Blocker) -> allocator_pb2.Blocker:
+def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
     """Convert a blocker and add a readable message."""
     subject = record.subject or "the fleet"
-    if record.rule in checks.COUNTED:
-        message = f"{subject}: {record.asked} requested, {record.available} more allowed at a time"
-    elif not record.kind and record.asked == 1:
-        message = _of_nodes(record)
+    if record.rule in checks.COUNT_RULES:
+        message = (
+            f"{subject}: {record.requested} requested, {record.available} more allowed at a time"
+        )
+    elif not record.kind and record.requested == 1:
+        message = _describe_node_filter(record)
     elif record.code == rejections.BUDGET_EXCEEDED:
-        asked, left = (text_of_time(record.kind, n) for n in (record.asked, record.available))
-        message = f"{subject}: {asked} of {record.kind} requested, {left} left in the budget"
+        requested, left = (
+            format_unit_seconds(record.kind, n) for n in (record.requested, record.available)
+        )
+        message = f"{subject}: {requested} of {record.kind} requested, {left} left in the budget"
     elif record.kind:
-        asked, available = (
-            text_of(record.kind, record.asked),
-            text_of(record.kind, record.available),
+        requested, available = (
+            format_quantity(record.kind, record.requested),
+            format_quantity(record.kind, record.available),
         )
         message = (
-            f"{subject}: {asked} of {record.kind} requested, "
-            f"{available} {unit_of(record.kind)} available"
+            f"{subject}: {requested} of {record.kind} requested, "
+            f"{available} {display_unit(record.kind)} available"
         )
-        if record.available >= record.asked:  # This kind ruled out only some nodes.
+        if record.available >= record.requested:  # This kind ruled out only some nodes.
             message = (
-                f"{asked} of {record.kind} requested, more than some nodes have; "
+                f"{requested} of {record.kind} requested, more than some nodes have; "
                 f"the most on one node is {available}"
             )
     else:
-        message = f"{subject}: {record.asked} needed, {record.available} available"
+        message = f"{subject}: {record.requested} needed, {record.available} available"
     if record.rule in (checks.AGENT, checks.AGENT_ALLOCATIONS):
         message += " for this agent"
     return allocator_pb2.Blocker(
         code=record.code,
         subject=record.subject,
         kind=record.kind,
-        asked=record.asked,
+        asked=record.requested,
         available=record.available,
         message=message,
         alternative=record.alternative,
@@ -341,10 +347,10 @@ def blocker(record: records.Blocker) -> allocator_pb2.Blocker:
     )
 
 
-def _of_nodes(record: records.Blocker) -> str:
+def _describe_node_filter(record: records.Blocker) -> str:
     """Describe a node filter and how many nodes pass it but fail another check."""
-    if record.code in _IN_PLACE:
-        return _IN_PLACE[record.code].format(subject=record.subject)
+    if record.code in _BLOCKER_MESSAGES:
+        return _BLOCKER_MESSAGES[record.code].format(subject=record.subject)
     rule = record.code.lower().replace("_", " ") + (f" {record.subject}" * bool(record.subject))
     if not record.available:
         return f"{rule}: no node matches"
@@ -352,7 +358,7 @@ def _of_nodes(record: records.Blocker) -> str:
     return f"{rule}: {record.available} {plural} other requirements"
 
 
-def queue_settings(record: QueueSet) -> queue_pb2.QueueSettings:
+def queue_settings_to_proto(record: QueueSet) -> queue_pb2.QueueSettings:
     return queue_pb2.QueueSettings(
         order=queue_pb2.QueueSettings.Order.ValueType(record.order),
         ageing_ms=record.ageing_ms,
@@ -369,70 +375,83 @@ def queue_settings(record: QueueSet) -> queue_pb2.QueueSettings:
     )
 
 
-def queue_row(record: records.QueueRow) -> queue_pb2.ListQueueResponse.Row:
+def queue_row_to_proto(record: records.QueueRow) -> queue_pb2.ListQueueResponse.Row:
     return queue_pb2.ListQueueResponse.Row(
-        request=waiting(record.request),
-        standing=record.standing,
+        request=pending_to_proto(record.request),
+        standing=record.priority_class,
         share_millionths=record.share_millionths,
-        promised_start_ms=record.promised_ms,
+        promised_start_ms=record.planned_start_ms,
         claim=record.claim,
     )
 
 
-def queued(record: records.Waiting, outcome: records.Outcome) -> allocator_pb2.Queued:
+def queued_to_proto(
+    record: records.PendingRequestView, outcome: records.Outcome
+) -> allocator_pb2.Queued:
     """Describe the part of a request that is still pending."""
-    why = rejection_message(outcome.rejection) if outcome.rejection else None
+    reason = rejection_to_proto(outcome.rejection) if outcome.rejection else None
     return allocator_pb2.Queued(
         request_id=record.request_id,
         waiting_count=record.count - record.started,
         position=record.position,
         deadline_ms=record.deadline_ms,
-        why=why,
+        why=reason,
     )
 
 
 def allocate_response(
-    state: State, asked: Asked, answer: Answer, row: int
+    state: State, envelope: CommandEnvelope, result: ProposalResult, row: int
 ) -> allocator_pb2.AllocateResponse:
     """Build the granted, queued or rejected response for one Allocate outcome."""
-    outcome = answer.outcomes[row]
-    assert isinstance(asked.command, Allocate)
+    outcome = result.outcomes[row]
+    assert isinstance(envelope.command, Allocate)
     if outcome.rejection is not None:
-        outcome = replace(outcome, rejection=as_told(state, asked, outcome.rejection))
+        outcome = replace(
+            outcome, rejection=add_rejection_details(state, envelope, outcome.rejection)
+        )
     response = allocator_pb2.AllocateResponse(
-        index=outcome.index or answer.index, replayed=outcome.replayed
+        index=outcome.index or result.index, replayed=outcome.replayed
     )
     if outcome.rejection is not None and outcome.status == records.REJECTED:
         # Requests that draw from a reservation cannot queue.
-        may_wait = not asked.command.reservation_id
-        response.rejected.CopyFrom(rejection_message(outcome.rejection, may_wait=may_wait))
+        may_wait = not envelope.command.reservation_id
+        response.rejected.CopyFrom(rejection_to_proto(outcome.rejection, may_wait=may_wait))
         return response
-    waiting = views.waiting(state, outcome.subject)
+    pending = views.pending_request(state, outcome.subject)
     if outcome.status == records.QUEUED:
         response.queued.request_id = outcome.subject
-        if waiting is not None:
-            response.queued.CopyFrom(queued(waiting, outcome))
+        if pending is not None:
+            response.queued.CopyFrom(queued_to_proto(pending, outcome))
         return response
-    response.granted.allocations.extend(_members(state, asked, outcome, answer.granted[row]))
-    if waiting is not None:
-        response.granted.queued.CopyFrom(queued(waiting, outcome))
+    response.granted.allocations.extend(
+        _grant_members(state, envelope, outcome, result.granted[row])
+    )
+    if pending is not None:
+        response.granted.queued.CopyFrom(queued_to_proto(pending, outcome))
     return response
 
 
-def _members(
-    state: State, asked: Asked, outcome: records.Outcome, live: tuple[records.Allocation, ...]
+def _grant_members(
+    state: State,
+    envelope: CommandEnvelope,
+    outcome: records.Outcome,
+    live: tuple[records.Allocation, ...],
 ) -> list[types_pb2.Allocation]:
     """Return all members of a grant. On a retry, some may already have ended."""
     if len(live) == outcome.count:
-        return [allocation(each) for each in live]
-    assert isinstance(asked.command, Allocate)
-    by_id = {each.allocation_id: each for each in live}
+        return [allocation_to_proto(item) for item in live]
+    assert isinstance(envelope.command, Allocate)
+    by_id = {item.allocation_id: item for item in live}
     members = []
-    for number in range(outcome.subject, outcome.subject + outcome.count):
-        if number in by_id:
-            members.append(allocation(by_id[number]))
+    for allocation_id in range(outcome.subject, outcome.subject + outcome.count):
+        if allocation_id in by_id:
+            members.append(allocation_to_proto(by_id[allocation_id]))
         else:
-            end = views.ended(state, number)
-            principal = asked.origin.principal
-            members.append(ended_member(asked.command, principal, number, outcome, end))
+            tombstone = views.tombstone(state, allocation_id)
+            principal = envelope.origin.principal
+            members.append(
+                ended_member_to_proto(
+                    envelope.command, principal, allocation_id, outcome, tombstone
+                )
+            )
     return members

@@ -44,7 +44,7 @@ class WriteRpc(Generic[Request]):
 def _release_response(
     request: allocator_pb2.ReleaseRequest, outcome: Outcome, state: State
 ) -> allocator_pb2.ReleaseResponse:
-    ended = views.ended(state, request.allocation_id)
+    ended = views.tombstone(state, request.allocation_id)
     replacement = ended.replacement if ended is not None else 0
     return allocator_pb2.ReleaseResponse(index=outcome.index, replacement_id=replacement)
 
@@ -60,7 +60,7 @@ def _reserve_response(
 ) -> reservations_pb2.ReserveResponse:
     found = views.reservation(state, outcome.subject)
     if found is not None:
-        return reservations_pb2.ReserveResponse(reservation=responses.reservation(found))
+        return reservations_pb2.ReserveResponse(reservation=responses.reservation_to_proto(found))
     # This is a retry, and the reservation has ended since the first attempt.
     ended = reservations_pb2.Reservation(
         id=outcome.subject,
@@ -78,38 +78,38 @@ def _reserve_response(
 def _cancel_reservation(
     request: reservations_pb2.CancelReservationRequest,
 ) -> commands.CancelReservation:
-    requests.no_surplus(request)
-    return commands.CancelReservation(validation.required_identifier("id", request.id))
+    requests.reject_unknown_fields(request)
+    return commands.CancelReservation(validation.required_id("id", request.id))
 
 
 def _cordon(request: fleet_pb2.CordonRequest) -> commands.Cordon:
-    requests.no_surplus(request)
+    requests.reject_unknown_fields(request)
     return commands.Cordon(validation.required_name("node_id", request.node_id))
 
 
 def _uncordon(request: fleet_pb2.UncordonRequest) -> commands.Uncordon:
-    requests.no_surplus(request)
+    requests.reject_unknown_fields(request)
     return commands.Uncordon(validation.required_name("node_id", request.node_id))
 
 
 def _uncordon_response(
     request: fleet_pb2.UncordonRequest, outcome: Outcome, state: State
 ) -> fleet_pb2.NodeChangeResponse:
-    moving, _ = views.moving(state, request.node_id)
+    moving, _ = views.migration_counts(state, request.node_id)
     return fleet_pb2.NodeChangeResponse(index=outcome.index, moving_count=moving)
 
 
 def _drain_response(
     request: fleet_pb2.DrainRequest, outcome: Outcome, state: State
 ) -> fleet_pb2.NodeChangeResponse:
-    moving, staying = views.moving(state, request.node_id)
+    moving, staying = views.migration_counts(state, request.node_id)
     return fleet_pb2.NodeChangeResponse(
         index=outcome.index, moving_count=moving, staying_count=staying
     )
 
 
 def _remove_node(request: fleet_pb2.RemoveNodeRequest) -> commands.RemoveNode:
-    requests.no_surplus(request)
+    requests.reject_unknown_fields(request)
     return commands.RemoveNode(validation.required_name("node_id", request.node_id), request.force)
 
 
@@ -118,7 +118,7 @@ def _set_quota_response(
 ) -> quotas_pb2.SetQuotaResponse:
     quota = views.quota(state, request.agent_type)
     return quotas_pb2.SetQuotaResponse(
-        quota=quotas.quota(quota) if quota else None, index=outcome.index
+        quota=quotas.usage_to_proto(quota) if quota else None, index=outcome.index
     )
 
 
@@ -129,7 +129,7 @@ def _apply_quotas_response(
 
 
 def _delete_quota(request: quotas_pb2.DeleteQuotaRequest) -> commands.DeleteQuota:
-    requests.no_surplus(request)
+    requests.reject_unknown_fields(request)
     return commands.DeleteQuota(validation.required_name("agent_type", request.agent_type))
 
 
@@ -140,34 +140,34 @@ def _delegate_response(
 
 
 def _return_budget(request: quotas_pb2.ReturnBudgetRequest) -> commands.ReturnBudget:
-    requests.no_surplus(request)
+    requests.reject_unknown_fields(request)
     return commands.ReturnBudget(
-        validation.whole("delegation_id", request.delegation_id, 1, 1 << 62)
+        validation.int_in_range("delegation_id", request.delegation_id, 1, 1 << 62)
     )
 
 
 def _set_queue_response(
     _request: queue_pb2.SetQueueRequest, outcome: Outcome, state: State
 ) -> queue_pb2.SetQueueResponse:
-    settings = responses.queue_settings(state.queue.settings)
+    settings = responses.queue_settings_to_proto(state.queue.settings)
     return queue_pb2.SetQueueResponse(settings=settings, index=outcome.index)
 
 
 # Not annotated, so that mypy checks each row's functions against its own request type.
 _ROWS: Final = (
-    WriteRpc(allocator_pb2.ReleaseRequest, requests.release, _release_response),
-    WriteRpc(allocator_pb2.CancelRequest, requests.cancel, _cancel_response),
-    WriteRpc(reservations_pb2.ReserveRequest, requests.reserve, _reserve_response),
+    WriteRpc(allocator_pb2.ReleaseRequest, requests.parse_release, _release_response),
+    WriteRpc(allocator_pb2.CancelRequest, requests.parse_cancel, _cancel_response),
+    WriteRpc(reservations_pb2.ReserveRequest, requests.parse_reserve, _reserve_response),
     WriteRpc(reservations_pb2.CancelReservationRequest, _cancel_reservation),
     WriteRpc(fleet_pb2.CordonRequest, _cordon),
     WriteRpc(fleet_pb2.UncordonRequest, _uncordon, _uncordon_response),
-    WriteRpc(fleet_pb2.DrainRequest, requests.drain, _drain_response),
+    WriteRpc(fleet_pb2.DrainRequest, requests.parse_drain, _drain_response),
     WriteRpc(fleet_pb2.RemoveNodeRequest, _remove_node),
-    WriteRpc(quotas_pb2.SetQuotaRequest, requests.set_quota, _set_quota_response),
-    WriteRpc(quotas_pb2.ApplyQuotasRequest, quotas.apply_quotas, _apply_quotas_response),
+    WriteRpc(quotas_pb2.SetQuotaRequest, requests.parse_set_quota, _set_quota_response),
+    WriteRpc(quotas_pb2.ApplyQuotasRequest, quotas.parse_apply_quotas, _apply_quotas_response),
     WriteRpc(quotas_pb2.DeleteQuotaRequest, _delete_quota),
-    WriteRpc(quotas_pb2.DelegateBudgetRequest, quotas.delegate_budget, _delegate_response),
+    WriteRpc(quotas_pb2.DelegateBudgetRequest, quotas.parse_delegate_budget, _delegate_response),
     WriteRpc(quotas_pb2.ReturnBudgetRequest, _return_budget),
-    WriteRpc(queue_pb2.SetQueueRequest, requests.set_queue, _set_queue_response),
+    WriteRpc(queue_pb2.SetQueueRequest, requests.parse_set_queue, _set_queue_response),
 )
 WRITE_RPCS: Final[Mapping[type[Message], WriteRpc[Any]]] = {row.request_type: row for row in _ROWS}

@@ -56,7 +56,7 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.StatusRequest, call: Call
     ) -> admin_pb2.StatusResponse:
         """Report the status of this replica, whether or not it is the leader."""
-        requests.no_surplus(request)
+        requests.reject_unknown_fields(request)
         lowest, stored = await self._store.bounds()
         # Do not await below: all values must come from the same state.
         engine, state, consensus = self._engine, self._engine.state, self._consensus
@@ -79,7 +79,7 @@ class AdminServicer(ReplicasServicer):
             chain_digest=engine.chain.hex(),
             digest_index=engine.index,
             allocations_live=state.live_count(),
-            requests_waiting=state.waiting_count(),
+            requests_waiting=state.pending_count(),
             nodes_total=state.node_count(),
             rules_version=state.rules_version,
             version=self._version,
@@ -88,37 +88,37 @@ class AdminServicer(ReplicasServicer):
             grants_total=state.token,
             divergence="" if digests.divergence is None else str(digests.divergence),
             agreed_index=digests.agreed_index,
-            differing=sorted(digests.differing),
+            differing=sorted(digests.diverged_peers),
             rules_supported=RULES_VERSION,
-            without_seat=not consensus.has_seat,
+            without_seat=not consensus.is_member,
             removed=consensus.is_removed,
         )
         if request.with_digest:
             index, chain, content = engine.digests()
-            broken = invariants.check(state)
+            violations = invariants.check(state)
             response.digest_index, response.chain_digest = index, chain
             response.content_digest = content
-            response.invariants = broken[0] if broken else "ok"
+            response.invariants = violations[0] if violations else "ok"
         return response
 
     async def TransferLeadership(
         self, request: admin_pb2.TransferLeadershipRequest, call: Call
     ) -> admin_pb2.TransferLeadershipResponse:
-        requests.no_surplus(request)
+        requests.reject_unknown_fields(request)
         others = [
-            seat.replica_id
-            for seat in self._consensus.members
-            if seat.is_voter and seat.replica_id != self._leadership.replica_id
+            member.replica_id
+            for member in self._consensus.members
+            if member.is_voter and member.replica_id != self._leadership.replica_id
         ]
         if not others:
             raise Rejected(
                 NO_OTHER_REPLICA, "the cluster has no other voter", remedy="add a replica first"
             )
-        wanted = validation.name("to_replica_id", request.to_replica_id)
-        if wanted and wanted not in others:
-            problem = f"{validation.shown(wanted)} is not a voting follower"
+        target = validation.optional_name("to_replica_id", request.to_replica_id)
+        if target and target not in others:
+            problem = f"{validation.quote(target)} is not a voting follower"
             raise InvalidRequest("to_replica_id", problem, f"use one of: {', '.join(others)}")
-        leader_id = await self._consensus.transfer(wanted)
+        leader_id = await self._consensus.transfer_leadership(target)
         return admin_pb2.TransferLeadershipResponse(leader_id=leader_id)
 
     async def ReadState(
@@ -131,7 +131,7 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.SnapshotRequest, call: Call
     ) -> admin_pb2.SnapshotResponse:
         """Write a state snapshot now."""
-        requests.no_surplus(request)
+        requests.reject_unknown_fields(request)
         index, path, size = await self._engine.snapshot()
         return admin_pb2.SnapshotResponse(index=index, path=path, bytes=size)
 
@@ -139,24 +139,24 @@ class AdminServicer(ReplicasServicer):
         self, request: admin_pb2.RaiseRulesRequest, call: Call
     ) -> admin_pb2.RaiseRulesResponse:
         """Switch to a newer rules version if every member supports it. Idempotent."""
-        requests.no_surplus(request)
+        requests.reject_unknown_fields(request)
         version = request.version
         if version < 1:
             raise InvalidRequest("version", f"{version} is out of range", "use version 1 or higher")
-        own = self._leadership.replica_id
-        members = (seat.replica_id for seat in self._consensus.members)
-        others = (name for name in members if name != own)
-        lacking = self._gossip.without_rules(version, others)
+        local_id = self._leadership.replica_id
+        members = (member.replica_id for member in self._consensus.members)
+        others = (name for name in members if name != local_id)
+        unsupported = self._gossip.members_without_rules(version, others)
         if version > RULES_VERSION:
-            lacking.insert(0, own)
-        if lacking:
+            unsupported.insert(0, local_id)
+        if unsupported:
             raise Rejected(
                 rejections.RULES_UNKNOWN,
-                f"no support for rules version {version} reported by {', '.join(lacking)}",
+                f"no support for rules version {version} reported by {', '.join(unsupported)}",
                 field="version",
                 remedy="upgrade every replica and make sure that all are running",
             )
-        outcome = await self._writer.done(SwitchRules(version), types_pb2.Idempotency(), call)
+        outcome = await self._writer.execute(SwitchRules(version), types_pb2.Idempotency(), call)
         return admin_pb2.RaiseRulesResponse(
             rules_version=self._engine.state.rules_version, index=outcome.index
         )
@@ -168,11 +168,14 @@ class AdminServicer(ReplicasServicer):
         return ""
 
     def _replicas(self) -> list[admin_pb2.Replica]:
-        own = self._leadership.replica_id
-        learners = {seat.replica_id for seat in self._consensus.members if not seat.is_voter}
+        local_id = self._leadership.replica_id
+        learners = {member.replica_id for member in self._consensus.members if not member.is_voter}
         return [
             admin_pb2.Replica(
-                replica_id=each, address=address, self=each == own, learner=each in learners
+                replica_id=replica_id,
+                address=address,
+                self=replica_id == local_id,
+                learner=replica_id in learners,
             )
-            for each, address in self._leadership.addresses.items()
+            for replica_id, address in self._leadership.addresses.items()
         ]

@@ -8,9 +8,9 @@ import numpy as np
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.model import records
-from raftalloc.core.model.commands import Asked, OpenSession
+from raftalloc.core.model.commands import CommandEnvelope, OpenSession
 from raftalloc.core.query import views
-from raftalloc.core.query.allocation_columns import Held
+from raftalloc.core.query.allocation_columns import AllocationBatch
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server import validation
 from raftalloc.server.auth import Roles
@@ -23,12 +23,12 @@ from raftalloc.server.convert import (
     responses,
 )
 from raftalloc.server.convert.batch_response import fill_columns
-from raftalloc.server.convert.request_cache import BATCH_MAX, Forms
+from raftalloc.server.convert.request_cache import BATCH_MAX, RequestCache
 from raftalloc.server.convert.responses import allocate_response
 from raftalloc.server.servicers.writer import Writer
-from raftalloc.server.status import INDEX, rejected
+from raftalloc.server.status import INDEX, rejection_to_error
 from raftalloc.server.validation import PAGE_MAX
-from raftalloc.service.reads.estimates import estimate_of
+from raftalloc.service.reads.estimates import get_estimate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -36,17 +36,17 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from raftalloc.core.columnar.columns import Column
-    from raftalloc.core.model.records import Waiting
+    from raftalloc.core.model.records import PendingRequestView
     from raftalloc.core.state.root import State
-    from raftalloc.server.convert.placement import Preference
+    from raftalloc.server.convert.placement import DefaultPolicy
     from raftalloc.server.rpc import Call
-    from raftalloc.server.servicers.historical import PastReads
+    from raftalloc.server.servicers.historical import HistoricalReads
     from raftalloc.service.fsm.engine import Engine
-    from raftalloc.service.reads.estimates import Estimating
-    from raftalloc.service.reads.history import Queries
+    from raftalloc.service.reads.estimates import Estimator
+    from raftalloc.service.reads.history import HistoryQueries
 
 EVENTS_MAX: Final = 1 << 30
-_STATES: Final = (
+_LISTABLE_STATES: Final = (
     types_pb2.Allocation.STATE_UNSPECIFIED,
     types_pb2.Allocation.STATE_LIVE,
     types_pb2.Allocation.STATE_WAITING,
@@ -61,10 +61,10 @@ class AllocatorServicer:
         *,
         engine: Engine,
         writer: Writer,
-        queries: Queries,
-        default_policy: Preference,
-        estimates: Estimating,
-        past: PastReads | None = None,
+        queries: HistoryQueries,
+        default_policy: DefaultPolicy,
+        estimates: Estimator,
+        historical: HistoricalReads | None = None,
         roles: Roles | None = None,
     ) -> None:
         """Create the servicer. Explaining past decisions requires `historical`."""
@@ -72,9 +72,9 @@ class AllocatorServicer:
         self._writer = writer
         self._queries = queries
         self._default_policy = default_policy
-        self._forms = Forms(default_policy)
+        self._request_cache = RequestCache(default_policy)
         self._estimates = estimates
-        self._past = past
+        self._historical = historical
         self._roles = roles or Roles()
         writer.add_handlers(self, "Allocator")
 
@@ -82,11 +82,11 @@ class AllocatorServicer:
         self, request: allocator_pb2.OpenSessionRequest, call: Call
     ) -> allocator_pb2.OpenSessionResponse:
         """Open an idempotency session."""
-        requests.no_surplus(request)
+        requests.reject_unknown_fields(request)
         origin = requests.keyed_origin(call.principal, "key", request.key)
-        asked = Asked(OpenSession(), origin)
-        answer = await self._writer.submit([asked], call)
-        outcome = self._writer.unless_rejected(asked, answer.outcomes[0])
+        envelope = CommandEnvelope(OpenSession(), origin)
+        result = await self._writer.submit([envelope], call)
+        outcome = self._writer.raise_if_rejected(envelope, result.outcomes[0])
         return allocator_pb2.OpenSessionResponse(session=outcome.subject, index=outcome.index)
 
     async def Allocate(
@@ -94,28 +94,28 @@ class AllocatorServicer:
     ) -> allocator_pb2.AllocateResponse:
         """Grant, queue or reject one request."""
         self._roles.check((request,), call.principal)
-        asked = self._forms.asked(request, call.principal)
-        answer = await self._writer.submit([asked], call)
-        return allocate_response(self._engine.state, asked, answer, 0)
+        envelope = self._request_cache.parse_envelope(request, call.principal)
+        result = await self._writer.submit([envelope], call)
+        return allocate_response(self._engine.state, envelope, result, 0)
 
     async def AllocateBatch(self, request: Message, call: Call) -> object:
         """Submit many requests in one log entry. See `convert.allocate_batch`."""
-        requests = allocate_batch.read(request, call.principal, self._forms, self._roles)
-        answer = await self._writer.submit(requests.rows.asked, call)
-        return allocate_batch.answer_of(
-            requests, batch_response.answer_of(self._engine.state, requests.rows, answer)
+        requests = allocate_batch.parse(request, call.principal, self._request_cache, self._roles)
+        result = await self._writer.submit(requests.rows.envelopes, call)
+        return allocate_batch.build_response(
+            requests, batch_response.build_response(self._engine.state, requests.rows, result)
         )
 
     async def Apply(self, request: object, call: Call) -> allocator_pb2.ApplyResponse:
         """Submit a columnar batch in one log entry. See `convert.batch_request`."""
-        rows = batch_request.read(request, call.principal, self._forms, self._roles)
-        answer = await self._writer.submit(rows.asked, call) if rows.asked else None
-        message = batch_response.answer_of(self._engine.state, rows, answer)
-        for each, number in batch_response.lacking(message, rows):
+        rows = batch_request.parse(request, call.principal, self._request_cache, self._roles)
+        result = await self._writer.submit(rows.envelopes, call) if rows.envelopes else None
+        message = batch_response.build_response(self._engine.state, rows, result)
+        for outcome, subject_id in batch_response.incomplete_renewals(message, rows):
             try:
-                each.renew.allocation.CopyFrom(await self._found(number))
+                outcome.renew.allocation.CopyFrom(await self._lookup(subject_id))
             except Rejected as error:
-                each.failure.CopyFrom(batch_response.failure(error))
+                outcome.failure.CopyFrom(batch_response.failure_to_proto(error))
         return message
 
     async def AllocateStream(self, request: object, call: Call) -> None:
@@ -126,201 +126,217 @@ class AllocatorServicer:
         self, request: allocator_pb2.RenewRequest, call: Call
     ) -> allocator_pb2.RenewResponse:
         """Extend a lease."""
-        asked = self._writer.asked(requests.renew(request), request.idempotency, call)
-        allocation, index = await self._changed(asked, request.allocation_id, call)
+        envelope = self._writer.build_envelope(
+            requests.parse_renew(request), request.idempotency, call
+        )
+        allocation, index = await self._submit_update(envelope, request.allocation_id, call)
         return allocator_pb2.RenewResponse(allocation=allocation, index=index)
 
     async def Resize(
         self, request: allocator_pb2.ResizeRequest, call: Call
     ) -> allocator_pb2.ResizeResponse:
-        asked = self._writer.asked(requests.resize(request), request.idempotency, call)
-        allocation, index = await self._changed(asked, request.allocation_id, call)
+        envelope = self._writer.build_envelope(
+            requests.parse_resize(request), request.idempotency, call
+        )
+        allocation, index = await self._submit_update(envelope, request.allocation_id, call)
         return allocator_pb2.ResizeResponse(allocation=allocation, index=index)
 
     async def Migrate(
         self, request: allocator_pb2.MigrateRequest, call: Call
     ) -> allocator_pb2.MigrateResponse:
-        outcome = await self._writer.done(requests.migrate(request), request.idempotency, call)
+        outcome = await self._writer.execute(
+            requests.parse_migrate(request), request.idempotency, call
+        )
         return allocator_pb2.MigrateResponse(
-            allocation=await self._found(request.allocation_id),
-            replacement=await self._found(outcome.subject),
+            allocation=await self._lookup(request.allocation_id),
+            replacement=await self._lookup(outcome.subject),
             index=outcome.index,
         )
 
     async def Get(self, request: allocator_pb2.GetRequest, call: Call) -> allocator_pb2.GetResponse:
         """Look up one id in any state, or many ids that are live or pending."""
-        requests.no_surplus(request)
+        requests.reject_unknown_fields(request)
         call.trailing[INDEX] = str(self._engine.index)
         if request.ids:
             if request.id:
                 raise InvalidRequest("ids", "cannot be combined with id", "set only one of them")
             return get_many(self._engine.state, request.ids)
-        number = validation.required_identifier("id", request.id)
-        return allocator_pb2.GetResponse(allocation=await self._found(number))
+        subject_id = validation.required_id("id", request.id)
+        return allocator_pb2.GetResponse(allocation=await self._lookup(subject_id))
 
     async def List(
         self, request: allocator_pb2.ListRequest, call: Call
     ) -> allocator_pb2.ListResponse:
-        requests.no_surplus(request)
-        return page(self._engine.state, request)
+        requests.reject_unknown_fields(request)
+        return list_page(self._engine.state, request)
 
     async def Explain(
         self, request: allocator_pb2.ExplainRequest, call: Call
     ) -> allocator_pb2.ExplainResponse:
         """Explain a pending request, a past decision or a hypothetical request."""
-        requests.no_surplus(request)
-        given = [request.HasField("request"), bool(request.request_id), bool(request.event_index)]
-        if sum(given) != 1:
-            problem = "more than one subject is set" if sum(given) else "is required"
+        requests.reject_unknown_fields(request)
+        is_set = [request.HasField("request"), bool(request.request_id), bool(request.event_index)]
+        if sum(is_set) != 1:
+            problem = "more than one subject is set" if sum(is_set) else "is required"
             raise InvalidRequest(
                 "request_id", problem, "set exactly one of request_id, request and event_index"
             )
         state, index = self._engine.state, self._engine.index
-        if given[0]:
-            command = requests.allocate(request.request, self._default_policy)
-            return explain.of_request(state, command, call.principal, index)
-        if given[1]:
-            number = validation.identifier("request_id", request.request_id)
-            why = explain.of_waiting(state, number, index)
-            if why is None:
-                return await self._decision_of(number)
-            why.estimate.CopyFrom(await self._estimate(number))
-            return why
-        event_index = validation.identifier("event_index", request.event_index)
-        sequence = validation.whole("event_sequence", request.event_sequence, 0, EVENTS_MAX)
-        return await self._decision(event_index, sequence)
+        if is_set[0]:
+            command = requests.parse_allocate(request.request, self._default_policy)
+            return explain.for_request(state, command, call.principal, index)
+        if is_set[1]:
+            subject_id = validation.optional_id("request_id", request.request_id)
+            explanation = explain.for_pending(state, subject_id, index)
+            if explanation is None:
+                return await self._explain_decided_request(subject_id)
+            explanation.estimate.CopyFrom(await self._estimate_start(subject_id))
+            return explanation
+        event_index = validation.optional_id("event_index", request.event_index)
+        sequence = validation.int_in_range("event_sequence", request.event_sequence, 0, EVENTS_MAX)
+        return await self._explain_event(event_index, sequence)
 
-    async def _changed(
-        self, asked: Asked, number: int, call: Call
+    async def _submit_update(
+        self, envelope: CommandEnvelope, subject_id: int, call: Call
     ) -> tuple[types_pb2.Allocation, int]:
         """Submit a command and return the updated allocation and the decision's log index."""
-        answer = await self._writer.submit([asked], call)
-        outcome = self._writer.unless_rejected(asked, answer.outcomes[0])
-        if answer.granted[0]:
-            return responses.allocation(answer.granted[0][0]), outcome.index
+        result = await self._writer.submit([envelope], call)
+        outcome = self._writer.raise_if_rejected(envelope, result.outcomes[0])
+        if result.granted[0]:
+            return responses.allocation_to_proto(result.granted[0][0]), outcome.index
         # This is a retry, and the allocation has ended since the first attempt.
-        return await self._found(number), outcome.index
+        return await self._lookup(subject_id), outcome.index
 
-    async def _decision_of(self, number: int) -> allocator_pb2.ExplainResponse:
+    async def _explain_decided_request(self, subject_id: int) -> allocator_pb2.ExplainResponse:
         """Explain the decision on a request that is not pending. Raises Rejected if unknown."""
-        found = await self._queries.decision_of(number)
+        found = await self._queries.find_decision(subject_id)
         if found is None:
-            raise rejected(await self._queries.unknown("request_id", number))
-        return await self._decision(*found)
+            raise rejection_to_error(
+                await self._queries.reject_unknown_id("request_id", subject_id)
+            )
+        return await self._explain_event(*found)
 
-    async def _decision(self, index: int, sequence: int) -> allocator_pb2.ExplainResponse:
+    async def _explain_event(self, index: int, sequence: int) -> allocator_pb2.ExplainResponse:
         block = await self._queries.block_at(index)
-        if block is None or self._past is None:
+        if block is None or self._historical is None:
             problem = f"no log entry found at index {index}"
             raise InvalidRequest("event_index", problem, "use an index from Events.Read")
-        why = await self._past.decision(index, block, sequence)
-        if why.decision.event == "Granted" and why.decision.waited_ms:
-            await self._compare(why.decision)
-        return why
+        explanation = await self._historical.explain_decision(index, block, sequence)
+        if explanation.decision.event == "Granted" and explanation.decision.waited_ms:
+            await self._add_original_estimate(explanation.decision)
+        return explanation
 
-    async def _compare(self, decided: allocator_pb2.Decision) -> None:
+    async def _add_original_estimate(self, decision: allocator_pb2.Decision) -> None:
         """Add the start estimate as of enqueue time, and its error, to a decision."""
-        queued = await self._queries.queued_of(decided.request_id)
-        if self._past is None or queued is None:
+        queued = await self._queries.find_queued(decision.request_id)
+        if self._historical is None or queued is None:
             return
         index, event = queued
-        if decided.subject != event.request_id + event.started:
+        if decision.subject != event.request_id + event.started:
             return  # Only the next member to start has an estimate.
-        found = await self._past.forecast(index, decided.request_id)
-        estimate = found.of(decided.request_id)
-        decided.estimate.CopyFrom(responses.estimate(estimate, found.assumptions))
+        found = await self._historical.forecast(index, decision.request_id)
+        estimate = found.estimate(decision.request_id)
+        decision.estimate.CopyFrom(responses.estimate_to_proto(estimate, found.assumptions))
         if estimate.start_ms:
-            decided.estimate_error_ms = decided.at_ms - estimate.start_ms
+            decision.estimate_error_ms = decision.at_ms - estimate.start_ms
 
-    async def _estimate(self, number: int) -> types_pb2.StartEstimate:
-        found = await self._estimates.newest([number])
+    async def _estimate_start(self, subject_id: int) -> types_pb2.StartEstimate:
+        found = await self._estimates.get_forecast([subject_id])
         assumptions = found.assumptions if found else ()
-        return responses.estimate(estimate_of(found, number), assumptions)
+        return responses.estimate_to_proto(get_estimate(found, subject_id), assumptions)
 
-    async def _found(self, number: int) -> types_pb2.Allocation:
+    async def _lookup(self, subject_id: int) -> types_pb2.Allocation:
         """Look up a live, pending or ended id. Raises Rejected (UNKNOWN_ALLOCATION)."""
-        found = await self._queries.find(number)
+        found = await self._queries.find(subject_id)
         if found is None:
-            raise rejected(await self._queries.unknown("id", number))
+            raise rejection_to_error(await self._queries.reject_unknown_id("id", subject_id))
         if isinstance(found, records.Allocation):
-            return responses.allocation(found)
-        if isinstance(found, records.Waiting):
-            message = responses.waiting(found)
-            message.estimate.CopyFrom(await self._estimate(number))
+            return responses.allocation_to_proto(found)
+        if isinstance(found, records.PendingRequestView):
+            message = responses.pending_to_proto(found)
+            message.estimate.CopyFrom(await self._estimate_start(subject_id))
             return message
-        return responses.past(number, found)
+        return responses.ended_to_proto(subject_id, found)
 
 
 def get_many(state: State, ids: Sequence[int]) -> allocator_pb2.GetResponse:
     """Return the live allocations and pending requests among `ids`, as columns."""
-    validation.at_most("ids", ids, BATCH_MAX)
+    validation.max_items("ids", ids, BATCH_MAX)
     wanted = np.fromiter(ids, np.int64, len(ids))
     if (wanted <= 0).any():
-        validation.required_identifier("ids", int(wanted.min()))
-    rows = state.leases.rows_of(wanted)
+        validation.required_id("ids", int(wanted.min()))
+    rows = state.allocations.find_rows(wanted)
     others = np.flatnonzero(rows < 0).tolist()
-    waits = dict.fromkeys(ids[place] for place in others)
-    known = {one.request_id: one for one in views.waiting_among(state, waits)}
-    waiting = [(place, known[ids[place]]) for place in others if ids[place] in known]
-    answer = allocator_pb2.GetResponse(index=state.index)
-    fill_columns(answer.columns, state, wanted, rows, waiting)
-    return answer
+    other_ids = dict.fromkeys(ids[position] for position in others)
+    pending_by_id = {
+        pending.request_id: pending for pending in views.pending_by_ids(state, other_ids)
+    }
+    waiting = [
+        (position, pending_by_id[ids[position]])
+        for position in others
+        if ids[position] in pending_by_id
+    ]
+    response = allocator_pb2.GetResponse(index=state.index)
+    fill_columns(response.columns, state, wanted, rows, waiting)
+    return response
 
 
-def page(state: State, request: allocator_pb2.ListRequest) -> allocator_pb2.ListResponse:
+def list_page(state: State, request: allocator_pb2.ListRequest) -> allocator_pb2.ListResponse:
     """Return one page of live allocations and pending requests, ordered by id."""
-    if request.state not in _STATES:
+    if request.state not in _LISTABLE_STATES:
         problem = f"{request.state} is not LIVE or WAITING"
         raise InvalidRequest("state", problem, "use Events.History for ended allocations")
     limit = validation.page_size(request.page_size, BATCH_MAX if request.in_columns else PAGE_MAX)
-    live, waiting = _found(state, request, limit + 1)
-    live_ids = state.leases.table.columns["id"][live]
-    ids = np.concatenate([live_ids, np.array([one.request_id for one in waiting], np.int64)])
+    live, waiting = _find_matches(state, request, limit + 1)
+    live_ids = state.allocations.table.columns["id"][live]
+    ids = np.concatenate(
+        [live_ids, np.array([pending.request_id for pending in waiting], np.int64)]
+    )
     order = ids.argsort(kind="stable")
     end = min(limit, len(order))
     # A partly started request shares its id with its first member. Keep both on one page.
     while end < len(order) and ids[order[end]] == ids[order[end - 1]]:
         end += 1
     more, order = end < len(order), order[:end]
-    answer = allocator_pb2.ListResponse(
+    response = allocator_pb2.ListResponse(
         next_page_after=ids.item(order[-1]) if more else 0, index=state.index
     )
     rows = np.concatenate([live, np.full(len(waiting), -1)])[order]
-    its_waiting = [
-        (place, waiting[order.item(place) - len(live)])
-        for place in np.flatnonzero(rows < 0).tolist()
+    pending_rows = [
+        (position, waiting[order.item(position) - len(live)])
+        for position in np.flatnonzero(rows < 0).tolist()
     ]
     if request.in_columns:
-        fill_columns(answer.columns, state, ids[order], rows, its_waiting)
+        fill_columns(response.columns, state, ids[order], rows, pending_rows)
     else:
-        answer.allocations.extend(_messages(state, rows, its_waiting))
-    return answer
+        response.allocations.extend(_messages(state, rows, pending_rows))
+    return response
 
 
 def _messages(
-    state: State, rows: Column, waiting: list[tuple[int, Waiting]]
+    state: State, rows: Column, waiting: list[tuple[int, PendingRequestView]]
 ) -> Iterator[types_pb2.Allocation]:
-    held, its_waiting = Held(state, rows[rows >= 0]), iter(waiting)
-    positions = iter(range(len(held)))
+    allocations, pending_rows = AllocationBatch(state, rows[rows >= 0]), iter(waiting)
+    positions = iter(range(len(allocations)))
     for row in rows.tolist():
         if row < 0:
-            yield responses.waiting(next(its_waiting)[1])
+            yield responses.pending_to_proto(next(pending_rows)[1])
         else:
-            yield responses.allocation(held.record(next(positions)))
+            yield responses.allocation_to_proto(allocations.record(next(positions)))
 
 
-def _found(
+def _find_matches(
     state: State, request: allocator_pb2.ListRequest, limit: int
-) -> tuple[Column, list[Waiting]]:
+) -> tuple[Column, list[PendingRequestView]]:
     """Return up to `limit` live rows and `limit` pending requests after `page_after`, by id."""
-    after = validation.identifier("page_after", request.page_after)
-    request_id = validation.identifier("request_id", request.request_id)
-    agent_id = validation.name("agent_id", request.agent_id)
-    agent_type = validation.name("agent_type", request.agent_type)
-    workflow_id = validation.name("workflow_id", request.workflow_id)
-    node_id = validation.name("node_id", request.node_id)
+    after = validation.optional_id("page_after", request.page_after)
+    request_id = validation.optional_id("request_id", request.request_id)
+    agent_id = validation.optional_name("agent_id", request.agent_id)
+    agent_type = validation.optional_name("agent_type", request.agent_type)
+    workflow_id = validation.optional_name("workflow_id", request.workflow_id)
+    node_id = validation.optional_name("node_id", request.node_id)
     live: Column = np.zeros(0, np.int64)
-    waiting: list[Waiting] = []
+    waiting: list[PendingRequestView] = []
     if request.state != types_pb2.Allocation.STATE_WAITING:
         live = views.live_rows(
             state,
@@ -333,7 +349,7 @@ def _found(
             limit=limit,
         )
     if request.state != types_pb2.Allocation.STATE_LIVE and not node_id:
-        waiting = views.waiting_requests(
+        waiting = views.pending_requests(
             state,
             agent_id=agent_id,
             agent_type=agent_type,

@@ -11,7 +11,7 @@ from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests, responses
-from raftalloc.server.status import rejected
+from raftalloc.server.status import rejection_to_error
 
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
@@ -36,11 +36,11 @@ class FleetServicer:
         self, request: fleet_pb2.RegisterNodeRequest, call: Call
     ) -> fleet_pb2.RegisterNodeResponse:
         """Add or update a node or provider."""
-        command = requests.register_node(request)
-        outcome = await self._writer.done(command, request.idempotency, call)
+        command = requests.parse_register_node(request)
+        outcome = await self._writer.execute(command, request.idempotency, call)
         node = views.node(self._engine.state, command.node_id)
         return fleet_pb2.RegisterNodeResponse(
-            node=responses.node(node) if node else None,
+            node=responses.node_to_proto(node) if node else None,
             index=outcome.index,
             heartbeat_timeout_ms=self._heartbeat_timeout_ms,
         )
@@ -49,13 +49,16 @@ class FleetServicer:
         self, request: fleet_pb2.HeartbeatRequest, call: Call
     ) -> fleet_pb2.HeartbeatResponse:
         """Record node liveness and load in the ticker, which is active only on the leader."""
-        requests.no_surplus(request)
-        node_ids, measured = requests.node_ids(request.node_ids), requests.measured(request)
-        for place, node_id in enumerate(measured):
+        requests.reject_unknown_fields(request)
+        node_ids, measured = (
+            requests.parse_node_ids(request.node_ids),
+            requests.parse_measurements(request),
+        )
+        for index, node_id in enumerate(measured):
             if views.is_provider(self._engine.state, node_id):
                 problem = f"{node_id} is a provider"
                 remedy = "report measured load only for nodes"
-                raise InvalidRequest(f"measured[{place}].node_id", problem, remedy)
+                raise InvalidRequest(f"measured[{index}].node_id", problem, remedy)
         unknown = self._ticker.heartbeat(node_ids, measured)
         return fleet_pb2.HeartbeatResponse(unknown_node_ids=unknown)
 
@@ -63,22 +66,22 @@ class FleetServicer:
         self, request: fleet_pb2.ListNodesRequest, call: Call
     ) -> fleet_pb2.ListNodesResponse:
         """Return a page of nodes and providers, or the one named by `node_id`."""
-        requests.no_surplus(request)
+        requests.reject_unknown_fields(request)
         limit = validation.page_size(request.page_size)
-        node_id = validation.name("node_id", request.node_id)
-        after = validation.name("page_after", request.page_after)
+        node_id = validation.optional_name("node_id", request.node_id)
+        after = validation.optional_name("page_after", request.page_after)
         state, index = self._engine.state, self._engine.index
         if node_id:
             node = views.node(state, node_id)
             if node is None:
-                raise rejected(Rejection(rejections.UNKNOWN_NODE, "node_id", node_id))
-            return fleet_pb2.ListNodesResponse(nodes=[responses.node(node)], index=index)
-        found = views.nodes(
+                raise rejection_to_error(Rejection(rejections.UNKNOWN_NODE, "node_id", node_id))
+            return fleet_pb2.ListNodesResponse(nodes=[responses.node_to_proto(node)], index=index)
+        nodes = views.nodes(
             state, after=after, limit=limit + 1, providers_only=request.providers_only
         )
-        page = found[:limit]
+        page = nodes[:limit]
         return fleet_pb2.ListNodesResponse(
-            nodes=[responses.node(each) for each in page],
-            next_page_after=page[-1].node_id if len(found) > limit else "",
+            nodes=[responses.node_to_proto(each) for each in page],
+            next_page_after=page[-1].node_id if len(nodes) > limit else "",
             index=index,
         )

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.errors import InvalidRequest, Rejected
-from raftalloc.ports import Seat
+from raftalloc.ports import RaftMember
 from raftalloc.raft.membership import REPLICA_LEADS
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 
 
 REPLICA_ID_CHARACTERS_MAX: Final = 64
-_PLAIN: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.")
+_REPLICA_ID_CHARACTERS: Final = frozenset(
+    "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_."
+)
 
 
 class ReplicasServicer:
@@ -29,20 +31,20 @@ class ReplicasServicer:
         self, request: admin_pb2.ListReplicasRequest, call: Call
     ) -> admin_pb2.ListReplicasResponse:
         """List the members and their replication progress."""
-        requests.no_surplus(request)
+        requests.reject_unknown_fields(request)
         await self._consensus.read_index()
         consensus = self._consensus
         progress, last = consensus.progress(), consensus.commit_index
-        leader_id, strangers = consensus.leader_id, consensus.strangers
+        leader_id, mismatched = consensus.leader_id, consensus.mismatched_members
         return admin_pb2.ListReplicasResponse(
             members=[
-                _member(
-                    seat,
-                    progress.get(seat.replica_id, (last, 0.0)),
-                    leads=seat.replica_id == leader_id,
-                    is_stranger=seat.replica_id in strangers,
+                _member_to_proto(
+                    member,
+                    progress.get(member.replica_id, (last, 0.0)),
+                    is_leader=member.replica_id == leader_id,
+                    incarnation_mismatch=member.replica_id in mismatched,
                 )
-                for seat in consensus.decided_members
+                for member in consensus.committed_members
             ],
             last_index=last,
         )
@@ -51,22 +53,22 @@ class ReplicasServicer:
         self, request: admin_pb2.AddReplicaRequest, call: Call
     ) -> admin_pb2.AddReplicaResponse:
         """Add a replica, initially as a learner."""
-        requests.no_surplus(request)
-        seat = Seat(
-            replica_id=_replica_id(request.replica_id),
-            raft=_address("raft_address", request.raft_address),
-            grpc=_address("address", request.address),
-            http=_address("http_address", request.http_address),
+        requests.reject_unknown_fields(request)
+        member = RaftMember(
+            replica_id=_parse_replica_id(request.replica_id),
+            raft=_parse_address("raft_address", request.raft_address),
+            grpc=_parse_address("address", request.address),
+            http=_parse_address("http_address", request.http_address),
             is_voter=False,
             incarnation=b"",
         )
-        return admin_pb2.AddReplicaResponse(index=await self._consensus.add_member(seat))
+        return admin_pb2.AddReplicaResponse(index=await self._consensus.add_member(member))
 
     async def RemoveReplica(
         self, request: admin_pb2.RemoveReplicaRequest, call: Call
     ) -> admin_pb2.RemoveReplicaResponse:
-        requests.no_surplus(request)
-        index = await self._consensus.remove_member(_replica_id(request.replica_id))
+        requests.reject_unknown_fields(request)
+        index = await self._consensus.remove_member(_parse_replica_id(request.replica_id))
         return admin_pb2.RemoveReplicaResponse(index=index)
 
     async def ReplaceReplica(
@@ -76,8 +78,8 @@ class ReplicasServicer:
 
         The leader cannot be replaced, since it has every acknowledged write.
         """
-        requests.no_surplus(request)
-        replica_id = _replica_id(request.replica_id)
+        requests.reject_unknown_fields(request)
+        replica_id = _parse_replica_id(request.replica_id)
         if self._consensus.is_leader and replica_id == self._consensus.leader_id:
             raise Rejected(
                 REPLICA_LEADS,
@@ -90,39 +92,39 @@ class ReplicasServicer:
         return admin_pb2.ReplaceReplicaResponse(index=index)
 
 
-def _member(
-    seat: Seat, progress: tuple[int, float], *, leads: bool, is_stranger: bool
+def _member_to_proto(
+    member: RaftMember, progress: tuple[int, float], *, is_leader: bool, incarnation_mismatch: bool
 ) -> admin_pb2.Member:
     return admin_pb2.Member(
-        replica_id=seat.replica_id,
-        address=seat.grpc,
-        raft_address=seat.raft,
-        http_address=seat.http,
-        voter=seat.is_voter,
-        leader=leads,
+        replica_id=member.replica_id,
+        address=member.grpc,
+        raft_address=member.raft,
+        http_address=member.http,
+        voter=member.is_voter,
+        leader=is_leader,
         match_index=progress[0],
         heard_ms=int(progress[1] * 1000),
-        incarnation=seat.incarnation.hex(),
-        stranger=is_stranger,
+        incarnation=member.incarnation.hex(),
+        stranger=incarnation_mismatch,
     )
 
 
-def _replica_id(text: str) -> str:
-    name = validation.name("replica_id", text)
-    if not name or len(name) > REPLICA_ID_CHARACTERS_MAX or not set(name) <= _PLAIN:
+def _parse_replica_id(text: str) -> str:
+    name = validation.optional_name("replica_id", text)
+    if not name or len(name) > REPLICA_ID_CHARACTERS_MAX or not set(name) <= _REPLICA_ID_CHARACTERS:
         raise InvalidRequest(
             "replica_id",
-            f"{validation.shown(text)} is not a valid replica id",
+            f"{validation.quote(text)} is not a valid replica id",
             "use up to 64 letters, digits, '-' and '_', as in cluster.toml",
         )
     return name
 
 
-def _address(field: str, text: str) -> str:
+def _parse_address(field: str, text: str) -> str:
     """Validate a host:port address. Raises InvalidRequest."""
     host, _, port = text.rpartition(":")
     if not host or not port.isdecimal() or not 1 <= int(port) <= 65_535 or len(text) > 64:
         raise InvalidRequest(
-            field, f"{validation.shown(text)} is not a valid address", "use host:port"
+            field, f"{validation.quote(text)} is not a valid address", "use host:port"
         )
     return text

@@ -10,7 +10,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import views
 from raftalloc.server import validation
 from raftalloc.server.convert import requests, responses
-from raftalloc.server.status import rejected
+from raftalloc.server.status import rejection_to_error
 
 if TYPE_CHECKING:
     from raftalloc.server.rpc import Call
@@ -29,20 +29,25 @@ class ReservationsServicer:
         self, request: reservations_pb2.GetReservationRequest, call: Call
     ) -> reservations_pb2.GetReservationResponse:
         """Return a booked or open reservation."""
-        requests.no_surplus(request)
-        number = validation.required_identifier("id", request.id)
-        found = views.reservation(self._engine.state, number)
+        requests.reject_unknown_fields(request)
+        reservation_id = validation.required_id("id", request.id)
+        found = views.reservation(self._engine.state, reservation_id)
         if found is None:
-            raise rejected(Rejection(rejections.UNKNOWN_RESERVATION, "id", str(number)))
-        return reservations_pb2.GetReservationResponse(reservation=responses.reservation(found))
+            raise rejection_to_error(
+                Rejection(rejections.UNKNOWN_RESERVATION, "id", str(reservation_id))
+            )
+        return reservations_pb2.GetReservationResponse(
+            reservation=responses.reservation_to_proto(found)
+        )
 
     async def List(
         self, request: reservations_pb2.ListReservationsRequest, call: Call
     ) -> reservations_pb2.ListReservationsResponse:
         """List booked and open reservations."""
-        requests.no_surplus(request)
-        workflow_id = validation.name("workflow_id", request.workflow_id)
+        requests.reject_unknown_fields(request)
+        workflow_id = validation.optional_name("workflow_id", request.workflow_id)
         found = views.reservations(self._engine.state, workflow_id=workflow_id)
         return reservations_pb2.ListReservationsResponse(
-            reservations=[responses.reservation(each) for each in found], index=self._engine.index
+            reservations=[responses.reservation_to_proto(record) for record in found],
+            index=self._engine.index,
         )

@@ -15,7 +15,7 @@ from raftalloc.analytics.opening import open_ledger
 from raftalloc.analytics.rates import MODES, RATE_MAX, SUM, Rates
 from raftalloc.api.v1 import ledger_pb2
 from raftalloc.core.codec import entries
-from raftalloc.core.model.quantities import scale_of
+from raftalloc.core.model.quantities import unit_scale
 from raftalloc.core.query import views
 from raftalloc.core.state.quotas import QUOTA_DEPTH_MAX
 from raftalloc.errors import InvalidRequest
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from raftalloc.api.v1 import usage_pb2
     from raftalloc.core.state.root import State
     from raftalloc.server.rpc import Call
-    from raftalloc.server.servicers.historical import PastReads
+    from raftalloc.server.servicers.historical import HistoricalReads
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
 RATES_MAX: Final = 1_000
@@ -40,56 +40,56 @@ class UsageServicer:
     """See protos/raftalloc/api/v1/usage.proto."""
 
     def __init__(
-        self, *, engine: Engine, clock: ClusterClock, past: PastReads | None = None
+        self, *, engine: Engine, clock: ClusterClock, historical: HistoricalReads | None = None
     ) -> None:
         """Create the servicer. `historical` is None inside the query worker."""
         self._engine = engine
         self._clock = clock
-        self._past = past
+        self._historical = historical
 
     async def Utilization(
         self, request: usage_pb2.UtilizationRequest, call: Call
     ) -> usage_pb2.UtilizationResponse:
         """Return fleet-wide utilization by resource kind."""
-        requests.no_surplus(request)
+        requests.reject_unknown_fields(request)
         state = self._engine.state
         # State time does not advance in an idle cluster, but clients use this value as "now".
         at_ms = max(self._clock.now_ms(), state.now_ms)
-        return responses.utilization(views.utilization(state), self._engine.index, at_ms)
+        return responses.utilization_to_proto(views.utilization(state), self._engine.index, at_ms)
 
     async def Report(
         self, request: ledger_pb2.ReportRequest, call: Call
     ) -> ledger_pb2.ReportResponse:
         """Report usage and cost over a period."""
         check_report(request)
-        assert self._past is not None, "Usage.Report cannot be called on a historical state"
-        return await self._past.report(request)
+        assert self._historical is not None, "Usage.Report cannot be called on a historical state"
+        return await self._historical.report(request)
 
 
 def check_report(request: ledger_pb2.ReportRequest) -> None:
     """Validate a report request. Raises InvalidRequest."""
-    requests.no_surplus(request)
+    requests.reject_unknown_fields(request)
     validation.one_of("by", request.by, GROUPINGS)
     validation.time_ms("from_ms", request.from_ms)
     validation.time_ms("until_ms", request.until_ms)
     if request.until_ms and request.until_ms < request.from_ms:
         problem = f"{request.until_ms} is before from_ms {request.from_ms}"
         raise InvalidRequest("until_ms", problem, "use an end time after the start time")
-    validation.whole("level", request.level, 0, QUOTA_DEPTH_MAX)
-    validation.at_most("rates", request.rates, RATES_MAX)
-    for place, rate in enumerate(request.rates):
-        field = f"rates[{place}]"
-        requests.no_surplus(rate)
+    validation.int_in_range("level", request.level, 0, QUOTA_DEPTH_MAX)
+    validation.max_items("rates", request.rates, RATES_MAX)
+    for index, rate in enumerate(request.rates):
+        field = f"rates[{index}]"
+        requests.reject_unknown_fields(rate)
         validation.vector(f"{field}.kind", {rate.kind: 1}, 1, 1)
-        validation.name(f"{field}.node_class", rate.node_class)
-        validation.whole(f"{field}.micros_per_hour", rate.micros_per_hour, 0, RATE_MAX)
+        validation.optional_name(f"{field}.node_class", rate.node_class)
+        validation.int_in_range(f"{field}.micros_per_hour", rate.micros_per_hour, 0, RATE_MAX)
     mode = validation.one_of("billing", request.billing or SUM, MODES)
     if mode != SUM and request.by in (KIND, NODE):
         problem = f"{mode!r} bills whole allocations and cannot be grouped by {request.by}"
         raise InvalidRequest("billing", problem, "use 'sum' billing or group by another field")
 
 
-class Report:
+class ReportBuilder:
     """Accumulates one usage report in the query worker."""
 
     def __init__(self, request: ledger_pb2.ReportRequest, state: State) -> None:
@@ -116,40 +116,40 @@ class Report:
         """Build the response. An unbalanced ledger is a bug and fails the report."""
         ledger = self._ledger
         ledger.close(until_ms)
-        wrong = ledger.differences()
-        assert not wrong, f"the ledger does not balance: {wrong}"
-        answer = ledger_pb2.ReportResponse(
+        imbalances = ledger.discrepancies()
+        assert not imbalances, f"the ledger does not balance: {imbalances}"
+        response = ledger_pb2.ReportResponse(
             from_ms=self._request.from_ms,
             until_ms=until_ms,
             from_index=self._from_index,
             index=self._index,
         )
-        _add_lines(answer, ledger, with_costs=bool(self._request.rates))
+        _add_lines(response, ledger, with_costs=bool(self._request.rates))
         for kind in ledger.kinds():
             capacity, overdrawn = ledger.capacity[kind], ledger.overdrawn[kind]
-            answer.totals.add(
+            response.totals.add(
                 kind=kind,
                 capacity_unit_seconds=capacity // SECOND_MS,
                 capacity_unit_ms=capacity % SECOND_MS,
                 overdrawn_unit_seconds=overdrawn // SECOND_MS,
                 overdrawn_unit_ms=overdrawn % SECOND_MS,
-                scale=scale_of(kind),
+                scale=unit_scale(kind),
             )
-        return answer
+        return response
 
 
-def _add_lines(answer: ledger_pb2.ReportResponse, ledger: Ledger, *, with_costs: bool) -> None:
+def _add_lines(response: ledger_pb2.ReportResponse, ledger: Ledger, *, with_costs: bool) -> None:
     lines = ledger.lines()
     for line in lines:
-        answer.lines.add(
+        response.lines.add(
             group=line.group,
             account=line.account,
             kind=line.kind,
             node_class=line.node_class,
             unit_seconds=line.unit_ms // SECOND_MS,
             unit_ms=line.unit_ms % SECOND_MS,
-            scale=scale_of(line.kind),
+            scale=unit_scale(line.kind),
         )
     if with_costs:
         for (group, account), micros in ledger.costs().items():
-            answer.costs.add(group=group, account=account, micros=micros)
+            response.costs.add(group=group, account=account, micros=micros)

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message_factory import GetMessageClass
 
-from raftalloc.core.model.commands import Asked
+from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.core.model.records import REJECTED
-from raftalloc.core.query.rejection_details import as_told
+from raftalloc.core.query.rejection_details import add_rejection_details
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
 from raftalloc.server.rpc import SERVICES
-from raftalloc.server.status import INDEX, rejected
+from raftalloc.server.status import INDEX, rejection_to_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
     from raftalloc.core.model.records import Outcome
     from raftalloc.server.rpc import Call
     from raftalloc.service.fsm.engine import Engine
-    from raftalloc.service.leader.proposer import Answer, Submitter
+    from raftalloc.service.leader.proposer import ProposalResult, Proposer
 
 
 class Writer:
     """Submits commands and records their log index in the call's trailing metadata."""
 
-    def __init__(self, submitter: Submitter, engine: Engine) -> None:
-        self._submitter, self._engine = submitter, engine
+    def __init__(self, proposer: Proposer, engine: Engine) -> None:
+        self._proposer, self._engine = proposer, engine
 
     def add_handlers(self, servicer: object, service: str) -> None:
         """Add a method to `servicer` for each RPC of `service` that has a row in `WRITE_RPCS`."""
@@ -46,30 +46,36 @@ class Writer:
     async def _handle(
         self, rpc: WriteRpc[Any], response_type: Callable[..., Message], request: Any, call: Call
     ) -> Message:
-        outcome = await self.done(rpc.to_command(request), request.idempotency, call)
+        outcome = await self.execute(rpc.to_command(request), request.idempotency, call)
         if rpc.to_response is None:
             return response_type(index=outcome.index)
         return rpc.to_response(request, outcome, self._engine.state)
 
-    def asked(self, command: Command, attempt: types_pb2.Idempotency, call: Call) -> Asked:
+    def build_envelope(
+        self, command: Command, idempotency: types_pb2.Idempotency, call: Call
+    ) -> CommandEnvelope:
         """Attach the caller's principal and idempotency fields to a command."""
-        return Asked(command, requests.origin(call.principal, attempt))
+        return CommandEnvelope(command, requests.parse_origin(call.principal, idempotency))
 
-    async def submit(self, asked: Sequence[Asked], call: Call) -> Answer:
+    async def submit(self, envelopes: Sequence[CommandEnvelope], call: Call) -> ProposalResult:
         """Submit commands and return their outcomes, including rejections."""
-        answer = await self._submitter.submit(asked)
-        call.trailing[INDEX] = str(answer.index)
-        return answer
+        result = await self._proposer.submit(envelopes)
+        call.trailing[INDEX] = str(result.index)
+        return result
 
-    async def done(self, command: Command, attempt: types_pb2.Idempotency, call: Call) -> Outcome:
+    async def execute(
+        self, command: Command, idempotency: types_pb2.Idempotency, call: Call
+    ) -> Outcome:
         """Submit one command and return its outcome. Raises Rejected."""
-        asked = self.asked(command, attempt, call)
-        answer = await self.submit([asked], call)
-        return self.unless_rejected(asked, answer.outcomes[0])
+        envelope = self.build_envelope(command, idempotency, call)
+        result = await self.submit([envelope], call)
+        return self.raise_if_rejected(envelope, result.outcomes[0])
 
-    def unless_rejected(self, asked: Asked, outcome: Outcome) -> Outcome:
+    def raise_if_rejected(self, envelope: CommandEnvelope, outcome: Outcome) -> Outcome:
         """Return `outcome`, or raise Rejected with details from the current state."""
         if outcome.status == REJECTED:
             assert outcome.rejection is not None, "a rejected outcome must have a rejection"
-            raise rejected(as_told(self._engine.state, asked, outcome.rejection))
+            raise rejection_to_error(
+                add_rejection_details(self._engine.state, envelope, outcome.rejection)
+            )
         return outcome

@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
     import grpc
 
-TOGETHER: Final = 32
+ACCEPTS_PER_METHOD: Final = 32
 """Calls to one method that can be accepted in one event loop iteration."""
 
-_INSIDE: Final = {
+_EXPECTED_SIGNATURES: Final = {
     "_handle_rpc": (
         "method_name",
         "method_resolver",
@@ -43,11 +43,11 @@ _INSIDE: Final = {
 log = get_logger(__name__)
 
 
-def changed(inside: Any = cygrpc) -> list[str]:
+def find_incompatibilities(module: Any = cygrpc) -> list[str]:
     """List the private grpcio functions that are missing or have changed signature."""
-    found = []
-    for name, parameters in _INSIDE.items():
-        function = inside
+    mismatches = []
+    for name, parameters in _EXPECTED_SIGNATURES.items():
+        function = module
         for part in name.split("."):
             function = getattr(function, part, None)
         try:
@@ -55,11 +55,11 @@ def changed(inside: Any = cygrpc) -> list[str]:
         except (TypeError, ValueError):
             same = False
         if not same:
-            found.append(name)
-    return found
+            mismatches.append(name)
+    return mismatches
 
 
-class Accepting:
+class AcceptPool:
     """Accepts calls to selected methods of one service until the server stops."""
 
     def __init__(
@@ -72,23 +72,23 @@ class Accepting:
         server.add_registered_method_handlers(service, dict(handlers))
         self._core: Any = server._server  # type: ignore[attr-defined]  # Private grpcio API.
         self._handlers = {f"/{service}/{name}": handler for name, handler in handlers.items()}
-        self._asking: list[asyncio.Task[None]] = []
+        self._accept_tasks: list[asyncio.Task[None]] = []
         self._calls: set[asyncio.Task[None]] = set()
 
     def start(self) -> None:
         """Start accepting. The server must be running."""
         resolver = cygrpc._MethodResolver([], self._handlers)
-        self._asking = [
-            asyncio.create_task(self._ask(path, resolver), name=f"accept-{path}")
+        self._accept_tasks = [
+            asyncio.create_task(self._accept_loop(path, resolver), name=f"accept-{path}")
             for path in self._handlers
-            for _ in range(TOGETHER)
+            for _ in range(ACCEPTS_PER_METHOD)
         ]
 
-    async def stopped(self) -> None:
+    async def wait_stopped(self) -> None:
         """Wait for the accept loops and calls to finish after the server stops."""
-        await asyncio.gather(*self._asking, *self._calls)
+        await asyncio.gather(*self._accept_tasks, *self._calls)
 
-    async def _ask(self, path: str, resolver: Any) -> None:
+    async def _accept_loop(self, path: str, resolver: Any) -> None:
         """Mirror `AioServer._server_main_loop`, which keeps accepting if this loop exits."""
         loop, method = asyncio.get_running_loop(), path.encode()
         while self._core.is_running():

@@ -14,18 +14,18 @@ from google.protobuf.message import Message
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import InvalidRequest, NoLeader, NotLeader, ReplicaFailed, Unavailable
-from raftalloc.server.convert.batch_request import counted
-from raftalloc.server.rpc import HOP, READ, Call, Route, Rpc, parsed
+from raftalloc.server.convert.batch_request import normalize_and_count
+from raftalloc.server.rpc import HOP, READ, Call, Route, Rpc, parse_message
 from raftalloc.server.status import LEADER
-from raftalloc.server.transport.streams import Room, ordered
+from raftalloc.server.transport.streams import InFlightWindow, map_ordered
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 
     from raftalloc.server.leadership import Leadership
-    from raftalloc.server.servicers.historical import PastReads
+    from raftalloc.server.servicers.historical import HistoricalReads
     from raftalloc.server.transport.forward import Forwarder
-    from raftalloc.server.transport.interceptors import Gate
+    from raftalloc.server.transport.interceptors import CallInterceptor
 
 STREAM_CALLS_MAX: Final = 1_024
 STREAM_ROWS_MAX: Final = 10_000
@@ -34,7 +34,7 @@ _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
 
 
 @dataclass(frozen=True, slots=True)
-class _Part:
+class _StreamCall:
     """The unary call for one AllocateStream message, which contains `rows` operations."""
 
     rpc: Rpc
@@ -42,7 +42,7 @@ class _Part:
     rows: int
 
 
-class Backend:
+class Dispatcher:
     """Routes calls to the local servicers or to the leader.
 
     Methods raise `raftalloc.errors` exceptions, PassedOn or TimeoutError for the transport to map.
@@ -52,19 +52,19 @@ class Backend:
         self,
         *,
         rpcs: Mapping[str, Rpc],
-        gate: Gate,
+        interceptor: CallInterceptor,
         leadership: Leadership,
         forwarder: Forwarder,
-        past: PastReads,
-        closed: Callable[[], str] = str,
+        historical: HistoricalReads,
+        closed_reason: Callable[[], str] = str,
     ) -> None:
         """Serve `rpcs`, keyed by path, for as long as `closed_reason` returns ""."""
         self.rpcs = rpcs
-        self._gate = gate
+        self._interceptor = interceptor
         self._leadership = leadership
         self._forwarder = forwarder
-        self._past = past
-        self._closed = closed
+        self._historical = historical
+        self._closed_reason = closed_reason
         self._closing = False
 
     def close(self) -> None:
@@ -73,80 +73,86 @@ class Backend:
 
     async def unary(self, rpc: Rpc, data: bytes, call: Call) -> bytes:
         """Handle a serialized request, forwarding it to the leader if necessary."""
-        return await self._gate.unary(rpc, call, lambda: self._routed(rpc, data, call))
+        return await self._interceptor.unary(rpc, call, lambda: self._route(rpc, data, call))
 
-    async def unary_here(self, rpc: Rpc, request: Message, call: Call) -> Message:
+    async def unary_local(self, rpc: Rpc, request: Message, call: Call) -> Message:
         """Handle an in-process request, which is never forwarded."""
-        return await self._gate.unary(rpc, call, lambda: self._here(rpc, request, call))
+        return await self._interceptor.unary(
+            rpc, call, lambda: self._handle_locally(rpc, request, call)
+        )
 
     def stream(
         self, rpc: Rpc, request: bytes | Message, call: Call
     ) -> AsyncGenerator[Message, None]:
         """Handle a server-streaming call."""
-        self._refuse_closed(rpc)
-        message = request if isinstance(request, Message) else parsed(rpc.request_type, request)
-        return self._served(rpc, message, call)
+        self._check_serving(rpc)
+        message = (
+            request if isinstance(request, Message) else parse_message(rpc.request_type, request)
+        )
+        return self._serve_stream(rpc, message, call)
 
-    def _served(
+    def _serve_stream(
         self, rpc: Rpc, request: Message | AsyncIterator[Message], call: Call
     ) -> AsyncGenerator[Message, None]:
         call.trailing[LEADER] = self._leadership.leader_address
-        return self._gate.stream(rpc, call, self._in_peace(rpc, rpc.handler(request, call)))
+        return self._interceptor.stream(
+            rpc, call, self._guard_stream(rpc, rpc.handler(request, call))
+        )
 
     def duplex(
         self, rpc: Rpc, requests: AsyncIterator[bytes], call: Call
     ) -> AsyncGenerator[bytes, None]:
         """Handle a bidirectional streaming call."""
         if rpc.route is Route.LOCAL:
-            return self._conversation(rpc, requests, call)
-        return self._allocations(requests, call)
+            return self._serve_duplex(rpc, requests, call)
+        return self._serve_allocate_stream(requests, call)
 
-    async def _conversation(
+    async def _serve_duplex(
         self, rpc: Rpc, requests: AsyncIterator[bytes], call: Call
     ) -> AsyncGenerator[bytes, None]:
         """Pass the whole request stream to the local servicer."""
-        self._refuse_closed(rpc)
-        messages = (parsed(rpc.request_type, data) async for data in requests)
-        async with aclosing(self._served(rpc, messages, call)) as answers:
-            async for answer in answers:
-                yield answer.SerializeToString()
+        self._check_serving(rpc)
+        messages = (parse_message(rpc.request_type, data) async for data in requests)
+        async with aclosing(self._serve_stream(rpc, messages, call)) as responses:
+            async for response in responses:
+                yield response.SerializeToString()
 
-    def _allocations(
+    def _serve_allocate_stream(
         self, requests: AsyncIterator[bytes], call: Call
     ) -> AsyncGenerator[bytes, None]:
         """Run each AllocateStream message as an Allocate or Apply call, responding in order."""
 
-        async def answer(part: _Part) -> bytes:
-            each = Call(call.principal, metadata=call.metadata, trailing=call.trailing)
-            found = await self.unary(part.rpc, part.data, each)
+        async def handle(part: _StreamCall) -> bytes:
+            subcall = Call(call.principal, metadata=call.metadata, trailing=call.trailing)
+            encoded = await self.unary(part.rpc, part.data, subcall)
             if part.rpc.path == _ALLOCATE:
-                return found
-            return bytes(unparsed.StreamedResponse(columns=[found]).SerializeToString())
+                return encoded
+            return bytes(unparsed.StreamedResponse(columns=[encoded]).SerializeToString())
 
-        parts = (self._part(data) async for data in requests)
-        room = Room(STREAM_CALLS_MAX, STREAM_ROWS_MAX)
-        return ordered(parts, answer, room, lambda part: part.rows)
+        parts = (self._parse_stream_call(data) async for data in requests)
+        window = InFlightWindow(STREAM_CALLS_MAX, STREAM_ROWS_MAX)
+        return map_ordered(parts, handle, window, lambda part: part.rows)
 
-    def _part(self, data: bytes) -> _Part:
-        request = parsed(unparsed.StreamedRequest, data)
+    def _parse_stream_call(self, data: bytes) -> _StreamCall:
+        request = parse_message(unparsed.StreamedRequest, data)
         if not request.columns:
-            return _Part(self.rpcs[_ALLOCATE], data, 1)
+            return _StreamCall(self.rpcs[_ALLOCATE], data, 1)
         columns = b"".join(request.columns)
         request.ClearField("columns")
-        if parsed(allocator_pb2.AllocateRequest, request.SerializeToString()).ByteSize():
+        if parse_message(allocator_pb2.AllocateRequest, request.SerializeToString()).ByteSize():
             raise InvalidRequest(
                 "columns",
                 "cannot be combined with other fields",
                 "send columns in a separate message",
             )
-        return _Part(self.rpcs[_APPLY], *counted(columns))
+        return _StreamCall(self.rpcs[_APPLY], *normalize_and_count(columns))
 
-    async def _routed(self, rpc: Rpc, data: bytes, call: Call) -> bytes:
+    async def _route(self, rpc: Rpc, data: bytes, call: Call) -> bytes:
         """Handle a call locally if allowed; otherwise forward it, at most one hop."""
-        self._refuse_closed(rpc)
-        request = parsed(rpc.request_type, data) if rpc.is_dated else None
-        is_past = request is not None and self._past.asks(rpc, request)
-        if not is_past and not self._is_ours(rpc, call):
+        self._check_serving(rpc)
+        request = parse_message(rpc.request_type, data) if rpc.supports_history else None
+        is_historical = request is not None and self._historical.is_historical(rpc, request)
+        if not is_historical and not self._can_serve_locally(rpc, call):
             leader = self._leadership.leader_address
             if not leader:
                 raise NoLeader("the cluster has no leader; try again")
@@ -154,50 +160,50 @@ class Backend:
                 raise NoLeader("this replica is still becoming the leader; try again")
             if HOP in call.metadata:
                 raise NotLeader(leader)
-            self._gate.forwarded(rpc)
+            self._interceptor.record_forward(rpc)
             return await self._forwarder.unary(leader, rpc, data, call)
         if request is None:
-            request = parsed(rpc.request_type, data)
-        answer = await self._here(rpc, request, call)
-        return answer.SerializeToString()
+            request = parse_message(rpc.request_type, data)
+        response = await self._handle_locally(rpc, request, call)
+        return response.SerializeToString()
 
-    async def _here(self, rpc: Rpc, request: Message, call: Call) -> Message:
-        self._refuse_closed(rpc)
+    async def _handle_locally(self, rpc: Rpc, request: Message, call: Call) -> Message:
+        self._check_serving(rpc)
         try:
-            if self._past.asks(rpc, request):
-                return await self._past.answer(rpc, request, call)
+            if self._historical.is_historical(rpc, request):
+                return await self._historical.handle(rpc, request, call)
             if rpc.route is Route.READ and call.metadata.get(READ) != "any":
-                await self._leadership.confirm()
-            answer: Message = await rpc.handler(request, call)
+                await self._leadership.read_barrier()
+            response: Message = await rpc.handler(request, call)
         except NotLeader as error:
             # Lower layers identify the leader by replica id, but clients need its address.
-            raise NotLeader(self._leadership.address_of(error.leader)) from error
+            raise NotLeader(self._leadership.member_address(error.leader)) from error
         finally:
             call.trailing[LEADER] = self._leadership.leader_address
-        return answer
+        return response
 
-    async def _in_peace(
-        self, rpc: Rpc, answers: AsyncGenerator[Message, None]
+    async def _guard_stream(
+        self, rpc: Rpc, responses: AsyncGenerator[Message, None]
     ) -> AsyncGenerator[Message, None]:
         """Report shutdown as Unavailable, so that the client resumes on another replica."""
         try:
-            async with aclosing(answers):
-                async for answer in answers:
+            async with aclosing(responses):
+                async for response in responses:
                     # Keepalives continue after a replica leaves the cluster, so check each message.
-                    self._refuse_closed(rpc)
-                    yield answer
+                    self._check_serving(rpc)
+                    yield response
         except ReplicaFailed as error:
-            if not self._closing and not self._closed():
+            if not self._closing and not self._closed_reason():
                 raise
             raise Unavailable("this replica is shutting down; try another replica") from error
 
-    def _refuse_closed(self, rpc: Rpc) -> None:
+    def _check_serving(self, rpc: Rpc) -> None:
         """Raise Unavailable if this replica has stopped serving, so the client tries another."""
-        reason = self._closed()
+        reason = self._closed_reason()
         if reason and not rpc.always_available:
             raise Unavailable(f"{reason}; try another replica")
 
-    def _is_ours(self, rpc: Rpc, call: Call) -> bool:
-        if rpc.route is Route.LOCAL or self._leadership.has_lead:
+    def _can_serve_locally(self, rpc: Rpc, call: Call) -> bool:
+        if rpc.route is Route.LOCAL or self._leadership.is_active_leader:
             return True
         return rpc.route is Route.READ and call.metadata.get(READ) == "any"

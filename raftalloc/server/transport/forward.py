@@ -50,17 +50,20 @@ class Forwarder:
         metadata = [(HOP, "1"), (REQUEST_ID, call.request_id), (PRINCIPAL_KEY, call.principal)]
         if READ in call.metadata:
             metadata.append((READ, str(call.metadata[READ])))
-        outgoing = send(data, timeout=call.seconds, metadata=tuple(metadata))
+        outgoing = send(data, timeout=call.timeout_seconds, metadata=tuple(metadata))
         try:
-            answer = await outgoing
+            response = await outgoing
         except grpc.aio.AioRpcError as error:
-            if error.code() is grpc.StatusCode.UNAVAILABLE and self._channels_to(address).renew():
-                self._calls = {key: kept for key, kept in self._calls.items() if key[0] != address}
-            raise _error_of(error, address) from error
+            if (
+                error.code() is grpc.StatusCode.UNAVAILABLE
+                and self._channels_to(address).reload_if_changed()
+            ):
+                self._calls = {key: stub for key, stub in self._calls.items() if key[0] != address}
+            raise _translate_error(error, address) from error
         for key, value in await outgoing.trailing_metadata() or ():
             if key.startswith("raftalloc-"):
                 call.trailing[key] = value
-        return answer
+        return response
 
     async def close(self) -> None:
         channels, self._channels = list(self._channels.values()), {}
@@ -74,7 +77,7 @@ class Forwarder:
         return self._channels[address]
 
 
-def _error_of(error: grpc.aio.AioRpcError, address: str) -> Exception:
+def _translate_error(error: grpc.aio.AioRpcError, address: str) -> Exception:
     """Relay the leader's status, or classify a transport failure."""
     trailing = tuple(
         (str(key), value)

@@ -17,10 +17,10 @@ from grpc_reflection.v1alpha import reflection
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.errors import Unauthenticated
-from raftalloc.security.contexts import Reloading
-from raftalloc.security.names import REPLICA, Identity, identity_of
+from raftalloc.security.contexts import PemReloader
+from raftalloc.security.names import REPLICA, Identity, parse_identity
 from raftalloc.server.rpc import PRINCIPAL_KEY, SERVICES, Call, Permission
-from raftalloc.server.status import status_of
+from raftalloc.server.status import error_to_status
 from raftalloc.server.transport import accept_pool
 
 if TYPE_CHECKING:
@@ -29,29 +29,29 @@ if TYPE_CHECKING:
     from raftalloc.config import Address
     from raftalloc.security.files import TlsFiles
     from raftalloc.server.rpc import Rpc
-    from raftalloc.server.transport.dispatch import Backend
+    from raftalloc.server.transport.dispatch import Dispatcher
 
-OWN: Final = 512
+RESERVED_DESCRIPTORS: Final = 512
 """Descriptors reserved for the Raft log, the store process, and Raft and HTTP connections."""
 CONNECTIONS_MAX: Final = 16_384
-ANSWER_BYTES_MAX: Final = 64 << 20
+RESPONSE_BYTES_MAX: Final = 64 << 20
 HANDSHAKE_MS: Final = 3_000
 METADATA_BYTES_MAX: Final = 16 << 10
-_NAMES: Final = "peer_spiffe_id"
+_PEER_URI_KEY: Final = "peer_spiffe_id"
 """The gRPC auth context key for a certificate's URI subject alternative name."""
 _Context = grpc.aio.ServicerContext[Any, Any]
 
 
-def take_descriptors() -> int:
+def raise_descriptor_limit() -> int:
     """Raise the soft descriptor limit to the hard limit and return the gRPC connection cap."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    return connections_of(hard)
+    return connection_limit(hard)
 
 
-def connections_of(descriptors: int) -> int:
+def connection_limit(descriptors: int) -> int:
     """Allow gRPC the unreserved descriptors, or half of all descriptors if that is more."""
-    return min(CONNECTIONS_MAX, max(descriptors - OWN, descriptors // 2))
+    return min(CONNECTIONS_MAX, max(descriptors - RESERVED_DESCRIPTORS, descriptors // 2))
 
 
 class GrpcServer:
@@ -59,13 +59,13 @@ class GrpcServer:
 
     def __init__(
         self,
-        backend: Backend,
+        dispatcher: Dispatcher,
         *,
         message_bytes: int,
         tls: TlsFiles | None = None,
         cluster_id: str = "",
         connections_max: int = CONNECTIONS_MAX,
-        knocked: Callable[[], None] = lambda: None,
+        on_handshake: Callable[[], None] = lambda: None,
     ) -> None:
         """Configure the server. Raises ConfigError if the TLS files are unusable.
 
@@ -78,10 +78,10 @@ class GrpcServer:
             connections_max: Further connections are closed before the handshake.
             on_handshake: Called on a gRPC thread when a TLS handshake starts.
         """
-        self._backend = backend
-        self._files = Reloading(tls) if tls is not None else None
+        self._dispatcher = dispatcher
+        self._tls_files = PemReloader(tls) if tls is not None else None
         self._cluster_id = cluster_id
-        self._knocked = knocked
+        self._on_handshake = on_handshake
         self._server = grpc.aio.server(
             options=(
                 # SO_REUSEPORT would let a second process bind the port and take some calls.
@@ -90,43 +90,47 @@ class GrpcServer:
                 ("grpc.server_handshake_timeout_ms", HANDSHAKE_MS),
                 ("grpc.max_allowed_incoming_connections", connections_max),
                 ("grpc.max_receive_message_length", message_bytes),
-                ("grpc.max_send_message_length", ANSWER_BYTES_MAX),
+                ("grpc.max_send_message_length", RESPONSE_BYTES_MAX),
                 ("grpc.max_metadata_size", METADATA_BYTES_MAX),
                 ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
             )
         )
         for name in SERVICES:
-            self._server.add_generic_rpc_handlers((self._service(name),))
-        self._accepting = self._taken_together()
+            self._server.add_generic_rpc_handlers((self._service_handler(name),))
+        self._accept_pool = self._create_accept_pool()
         self._health = health.aio.HealthServicer()
         health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
-        self._names = (*SERVICES, health.SERVICE_NAME)
-        reflection.enable_server_reflection((*self._names, reflection.SERVICE_NAME), self._server)
+        self._service_names = (*SERVICES, health.SERVICE_NAME)
+        reflection.enable_server_reflection(
+            (*self._service_names, reflection.SERVICE_NAME), self._server
+        )
 
     async def start(self, address: Address) -> None:
         """Listen, initially as NOT_SERVING. Raises RuntimeError if the address is in use."""
-        if self._files is None:
+        if self._tls_files is None:
             self._server.add_insecure_port(str(address))
         else:
-            self._server.add_secure_port(str(address), credentials_of(self._files, self._knocked))
+            self._server.add_secure_port(
+                str(address), build_server_credentials(self._tls_files, self._on_handshake)
+            )
         await self.set_serving(serving=False)
         await self._server.start()
-        if self._accepting is not None:
-            self._accepting.start()
+        if self._accept_pool is not None:
+            self._accept_pool.start()
 
     async def set_serving(self, *, serving: bool) -> None:
         """Set the grpc.health.v1 status of every service and of the server ("")."""
         kind = health_pb2.HealthCheckResponse
         status = kind.SERVING if serving else kind.NOT_SERVING
-        for name in ("", *self._names):
+        for name in ("", *self._service_names):
             await self._health.set(name, status)
 
     async def stop(self, grace_seconds: float) -> None:
         """Stop accepting calls and give in-flight calls `grace_seconds` to finish."""
         await self._health.enter_graceful_shutdown()
         await self._server.stop(grace_seconds)
-        if self._accepting is not None:
-            await self._accepting.stopped()
+        if self._accept_pool is not None:
+            await self._accept_pool.wait_stopped()
 
     async def _authorize(self, rpc: Rpc, context: _Context) -> Call:
         """Return the call, or abort it if the caller lacks the method's declared permission."""
@@ -140,13 +144,13 @@ class GrpcServer:
         """Identify the caller. Abort the call if its certificate is not for this cluster."""
         metadata = {str(key): value for key, value in context.invocation_metadata() or ()}
         seconds = context.time_remaining()
-        if self._files is None:
-            return Call(metadata=metadata, seconds=seconds)
-        identity = _identity(tuple(context.auth_context().get(_NAMES, ())))
+        if self._tls_files is None:
+            return Call(metadata=metadata, timeout_seconds=seconds)
+        identity = _identity(tuple(context.auth_context().get(_PEER_URI_KEY, ())))
         if identity is None or identity.cluster_id != self._cluster_id:
-            whose = identity.uri if identity else "an unknown identity"
+            subject = identity.uri if identity else "an unknown identity"
             problem = (
-                f"the certificate is for {whose}; use one issued for cluster {self._cluster_id!r}"
+                f"the certificate is for {subject}; use one issued for cluster {self._cluster_id!r}"
             )
             await _abort(context, Call(), Unauthenticated(problem))
             raise AssertionError("abort must raise")
@@ -154,47 +158,47 @@ class GrpcServer:
         if identity.role == REPLICA:
             # Only a replica is trusted to name the original caller of a forwarded call.
             principal = str(metadata.get(PRINCIPAL_KEY, principal))
-        return Call(principal, metadata=metadata, seconds=seconds)
+        return Call(principal, metadata=metadata, timeout_seconds=seconds)
 
-    def _taken_together(self) -> accept_pool.Accepting | None:
+    def _create_accept_pool(self) -> accept_pool.AcceptPool | None:
         """Create the pool for high-concurrency methods, or None if grpcio is incompatible."""
-        if accept_pool.changed():
+        if accept_pool.find_incompatibilities():
             return None
         service = allocator_pb2.DESCRIPTOR.services_by_name["Allocator"].full_name
         prefix = f"/{service}/"
         handlers = {
-            path.removeprefix(prefix): self._handler(rpc)
-            for path, rpc in self._backend.rpcs.items()
+            path.removeprefix(prefix): self._method_handler(rpc)
+            for path, rpc in self._dispatcher.rpcs.items()
             if rpc.high_concurrency and path.startswith(prefix)
         }
-        return accept_pool.Accepting(self._server, service, handlers)
+        return accept_pool.AcceptPool(self._server, service, handlers)
 
-    def _service(self, service: str) -> grpc.GenericRpcHandler:
+    def _service_handler(self, service: str) -> grpc.GenericRpcHandler:
         handlers = {}
-        for rpc in self._backend.rpcs.values():
+        for rpc in self._dispatcher.rpcs.values():
             owner, _, method = rpc.path[1:].partition("/")
             if owner == service:
-                handlers[method] = self._handler(rpc)
+                handlers[method] = self._method_handler(rpc)
         return grpc.method_handlers_generic_handler(service, handlers)
 
-    def _handler(self, rpc: Rpc) -> grpc.RpcMethodHandler[Any, Any]:
+    def _method_handler(self, rpc: Rpc) -> grpc.RpcMethodHandler[Any, Any]:
         """Build a handler without serializers, so that it receives and returns bytes."""
 
         async def unary(data: bytes, context: _Context) -> bytes:
             call = await self._authorize(rpc, context)
             try:
-                answer = await self._backend.unary(rpc, data, call)
+                response = await self._dispatcher.unary(rpc, data, call)
             except Exception as error:  # noqa: BLE001 - the RPC boundary; bugs were logged by the gate
                 await _abort(context, call, error)
             _set_trailing(context, call)
-            return answer
+            return response
 
         async def stream(data: bytes, context: _Context) -> AsyncIterator[bytes]:
             call = await self._authorize(rpc, context)
             try:
-                async with aclosing(self._backend.stream(rpc, data, call)) as answers:
-                    async for answer in answers:
-                        yield answer.SerializeToString()
+                async with aclosing(self._dispatcher.stream(rpc, data, call)) as responses:
+                    async for response in responses:
+                        yield response.SerializeToString()
             except Exception as error:  # noqa: BLE001 - as above
                 await _abort(context, call, error)
             _set_trailing(context, call)
@@ -202,9 +206,9 @@ class GrpcServer:
         async def duplex(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
             call = await self._authorize(rpc, context)
             try:
-                async with aclosing(self._backend.duplex(rpc, requests, call)) as answers:
-                    async for answer in answers:
-                        yield answer
+                async with aclosing(self._dispatcher.duplex(rpc, requests, call)) as responses:
+                    async for response in responses:
+                        yield response
             except Exception as error:  # noqa: BLE001 - as above
                 await _abort(context, call, error)
             _set_trailing(context, call)
@@ -216,8 +220,8 @@ class GrpcServer:
         return grpc.unary_unary_rpc_method_handler(unary)
 
 
-def credentials_of(
-    files: Reloading, knocked: Callable[[], None] = lambda: None
+def build_server_credentials(
+    files: PemReloader, on_handshake: Callable[[], None] = lambda: None
 ) -> grpc.ServerCredentials:
     """Build mutual TLS credentials that pick up rotated files for new connections."""
 
@@ -227,20 +231,20 @@ def credentials_of(
 
     def fetch() -> grpc.ServerCertificateConfiguration | None:
         """Reload changed files. Runs on a gRPC thread before each handshake."""
-        knocked()
-        return current() if files.changed() else None
+        on_handshake()
+        return current() if files.reload() else None
 
     # None means "unchanged", which the type stubs do not allow for.
-    changed = cast("Callable[[], grpc.ServerCertificateConfiguration]", fetch)
+    fetcher = cast("Callable[[], grpc.ServerCertificateConfiguration]", fetch)
     return grpc.dynamic_ssl_server_credentials(
-        current(), changed, require_client_authentication=True
+        current(), fetcher, require_client_authentication=True
     )
 
 
 @lru_cache(maxsize=4_096)
 def _identity(names: tuple[bytes, ...]) -> Identity | None:
     """Parse the identity from a certificate's URI names."""
-    return identity_of(name.decode("ascii", "replace") for name in names)
+    return parse_identity(name.decode("ascii", "replace") for name in names)
 
 
 def _set_trailing(context: _Context, call: Call) -> None:
@@ -256,7 +260,7 @@ async def _abort(context: _Context, call: Call, error: Exception) -> None:
     """Abort the call with the status for `error`. Always raises."""
     if isinstance(error, (grpc.aio.AbortError, grpc.aio.UsageError)):
         raise error
-    status = status_of(error)
+    status = error_to_status(error)
     trailing = dict(_trailing(call))
     trailing.update(status.trailing)
     await context.abort(status.code, status.text, tuple(trailing.items()))

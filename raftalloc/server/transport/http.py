@@ -24,7 +24,7 @@ HEAD_BYTES_MAX: Final = 8 << 10
 LINGER_BYTES_MAX: Final = 64 << 10
 REQUEST_SECONDS: Final = 5.0
 CONNECTIONS_MAX: Final = 64
-ACCEPTS_A_TURN: Final = 16
+ACCEPT_BACKLOG: Final = 16
 _TEXT: Final = "text/plain; charset=utf-8"
 _REASONS: Final = {
     200: "OK",
@@ -40,7 +40,7 @@ log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Page:
+class HttpResponse:
     """A status code and body, before encoding."""
 
     code: int
@@ -58,10 +58,10 @@ class HttpServer:
         health: Callable[[], str],
         ready: Callable[[], str],
     ) -> None:
-        self._pages: dict[str, Callable[[], Page]] = {
-            "/metrics": lambda: Page(200, metrics(), CONTENT_TYPE),
-            "/healthz": lambda: _verdict(health()),
-            "/readyz": lambda: _verdict(ready()),
+        self._routes: dict[str, Callable[[], HttpResponse]] = {
+            "/metrics": lambda: HttpResponse(200, metrics(), CONTENT_TYPE),
+            "/healthz": lambda: _probe_response(health()),
+            "/readyz": lambda: _probe_response(ready()),
         }
         self._server: asyncio.Server | None = None
         self._connections: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
@@ -69,12 +69,12 @@ class HttpServer:
     async def start(self, host: str, port: int) -> None:
         """Start listening. Raises OSError if the address is in use."""
         self._server = await asyncio.start_server(
-            self._connected,
+            self._handle_connection,
             host,
             port,
             limit=HEAD_BYTES_MAX,
             # asyncio accepts up to `backlog` connections before any can be evicted.
-            backlog=ACCEPTS_A_TURN,
+            backlog=ACCEPT_BACKLOG,
         )
 
     async def close(self) -> None:
@@ -87,7 +87,9 @@ class HttpServer:
             writer.close()
         await asyncio.gather(*connections)
 
-    async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         task = asyncio.current_task()
         assert task is not None, "a connection handler must run in a task"
         if len(self._connections) >= CONNECTIONS_MAX:
@@ -97,8 +99,8 @@ class HttpServer:
         self._connections[task] = writer
         try:
             async with asyncio.timeout(REQUEST_SECONDS):
-                page, method = await self._answer(reader)
-                writer.write(_response(page, with_body=method != "HEAD"))
+                response, method = await self._handle_request(reader)
+                writer.write(_encode_response(response, with_body=method != "HEAD"))
                 await _linger(reader, writer)
                 writer.close()
                 await writer.wait_closed()
@@ -109,28 +111,32 @@ class HttpServer:
             self._connections.pop(task, None)
             writer.transport.abort()  # Otherwise unsent data lets the client hold the socket open.
 
-    async def _answer(self, reader: asyncio.StreamReader) -> tuple[Page, str]:
+    async def _handle_request(self, reader: asyncio.StreamReader) -> tuple[HttpResponse, str]:
         """Read one request and return the response and the request method."""
         try:
             head = await reader.readuntil(b"\r\n\r\n")
         except asyncio.LimitOverrunError:
-            return Page(431, f"request headers exceed {HEAD_BYTES_MAX} bytes\n".encode()), "GET"
+            return HttpResponse(
+                431, f"request headers exceed {HEAD_BYTES_MAX} bytes\n".encode()
+            ), "GET"
         except asyncio.IncompleteReadError:
-            return Page(400, b"incomplete request\n"), "GET"
+            return HttpResponse(400, b"incomplete request\n"), "GET"
         words = head.split(b"\r\n", 1)[0].split(b" ")
         if len(words) != 3 or not words[2].startswith(b"HTTP/1."):
-            return Page(400, b"not a valid HTTP/1.x request\n"), "GET"
+            return HttpResponse(400, b"not a valid HTTP/1.x request\n"), "GET"
         method, path = words[0].decode("latin-1"), words[1].decode("latin-1").partition("?")[0]
         if method not in ("GET", "HEAD"):
-            return Page(405, b"use GET or HEAD\n"), method
-        make = self._pages.get(path)
-        if make is None:
-            return Page(404, f"not found; use one of: {', '.join(self._pages)}\n".encode()), method
+            return HttpResponse(405, b"use GET or HEAD\n"), method
+        handler = self._routes.get(path)
+        if handler is None:
+            return HttpResponse(
+                404, f"not found; use one of: {', '.join(self._routes)}\n".encode()
+            ), method
         try:
-            return make(), method
+            return handler(), method
         except Exception:  # A handler error fails only this request.
             log.exception("HTTP handler failed", path=path)
-            return Page(500, b"internal error; see the replica's log\n"), method
+            return HttpResponse(500, b"internal error; see the replica's log\n"), method
 
 
 async def _linger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -143,15 +149,15 @@ async def _linger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
         unread -= len(chunk)
 
 
-def _verdict(problem: str) -> Page:
-    return Page(503, f"{problem}\n".encode()) if problem else Page(200, b"ok\n")
+def _probe_response(problem: str) -> HttpResponse:
+    return HttpResponse(503, f"{problem}\n".encode()) if problem else HttpResponse(200, b"ok\n")
 
 
-def _response(page: Page, *, with_body: bool) -> bytes:
+def _encode_response(response: HttpResponse, *, with_body: bool) -> bytes:
     head = (
-        f"HTTP/1.1 {page.code} {_REASONS[page.code]}\r\n"
-        f"Content-Type: {page.content_type}\r\n"
-        f"Content-Length: {len(page.body)}\r\n"
+        f"HTTP/1.1 {response.code} {_REASONS[response.code]}\r\n"
+        f"Content-Type: {response.content_type}\r\n"
+        f"Content-Length: {len(response.body)}\r\n"
         "Connection: close\r\n\r\n"
     )
-    return head.encode() + (page.body if with_body else b"")
+    return head.encode() + (response.body if with_body else b"")

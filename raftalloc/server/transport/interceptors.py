@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from raftalloc.errors import InvalidRequest, Overloaded, RaftallocError
 from raftalloc.server.rpc import REQUEST_ID
-from raftalloc.server.status import PassedOn, code_of
-from raftalloc.server.validation import name
-from raftalloc.service.reads.past_states import SECONDS_MAX as PAST_SECONDS_MAX
+from raftalloc.server.status import PassedOn, error_status_code
+from raftalloc.server.validation import optional_name
+from raftalloc.service.reads.past_states import QUERY_SECONDS_MAX as PAST_SECONDS_MAX
 from raftalloc.telemetry.logs import bind_request, get_logger, is_debug
 
 if TYPE_CHECKING:
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
     from raftalloc.server.rpc import Call, Rpc
     from raftalloc.telemetry.metrics import Metrics
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 _REQUEST_ID_MAX: Final = 64
-_EXPECTED: Final = (RaftallocError, PassedOn, TimeoutError)
+_EXPECTED_ERRORS: Final = (RaftallocError, PassedOn, TimeoutError)
 log = get_logger(__name__)
 
 
-class Gate:
+class CallInterceptor:
     """Wraps every incoming call. Use from one event loop only."""
 
     def __init__(
@@ -43,73 +43,75 @@ class Gate:
         self._clock = clock
         self._calls_max = calls_max
         self._call_seconds_max = call_seconds_max
-        self._open = 0
+        self._in_flight = 0
         self._count = 0
         self._prefix = rng.token(4).hex()
 
-    async def unary(self, rpc: Rpc, call: Call, work: Callable[[], Awaitable[Answer]]) -> Answer:
+    async def unary(
+        self, rpc: Rpc, call: Call, work: Callable[[], Awaitable[Response]]
+    ) -> Response:
         """Run `work` within the call's deadline."""
         started = self._admit(call)
-        longest = self._call_seconds_max
-        if rpc.is_dated:  # Rebuilding a historical state can take longer.
-            longest = max(longest, PAST_SECONDS_MAX)
-        if call.seconds is None or call.seconds > longest:
-            call.seconds = longest
+        max_seconds = self._call_seconds_max
+        if rpc.supports_history:  # Rebuilding a historical state can take longer.
+            max_seconds = max(max_seconds, PAST_SECONDS_MAX)
+        if call.timeout_seconds is None or call.timeout_seconds > max_seconds:
+            call.timeout_seconds = max_seconds
         code = "CANCELLED"
         try:
-            async with asyncio.timeout(call.seconds):
-                answer = await work()
+            async with asyncio.timeout(call.timeout_seconds):
+                response = await work()
             code = "OK"
-            return answer
+            return response
         except Exception as error:
-            code = self._failed(rpc, error)
+            code = self._record_failure(rpc, error)
             raise
         finally:
-            self._done(rpc, code, started)
+            self._finish(rpc, code, started)
 
     async def stream(
-        self, rpc: Rpc, call: Call, work: AsyncGenerator[Answer, None]
-    ) -> AsyncGenerator[Answer, None]:
+        self, rpc: Rpc, call: Call, work: AsyncGenerator[Response, None]
+    ) -> AsyncGenerator[Response, None]:
         """Yield the responses of `work`, without a deadline."""
         started = self._admit(call)
         code = "CANCELLED"
         try:
             async with aclosing(work):
-                async for answer in work:
-                    yield answer
+                async for response in work:
+                    yield response
             code = "OK"
         except Exception as error:
-            code = self._failed(rpc, error)
+            code = self._record_failure(rpc, error)
             raise
         finally:
-            self._done(rpc, code, started)
+            self._finish(rpc, code, started)
 
-    def forwarded(self, rpc: Rpc) -> None:
+    def record_forward(self, rpc: Rpc) -> None:
         self._metrics.rpc_forwarded(rpc.name)
 
     def _admit(self, call: Call) -> float:
         """Admit a call, assign its request id and return its start time."""
-        if self._open >= self._calls_max:
+        if self._in_flight >= self._calls_max:
             raise Overloaded(
                 f"this replica is at its limit of {self._calls_max} concurrent calls; try again"
             )
-        given = call.metadata.get(REQUEST_ID, "")
+        supplied_id = call.metadata.get(REQUEST_ID, "")
         self._count += 1
-        if isinstance(given, str) and given:
-            call.request_id = name(REQUEST_ID, given)[:_REQUEST_ID_MAX]
+        if isinstance(supplied_id, str) and supplied_id:
+            call.request_id = optional_name(REQUEST_ID, supplied_id)[:_REQUEST_ID_MAX]
         else:
             call.request_id = f"{self._prefix}-{self._count}"
         bind_request(request_id=call.request_id, principal=call.principal)
-        self._open += 1
+        self._in_flight += 1
         self._metrics.rpc_started()
         return self._clock.monotonic()
 
-    def _failed(self, rpc: Rpc, error: Exception) -> str:
+    def _record_failure(self, rpc: Rpc, error: Exception) -> str:
         """Log a failed call and return the name of its status code."""
-        code = error.status.code if isinstance(error, PassedOn) else code_of(error)
+        code = error.status.code if isinstance(error, PassedOn) else error_status_code(error)
         if isinstance(error, InvalidRequest):
-            self._metrics.invalid_request()
-        if isinstance(error, _EXPECTED):
+            self._metrics.record_invalid_request()
+        if isinstance(error, _EXPECTED_ERRORS):
             log.debug(
                 "call rejected", method=rpc.name, audit=rpc.audit, code=code.name, why=str(error)
             )
@@ -117,8 +119,8 @@ class Gate:
             log.exception("call failed", method=rpc.name, audit=rpc.audit)
         return code.name
 
-    def _done(self, rpc: Rpc, code: str, started: float) -> None:
-        self._open -= 1
+    def _finish(self, rpc: Rpc, code: str, started: float) -> None:
+        self._in_flight -= 1
         seconds = self._clock.monotonic() - started
         self._metrics.rpc_done(rpc.name, code, seconds)
         if is_debug():

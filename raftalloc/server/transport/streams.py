@@ -11,11 +11,11 @@ if TYPE_CHECKING:
     from typing import Any
 
 Request = TypeVar("Request")
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 
 @dataclass(slots=True)
-class Room:
+class InFlightWindow:
     """Limits in-flight requests and their total rows. Supports a single waiter.
 
     A request that exceeds the row limit by itself runs alone.
@@ -23,60 +23,62 @@ class Room:
 
     requests: int
     rows: int
-    _taken: int = 0
-    _taken_rows: int = 0
-    _given: asyncio.Event = field(default_factory=asyncio.Event)
+    _active_requests: int = 0
+    _active_rows: int = 0
+    _released: asyncio.Event = field(default_factory=asyncio.Event)
 
-    async def take(self, rows: int) -> None:
+    async def acquire(self, rows: int) -> None:
         """Wait until a request with `rows` rows fits in the window."""
-        while self._taken and (self._taken >= self.requests or self._taken_rows + rows > self.rows):
-            self._given.clear()
-            await self._given.wait()
-        self._taken += 1
-        self._taken_rows += rows
+        while self._active_requests and (
+            self._active_requests >= self.requests or self._active_rows + rows > self.rows
+        ):
+            self._released.clear()
+            await self._released.wait()
+        self._active_requests += 1
+        self._active_rows += rows
 
-    def give(self, rows: int) -> None:
-        self._taken -= 1
-        self._taken_rows -= rows
-        self._given.set()
+    def release(self, rows: int) -> None:
+        self._active_requests -= 1
+        self._active_rows -= rows
+        self._released.set()
 
 
-async def ordered(
+async def map_ordered(
     requests: AsyncIterator[Request],
-    answer: Callable[[Request], Coroutine[Any, Any, Answer]],
-    room: Room,
-    rows_of: Callable[[Request], int] = lambda _: 1,
-) -> AsyncGenerator[Answer, None]:
+    handle: Callable[[Request], Coroutine[Any, Any, Response]],
+    window: InFlightWindow,
+    count_rows: Callable[[Request], int] = lambda _: 1,
+) -> AsyncGenerator[Response, None]:
     """Run `handle` on requests concurrently and yield the responses in order.
 
     Handlers start in request order, and reading pauses while the window is full. An exception is
     raised in place of its response and cancels the remaining handlers.
     """
-    under_way: asyncio.Queue[tuple[asyncio.Task[Answer], int] | None] = asyncio.Queue()
+    in_flight: asyncio.Queue[tuple[asyncio.Task[Response], int] | None] = asyncio.Queue()
 
     async def read() -> None:
         try:
             async for request in requests:
-                rows = rows_of(request)
-                await room.take(rows)
-                under_way.put_nowait((asyncio.create_task(answer(request)), rows))
+                rows = count_rows(request)
+                await window.acquire(rows)
+                in_flight.put_nowait((asyncio.create_task(handle(request)), rows))
         finally:
-            under_way.put_nowait(None)
+            in_flight.put_nowait(None)
 
     reader = asyncio.create_task(read())
-    task: asyncio.Task[Answer] | None = None
+    task: asyncio.Task[Response] | None = None
     try:
-        while (first := await under_way.get()) is not None:
+        while (first := await in_flight.get()) is not None:
             task, rows = first
             yield await task
-            room.give(rows)
+            window.release(rows)
         await reader
     finally:
         await _cancel(reader)
         if task is not None:
             await _cancel(task)
-        while not under_way.empty():
-            rest = under_way.get_nowait()
+        while not in_flight.empty():
+            rest = in_flight.get_nowait()
             if rest is not None:
                 await _cancel(rest[0])
 

@@ -11,12 +11,12 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.model.quotas import node_of
+from raftalloc.client.model.quotas import parse_quota_node
 from raftalloc.core.model import commands
 from raftalloc.core.model.calendars import PERIOD_NAMES
 from raftalloc.core.state.quotas import DEFAULT, QUOTA_DEPTH_MAX, ROOT
 from raftalloc.errors import InvalidRequest
-from raftalloc.ports import Seat
+from raftalloc.ports import RaftMember
 from raftalloc.server.convert import quotas
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from raftalloc.config import Config
     from raftalloc.config.quotas import QuotaSection
-    from raftalloc.raft.membership import Seats
+    from raftalloc.raft.membership import Configuration
 
 _BACKFILLS: Final = {name: number for number, name in commands.BACKFILL_NAMES.items()}
 _PREEMPTIONS: Final = {name: number for number, name in commands.PREEMPTION_NAMES.items()}
@@ -51,8 +51,8 @@ def initial_queue(config: Config) -> commands.SetQueue:
         grace_ms=queue.grace_ms,
         min_run_ms=queue.min_run_ms,
         per_hour=queue.preemptions_per_hour,
-        half_life_ms=queue.half_life_ms or commands.LEAVE,
-        reset=_RESETS.get(queue.reset, commands.LEAVE),
+        half_life_ms=queue.half_life_ms or commands.UNCHANGED,
+        reset=_RESETS.get(queue.reset, commands.UNCHANGED),
         past_weight=queue.past_weight,
         reclaim=_RECLAIMS[queue.reclaim],
     )
@@ -71,21 +71,21 @@ def initial_quotas(config: Config) -> commands.ApplyQuotas | None:
         raise config.quotas[-1].error("", problem, remedy)
     request = quotas_pb2.ApplyQuotasRequest()
     for section in config.quotas:
-        request.nodes.append(_node(section))
+        request.nodes.append(_parse_section(section))
     _check_parents(sections, {node.name: node.parent for node in request.nodes})
-    return replace(quotas.apply_quotas(request), initial=True)
+    return replace(quotas.parse_apply_quotas(request), initial=True)
 
 
-def _node(section: QuotaSection) -> quotas_pb2.QuotaNode:
+def _parse_section(section: QuotaSection) -> quotas_pb2.QuotaNode:
     """Validate one quota on its own, so that errors point to its section."""
-    at = ".".join(section.path)
+    key_path = ".".join(section.path)
     try:
-        node = node_of(section.name, section.rules, at=at)
+        node = parse_quota_node(section.name, section.rules, path=key_path)
     except InvalidRequest as error:
-        rule = error.field.removeprefix(f"{at}.")
+        rule = error.field.removeprefix(f"{key_path}.")
         raise section.error(rule, error.problem, error.remedy) from error
     try:
-        quotas.apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
+        quotas.parse_apply_quotas(quotas_pb2.ApplyQuotasRequest(nodes=[node]))
     except InvalidRequest as error:
         rule = error.field.removeprefix("nodes[0].").removeprefix("allowance.")
         raise section.error("" if rule == "name" else rule, error.problem, error.remedy) from error
@@ -99,28 +99,28 @@ def _check_parents(sections: Mapping[str, QuotaSection], parents: Mapping[str, s
         if parent and parent not in (ROOT, DEFAULT, *sections):
             problem = f"parent quota {parent!r:.64} not found"
             raise section.error("parent", problem, f"define it, or remove the parent of {name}")
-        above, level = parent, 0
-        while above and above != ROOT:
-            above, level = parents.get(above, ""), level + 1
-            if above == name or level >= QUOTA_DEPTH_MAX:
+        ancestor, level = parent, 0
+        while ancestor and ancestor != ROOT:
+            ancestor, level = parents.get(ancestor, ""), level + 1
+            if ancestor == name or level >= QUOTA_DEPTH_MAX:
                 problem = f"the ancestors of {name} form a cycle or are nested too deeply"
                 remedy = f"use a parent that is not a descendant, within {QUOTA_DEPTH_MAX} levels"
                 raise section.error("parent", problem, remedy)
 
 
-def first_seats(config: Config, incarnation: Callable[[], bytes]) -> Seats:
+def initial_members(config: Config, incarnation: Callable[[], bytes]) -> Configuration:
     """Return the initial voters, sorted by id. Empty in embedded mode.
 
     `incarnation` is called once per member; b"" leaves the value for bootstrap to assign.
     """
     return tuple(
-        Seat(
-            replica_id=each.replica_id,
-            raft=str(each.raft),
-            grpc=str(each.grpc),
-            http=str(each.http),
+        RaftMember(
+            replica_id=replica.replica_id,
+            raft=str(replica.raft),
+            grpc=str(replica.grpc),
+            http=str(replica.http),
             is_voter=True,
             incarnation=incarnation(),
         )
-        for each in sorted(config.replicas, key=lambda each: each.replica_id)
+        for replica in sorted(config.replicas, key=lambda replica: replica.replica_id)
     )

@@ -15,33 +15,37 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import RaftallocError
 from raftalloc.raft.config import Timing
-from raftalloc.raft.membership import voters_of
-from raftalloc.raft.node.interfaces import Beside
+from raftalloc.raft.membership import voter_ids
+from raftalloc.raft.node.interfaces import NodeHooks
 from raftalloc.raft.transport.memory import LocalNetwork
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import check_log
 from raftalloc.raft.wal.segments import Identity
 from raftalloc.security.contexts import TlsContexts
 from raftalloc.server.leadership import Leadership
-from raftalloc.server.wiring.bootstrap import first_seats, initial_commands
-from raftalloc.server.wiring.instrumented import MeasuredLogDisk, MeasuredReplica, MeasuredStore
-from raftalloc.server.wiring.jit_warmup import LOADING
+from raftalloc.server.wiring.bootstrap import initial_commands, initial_members
+from raftalloc.server.wiring.instrumented import (
+    InstrumentedLogDisk,
+    InstrumentedReplica,
+    InstrumentedStore,
+)
+from raftalloc.server.wiring.jit_warmup import KERNEL_LOADER
 from raftalloc.server.wiring.quarantine import Quarantine
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine, EntryFailed
 from raftalloc.service.fsm.retention import Retention
-from raftalloc.service.leader.proposer import Submitter
+from raftalloc.service.leader.proposer import Proposer
 from raftalloc.service.leader.ticker import Ticker
-from raftalloc.service.peers.divergence import Digests, Vouching
-from raftalloc.service.peers.event_repair import Backfill
+from raftalloc.service.peers.divergence import DivergenceDetector, SnapshotVerifier
+from raftalloc.service.peers.event_repair import EventRepair
 from raftalloc.service.peers.gossip import Gossip
-from raftalloc.service.peers.skipped_entries import Skips
-from raftalloc.service.peers.snapshot_transfer import Images
-from raftalloc.service.reads.estimates import Estimates
-from raftalloc.service.reads.history import Queries
+from raftalloc.service.peers.skipped_entries import SkipCoordinator
+from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
+from raftalloc.service.reads.estimates import LiveEstimator
+from raftalloc.service.reads.history import HistoryQueries
 from raftalloc.service.reads.past_states import PastStates
-from raftalloc.service.watch.streams import Watches
-from raftalloc.storage.directory import mark_stopped, open_directory, stopped_at
+from raftalloc.service.watch.streams import WatchHub
+from raftalloc.storage.directory import mark_stopped, open_directory, read_stopped_index
 from raftalloc.storage.process import open_process_store
 from raftalloc.storage.rocks import RocksStore
 from raftalloc.system import SystemClock, SystemDisk, SystemNet, SystemRng, SystemSpawn
@@ -60,7 +64,7 @@ if TYPE_CHECKING:
         Net,
         PrunableStore,
         Rng,
-        Spawn,
+        Spawner,
     )
     from raftalloc.storage.directory import DataDirectory
     from raftalloc.telemetry.metrics import Metrics
@@ -80,7 +84,7 @@ class Ports:
     log_disk: LogDisk
     net: Net | LocalNetwork
     rng: Rng
-    spawn: Spawn
+    spawn: Spawner
 
 
 def system_ports(*, clock: Clock | None = None, net: Net | LocalNetwork | None = None) -> Ports:
@@ -96,38 +100,38 @@ def system_ports(*, clock: Clock | None = None, net: Net | LocalNetwork | None =
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class Components:
     """The running components of a replica. `store` is a read-only view of the event store."""
 
     store: EventReader
     engine: Engine
-    consensus: MeasuredReplica
-    submitter: Submitter
+    consensus: InstrumentedReplica
+    proposer: Proposer
     ticker: Ticker
-    queries: Queries
-    watches: Watches
+    queries: HistoryQueries
+    watches: WatchHub
     leadership: Leadership
     clock: ClusterClock
-    past: PastStates
-    estimates: Estimates
-    digests: Digests
+    past_states: PastStates
+    estimates: LiveEstimator
+    digests: DivergenceDetector
     gossip: Gossip
     quarantine: Quarantine
 
 
 @dataclass(frozen=True, slots=True)
-class Opener:
+class ComponentBuilder:
     """Opens the components of one replica and registers their cleanup on `exit_stack`."""
 
     config: Config
     replica_id: str
     ports: Ports
     metrics: Metrics
-    failed: Callable[[BaseException], None]
-    opening: AsyncExitStack
+    on_fatal: Callable[[BaseException], None]
+    exit_stack: AsyncExitStack
     version: str = "0"
 
-    async def open(self, path: str) -> Parts:
+    async def open(self, path: str) -> Components:
         """Start all components on a data directory. Raises ConfigError or DataDirectoryError."""
         directory = open_directory(
             self.ports.disk,
@@ -135,71 +139,73 @@ class Opener:
             cluster_id=self.config.cluster_id,
             replica_id=self.replica_id,
         )
-        self.opening.callback(directory.close)
+        self.exit_stack.callback(directory.close)
         # Check the Raft log first, because opening the event store modifies its files.
         check_log(
             self.ports.log_disk,
             directory.raft_path,
             Identity(self.config.cluster_id, self.replica_id),
         )
-        store = await self._store(directory)
-        engine = await self._engine(store)
+        store = await self._open_store(directory)
+        engine = await self._open_engine(store)
         cluster_clock = ClusterClock(self.ports.clock)
         quarantine = Quarantine(self.ports.disk, directory.path)
-        gossip = self._gossip(directory, engine, quarantine)
-        vouching = Vouching(digests=gossip.digests, engine=engine, clock=self.ports.clock)
-        images = Images(
+        gossip = self._build_gossip(directory, engine, quarantine)
+        verifier = SnapshotVerifier(detector=gossip.digests, engine=engine, clock=self.ports.clock)
+        snapshot_transfer = SnapshotTransfer(
             engine=engine,
             store=store,
             cluster_id=self.config.cluster_id,
-            vouches=vouching.vouches,
+            can_send=verifier.can_send,
         )
-        consensus = self._consensus(directory, engine, cluster_clock, gossip, images)
+        consensus = self._build_consensus(
+            directory, engine, cluster_clock, gossip, snapshot_transfer
+        )
         engine.on_durable = consensus.compact
-        gossip.digests.voters = lambda: voters_of(consensus.members) - {self.replica_id}
-        backfill = Backfill(engine=engine, peers=consensus, clock=self.ports.clock)
-        self.opening.push_async_callback(backfill.close)
-        submitter = self._submitter(engine, consensus, cluster_clock)
-        ticker = self._ticker(engine, consensus, submitter, cluster_clock, vouching)
-        watches = self._watches(engine)
-        for leave in (ticker.close, submitter.close, consensus.stop, watches.close):
-            quarantine.on_leave(leave)
-        consensus.on_lead = ticker.wake
+        gossip.digests.voters = lambda: voter_ids(consensus.members) - {self.replica_id}
+        event_repair = EventRepair(engine=engine, peers=consensus, clock=self.ports.clock)
+        self.exit_stack.push_async_callback(event_repair.close)
+        proposer = self._build_proposer(engine, consensus, cluster_clock)
+        ticker = self._build_ticker(engine, consensus, proposer, cluster_clock, verifier)
+        watches = self._build_watches(engine)
+        for close in (ticker.close, proposer.close, consensus.stop, watches.close):
+            quarantine.add_cleanup(close)
+        consensus.on_leader_ready = ticker.wake
         if engine.expects_batches:
-            await LOADING.wait(self.ports.clock)
+            await KERNEL_LOADER.wait(self.ports.clock)
         await consensus.start()
         await ticker.start()
-        backfill.start()
-        past = self._past(directory, engine, cluster_clock)
-        return Parts(
+        event_repair.start()
+        past_states = self._build_past_states(directory, engine, cluster_clock)
+        return Components(
             store=engine.history,
             engine=engine,
             consensus=consensus,
-            submitter=submitter,
+            proposer=proposer,
             ticker=ticker,
-            queries=Queries(engine=engine, store=engine.history),
+            queries=HistoryQueries(engine=engine, store=engine.history),
             watches=watches,
-            leadership=self._leadership(consensus, ticker),
+            leadership=self._build_leadership(consensus, ticker),
             clock=cluster_clock,
-            past=past,
-            estimates=self._estimates(engine, past),
+            past_states=past_states,
+            estimates=self._build_estimates(engine, past_states),
             digests=gossip.digests,
             gossip=gossip,
             quarantine=quarantine,
         )
 
-    async def _store(self, directory: DataDirectory) -> PrunableStore:
+    async def _open_store(self, directory: DataDirectory) -> PrunableStore:
         """Open the event store in a subprocess or inline, as configured."""
         inner: PrunableStore
         if self.config.storage.event_store == "process":
             inner = await open_process_store(self.ports.spawn, directory.events_path)
         else:
             inner = RocksStore(self.ports.disk, directory.events_path)
-        store = MeasuredStore(inner, self.ports.clock, self.metrics)
-        self.opening.push_async_callback(store.close)
+        store = InstrumentedStore(inner, self.ports.clock, self.metrics)
+        self.exit_stack.push_async_callback(store.close)
         return store
 
-    async def _engine(self, store: PrunableStore) -> Engine:
+    async def _open_engine(self, store: PrunableStore) -> Engine:
         """Create the engine and recover its state from the store."""
         storage = self.config.storage
         engine = Engine(
@@ -208,7 +214,7 @@ class Opener:
             replica_id=self.replica_id,
             cluster_id=self.config.cluster_id,
             snapshot_entries=storage.snapshot_entries,
-            on_fatal=self.failed,
+            on_fatal=self.on_fatal,
             guard=self.metrics.guard,
             retention=Retention(
                 store,
@@ -216,16 +222,16 @@ class Opener:
                 bytes_max=storage.retention_gb << 30,
             ),
         )
-        self.opening.push_async_callback(engine.close)
+        self.exit_stack.push_async_callback(engine.close)
         await engine.recover()
-        decided = self.metrics.decided  # Metrics methods handle their own errors.
-        engine.subscribe(lambda entry: decided(len(entry.asked), entry.happened, entry.outcomes))
+        decided = self.metrics.record_entry  # Metrics methods handle their own errors.
+        engine.subscribe(lambda entry: decided(len(entry.commands), entry.events, entry.outcomes))
         return engine
 
-    def _stopped(self, directory: DataDirectory, gossip: Gossip, error: BaseException) -> None:
+    def _handle_fatal(self, directory: DataDirectory, gossip: Gossip, error: BaseException) -> None:
         """Record the failing entry, if any, for the next start and `raftalloc log skip`."""
         if isinstance(error, EntryFailed):
-            others = gossip.skips.skippers(error.index)
+            others = gossip.skips.peers_skipping(error.index)
             if others:
                 names = ", ".join(others)
                 logger.error(
@@ -235,67 +241,69 @@ class Opener:
                 )
             with suppress(OSError, RaftallocError):
                 mark_stopped(self.ports.disk, directory.path, index=error.index, reason=str(error))
-        self.failed(error)
+        self.on_fatal(error)
 
-    def _gossip(self, directory: DataDirectory, engine: Engine, quarantine: Quarantine) -> Gossip:
+    def _build_gossip(
+        self, directory: DataDirectory, engine: Engine, quarantine: Quarantine
+    ) -> Gossip:
         """Set up the exchange of digests, skipped entries and versions with peers."""
-        skips = Skips(
+        skips = SkipCoordinator(
             clock=self.ports.clock,
-            stopped_at=stopped_at(self.ports.disk, directory.path),
-            decided=lambda: engine.index,
+            stopped_at=read_stopped_index(self.ports.disk, directory.path),
+            applied_index=lambda: engine.index,
         )
-        digests = Digests(
+        digests = DivergenceDetector(
             engine=engine,
             clock=self.ports.clock,
-            group_size=skips.group_size,
-            on_diverged=quarantine.diverged,
+            cluster_size=skips.cluster_size,
+            on_diverged=quarantine.enter,
         )
         return Gossip(digests=digests, skips=skips, version=self.version)
 
-    def _consensus(
+    def _build_consensus(
         self,
         directory: DataDirectory,
         engine: Engine,
         cluster_clock: ClusterClock,
         gossip: Gossip,
-        images: Images,
-    ) -> MeasuredReplica:
+        snapshot_transfer: SnapshotTransfer,
+    ) -> InstrumentedReplica:
         """Create the Raft member without starting it."""
-        consensus = MeasuredReplica(
+        consensus = InstrumentedReplica(
             replica_id=self.replica_id,
             peers=self._peers(),
             cluster_id=self.config.cluster_id,
             directory=directory.raft_path,
-            log_disk=MeasuredLogDisk(self.ports.log_disk, self.ports.clock, self.metrics),
+            log_disk=InstrumentedLogDisk(self.ports.log_disk, self.ports.clock, self.metrics),
             clock=self.ports.clock,
             net=self.ports.net,
             rng=self.ports.rng,
             apply=engine.apply,
-            on_fatal=lambda error: self._stopped(directory, gossip, error),
-            stamp=cluster_clock.told_ms,
-            hear=cluster_clock.hear,
-            beside=Beside(
-                say=gossip.say,
-                listen=gossip.hear,
+            on_fatal=lambda error: self._handle_fatal(directory, gossip, error),
+            get_cluster_time=cluster_clock.published_ms,
+            on_cluster_time=cluster_clock.synchronize,
+            hooks=NodeHooks(
+                build_gossip=gossip.build_message,
+                on_gossip=gossip.receive,
                 skip=engine.skip,
-                may_apply=lambda index: engine.has_room and gossip.skips.may_apply(index),
+                may_apply=lambda index: engine.has_capacity and gossip.skips.may_apply(index),
             ),
             timing=self._timing(),
-            security=self._security(),
-            seats=first_seats(self.config, lambda: b""),
-            count=self.metrics.link,
-            machine=images,
+            security=self._tls_contexts(),
+            initial_members=initial_members(self.config, lambda: b""),
+            count=self.metrics.record_transport_failure,
+            machine=snapshot_transfer,
         )
         consensus.metrics = self.metrics
         gossip.skips.attach(consensus)
-        self.opening.push_async_callback(consensus.stop)
+        self.exit_stack.push_async_callback(consensus.stop)
         return consensus
 
-    def _submitter(
-        self, engine: Engine, consensus: MeasuredReplica, cluster_clock: ClusterClock
-    ) -> Submitter:
+    def _build_proposer(
+        self, engine: Engine, consensus: InstrumentedReplica, cluster_clock: ClusterClock
+    ) -> Proposer:
         limits = self.config.limits
-        submitter = Submitter(
+        proposer = Proposer(
             engine=engine,
             consensus=consensus,
             clock=cluster_clock,
@@ -305,57 +313,57 @@ class Opener:
             queue_commands=limits.queue_commands,
             initial=initial_commands(self.config),
         )
-        self.opening.push_async_callback(submitter.close)
-        return submitter
+        self.exit_stack.push_async_callback(proposer.close)
+        return proposer
 
-    def _ticker(
+    def _build_ticker(
         self,
         engine: Engine,
-        consensus: MeasuredReplica,
-        submitter: Submitter,
+        consensus: InstrumentedReplica,
+        proposer: Proposer,
         cluster_clock: ClusterClock,
-        vouching: Vouching,
+        verifier: SnapshotVerifier,
     ) -> Ticker:
         ticker = Ticker(
             engine=engine,
             consensus=consensus,
-            submitter=submitter,
+            proposer=proposer,
             clock=self.ports.clock,
             cluster_clock=cluster_clock,
             replica_id=self.replica_id,
             heartbeat_timeout_ms=self.config.fleet.heartbeat_timeout_ms,
-            is_wanted=vouching.is_tick_due,
+            needs_tick=verifier.is_tick_due,
         )
-        self.opening.push_async_callback(ticker.close)
+        self.exit_stack.push_async_callback(ticker.close)
         return ticker
 
-    def _watches(self, engine: Engine) -> Watches:
-        watches = Watches(
+    def _build_watches(self, engine: Engine) -> WatchHub:
+        watches = WatchHub(
             engine=engine,
             store=engine.history,
             clock=self.ports.clock,
             watchers_max=self.config.limits.watchers,
             buffer_entries=self.config.limits.watch_buffer_entries,
         )
-        self.opening.callback(watches.close)
+        self.exit_stack.callback(watches.close)
         return watches
 
-    def _leadership(self, consensus: MeasuredReplica, ticker: Ticker) -> Leadership:
+    def _build_leadership(self, consensus: InstrumentedReplica, ticker: Ticker) -> Leadership:
         return Leadership(
             replica_id=self.replica_id,
-            addresses={each.replica_id: str(each.grpc) for each in self.config.replicas},
+            addresses={replica.replica_id: str(replica.grpc) for replica in self.config.replicas},
             consensus=consensus,
             ticker=ticker,
         )
 
-    def _past(
+    def _build_past_states(
         self,
         directory: DataDirectory,
         engine: Engine,
         cluster_clock: ClusterClock,
     ) -> PastStates:
         policy = self.config.placement.policy
-        past = PastStates(
+        past_states = PastStates(
             engine=engine,
             store=engine.history,
             spawn=self.ports.spawn,
@@ -367,20 +375,20 @@ class Opener:
                 policy,
             ),
         )
-        self.opening.push_async_callback(past.close)
-        return past
+        self.exit_stack.push_async_callback(past_states.close)
+        return past_states
 
-    def _estimates(self, engine: Engine, past: PastStates) -> Estimates:
-        estimates = Estimates(
+    def _build_estimates(self, engine: Engine, past_states: PastStates) -> LiveEstimator:
+        estimates = LiveEstimator(
             engine=engine,
-            past=past,
+            past=past_states,
             clock=self.ports.clock,
-            on_error=self.metrics.started_off_estimate,
+            on_error=self.metrics.record_estimate_error,
         )
-        self.opening.push_async_callback(estimates.close)
+        self.exit_stack.push_async_callback(estimates.close)
         return estimates
 
-    def _security(self) -> TlsContexts | None:
+    def _tls_contexts(self) -> TlsContexts | None:
         """Return the TLS contexts for Raft, or None if TLS is off or the network is in-memory."""
         files = self.config.tls_files(self.replica_id)
         if files is None or isinstance(self.ports.net, LocalNetwork):
@@ -391,7 +399,10 @@ class Opener:
         """Map replica ids to Raft addresses. An embedded replica gets a placeholder."""
         if not self.config.replicas:
             return {self.replica_id: ("", 0)}
-        return {each.replica_id: (each.raft.host, each.raft.port) for each in self.config.replicas}
+        return {
+            replica.replica_id: (replica.raft.host, replica.raft.port)
+            for replica in self.config.replicas
+        }
 
     def _timing(self) -> Timing:
         """Build the Raft settings. An entry must fit a batch or a single larger message."""

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from raftalloc.telemetry.metrics import Metrics
 
 
-class MeasuredReplica(Replica):
+class InstrumentedReplica(Replica):
     """Records commit latency. Set `metrics` before starting the replica."""
 
     metrics: Metrics
@@ -21,11 +21,11 @@ class MeasuredReplica(Replica):
     async def propose(self, entry: bytes) -> object:
         started = self.clock.monotonic()
         result = await super().propose(entry)
-        self.metrics.committed(self.clock.monotonic() - started)
+        self.metrics.record_commit(self.clock.monotonic() - started)
         return result
 
 
-class MeasuredLogDisk:
+class InstrumentedLogDisk:
     """A `LogDisk` that records the latency of each write and its fdatasync."""
 
     def __init__(self, inner: LogDisk, clock: Clock, metrics: Metrics) -> None:
@@ -47,13 +47,13 @@ class MeasuredLogDisk:
         started = self._clock.monotonic()
 
         def finished(error: OSError | None) -> None:
-            self._metrics.journal_synced(self._clock.monotonic() - started)
+            self._metrics.record_wal_sync(self._clock.monotonic() - started)
             done(error)
 
         self._inner.submit(work, finished)
 
 
-class MeasuredStore:
+class InstrumentedStore:
     """A `PrunableStore` that records the latency of appends, syncs and snapshots."""
 
     def __init__(self, inner: PrunableStore, clock: Clock, metrics: Metrics) -> None:
@@ -64,7 +64,7 @@ class MeasuredStore:
     async def append(self, index: int, block: bytes, keys: Sequence[str]) -> None:
         started = self._clock.monotonic()
         await self._inner.append(index, block, keys)
-        self._metrics.stored("append", self._clock.monotonic() - started)
+        self._metrics.record_store_operation("append", self._clock.monotonic() - started)
 
     async def read(self, from_index: int, limit: int) -> list[tuple[int, bytes]]:
         return await self._inner.read(from_index, limit)
@@ -84,7 +84,7 @@ class MeasuredStore:
     async def save_snapshot(self, index: int, state: bytes, manifest: bytes) -> tuple[str, int]:
         started = self._clock.monotonic()
         saved = await self._inner.save_snapshot(index, state, manifest)
-        self._metrics.stored("snapshot", self._clock.monotonic() - started)
+        self._metrics.record_store_operation("snapshot", self._clock.monotonic() - started)
         return saved
 
     async def load_snapshot(self) -> tuple[int, bytes, bytes] | None:
@@ -104,7 +104,7 @@ class MeasuredStore:
     async def sync(self) -> None:
         started = self._clock.monotonic()
         await self._inner.sync()
-        self._metrics.stored("fsync", self._clock.monotonic() - started)
+        self._metrics.record_store_operation("fsync", self._clock.monotonic() - started)
 
     async def close(self) -> None:
         await self._inner.close()

@@ -12,7 +12,7 @@ import threading
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.fastpath.kernel import KERNEL
-from raftalloc.memory import let_go
+from raftalloc.memory import evict_library_pages
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -25,13 +25,13 @@ WAIT_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.01
 
 
-class Loading:
+class KernelLoader:
     """The process-wide background load of the kernel."""
 
     def __init__(self) -> None:
         self._thread: threading.Thread | None = None
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start the loader thread, which holds the GIL for about 20 ms at a time."""
         self._thread = threading.Thread(target=_load, name="kernel", daemon=True)
         self._thread.start()
@@ -42,18 +42,18 @@ class Loading:
         Call this before catching up on batches: the slow path takes about ten times as long and
         also delays the loader.
         """
-        until = clock.monotonic() + WAIT_SECONDS
-        while self._thread is not None and self._thread.is_alive() and clock.monotonic() < until:
+        deadline = clock.monotonic() + WAIT_SECONDS
+        while self._thread is not None and self._thread.is_alive() and clock.monotonic() < deadline:
             await clock.sleep(_POLL_SECONDS)
 
 
-LOADING: Final = Loading()
+KERNEL_LOADER: Final = KernelLoader()
 
 
 def _load() -> None:
     if KERNEL.load():
         gc.freeze()  # Compiler objects are permanent and would dominate garbage collection.
-        let_go("llvmlite")  # The compiler's 100 MB are no longer needed.
+        evict_library_pages("llvmlite")  # The compiler's 100 MB are no longer needed.
         logger.info("compiled fast path is enabled")
     else:
         logger.info("numba is not installed; batches use the slow path")

@@ -30,15 +30,15 @@ class Quarantine:
         self.reason = ""
         self.divergence: Divergence | None = None
         self._disk = disk
-        self._path = path
-        self._leave: list[Callable[[], Awaitable[None] | None]] = []
-        self._leaving: asyncio.Task[None] | None = None
+        self._data_dir = path
+        self._cleanups: list[Callable[[], Awaitable[None] | None]] = []
+        self._cleanup_task: asyncio.Task[None] | None = None
 
-    def on_leave(self, leave: Callable[[], Awaitable[None] | None]) -> None:
+    def add_cleanup(self, cleanup: Callable[[], Awaitable[None] | None]) -> None:
         """Register a cleanup callback, which must not raise. Callbacks run in reverse order."""
-        self._leave.append(leave)
+        self._cleanups.append(cleanup)
 
-    def diverged(self, divergence: Divergence) -> None:
+    def enter(self, divergence: Divergence) -> None:
         """Stop serving, mark the data directory and start cleanup in the background.
 
         Never raises.
@@ -47,14 +47,16 @@ class Quarantine:
         self.reason = f"this replica has diverged from its peers: {divergence}"
         log.error("replica has diverged and stopped serving", why=str(divergence))
         try:
-            mark_diverged(self._disk, self._path, index=divergence.index, reason=str(divergence))
+            mark_diverged(
+                self._disk, self._data_dir, index=divergence.index, reason=str(divergence)
+            )
         except (OSError, RaftallocError):
             log.exception("could not mark the data directory as diverged")
-        self._leaving = asyncio.create_task(self._go(), name="quarantine")
+        self._cleanup_task = asyncio.create_task(self._run_cleanups(), name="quarantine")
 
-    async def _go(self) -> None:
-        for leave in reversed(self._leave):
-            waiting = leave()
-            if waiting is not None:
-                await waiting
+    async def _run_cleanups(self) -> None:
+        for cleanup in reversed(self._cleanups):
+            awaitable = cleanup()
+            if awaitable is not None:
+                await awaitable
         log.info("left the cluster")

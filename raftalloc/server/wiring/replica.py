@@ -14,32 +14,32 @@ from raftalloc.core.model.events import NODE_STATE_NAMES
 from raftalloc.core.query import views
 from raftalloc.errors import RaftallocError, ReplicaFailed
 from raftalloc.server.auth import Roles
-from raftalloc.server.convert.placement import preference_of
-from raftalloc.server.rpc import table
+from raftalloc.server.convert.placement import parse_default_policy
+from raftalloc.server.rpc import build_rpc_table
 from raftalloc.server.servicers.admin import AdminServicer
 from raftalloc.server.servicers.allocator import AllocatorServicer
 from raftalloc.server.servicers.events import EventsServicer
 from raftalloc.server.servicers.fleet import FleetServicer
-from raftalloc.server.servicers.historical import PastReads
+from raftalloc.server.servicers.historical import HistoricalReads
 from raftalloc.server.servicers.queue import QueueServicer
 from raftalloc.server.servicers.quotas import QuotasServicer
 from raftalloc.server.servicers.reservations import ReservationsServicer
 from raftalloc.server.servicers.simulation import SimulationServicer
 from raftalloc.server.servicers.usage import UsageServicer
 from raftalloc.server.servicers.writer import Writer
-from raftalloc.server.transport.dispatch import Backend
+from raftalloc.server.transport.dispatch import Dispatcher
 from raftalloc.server.transport.forward import Forwarder
-from raftalloc.server.transport.interceptors import Gate
-from raftalloc.server.wiring.components import Opener
+from raftalloc.server.transport.interceptors import CallInterceptor
+from raftalloc.server.wiring.components import ComponentBuilder
 from raftalloc.telemetry.logs import get_logger
-from raftalloc.telemetry.metrics import Metrics, Sample
+from raftalloc.telemetry.metrics import GaugeSample, Metrics
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from raftalloc.config import Config
     from raftalloc.ports import Clock
-    from raftalloc.server.wiring.components import Parts, Ports
+    from raftalloc.server.wiring.components import Components, Ports
 
 APPLY_LAG_MAX: Final = 1_000
 """Maximum number of committed but unapplied entries on a ready replica."""
@@ -61,50 +61,55 @@ class RunningReplica:
     """A started replica, as returned by `open_replica`."""
 
     def __init__(
-        self, replica_id: str, parts: Parts, backend: Backend, metrics: Metrics, clock: Clock
+        self,
+        replica_id: str,
+        components: Components,
+        dispatcher: Dispatcher,
+        metrics: Metrics,
+        clock: Clock,
     ) -> None:
         self._clock = clock
         self.replica_id = replica_id
-        self.backend = backend
+        self.dispatcher = dispatcher
         self.metrics = metrics
         self.failure: BaseException | None = None
-        self._engine = parts.engine
-        self._consensus = parts.consensus
-        self._submitter = parts.submitter
-        self._ticker = parts.ticker
-        self._watches = parts.watches
-        self._gossip = parts.gossip
-        self._digests = parts.digests
-        self._quarantine = parts.quarantine
-        self._opened = AsyncExitStack()
+        self._engine = components.engine
+        self._consensus = components.consensus
+        self._proposer = components.proposer
+        self._ticker = components.ticker
+        self._watches = components.watches
+        self._gossip = components.gossip
+        self._digests = components.digests
+        self._quarantine = components.quarantine
+        self._exit_stack = AsyncExitStack()
 
-    def on_jump(self, name: str, callback: Callable[[], None]) -> None:
+    def on_snapshot_installed(self, name: str, callback: Callable[[], None]) -> None:
         """Call the observer `name` after a snapshot from another replica has replaced the state."""
-        self._engine.on_jump(self._engine.guard.wrap(name, callback))
+        self._engine.on_snapshot_install(self._engine.guard.wrap(name, callback))
 
-    def health(self) -> str:
+    def unhealthy_reason(self) -> str:
         """Describe the permanent failure, or return "" if healthy."""
         if self.failure is not None:
             return f"stopped: {self.failure}"
         return self._quarantine.reason
 
-    def ready(self) -> str:
+    def not_ready_reason(self) -> str:
         """Describe why the replica cannot serve now, or return "" if ready."""
-        if self.health():
-            return self.health()
+        if self.unhealthy_reason():
+            return self.unhealthy_reason()
         if self._consensus.is_removed:
             return f"{REMOVED}: stop it"
-        if not self._consensus.has_seat:
+        if not self._consensus.is_member:
             return (
                 "this replica has not joined the cluster; for a new cluster, start all replicas; "
                 f"after data loss, run `raftalloc replica replace {self.replica_id}`"
             )
         if not self._consensus.leader_id:
             return "no leader is known"
-        if self._gossip.skips.waits_for:
-            index = self._gossip.skips.waits_for
+        if self._gossip.skips.blocked_index:
+            index = self._gossip.skips.blocked_index
             return f"waiting for a majority of the replicas to skip entry {index}"
-        if self._consensus.leader_id == self.replica_id and not self._ticker.has_lead:
+        if self._consensus.leader_id == self.replica_id and not self._ticker.is_active_leader:
             return "this replica is still becoming the leader"
         if self._consensus.is_paused:
             return "installing a snapshot from the leader"
@@ -113,14 +118,14 @@ class RunningReplica:
             return f"{lag} committed entries are not applied yet"
         return ""
 
-    async def led(self) -> None:
+    async def wait_until_leader(self) -> None:
         """Wait until this replica leads and accepts commands (milliseconds if it is alone)."""
-        while not self._ticker.has_lead:
-            if self.health():
-                raise ReplicaFailed(self.health()) from self.failure
+        while not self._ticker.is_active_leader:
+            if self.unhealthy_reason():
+                raise ReplicaFailed(self.unhealthy_reason()) from self.failure
             await self._clock.sleep(LEAD_POLL_SECONDS)
 
-    def sample(self) -> Sample:
+    def sample(self) -> GaugeSample:
         """Collect the current gauge values in O(nodes x kinds)."""
         engine, consensus = self._engine, self._consensus
         state = engine.state
@@ -130,10 +135,10 @@ class RunningReplica:
         for row in fleet.rows_in_order():
             if fleet.is_node[row]:
                 nodes[NODE_STATE_NAMES[fleet.states[row]]] += 1
-        return Sample(
-            is_leader=self._ticker.has_lead,
+        return GaugeSample(
+            is_leader=self._ticker.is_active_leader,
             has_leader=bool(consensus.leader_id),
-            is_ready=not self.ready(),
+            is_ready=not self.not_ready_reason(),
             term=consensus.term,
             commit_index=consensus.commit_index,
             applied_index=consensus.applied_index,
@@ -141,24 +146,28 @@ class RunningReplica:
             stored_index=engine.stored_index,
             snapshot_index=engine.snapshot_index,
             store_backlog_blocks=engine.backlog,
-            submit_waiting_commands=self._submitter.waiting,
+            submit_waiting_commands=self._proposer.pending_commands,
             allocations_live=usage.allocations_live,
             requests_waiting=usage.requests_waiting,
             nodes=tuple(nodes.items()),
             kinds=usage.kinds,
             divergence_index=0 if diverged is None else diverged.index,
             agreed_index=self._digests.agreed_index,
-            differing=len(self._digests.differing),
+            differing=len(self._digests.diverged_peers),
             quotas_over=len(state.quotas.overruns),
             quotas_bursting=sum(burst.until_ms > 0 for burst in state.quotas.bursts.values()),
         )
 
-    async def hand_over(self) -> None:
+    async def transfer_leadership(self) -> None:
         """Transfer leadership, if held, so that clients need not wait for an election."""
-        if not self._consensus.others or not self._ticker.has_lead or self.failure is not None:
+        if (
+            not self._consensus.peer_ids
+            or not self._ticker.is_active_leader
+            or self.failure is not None
+        ):
             return
         try:
-            leader_id = await self._consensus.transfer("")
+            leader_id = await self._consensus.transfer_leadership("")
         except RaftallocError as error:
             log.info("leadership transfer failed", why=str(error))
         else:
@@ -166,16 +175,16 @@ class RunningReplica:
 
     def end_streams(self) -> None:
         """End all watch streams, which would otherwise block shutdown."""
-        self.backend.close()
+        self.dispatcher.close()
         self._watches.close()
 
-    def keep(self, opened: AsyncExitStack) -> None:
+    def adopt_resources(self, exit_stack: AsyncExitStack) -> None:
         """Take ownership of the resources that `close` releases."""
-        self._opened = opened
+        self._exit_stack = exit_stack
 
     async def close(self) -> None:
         """Stop Raft, flush the event store and unlock the data directory. Idempotent."""
-        await self._opened.aclose()
+        await self._exit_stack.aclose()
 
 
 async def open_replica(
@@ -193,7 +202,7 @@ async def open_replica(
     strict = os.environ.get(STRICT_OBSERVERS) == "1"
     failures: list[BaseException] = []
 
-    def failed(error: BaseException) -> None:
+    def record_failure(error: BaseException) -> None:
         failures.append(error)
         if replica is not None:
             replica.failure = replica.failure or error
@@ -202,7 +211,7 @@ async def open_replica(
 
     def escalate(error: Exception) -> None:
         if strict:
-            failed(error)
+            record_failure(error)
             raise error
 
     metrics = Metrics(
@@ -212,77 +221,83 @@ async def open_replica(
         escalate=escalate,
     )
     replica: RunningReplica | None = None
-    async with AsyncExitStack() as opening:
-        parts = await Opener(
-            config, replica_id, ports, metrics, failed, opening, installed_version()
+    async with AsyncExitStack() as exit_stack:
+        components = await ComponentBuilder(
+            config, replica_id, ports, metrics, record_failure, exit_stack, installed_version()
         ).open(directory)
-        backend = _backend(config, ports, parts, metrics, opening)
-        replica = RunningReplica(replica_id, parts, backend, metrics, ports.clock)
+        dispatcher = _build_dispatcher(config, ports, components, metrics, exit_stack)
+        replica = RunningReplica(replica_id, components, dispatcher, metrics, ports.clock)
         replica.failure = failures[0] if failures else None
-        metrics.observe(replica.sample)
-        replica.keep(opening.pop_all())
+        metrics.register_gauges(replica.sample)
+        replica.adopt_resources(exit_stack.pop_all())
     return replica
 
 
-def _backend(
-    config: Config, ports: Ports, parts: Parts, metrics: Metrics, opening: AsyncExitStack
-) -> Backend:
-    gate = Gate(
+def _build_dispatcher(
+    config: Config,
+    ports: Ports,
+    components: Components,
+    metrics: Metrics,
+    exit_stack: AsyncExitStack,
+) -> Dispatcher:
+    interceptor = CallInterceptor(
         metrics=metrics,
         clock=ports.clock,
         rng=ports.rng,
         calls_max=config.limits.concurrent_calls,
         call_seconds_max=config.timeouts.call_ms / 1000,
     )
-    forwarder = Forwarder(config.tls_files(parts.leadership.replica_id))
-    opening.push_async_callback(forwarder.close)
-    quarantine, consensus = parts.quarantine, parts.consensus
-    past = PastReads(parts.past, parts.clock)
-    rpcs = table(_servicers(config, ports, parts, past))
-    return Backend(
+    forwarder = Forwarder(config.tls_files(components.leadership.replica_id))
+    exit_stack.push_async_callback(forwarder.close)
+    quarantine, consensus = components.quarantine, components.consensus
+    historical = HistoricalReads(components.past_states, components.clock)
+    rpcs = build_rpc_table(_build_servicers(config, ports, components, historical))
+    return Dispatcher(
         rpcs=rpcs,
-        gate=gate,
-        leadership=parts.leadership,
+        interceptor=interceptor,
+        leadership=components.leadership,
         forwarder=forwarder,
-        closed=lambda: quarantine.reason or (REMOVED if consensus.is_removed else ""),
-        past=past,
+        closed_reason=lambda: quarantine.reason or (REMOVED if consensus.is_removed else ""),
+        historical=historical,
     )
 
 
-def _servicers(config: Config, ports: Ports, parts: Parts, past: PastReads) -> Mapping[str, object]:
+def _build_servicers(
+    config: Config, ports: Ports, components: Components, historical: HistoricalReads
+) -> Mapping[str, object]:
     """Create a servicer for each API service, keyed by service name."""
-    engine, writer = parts.engine, Writer(parts.submitter, parts.engine)
+    engine, writer = components.engine, Writer(components.proposer, components.engine)
     return {
         "Allocator": AllocatorServicer(
             engine=engine,
             writer=writer,
-            queries=parts.queries,
-            default_policy=preference_of(config.placement.policy),
-            past=past,
-            estimates=parts.estimates,
+            queries=components.queries,
+            default_policy=parse_default_policy(config.placement.policy),
+            historical=historical,
+            estimates=components.estimates,
             roles=Roles(config.roles.non_preemptible),
         ),
-        "Usage": UsageServicer(engine=engine, clock=parts.clock, past=past),
+        "Usage": UsageServicer(engine=engine, clock=components.clock, historical=historical),
         "Reservations": ReservationsServicer(engine=engine, writer=writer),
         "Fleet": FleetServicer(
             engine=engine,
             writer=writer,
-            ticker=parts.ticker,
+            ticker=components.ticker,
             heartbeat_timeout_ms=config.fleet.heartbeat_timeout_ms,
         ),
-        "Quotas": QuotasServicer(engine=engine, writer=writer, past=past),
-        "Queue": QueueServicer(engine=engine, writer=writer, estimates=parts.estimates),
-        "Events": EventsServicer(watches=parts.watches, queries=parts.queries),
+        "Quotas": QuotasServicer(engine=engine, writer=writer, historical=historical),
+        "Queue": QueueServicer(engine=engine, writer=writer, estimates=components.estimates),
+        "Events": EventsServicer(watches=components.watches, queries=components.queries),
         "Admin": AdminServicer(
             config=config,
             engine=engine,
-            store=parts.store,
-            consensus=parts.consensus,
-            leadership=parts.leadership,
-            gossip=parts.gossip,
+            store=components.store,
+            consensus=components.consensus,
+            leadership=components.leadership,
+            gossip=components.gossip,
             writer=writer,
             clock=ports.clock,
             version=installed_version(),
         ),
-        "Simulation": SimulationServicer(past=past),
+        "Simulation": SimulationServicer(historical=historical),
     }

@@ -22,14 +22,14 @@ import msgpack
 from raftalloc.api.v1.ledger_pb2 import ReportRequest
 from raftalloc.core.codec.entries import content_digest
 from raftalloc.server.convert.explain import explain_decision
-from raftalloc.server.convert.placement import Preference, preference_of
-from raftalloc.server.servicers.usage import Report
-from raftalloc.server.worker.read_only import StillReads
-from raftalloc.server.worker_errors import refusal_of
+from raftalloc.server.convert.placement import DefaultPolicy, parse_default_policy
+from raftalloc.server.servicers.usage import ReportBuilder
+from raftalloc.server.worker.read_only import ReadOnlyDispatcher
+from raftalloc.server.worker_errors import serialize_error
 from raftalloc.service.reads.forecast import forecast
-from raftalloc.service.reads.past_states import ANSWERED
-from raftalloc.service.reads.rewind import MissingBlocks, Rewound, SnapshotDirectory
-from raftalloc.storage.snapshots import Snapshots
+from raftalloc.service.reads.past_states import REPLY_OK
+from raftalloc.service.reads.rewind import MissingBlocks, SnapshotDirectory, StateCursor
+from raftalloc.storage.snapshots import SnapshotStore
 from raftalloc.system import SystemDisk, read_frame, write_frame
 
 if TYPE_CHECKING:
@@ -40,56 +40,56 @@ MEMORY_BYTES_MAX: Final = 8 << 30
 NICENESS: Final = 10
 
 
-class Reader:
+class QueryWorker:
     """Handles the replica's requests one at a time, starting from the empty state."""
 
-    def __init__(self, snapshots: SnapshotDirectory, *, default_policy: Preference) -> None:
-        self._rewound = Rewound(snapshots)
-        self._reads = StillReads(default_policy=default_policy)
-        self._report: Report | None = None
+    def __init__(self, snapshots: SnapshotDirectory, *, default_policy: DefaultPolicy) -> None:
+        self._replayer = StateCursor(snapshots)
+        self._reads = ReadOnlyDispatcher(default_policy=default_policy)
+        self._report: ReportBuilder | None = None
 
-    async def answer(self, method: str, arguments: Sequence[Any]) -> tuple[str, object]:
+    async def handle(self, method: str, arguments: Sequence[Any]) -> tuple[str, object]:
         """Run one request and return (status, result)."""
         try:
-            return ANSWERED, await self._answer(method, *arguments)
+            return REPLY_OK, await self._dispatch(method, *arguments)
         except MemoryError as error:
-            self._rewound.forget()
+            self._replayer.reset()
             return "MemoryError", (str(error), b"")
         except Exception as error:  # noqa: BLE001 - the boundary of the process: the other side raises it
-            return refusal_of(error)
+            return serialize_error(error)
 
-    async def _answer(self, method: str, *arguments: Any) -> object:
+    async def _dispatch(self, method: str, *arguments: Any) -> object:
         match method:
             case "rewind":
                 self._report = None  # Discard any abandoned report.
-                return self._rewound.rewind(*arguments)
+                return self._replayer.rewind(*arguments)
             case "fold":
                 return self._fold(*arguments)
             case "read":
-                self._reads.still.state = self._rewound.state
-                self._reads.still.chain = self._rewound.chain
-                return await self._reads.answer(*arguments)
+                self._reads.view.state = self._replayer.state
+                self._reads.view.chain = self._replayer.chain
+                return await self._reads.handle(*arguments)
             case "decision":
-                return explain_decision(self._rewound.fork(), *arguments)
+                return explain_decision(self._replayer.fork(), *arguments)
             case "forecast":
-                return msgpack.packb(forecast(self._rewound.state, *arguments).packed())
+                return msgpack.packb(forecast(self._replayer.state, *arguments).pack())
             case "report":
                 request = ReportRequest.FromString(*arguments)
-                self._report = Report(request, self._rewound.state)
+                self._report = ReportBuilder(request, self._replayer.state)
                 return b""
             case "close_report":
                 report, self._report = self._report, None
                 assert report is not None, "no report is in progress"
                 return report.close(*arguments).SerializeToString()
             case "digest":
-                return content_digest(self._rewound.state).encode()
+                return content_digest(self._replayer.state).encode()
             case _:
                 raise AssertionError(method)
 
     def _fold(self, blocks: Sequence[tuple[int, bytes]], until: int) -> int:
         """Replay blocks. Return 0, or the index of a block that does not follow the state."""
         try:
-            self._rewound.fold(blocks, until)
+            self._replayer.fold(blocks, until)
         except MissingBlocks as missing:
             return missing.index
         if self._report is not None:
@@ -102,24 +102,29 @@ def main() -> None:
     # The replica handles Ctrl-C and then closes the worker's input.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     os.nice(NICENESS)
-    _, most = resource.getrlimit(resource.RLIMIT_AS)
-    bound = MEMORY_BYTES_MAX if most == resource.RLIM_INFINITY else min(MEMORY_BYTES_MAX, most)
-    resource.setrlimit(resource.RLIMIT_AS, (bound, most))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_AS)
+    soft_limit = (
+        MEMORY_BYTES_MAX
+        if hard_limit == resource.RLIM_INFINITY
+        else min(MEMORY_BYTES_MAX, hard_limit)
+    )
+    resource.setrlimit(resource.RLIMIT_AS, (soft_limit, hard_limit))
     # Redirect stdout so that library output cannot corrupt the frames.
-    answers = os.dup(sys.stdout.fileno())
+    response_fd = os.dup(sys.stdout.fileno())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-    asyncio.run(_serve(sys.argv[1], sys.argv[2], sys.stdin.fileno(), answers))
+    asyncio.run(_serve(sys.argv[1], sys.argv[2], sys.stdin.fileno(), response_fd))
 
 
-async def _serve(path: str, policy: str, asked: int, answers: int) -> None:
+async def _serve(path: str, policy: str, request_fd: int, response_fd: int) -> None:
     """Serve requests sequentially. Blocking is safe because nothing else uses this loop."""
-    reader = Reader(
-        Snapshots(SystemDisk(), f"{path}/snapshots"), default_policy=preference_of(policy)
+    worker = QueryWorker(
+        SnapshotStore(SystemDisk(), f"{path}/snapshots"),
+        default_policy=parse_default_policy(policy),
     )
     try:
-        while (frame := read_frame(asked)) is not None:
+        while (frame := read_frame(request_fd)) is not None:
             method, arguments = msgpack.unpackb(frame)
-            write_frame(answers, msgpack.packb(await reader.answer(method, arguments)))
+            write_frame(response_fd, msgpack.packb(await worker.handle(method, arguments)))
     except BrokenPipeError:
         return  # The replica exited before reading the response.
 

@@ -12,7 +12,7 @@ from raftalloc.core.codec.entries import encode_state
 from raftalloc.core.state.root import State
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
-from raftalloc.server.rpc import Call, dated_table
+from raftalloc.server.rpc import Call, build_historical_rpc_table
 from raftalloc.server.servicers.allocator import AllocatorServicer
 from raftalloc.server.servicers.fleet import FleetServicer
 from raftalloc.server.servicers.queue import QueueServicer
@@ -20,20 +20,20 @@ from raftalloc.server.servicers.quotas import QuotasServicer
 from raftalloc.server.servicers.reservations import ReservationsServicer
 from raftalloc.server.servicers.usage import UsageServicer
 from raftalloc.server.servicers.writer import Writer
-from raftalloc.server.worker.state import StillState
+from raftalloc.server.worker.state import ReadOnlyState
 from raftalloc.server.worker.whatif import WhatIfServicer
-from raftalloc.service.reads.estimates import StillEstimates
+from raftalloc.service.reads.estimates import ReadOnlyEstimator
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from raftalloc.server.convert.placement import Preference
+    from raftalloc.server.convert.placement import DefaultPolicy
     from raftalloc.server.rpc import Rpc
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
-    from raftalloc.service.leader.proposer import Submitter
+    from raftalloc.service.leader.proposer import Proposer
     from raftalloc.service.leader.ticker import Ticker
-    from raftalloc.service.reads.history import Queries
+    from raftalloc.service.reads.history import HistoryQueries
 
 
 STATE_PART_BYTES: Final = 1 << 20
@@ -42,9 +42,9 @@ STATE_PART_BYTES: Final = 1 << 20
 class StateServicer:
     """Serves Admin/ReadState in chunks, caching the most recently encoded state."""
 
-    def __init__(self, still: StillState) -> None:
-        self._still = still
-        self._of: State | None = None
+    def __init__(self, view: ReadOnlyState) -> None:
+        self._view = view
+        self._cached_state: State | None = None
         self._index = -1
         self._data = b""
 
@@ -52,54 +52,56 @@ class StateServicer:
         self, request: admin_pb2.ReadStateRequest, call: Call
     ) -> admin_pb2.ReadStateResponse:
         """Return the chunk that starts at `offset`."""
-        requests.no_surplus(request)
-        offset = validation.identifier("offset", request.offset)
-        state = self._still.state
-        if state is not self._of or state.index != self._index:
-            self._of, self._index, self._data = state, state.index, encode_state(state)
+        requests.reject_unknown_fields(request)
+        offset = validation.optional_id("offset", request.offset)
+        state = self._view.state
+        if state is not self._cached_state or state.index != self._index:
+            self._cached_state, self._index, self._data = state, state.index, encode_state(state)
         return admin_pb2.ReadStateResponse(
             index=state.index,
             total_bytes=len(self._data),
             part=self._data[offset : offset + STATE_PART_BYTES],
-            chain_digest=self._still.chain.hex(),
+            chain_digest=self._view.chain.hex(),
         )
 
 
-class StillReads:
+class ReadOnlyDispatcher:
     """Serves the RPCs that support historical reads, using the state in `view`."""
 
-    def __init__(self, *, default_policy: Preference) -> None:
-        self.still = StillState()
-        self._rpcs: Mapping[str, Rpc] = dated_table(_servicers(self.still, default_policy))
+    def __init__(self, *, default_policy: DefaultPolicy) -> None:
+        self.view = ReadOnlyState()
+        self._rpcs: Mapping[str, Rpc] = build_historical_rpc_table(
+            _build_servicers(self.view, default_policy)
+        )
 
-    async def answer(self, path: str, data: bytes, principal: str, now_ms: int) -> bytes:
+    async def handle(self, path: str, data: bytes, principal: str, now_ms: int) -> bytes:
         """Run one serialized call, propagating errors. If `now_ms` is 0, use the state's time."""
-        self.still.clock_ms = now_ms
+        self.view.clock_ms = now_ms
         rpc = self._rpcs[path]
-        answer = await rpc.handler(rpc.request_type.FromString(data), Call(principal=principal))
-        return bytes(answer.SerializeToString())
+        response = await rpc.handler(rpc.request_type.FromString(data), Call(principal=principal))
+        return bytes(response.SerializeToString())
 
 
-def _servicers(still: StillState, default_policy: Preference) -> Mapping[str, object]:
+def _build_servicers(view: ReadOnlyState, default_policy: DefaultPolicy) -> Mapping[str, object]:
     # The casts are safe: read handlers use only the members that `ReadOnlyState` provides.
-    engine = cast("Engine", still)
-    writer = Writer(cast("Submitter", still), engine)
-    estimates = StillEstimates(lambda: still.state)
+    engine = cast("Engine", view)
+    writer = Writer(cast("Proposer", view), engine)
+    estimates = ReadOnlyEstimator(lambda: view.state)
     return {
-        "Admin": StateServicer(still),
+        "Admin": StateServicer(view),
         "Allocator": AllocatorServicer(
             engine=engine,
             writer=writer,
-            queries=cast("Queries", still),
+            queries=cast("HistoryQueries", view),
             default_policy=default_policy,
             estimates=estimates,
         ),
-        "Usage": UsageServicer(engine=engine, clock=cast("ClusterClock", still)),
+        "Usage": UsageServicer(engine=engine, clock=cast("ClusterClock", view)),
         "Reservations": ReservationsServicer(engine=engine, writer=writer),
         "Fleet": FleetServicer(
-            engine=engine, writer=writer, ticker=cast("Ticker", still), heartbeat_timeout_ms=0
+            engine=engine, writer=writer, ticker=cast("Ticker", view), heartbeat_timeout_ms=0
         ),
         "Quotas": QuotasServicer(engine=engine, writer=writer),
         "Queue": QueueServicer(engine=engine, writer=writer, estimates=estimates),
-        "Simulation": WhatIfServicer(still, default_policy=default_policy),
+        "Simulation": WhatIfServicer(view, default_policy=default_policy),
     }

@@ -12,11 +12,11 @@ from raftalloc.core.state.root import State
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.core.model.commands import Asked
-    from raftalloc.core.model.records import Allocation, Waiting
+    from raftalloc.core.model.commands import CommandEnvelope
+    from raftalloc.core.model.records import Allocation, PendingRequestView
 
 
-class StillState:
+class ReadOnlyState:
     """Stands in for the engine, cluster clock, history queries and proposer.
 
     It is passed through casts, so its member names must match those classes.
@@ -36,16 +36,18 @@ class StillState:
         """Return the state's time, or the cluster time when reading the current state."""
         return max(self.state.now_ms, self.clock_ms)
 
-    async def find(self, number: int) -> Allocation | Waiting | None:
+    async def find(self, subject_id: int) -> Allocation | PendingRequestView | None:
         """Look up a live allocation or pending request."""
-        return views.allocation(self.state, number) or views.waiting(self.state, number)
+        return views.allocation(self.state, subject_id) or views.pending_request(
+            self.state, subject_id
+        )
 
-    async def unknown(self, field: str, number: int) -> Rejection:
+    async def reject_unknown_id(self, field: str, subject_id: int) -> Rejection:
         """Build the rejection for an id that is not in the state."""
-        return Rejection(UNKNOWN_ALLOCATION, field, str(number))
+        return Rejection(UNKNOWN_ALLOCATION, field, str(subject_id))
 
-    async def decision_of(self, number: int) -> None:
+    async def find_decision(self, subject_id: int) -> None:
         """Return None: finding a past decision needs the event log."""
 
-    async def submit(self, asked: Sequence[Asked]) -> None:
-        raise AssertionError(f"cannot submit {len(asked)} commands to a read-only state")
+    async def submit(self, envelopes: Sequence[CommandEnvelope]) -> None:
+        raise AssertionError(f"cannot submit {len(envelopes)} commands to a read-only state")

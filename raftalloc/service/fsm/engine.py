@@ -21,18 +21,18 @@ import numpy as np
 
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
-from raftalloc.core.encoding.results import Answers, Outcomes
+from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
 from raftalloc.core.model.commands import Renew, Resize
-from raftalloc.core.model.events import EntrySkipped, Happened
+from raftalloc.core.model.events import EntrySkipped, EventRecord
 from raftalloc.core.model.records import DONE, GRANTED
-from raftalloc.core.query.allocation_columns import NONE_HELD, Grants
+from raftalloc.core.query.allocation_columns import EMPTY_ALLOCATIONS, Grants
 from raftalloc.core.state.root import NewerRules, State
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
-from raftalloc.service.fsm.event_log import Gaps, History
-from raftalloc.service.fsm.indexing import keys_of
+from raftalloc.service.fsm.event_log import ContiguousHistory, Gaps
+from raftalloc.service.fsm.indexing import build_index_keys
 from raftalloc.service.fsm.recovery import Manifest, recover
-from raftalloc.service.fsm.replay import Tail, any_batch
-from raftalloc.service.fsm.snapshotter import UNHURRIED, Pace, Recorder
+from raftalloc.service.fsm.replay import ReplayCost, any_batch
+from raftalloc.service.fsm.snapshotter import DEFAULT_PACING, Pacing, Snapshotter
 from raftalloc.telemetry.logs import get_logger
 from raftalloc.telemetry.observers import ObserverGuard
 
@@ -40,19 +40,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from raftalloc.core.columnar.columns import Column
-    from raftalloc.core.model.commands import Asked, Command, Entry
+    from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
     from raftalloc.core.model.records import Outcome
-    from raftalloc.ports import Clock, EventStore, Image
+    from raftalloc.ports import Clock, EventStore, RaftSnapshot
     from raftalloc.service.fsm.retention import Retention
-    from raftalloc.service.fsm.snapshotter import Recorded
+    from raftalloc.service.fsm.snapshotter import SerializedState
 
 logger = get_logger(__name__)
 
 BACKLOG_BLOCKS_MAX: Final = 4096
 BACKLOG_BYTES_MAX: Final = 64 << 20
-NOBODY: Final = range(0)
-_NONE: Final = np.zeros(0, np.int64)
-NOTHING: Final = Grants(NONE_HELD, _NONE, _NONE)
+NO_IDS: Final = range(0)
+_EMPTY_COLUMN: Final = np.zeros(0, np.int64)
+NO_GRANTS: Final = Grants(EMPTY_ALLOCATIONS, _EMPTY_COLUMN, _EMPTY_COLUMN)
 
 
 class EntryFailed(ReplicaFailed):
@@ -67,7 +67,7 @@ class EntryFailed(ReplicaFailed):
 
 
 @dataclass(frozen=True, slots=True)
-class Decided:
+class AppliedEntry:
     """The result of applying one log entry.
 
     `commands` and `outcomes` are parallel. `granted[i]` holds the allocations that outcome i
@@ -77,21 +77,21 @@ class Decided:
     index: int
     at_ms: int
     proposer: str
-    asked: Sequence[Asked]
-    happened: Sequence[Happened]
+    commands: Sequence[CommandEnvelope]
+    events: Sequence[EventRecord]
     outcomes: Sequence[Outcome]
     granted: Grants
 
 
 @dataclass(frozen=True, slots=True)
-class _Block:
+class _PendingBlock:
     index: int
     data: bytes
     keys: list[str]
 
 
 @dataclass(frozen=True, slots=True)
-class _Snapshot:
+class _PendingSnapshot:
     index: int
     state: bytes
     manifest: bytes
@@ -113,7 +113,7 @@ class Engine:
         on_fatal: Callable[[BaseException], None],
         retention: Retention | None = None,
         backlog_blocks: int = BACKLOG_BLOCKS_MAX,
-        pace: Pace = UNHURRIED,
+        pace: Pacing = DEFAULT_PACING,
         guard: ObserverGuard | None = None,
     ) -> None:
         """Create an engine with an empty state.
@@ -130,9 +130,9 @@ class Engine:
         self.snapshot_index = 0
         """Index of the newest snapshot, or 0 if there is none."""
         self.gaps = Gaps(store)
-        self.history = History(store, self.gaps)
+        self.history = ContiguousHistory(store, self.gaps)
         """Gap-free view of the event store, for reads."""
-        self.installed: Image | None = None
+        self.installed_snapshot: RaftSnapshot | None = None
         """Metadata of the recovered snapshot, if it came from another replica."""
         self.expects_batches = False
         """Whether recent entries include a batch, so that catch-up probably will too."""
@@ -148,17 +148,17 @@ class Engine:
         self._retention = retention
         self._backlog_blocks = backlog_blocks
         self._unconfirmed: dict[int, bytes] = {}
-        self._queue: deque[_Block | _Snapshot] = deque()
+        self._queue: deque[_PendingBlock | _PendingSnapshot] = deque()
         self._queue_bytes = 0
         self._queued = asyncio.Event()
         self._progress = asyncio.Event()
-        self._subscribers: list[Callable[[Decided], None]] = []
-        self._jump_subscribers: list[Callable[[], None]] = []
+        self._subscribers: list[Callable[[AppliedEntry], None]] = []
+        self._install_subscribers: list[Callable[[], None]] = []
         self._drainer: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
-        self._recorder = Recorder(clock, failed=self.fail, pace=pace)
-        self._unwritten: list[asyncio.Future[tuple[str, int]]] = []
-        self._tail = Tail()
+        self._snapshotter = Snapshotter(clock, on_error=self.fail, pace=pace)
+        self._pending_snapshots: list[asyncio.Future[tuple[str, int]]] = []
+        self._replay_cost = ReplayCost()
 
     @property
     def index(self) -> int:
@@ -171,7 +171,7 @@ class Engine:
         return len(self._queue)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the write backlog is within its limits."""
         return len(self._queue) <= self._backlog_blocks and self._queue_bytes <= BACKLOG_BYTES_MAX
 
@@ -181,24 +181,24 @@ class Engine:
         Raises `DataDirectoryError` if the store is corrupt.
         """
         assert self._drainer is None, "recovered twice"
-        found = await recover(self._store, self.gaps, self._cluster_id)
-        self.state, self.chain = found.state, found.chain
-        self.installed = found.installed
-        self.stored_index = found.state.index
-        self.snapshot_index = found.snapshot_index
-        self._snapshot_due_index = self._due_after(found.snapshot_index)
-        self._tail = found.tail
-        self._unconfirmed = dict(found.entries)
-        self.expects_batches = any_batch(entry for _, entry in reversed(found.entries))
+        recovered = await recover(self._store, self.gaps, self._cluster_id)
+        self.state, self.chain = recovered.state, recovered.chain
+        self.installed_snapshot = recovered.installed_snapshot
+        self.stored_index = recovered.state.index
+        self.snapshot_index = recovered.snapshot_index
+        self._snapshot_due_index = self._next_snapshot_index(recovered.snapshot_index)
+        self._replay_cost = recovered.replay_cost
+        self._unconfirmed = dict(recovered.entries)
+        self.expects_batches = any_batch(entry for _, entry in reversed(recovered.entries))
         self._drainer = asyncio.create_task(self._drain(), name="event-store-drain")
-        logger.info("recovered", index=self.index, snapshot_index=found.snapshot_index)
+        logger.info("recovered", index=self.index, snapshot_index=recovered.snapshot_index)
 
-    def apply(self, index: int, data: bytes) -> Decided | None:
+    def apply(self, index: int, data: bytes) -> AppliedEntry | None:
         """Apply a committed entry, or return None if it is already stored. Errors are fatal."""
         if index <= self.state.index:
             self._confirm(index, data)
             return None
-        self._refuse_unconfirmed(index)
+        self._check_all_confirmed(index)
         try:
             entry = entries.decode_entry(data)
         except ValueError as error:
@@ -214,43 +214,43 @@ class Engine:
             ) from error
         except Exception as error:
             raise EntryFailed(index, error) from error
-        self._tail.add(applied)
-        self._keep(index, entry.at_ms, data, applied.happened)
-        decided = Decided(
+        self._replay_cost.add(applied)
+        self._queue_block(index, entry.at_ms, data, applied.events)
+        applied_entry = AppliedEntry(
             index=index,
             at_ms=entry.at_ms,
             proposer=entry.proposer,
-            asked=entry.asked,
-            happened=applied.happened,
+            commands=entry.envelopes,
+            events=applied.events,
             outcomes=applied.outcomes,
-            granted=self._granted(entry, applied.outcomes),
+            granted=self._collect_grants(entry, applied.outcomes),
         )
         for subscriber in self._subscribers:
-            subscriber(decided)
-        return decided
+            subscriber(applied_entry)
+        return applied_entry
 
-    def skip(self, index: int, data: bytes) -> Decided | None:
+    def skip(self, index: int, data: bytes) -> AppliedEntry | None:
         """Skip a committed entry, recording the same `EntrySkipped` event on every replica."""
         if index <= self.state.index:
             self._confirm(index, data)
             return None
-        self._refuse_unconfirmed(index)
+        self._check_all_confirmed(index)
         now_ms = self.state.now_ms
         digest = blake2b(data, digest_size=16).hexdigest()
-        happened = (Happened(EntrySkipped(digest), machine.SETTLED),)
-        machine.fold(self.state, happened, index=index, at_ms=now_ms)
-        self._keep(index, now_ms, data, happened)
+        event_records = (EventRecord(EntrySkipped(digest), machine.SETTLED),)
+        machine.fold(self.state, event_records, index=index, at_ms=now_ms)
+        self._queue_block(index, now_ms, data, event_records)
         logger.warning("skipped log entry", index=index, digest=digest)
-        decided = Decided(index, now_ms, "", (), happened, (), NOTHING)
+        applied_entry = AppliedEntry(index, now_ms, "", (), event_records, (), NO_GRANTS)
         for subscriber in self._subscribers:
-            subscriber(decided)
-        return decided
+            subscriber(applied_entry)
+        return applied_entry
 
-    def observe(self, name: str, callback: Callable[[Decided], None]) -> Callable[[], None]:
+    def observe(self, name: str, callback: Callable[[AppliedEntry], None]) -> Callable[[], None]:
         """Subscribe an observer. Its errors go to `guard` under `name`, and it stays subscribed."""
         return self.subscribe(self.guard.wrap(name, callback))
 
-    def subscribe(self, callback: Callable[[Decided], None]) -> Callable[[], None]:
+    def subscribe(self, callback: Callable[[AppliedEntry], None]) -> Callable[[], None]:
         """Call `callback` synchronously after each entry, and return a function that unsubscribes.
 
         An exception stops the replica. Use `observe` unless correctness depends on the callback, as it does for
@@ -259,40 +259,43 @@ class Engine:
         self._subscribers.append(callback)
         return lambda: self._subscribers.remove(callback)
 
-    def on_jump(self, callback: Callable[[], None]) -> None:
+    def on_snapshot_install(self, callback: Callable[[], None]) -> None:
         """Register a callback for when a peer's snapshot replaces the state, bypassing entries."""
-        self._jump_subscribers.append(callback)
+        self._install_subscribers.append(callback)
 
-    def begin(self, first_index: int) -> None:
+    def set_log_start(self, first_index: int) -> None:
         """Stop expecting Raft to redeliver entries below `first_index`."""
         self._unconfirmed = {
             index: data for index, data in self._unconfirmed.items() if index >= first_index
         }
 
-    def adopt(self, state: State, chain: bytes) -> None:
+    def install_state(self, state: State, chain: bytes) -> None:
         """Replace the state with a peer's snapshot.
 
         The snapshot and its history gap must already be durable, and no blocks may be queued.
         """
         assert self._failure is not None or not any(
-            isinstance(item, _Block) for item in self._queue
+            isinstance(item, _PendingBlock) for item in self._queue
         ), "unwritten blocks are still queued"
         self.state, self.chain = state, chain
         self.stored_index = self.snapshot_index = state.index
-        self._snapshot_due_index, self._tail = self._due_after(state.index), Tail()
+        self._snapshot_due_index, self._replay_cost = (
+            self._next_snapshot_index(state.index),
+            ReplayCost(),
+        )
         self._unconfirmed.clear()
         logger.info("installed snapshot from another replica", index=state.index)
-        for subscriber in self._jump_subscribers:
+        for subscriber in self._install_subscribers:
             subscriber()
 
-    async def stored(self, index: int) -> None:
+    async def wait_stored(self, index: int) -> None:
         """Wait until every block up to `index` is stored. Raises `ReplicaFailed`."""
         while self.stored_index < index:
             await self._wait_for_progress()
 
-    async def room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Wait until the write backlog is within its limits. Raises `ReplicaFailed`."""
-        while not self.has_room:
+        while not self.has_capacity:
             await self._wait_for_progress()
 
     async def snapshot(self) -> tuple[int, str, int]:
@@ -301,9 +304,9 @@ class Engine:
         path, size = await self._queue_snapshot()
         return index, path, size
 
-    def record(self, hear: Callable[[Recorded], None]) -> None:
+    def serialize_state(self, callback: Callable[[SerializedState], None]) -> None:
         """Serialize the current state and pass it to `callback`, immediately or later."""
-        self._recorder.record(self.state, hear)
+        self._snapshotter.serialize(self.state, callback)
 
     def digests(self) -> tuple[int, str, str]:
         """Return a consistent (index, hex chain digest, hex content digest). Costs O(state)."""
@@ -314,7 +317,7 @@ class Engine:
         drainer, self._drainer = self._drainer, None
         if drainer is None:
             return
-        self._recorder.finish()
+        self._snapshotter.finish()
         while self._queue and self._failure is None:
             await self._wait_for_progress()
         drainer.cancel()
@@ -322,14 +325,14 @@ class Engine:
 
     def _confirm(self, index: int, data: bytes) -> None:
         """Check that a redelivered entry matches the stored copy."""
-        known = self._unconfirmed.pop(index, None)
-        if known is not None and known != data:
+        stored_entry = self._unconfirmed.pop(index, None)
+        if stored_entry is not None and stored_entry != data:
             raise DataDirectoryError(
                 f"index {index}: the journal and the event store hold different entries; "
                 "one of them does not belong to this replica"
             )
 
-    def _refuse_unconfirmed(self, index: int) -> None:
+    def _check_all_confirmed(self, index: int) -> None:
         """Check that Raft redelivered all recent stored entries before this new one."""
         if self._unconfirmed:
             missing = min(self._unconfirmed)
@@ -338,50 +341,59 @@ class Engine:
                 "the journal has lost entries"
             )
 
-    def _keep(self, index: int, at_ms: int, data: bytes, happened: Sequence[Happened]) -> None:
+    def _queue_block(
+        self, index: int, at_ms: int, data: bytes, event_records: Sequence[EventRecord]
+    ) -> None:
         """Extend the hash chain and queue the entry's block, plus a snapshot if one is due."""
-        events = entries.encode_events(happened)
+        events = entries.encode_events(event_records)
         self.chain = entries.next_chain(self.chain, index, data, events)
         block = entries.encode_block(entries.Block(index, at_ms, data, events, self.chain))
-        self._queue.append(_Block(index, block, keys_of(happened)))
+        self._queue.append(_PendingBlock(index, block, build_index_keys(event_records)))
         self._queue_bytes += len(block)
         self._queued.set()
-        is_long = not self._unwritten and self._tail.is_long(self.state.live_count())
-        if index >= self._snapshot_due_index or is_long:
+        replay_too_slow = not self._pending_snapshots and self._replay_cost.needs_snapshot(
+            self.state.live_count()
+        )
+        if index >= self._snapshot_due_index or replay_too_slow:
             self._queue_snapshot()
 
-    def _due_after(self, index: int) -> int:
+    def _next_snapshot_index(self, index: int) -> int:
         """Return the next snapshot index, aligned across replicas like content checkpoints."""
         return (index // self._snapshot_entries + 1) * self._snapshot_entries
 
     def _queue_snapshot(self) -> asyncio.Future[tuple[str, int]]:
         """Serialize the current state and queue it for writing after all earlier blocks."""
         self._raise_if_failed()
-        self._snapshot_due_index, self._tail = self._due_after(self.index), Tail()
+        self._snapshot_due_index, self._replay_cost = (
+            self._next_snapshot_index(self.index),
+            ReplayCost(),
+        )
         chain = self.chain
         written: asyncio.Future[tuple[str, int]] = asyncio.get_running_loop().create_future()
-        self._unwritten.append(written)
+        self._pending_snapshots.append(written)
 
-        def queue(recorded: Recorded) -> None:
-            manifest = Manifest.of(
+        def queue(serialized: SerializedState) -> None:
+            manifest = Manifest.create(
                 cluster_id=self._cluster_id,
-                index=recorded.index,
+                index=serialized.index,
                 chain=chain,
-                state_digest=recorded.digest,
+                state_digest=serialized.digest,
             )
             self._queue.append(
-                _Snapshot(recorded.index, recorded.state, manifest.encode(), chain, written)
+                _PendingSnapshot(
+                    serialized.index, serialized.state, manifest.encode(), chain, written
+                )
             )
             self._queued.set()
 
-        self.record(queue)
+        self.serialize_state(queue)
         return written
 
-    def _granted(self, entry: Entry, outcomes: Sequence[Outcome]) -> Grants:
+    def _collect_grants(self, entry: Entry, outcomes: Sequence[Outcome]) -> Grants:
         """Collect allocations for the response. Only the proposing replica has waiting callers."""
         if entry.proposer != self._replica_id:
-            return NOTHING
-        return Grants.of(self.state, spoken_of_all(entry.asked, outcomes))
+            return NO_GRANTS
+        return Grants.capture(self.state, affected_ids_by_outcome(entry.envelopes, outcomes))
 
     async def _drain(self) -> None:
         """Write queued blocks and snapshots to the store in order."""
@@ -390,45 +402,45 @@ class Engine:
                 while self._queue:
                     await self._store_next(self._queue[0])
                     self._queue.popleft()
-                    self._made_progress()
+                    self._notify_progress()
                 self._queued.clear()
                 await self._queued.wait()
         except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self.fail(error)
 
-    async def _store_next(self, item: _Block | _Snapshot) -> None:
-        if isinstance(item, _Block):
+    async def _store_next(self, item: _PendingBlock | _PendingSnapshot) -> None:
+        if isinstance(item, _PendingBlock):
             await self._store.append(item.index, item.data, item.keys)
             self.stored_index = item.index
             self._queue_bytes -= len(item.data)
             return
         written = await self._store.save_snapshot(item.index, item.state, item.manifest)
-        await self._verify(item)
+        await self._verify_snapshot(item)
         self.snapshot_index = max(self.snapshot_index, item.index)
         self.on_durable(item.index)
-        self._unwritten.remove(item.written)
+        self._pending_snapshots.remove(item.written)
         if not item.written.done():
             item.written.set_result(written)
         if self._retention is not None:
-            await self._retention.forget(self.state.now_ms)
+            await self._retention.prune(self.state.now_ms)
         logger.info("snapshot written", index=item.index, path=written[0], bytes=written[1])
 
-    async def _verify(self, item: _Snapshot) -> None:
+    async def _verify_snapshot(self, item: _PendingSnapshot) -> None:
         """Verify that the snapshot and its last block are stored before the log is compacted."""
-        found = await self._store.read(item.index, 1)
-        has_block = bool(found) and found[0][0] == item.index
-        is_whole = item.index in await self._store.snapshots()
+        blocks = await self._store.read(item.index, 1)
+        has_block = bool(blocks) and blocks[0][0] == item.index
+        has_snapshot = item.index in await self._store.snapshots()
         # The last block of a peer's snapshot may not have been fetched yet.
-        if has_block and entries.decode_block(found[0][1]).chain != item.chain:
+        if has_block and entries.decode_block(blocks[0][1]).chain != item.chain:
             raise DataDirectoryError(
                 f"the stored block at index {item.index} does not match the snapshot"
             )
-        if not is_whole or (not has_block and item.index >= self.gaps.floor and item.index > 0):
+        if not has_snapshot or (not has_block and item.index >= self.gaps.floor and item.index > 0):
             raise DataDirectoryError(
                 f"the snapshot at index {item.index} was not stored completely"
             )
 
-    def _made_progress(self) -> None:
+    def _notify_progress(self) -> None:
         self._progress.set()
         self._progress = asyncio.Event()
 
@@ -443,12 +455,12 @@ class Engine:
             return
         self._failure = error
         logger.error("stopping replica after a fatal error", error=str(error), exc_info=error)
-        self._recorder.give_up()
-        for written in self._unwritten:
+        self._snapshotter.abort()
+        for written in self._pending_snapshots:
             if not written.done():
                 written.set_exception(ReplicaFailed(f"the replica has stopped: {error}"))
                 written.exception()  # Mark it retrieved: there may be no waiter.
-        self._made_progress()
+        self._notify_progress()
         self._on_fatal(error)
 
     def _raise_if_failed(self) -> None:
@@ -456,26 +468,31 @@ class Engine:
             raise ReplicaFailed(f"the replica has stopped: {self._failure}") from self._failure
 
 
-def spoken_of(command: Command, outcome: Outcome) -> range:
+def affected_ids(command: Command, outcome: Outcome) -> range:
     """Return the ids of the allocations an outcome refers to, whether active or ended."""
     if outcome.status == GRANTED:
         return range(outcome.subject, outcome.subject + outcome.count)
     if outcome.status == DONE and isinstance(command, Renew | Resize):
         return range(outcome.subject, outcome.subject + 1)
-    return NOBODY
+    return NO_IDS
 
 
-def spoken_of_all(
-    asked: Sequence[Asked], outcomes: Sequence[Outcome]
+def affected_ids_by_outcome(
+    commands: Sequence[CommandEnvelope], outcomes: Sequence[Outcome]
 ) -> list[Column | Sequence[range]]:
     """Return `affected_ids` for every outcome, without materializing columnar outcomes."""
-    found: list[Column | Sequence[range]] = []
+    ids: list[Column | Sequence[range]] = []
     row = 0
     for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):
-        if isinstance(part, Answers):
-            found.append(part.spoken_of)
+        if isinstance(part, OutcomeColumns):
+            ids.append(part.allocation_ids)
             row += len(part.status)
         else:
-            found.append([spoken_of(asked[row + at].command, each) for at, each in enumerate(part)])
+            ids.append(
+                [
+                    affected_ids(commands[row + offset].command, outcome)
+                    for offset, outcome in enumerate(part)
+                ]
+            )
             row += len(part)
-    return found
+    return ids

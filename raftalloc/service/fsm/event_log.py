@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 INDEX_MAX: Final = (1 << 63) - 1
 
 
-class History:
+class ContiguousHistory:
     """A `ports.EventReader` that exposes only the blocks after the newest gap."""
 
     def __init__(self, store: EventStore, gaps: Gaps) -> None:
@@ -30,16 +30,16 @@ class History:
 
     async def read(self, from_index: int, limit: int) -> list[tuple[int, bytes]]:
         """Return up to `limit` blocks starting at `from_index`, in order."""
-        found = await self._store.read(max(from_index, self._gaps.floor), limit)
+        blocks = await self._store.read(max(from_index, self._gaps.floor), limit)
         # Check again: a snapshot may have been installed during the read.
         floor = self._gaps.floor
-        return [(index, block) for index, block in found if index >= floor]
+        return [(index, block) for index, block in blocks if index >= floor]
 
     async def find(self, key: str, before_index: int, limit: int) -> list[tuple[int, bytes]]:
         """Return blocks indexed under `key` below `before_index`, newest first."""
-        found = await self._store.find(key, before_index, limit)
+        blocks = await self._store.find(key, before_index, limit)
         floor = self._gaps.floor
-        return [(index, block) for index, block in found if index >= floor]
+        return [(index, block) for index, block in blocks if index >= floor]
 
     async def bounds(self) -> tuple[int, int]:
         """Return the lowest and highest readable index, or (0, 0) if there is none."""
@@ -62,10 +62,10 @@ class Gap:
     `is_lost` means that no replica has the blocks. Fields are stored by position.
     """
 
-    above: int
-    above_chain: bytes
-    below: int
-    below_chain: bytes
+    after: int
+    after_chain: bytes
+    until: int
+    until_chain: bytes
     is_lost: bool = False
 
 
@@ -75,77 +75,82 @@ class Gaps:
     def __init__(self, store: EventStore) -> None:
         self._store = store
         self._gaps: tuple[Gap, ...] = ()
-        self._writing = asyncio.Lock()
-        self._unkept = 0
+        self._write_lock = asyncio.Lock()
+        self._pending_snapshot_index = 0
         self.changed = asyncio.Event()
         """Set when a gap may be ready for repair."""
 
     async def load(self) -> None:
         """Load the gap list from the store."""
-        noted = await self._store.note()
-        rows = msgpack.unpackb(noted) if noted else []
+        encoded = await self._store.note()
+        rows = msgpack.unpackb(encoded) if encoded else []
         self._gaps = tuple(Gap(*row) for row in rows)
         self.changed.set()
 
     @property
     def floor(self) -> int:
         """First index after the newest gap, or 0 if there are no gaps."""
-        return self._gaps[-1].below + 1 if self._gaps else 0
+        return self._gaps[-1].until + 1 if self._gaps else 0
 
     @property
-    def wanted(self) -> Gap | None:
+    def next_to_repair(self) -> Gap | None:
         """The newest gap that is not permanently lost."""
         return next((gap for gap in reversed(self._gaps) if not gap.is_lost), None)
 
     @property
-    def may_fill(self) -> bool:
+    def can_repair(self) -> bool:
         """Whether the snapshot at the end of `next_to_repair` is durable.
 
         Until then, recovery would mistake fetched blocks for locally applied entries beyond the end
         of the Raft log.
         """
-        return self.wanted is not None and self.wanted.below != self._unkept
+        return (
+            self.next_to_repair is not None
+            and self.next_to_repair.until != self._pending_snapshot_index
+        )
 
-    def lacks(self, index: int) -> bool:
+    def is_missing_after(self, index: int) -> bool:
         """Return whether the block after `index` is in a gap."""
-        return any(gap.above <= index < gap.below for gap in self._gaps)
+        return any(gap.after <= index < gap.until for gap in self._gaps)
 
-    def limit(self, snapshot_index: int) -> int:
+    def replay_limit(self, snapshot_index: int) -> int:
         """Return the last index that can be replayed from a snapshot without crossing a gap."""
-        beyond = [gap.above for gap in self._gaps if gap.below > snapshot_index]
-        return min(beyond, default=INDEX_MAX)
+        starts = [gap.after for gap in self._gaps if gap.until > snapshot_index]
+        return min(starts, default=INDEX_MAX)
 
-    async def add(self, above: int, above_chain: bytes, below: int, below_chain: bytes) -> None:
+    async def add(self, after: int, after_chain: bytes, until: int, until_chain: bytes) -> None:
         """Durably record that a snapshot at `until` will replace the state at `after`.
 
         Call `mark_snapshot_durable` once the snapshot is saved.
         """
-        async with self._writing:
-            self._unkept = below
-            gaps = _cut(self._gaps, above, above_chain)
-            await self._write((*gaps, Gap(above, above_chain, below, below_chain)))
+        async with self._write_lock:
+            self._pending_snapshot_index = until
+            gaps = _truncate(self._gaps, after, after_chain)
+            await self._write((*gaps, Gap(after, after_chain, until, until_chain)))
 
-    def kept(self) -> None:
+    def mark_snapshot_durable(self) -> None:
         """Allow repair of the most recently added gap."""
-        self._unkept = 0
+        self._pending_snapshot_index = 0
         self.changed.set()
 
-    async def cut(self, index: int, chain: bytes) -> None:
+    async def truncate(self, index: int, chain: bytes) -> None:
         """Discard gaps above `index` when their snapshot and later blocks do not exist."""
-        async with self._writing:
-            await self._write(_cut(self._gaps, index, chain))
+        async with self._write_lock:
+            await self._write(_truncate(self._gaps, index, chain))
 
     async def fill(
-        self, gap: Gap, rest: Sequence[Gap], blocks: Sequence[tuple[int, bytes, Sequence[str]]]
+        self, gap: Gap, remaining: Sequence[Gap], blocks: Sequence[tuple[int, bytes, Sequence[str]]]
     ) -> None:
         """Store (index, block, keys) rows and replace `gap` with `remaining`.
 
         Does nothing if `gap` has changed in the meantime.
         """
-        async with self._writing:
+        async with self._write_lock:
             if gap in self._gaps:
-                at = self._gaps.index(gap)
-                await self._write((*self._gaps[:at], *rest, *self._gaps[at + 1 :]), blocks)
+                position = self._gaps.index(gap)
+                await self._write(
+                    (*self._gaps[:position], *remaining, *self._gaps[position + 1 :]), blocks
+                )
 
     async def _write(
         self,
@@ -157,12 +162,12 @@ class Gaps:
         self._gaps = tuple(gaps)
 
 
-def _cut(gaps: Sequence[Gap], index: int, chain: bytes) -> tuple[Gap, ...]:
+def _truncate(gaps: Sequence[Gap], index: int, chain: bytes) -> tuple[Gap, ...]:
     """Return the parts of `gaps` at or below `index`."""
     kept = []
     for gap in gaps:
-        if gap.below <= index:
+        if gap.until <= index:
             kept.append(gap)
-        elif gap.above < index:
-            kept.append(Gap(gap.above, gap.above_chain, index, chain, gap.is_lost))
+        elif gap.after < index:
+            kept.append(Gap(gap.after, gap.after_chain, index, chain, gap.is_lost))
     return tuple(kept)

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
 import numpy as np
 
-from raftalloc.core.columnar.unique import distinct, each_once
-from raftalloc.core.encoding.fields import picked
-from raftalloc.core.encoding.results import Happenings
+from raftalloc.core.columnar.unique import distinct, distinct_values
+from raftalloc.core.encoding.fields import select_strings
+from raftalloc.core.encoding.results import EventColumns
 from raftalloc.core.model.events import (
     Event,
     NodeMeasured,
@@ -33,23 +33,23 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from raftalloc.core.columnar.columns import Column
-    from raftalloc.core.encoding.blocks import Rows
-    from raftalloc.core.model.events import Happened
+    from raftalloc.core.encoding.blocks import MixedRecords
+    from raftalloc.core.model.events import EventRecord
     from raftalloc.ports import EventReader
 
 SPAN: Final = 256
-MANY: Final = 16
+SPAN_IDS_MIN: Final = 16
 """Minimum ids from one span in a block to use a span key. Fewer ids get individual keys."""
 
 _SUBJECT_FIELDS: Final = ("allocation_id", "request_id", "reservation_id", "session")
-SUBJECTS: Final[dict[type[Any], str]] = {
+SUBJECT_FIELD_BY_TYPE: Final[dict[type[Any], str]] = {
     kind: next((name for name in _SUBJECT_FIELDS if hasattr(kind, name)), "")
     for kind in get_args(Event)
 }
 """Name of each event type's subject id field, or "" if it has none."""
 
 
-class About(NamedTuple):
+class EventAttributes(NamedTuple):
     """The filterable attributes of an event. Absent ids are 0 or empty."""
 
     type: str
@@ -59,10 +59,10 @@ class About(NamedTuple):
     node_id: str
 
 
-def about(event: Event) -> About:
+def event_attributes(event: Event) -> EventAttributes:
     """Extract the attributes that event filters match on."""
-    name = SUBJECTS[type(event)]
-    return About(
+    name = SUBJECT_FIELD_BY_TYPE[type(event)]
+    return EventAttributes(
         type(event).__name__,
         getattr(event, name) if name else 0,
         getattr(event, "agent_id", ""),
@@ -110,61 +110,63 @@ def node_key(node_id: str) -> str:
     return f"node/{node_id}"
 
 
-def keys_of(happened: Iterable[Happened]) -> list[str]:
+def build_index_keys(events: Iterable[EventRecord]) -> list[str]:
     """Return the sorted, unique index keys for a block's events."""
-    if isinstance(happened, Happenings):
-        return sorted(_keys_of_columns(happened.rows))
+    if isinstance(events, EventColumns):
+        return sorted(_build_column_keys(events.rows))
     keys: set[str] = set()
-    numbers: set[int] = set()
-    for item in happened:
+    ids: set[int] = set()
+    for item in events:
         event = item.event
-        numbers.update([getattr(event, name, 0) for name in _NUMBERS])
-        for name, key in _TEXTS.items():
+        ids.update([getattr(event, name, 0) for name in _ID_FIELDS])
+        for name, key in _KEY_BUILDERS.items():
             subject = getattr(event, name, None)
             if subject:
                 keys.add(key(subject))
-        if isinstance(event, _OF_NODES):
+        if isinstance(event, _NODE_EVENTS):
             keys.add(node_key(event.node_id))
         elif isinstance(event, Resized):
             keys.add(resized_key(event.allocation_id))
-    if len(numbers) < MANY:  # Common case: too few ids for a span key.
-        keys.update(allocation_key(number) for number in numbers if number)
+    if len(ids) < SPAN_IDS_MIN:  # Common case: too few ids for a span key.
+        keys.update(allocation_key(subject_id) for subject_id in ids if subject_id)
         return sorted(keys)
-    return sorted(keys.union(_keys_of_numbers([np.array(list(numbers), np.int64)])))
+    return sorted(keys.union(_build_id_keys([np.array(list(ids), np.int64)])))
 
 
-def _keys_of_columns(rows: Rows) -> list[str]:
+def _build_column_keys(rows: MixedRecords) -> list[str]:
     """Return the index keys for columnar events, building one key per distinct string."""
-    named: dict[str, set[str]] = defaultdict(set)
-    numbers: list[Column] = []
+    by_prefix: dict[str, set[str]] = defaultdict(set)
+    id_columns: list[Column] = []
     for columns in rows.columns.values():
         streams, kind = columns.streams, columns.layout.record_type
-        numbers += [streams[name][0] for name in _NUMBERS if name in streams]
-        for name, key in (_TEXTS_OF_NODES if kind in _OF_NODES else _TEXTS).items():
+        id_columns += [streams[name][0] for name in _ID_FIELDS if name in streams]
+        for name, key in (_NODE_KEY_BUILDERS if kind in _NODE_EVENTS else _KEY_BUILDERS).items():
             if name in streams:
-                named[key("")].update(picked(columns.texts, distinct(streams[name][0])[0]))
+                by_prefix[key("")].update(
+                    select_strings(columns.string_table, distinct(streams[name][0])[0])
+                )
         if kind is Resized:
-            named[""].update(map(resized_key, columns.column("allocation_id").tolist()))
-    keys = [prefix + text for prefix, texts in named.items() for text in texts if text]
-    return keys + _keys_of_numbers(numbers)
+            by_prefix[""].update(map(resized_key, columns.column("allocation_id").tolist()))
+    keys = [prefix + text for prefix, texts in by_prefix.items() for text in texts if text]
+    return keys + _build_id_keys(id_columns)
 
 
-def _keys_of_numbers(numbers: Sequence[Column]) -> list[str]:
+def _build_id_keys(id_columns: Sequence[Column]) -> list[str]:
     """Return the index keys for allocation and request ids, ignoring 0."""
-    ids = each_once(np.concatenate([_NONE, *numbers]))[1:]
-    spans, which = distinct(ids // SPAN)
-    are_many = np.bincount(which) >= MANY
-    keys = [span_key(span * SPAN) for span in compress(spans, are_many.tolist())]
+    ids = distinct_values(np.concatenate([_ZERO_ID, *id_columns]))[1:]
+    spans, span_positions = distinct(ids // SPAN)
+    is_dense = np.bincount(span_positions) >= SPAN_IDS_MIN
+    keys = [span_key(span * SPAN) for span in compress(spans, is_dense.tolist())]
     if len(keys) < len(spans):
-        keys += map(allocation_key, ids[~are_many[which]].tolist())
+        keys += map(allocation_key, ids[~is_dense[span_positions]].tolist())
     return keys
 
 
-_TEXTS: Final[dict[str, Callable[[Any], str]]] = {
+_KEY_BUILDERS: Final[dict[str, Callable[[Any], str]]] = {
     "agent_id": agent_key,
     "workflow_id": workflow_key,
 }
-_TEXTS_OF_NODES: Final = {**_TEXTS, "node_id": node_key}
-_NUMBERS: Final = ("allocation_id", "request_id")
-_NONE: Final = np.zeros(1, np.int64)
-_OF_NODES: Final = (NodeRegistered, NodeStateChanged, NodeRemoved, NodeMeasured)
+_NODE_KEY_BUILDERS: Final = {**_KEY_BUILDERS, "node_id": node_key}
+_ID_FIELDS: Final = ("allocation_id", "request_id")
+_ZERO_ID: Final = np.zeros(1, np.int64)
+_NODE_EVENTS: Final = (NodeRegistered, NodeStateChanged, NodeRemoved, NodeMeasured)

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 from raftalloc.core.codec.entries import CHAIN_START, decode_block, decode_state
 from raftalloc.core.state.root import State
 from raftalloc.errors import DataDirectoryError
-from raftalloc.memory import uncollected
-from raftalloc.ports import Image
-from raftalloc.service.fsm.replay import DecidedOtherwise, Folding, Tail
+from raftalloc.memory import gc_paused
+from raftalloc.ports import RaftSnapshot
+from raftalloc.service.fsm.replay import DecidedOtherwise, ReplayCost, Replayer
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class Manifest:
     members: str = ""
 
     @classmethod
-    def of(cls, *, cluster_id: str, index: int, chain: bytes, state_digest: str) -> Manifest:
+    def create(cls, *, cluster_id: str, index: int, chain: bytes, state_digest: str) -> Manifest:
         """Build the manifest for a local snapshot."""
         return cls(FORMAT, cluster_id, index, chain.hex(), state_digest)
 
@@ -62,14 +62,14 @@ class Manifest:
     @classmethod
     def decode(cls, data: bytes) -> Manifest:
         """Parse a manifest. Raises `ValueError` for invalid JSON or a newer format."""
-        found = json.loads(data)
-        if found["format"] > FORMAT:
-            raise ValueError(f"format {found['format']}; this build reads up to {FORMAT}")
-        return cls(**found)
+        fields = json.loads(data)
+        if fields["format"] > FORMAT:
+            raise ValueError(f"format {fields['format']}; this build reads up to {FORMAT}")
+        return cls(**fields)
 
 
 @dataclass(frozen=True, slots=True)
-class Recovered:
+class RecoveryResult:
     """The state and hash chain at the last reachable stored index.
 
     Attributes:
@@ -82,11 +82,11 @@ class Recovered:
     chain: bytes
     snapshot_index: int
     entries: tuple[tuple[int, bytes], ...]
-    installed: Image | None
-    tail: Tail
+    installed_snapshot: RaftSnapshot | None
+    replay_cost: ReplayCost
 
 
-async def recover(store: EventStore, gaps: Gaps, cluster_id: str) -> Recovered:
+async def recover(store: EventStore, gaps: Gaps, cluster_id: str) -> RecoveryResult:
     """Rebuild the state from the event store.
 
     If a snapshot installed from a peer is missing, recovery stops before the gap it left. Raises
@@ -95,65 +95,65 @@ async def recover(store: EventStore, gaps: Gaps, cluster_id: str) -> Recovered:
     state, chain, manifest = await _load_snapshot(store, cluster_id)
     snapshot_index = state.index
     await gaps.load()
-    limit = gaps.limit(snapshot_index)
+    limit = gaps.replay_limit(snapshot_index)
     _, highest = await store.bounds()
     if highest <= max(limit, snapshot_index):
-        await gaps.cut(snapshot_index, chain)
-    installed = _installed(manifest)
+        await gaps.truncate(snapshot_index, chain)
+    installed = _peer_snapshot_metadata(manifest)
     if highest < snapshot_index and installed is None:
         raise DataDirectoryError(
             f"the event store ends at index {highest}, before its snapshot at {snapshot_index}; "
             "move the events directory away and restart to rebuild it from the journal"
         )
-    folding = Folding(state, chain)
-    if not await _fold_tail(store, folding, limit):
-        del state, folding  # Free this state before loading another.
+    replayer = Replayer(state, chain)
+    if not await _replay_tail(store, replayer, limit):
+        del state, replayer  # Free this state before loading another.
         state, chain, _ = await _load_snapshot(store, cluster_id)
-        folding = Folding(state, chain, trusting=False)
-        await _fold_tail(store, folding, limit)
+        replayer = Replayer(state, chain, redecide=False)
+        await _replay_tail(store, replayer, limit)
     latest = await store.read(max(1, state.index + 1 - CHECKED_INDICES), CHECKED_INDICES)
     entries = tuple(
         (index, decode_block(data).entry) for index, data in latest if index <= state.index
     )
-    return Recovered(state, folding.chain, snapshot_index, entries, installed, folding.tail)
+    return RecoveryResult(state, replayer.chain, snapshot_index, entries, installed, replayer.cost)
 
 
-async def _fold_tail(store: EventStore, folding: Folding, limit: int) -> bool:
+async def _replay_tail(store: EventStore, replayer: Replayer, limit: int) -> bool:
     """Replay blocks up to `limit`. Return False if a decision mismatch invalidated the state."""
     try:
-        while page := await store.read(folding.state.index + 1, PAGE_BLOCKS):
+        while page := await store.read(replayer.state.index + 1, PAGE_BLOCKS):
             for index, data in page:
                 if index > limit:
                     return True
-                folding.take(index, data)
+                replayer.apply_block(index, data)
     except DecidedOtherwise as error:
         logger.warning("stored batch was decided differently by another version", index=error.index)
         return False
     return True
 
 
-def _installed(manifest: Manifest | None) -> Image | None:
+def _peer_snapshot_metadata(manifest: Manifest | None) -> RaftSnapshot | None:
     if manifest is None or not manifest.term:
         return None
     members = bytes.fromhex(manifest.members)
-    return Image(manifest.index, manifest.term, members, manifest=b"", state=b"")
+    return RaftSnapshot(manifest.index, manifest.term, members, manifest=b"", state=b"")
 
 
 async def _load_snapshot(
     store: EventStore, cluster_id: str
 ) -> tuple[State, bytes, Manifest | None]:
-    found = await store.load_snapshot()
-    if found is None:
+    snapshot = await store.load_snapshot()
+    if snapshot is None:
         return State.genesis(), CHAIN_START, None
-    state, manifest = state_of(*found, cluster_id)
+    state, manifest = decode_snapshot(*snapshot, cluster_id)
     return state, bytes.fromhex(manifest.chain), manifest
 
 
-def state_of(
+def decode_snapshot(
     index: int, data: bytes, manifest_bytes: bytes, cluster_id: str
 ) -> tuple[State, Manifest]:
     """Decode a snapshot and check its cluster id. Raises `DataDirectoryError`."""
-    state, manifest = own_state_of(index, data, manifest_bytes)
+    state, manifest = decode_local_snapshot(index, data, manifest_bytes)
     if manifest.cluster_id != cluster_id:
         raise DataDirectoryError(
             f"the snapshot at index {index} belongs to cluster {manifest.cluster_id!r}, not {cluster_id!r}"
@@ -161,13 +161,13 @@ def state_of(
     return state, manifest
 
 
-def own_state_of(index: int, data: bytes, manifest_bytes: bytes) -> tuple[State, Manifest]:
+def decode_local_snapshot(index: int, data: bytes, manifest_bytes: bytes) -> tuple[State, Manifest]:
     """Decode a snapshot from a directory whose cluster id has already been checked."""
     try:
         manifest = Manifest.decode(manifest_bytes)
-        if manifest.state_digest != digest_of(data):
+        if manifest.state_digest != hash_state(data):
             raise ValueError("its digest does not match the manifest")
-        with uncollected():
+        with gc_paused():
             state = decode_state(data)
     except (ValueError, KeyError, TypeError) as error:
         raise DataDirectoryError(
@@ -178,6 +178,6 @@ def own_state_of(index: int, data: bytes, manifest_bytes: bytes) -> tuple[State,
     return state, manifest
 
 
-def digest_of(state: bytes) -> str:
+def hash_state(state: bytes) -> str:
     """Return the hex content digest of a serialized state."""
     return hashlib.blake2b(state, digest_size=32).hexdigest()

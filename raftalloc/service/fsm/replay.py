@@ -21,11 +21,11 @@ from raftalloc.core.codec.entries import (
     encode_events,
     next_chain,
 )
-from raftalloc.core.encoding.results import SETTLED, Answers, Happenings, Outcomes
+from raftalloc.core.encoding.results import SETTLED, EventColumns, OutcomeColumns, Outcomes
 from raftalloc.core.fastpath import runner
-from raftalloc.core.fastpath.job_arrays import wanted
+from raftalloc.core.fastpath.job_arrays import count_requested
 from raftalloc.core.fastpath.kernel import KERNEL
-from raftalloc.core.model.events import Ended, EntrySkipped, Happened
+from raftalloc.core.model.events import Ended, EntrySkipped, EventRecord
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.state.root import NewerRules
 from raftalloc.errors import DataDirectoryError
@@ -36,17 +36,17 @@ if TYPE_CHECKING:
     from raftalloc.core.model.commands import Entry
     from raftalloc.core.state.root import State
 
-COMPILED_COMMANDS: Final = 5_000
+KERNEL_LOAD_COMMANDS: Final = 5_000
 """Number of batched commands above which loading the compiled kernel is cheaper than folding."""
-ENDED_MIN: Final = 64
+BULK_END_MIN: Final = 64
 """Treat an entry that ends this many allocations, such as a mass lease expiry, as a batch."""
-TAIL_COMMANDS: Final = 400_000
+REPLAY_COST_MAX: Final = 400_000
 """Replay cost that triggers a snapshot, in batched commands: one or two seconds of work."""
-ALONE_COMMANDS: Final = 50
+SLOW_COMMAND_COST: Final = 50
 """Cost of a slow-path command, or of starting a fast-path run, in batched commands (0.25 ms)."""
-ALONE_MEMBERS: Final = 8
+SLOW_MEMBER_COST: Final = 8
 """Cost of each additional allocation in a slow-path grant, in batched commands (0.04 ms)."""
-TAIL_SHARE: Final = 8
+ALLOCATIONS_PER_COST_UNIT: Final = 8
 """Large snapshots cost more, so allow one extra unit of replay per this many allocations."""
 
 
@@ -58,77 +58,77 @@ class DecidedOtherwise(Exception):
         self.index = index
 
 
-class Tail:
+class ReplayCost:
     """Estimated work to replay the entries after the newest snapshot."""
 
     def __init__(self) -> None:
-        self._commands = 0
+        self._cost = 0
 
-    def add(self, applied: machine.Applied) -> None:
+    def add(self, applied: machine.ApplyResult) -> None:
         """Add the cost of an entry, which may mix fast-path and slow-path commands."""
-        self.add_unasked(applied.happened)
+        self.add_settle_events(applied.events)
         outcomes = applied.outcomes
         for part in outcomes.parts if isinstance(outcomes, Outcomes) else (outcomes,):
-            if isinstance(part, Answers):
-                self._commands += ALONE_COMMANDS + int(part.count.sum())
+            if isinstance(part, OutcomeColumns):
+                self._cost += SLOW_COMMAND_COST + int(part.count.sum())
             else:
-                granted = (each.count for each in part if each.status == GRANTED)
-                self.add_alone(len(part), sum(count - 1 for count in granted))
+                granted = (outcome.count for outcome in part if outcome.status == GRANTED)
+                self.add_slow_path(len(part), sum(count - 1 for count in granted))
 
-    def add_alone(self, commands: int, members: int) -> None:
+    def add_slow_path(self, commands: int, members: int) -> None:
         """Add slow-path work. `members` counts the job array members after the first."""
-        self._commands += commands * ALONE_COMMANDS + members * ALONE_MEMBERS
+        self._cost += commands * SLOW_COMMAND_COST + members * SLOW_MEMBER_COST
 
-    def add_unasked(self, happened: Sequence[Happened]) -> None:
+    def add_settle_events(self, events: Sequence[EventRecord]) -> None:
         """Add events that no command caused. A single `Tick` can end thousands of allocations."""
-        if isinstance(happened, Happenings):
-            self._commands += int(np.count_nonzero(happened.causes == SETTLED))
+        if isinstance(events, EventColumns):
+            self._cost += int(np.count_nonzero(events.causes == SETTLED))
         else:
-            self.add_alone(0, [each.cause for each in happened].count(SETTLED))
+            self.add_slow_path(0, [record.cause for record in events].count(SETTLED))
 
-    def is_long(self, live: int) -> bool:
+    def needs_snapshot(self, live: int) -> bool:
         """Return whether replay is slow enough to justify a snapshot of `live` allocations."""
-        return self._commands > TAIL_COMMANDS + live // TAIL_SHARE
+        return self._cost > REPLAY_COST_MAX + live // ALLOCATIONS_PER_COST_UNIT
 
 
-class Folding:
+class Replayer:
     """Replays blocks. After `DecidedOtherwise`, reload the state and use `redecide=False`."""
 
-    def __init__(self, state: State, chain: bytes, *, trusting: bool = True) -> None:
+    def __init__(self, state: State, chain: bytes, *, redecide: bool = True) -> None:
         """Start from `state`. `redecide` assumes that this build reproduces the stored decisions."""
         self.state = state
         self.chain = chain
-        self.tail = Tail()
-        self._trusting = trusting
+        self.cost = ReplayCost()
+        self._redecide = redecide
         self._commands = 0
 
-    def take(self, index: int, data: bytes) -> None:
+    def apply_block(self, index: int, data: bytes) -> None:
         """Apply the next block. Raises `DataDirectoryError` or `DecidedOtherwise`."""
-        block = _next_block(self.chain, index, data)
-        entry = _entry_in(block)
-        asked = entry.asked if entry is not None else ()
-        size = max(len(asked), wanted(asked))
-        together = 0
-        if entry is not None and self._trusting:
-            together = size if runner.is_batch(asked) else _ended_together(block)
-        if entry is not None and together and self._is_compiled(together):
-            self.tail.add(_decide(self.state, entry, block))
+        block = _decode_and_verify(self.chain, index, data)
+        entry = _try_decode_entry(block)
+        commands = entry.envelopes if entry is not None else ()
+        size = max(len(commands), count_requested(commands))
+        batch_size = 0
+        if entry is not None and self._redecide:
+            batch_size = size if runner.is_batch(commands) else _count_bulk_ends(block)
+        if entry is not None and batch_size and self._try_load_kernel(batch_size):
+            self.cost.add(_decide_and_compare(self.state, entry, block))
         else:
-            self.tail.add_unasked(_carry_out(self.state, block))
-            self.tail.add_alone(len(asked), size - len(asked))
+            self.cost.add_settle_events(_apply_events(self.state, block))
+            self.cost.add_slow_path(len(commands), size - len(commands))
         self.chain = block.chain
 
-    def _is_compiled(self, commands: int) -> bool:
+    def _try_load_kernel(self, commands: int) -> bool:
         """Return whether the kernel is available, loading it once enough commands justify it."""
         self._commands += commands
-        return KERNEL.run is not None or (self._commands > COMPILED_COMMANDS and KERNEL.load())
+        return KERNEL.run is not None or (self._commands > KERNEL_LOAD_COMMANDS and KERNEL.load())
 
 
 def any_batch(entries: Iterable[bytes]) -> bool:
     """Return whether any encoded entry is a batch."""
     for data in entries:
         try:
-            if runner.is_batch(decode_entry(data).asked):
+            if runner.is_batch(decode_entry(data).envelopes):
                 return True
         except ValueError:
             continue  # A skipped entry, or one written by another version.
@@ -140,18 +140,18 @@ def fold_block(state: State, chain: bytes, index: int, data: bytes) -> bytes:
 
     Raises `DataDirectoryError` if the block is corrupt or does not extend `chain`.
     """
-    block = _next_block(chain, index, data)
-    _carry_out(state, block)
+    block = _decode_and_verify(chain, index, data)
+    _apply_events(state, block)
     return block.chain
 
 
-def _next_block(chain: bytes, index: int, data: bytes) -> Block:
+def _decode_and_verify(chain: bytes, index: int, data: bytes) -> Block:
     try:
         block = decode_block(data)
     except ValueError as error:
         raise DataDirectoryError(f"the event store is damaged at index {index}: {error}") from error
-    follows = next_chain(chain, index, block.entry, block.events)
-    if block.index != index or block.chain != follows:
+    expected_chain = next_chain(chain, index, block.entry, block.events)
+    if block.index != index or block.chain != expected_chain:
         raise DataDirectoryError(
             f"the event store is damaged at or before index {index}: the hash chain is broken; "
             "move the events directory away and restart to rebuild it from the journal"
@@ -159,7 +159,7 @@ def _next_block(chain: bytes, index: int, data: bytes) -> Block:
     return block
 
 
-def _entry_in(block: Block) -> Entry | None:
+def _try_decode_entry(block: Block) -> Entry | None:
     """Return the block's log entry, or None if it was skipped or cannot be decoded."""
     try:
         return None if count_events(block.events, EntrySkipped) else decode_entry(block.entry)
@@ -167,29 +167,29 @@ def _entry_in(block: Block) -> Entry | None:
         return None  # Written by another version; the events are enough to replay it.
 
 
-def _ended_together(block: Block) -> int:
+def _count_bulk_ends(block: Block) -> int:
     count = count_events(block.events, Ended)
-    return count if count >= ENDED_MIN else 0
+    return count if count >= BULK_END_MIN else 0
 
 
-def _decide(state: State, entry: Entry, block: Block) -> machine.Applied:
+def _decide_and_compare(state: State, entry: Entry, block: Block) -> machine.ApplyResult:
     try:
         applied = machine.apply(state, entry, block.index)
     except Exception as error:
         raise DecidedOtherwise(block.index) from error
-    if encode_events(applied.happened) != block.events:
+    if encode_events(applied.events) != block.events:
         raise DecidedOtherwise(block.index)
     return applied
 
 
-def _carry_out(state: State, block: Block) -> Sequence[Happened]:
+def _apply_events(state: State, block: Block) -> Sequence[EventRecord]:
     index = block.index
     try:
-        happened = decode_events(block.events)
+        events = decode_events(block.events)
     except ValueError as error:
         raise DataDirectoryError(f"the event store is damaged at index {index}: {error}") from error
     try:
-        machine.fold(state, happened, index=index, at_ms=block.at_ms)
+        machine.fold(state, events, index=index, at_ms=block.at_ms)
     except NewerRules as error:
         raise DataDirectoryError(
             f"event store index {index}: {error}; install the version that the other replicas run"
@@ -200,4 +200,4 @@ def _carry_out(state: State, block: Block) -> Sequence[Happened]:
             f"the event store is inconsistent at index {index} ({error!r}); "
             "move the events directory away and restart to rebuild it from the journal"
         ) from error
-    return happened
+    return events

@@ -26,44 +26,44 @@ class Retention:
         self._age_ms_max = age_ms_max
         self._bytes_max = bytes_max
 
-    async def forget(self, now_ms: int) -> int:
+    async def prune(self, now_ms: int) -> int:
         """Delete the blocks that exceed the limits and return their count."""
-        below = await self._below(now_ms)
+        cutoff = await self._find_cutoff(now_ms)
         count = 0
-        while dropped := await self._store.prune(below):
+        while dropped := await self._store.prune(cutoff):
             count += dropped
         if count:
-            logger.info("pruned old events", blocks=count, lowest_index=below)
+            logger.info("pruned old events", blocks=count, lowest_index=cutoff)
         return count
 
-    async def _below(self, now_ms: int) -> int:
+    async def _find_cutoff(self, now_ms: int) -> int:
         """Return the lowest index to retain."""
         snapshots = await self._store.snapshots()
         lowest, highest = await self._store.bounds()
         if not snapshots or not highest:
             return 0
-        below = lowest
+        cutoff = lowest
         if self._age_ms_max:
-            below = max(below, await first_since(self._store, now_ms - self._age_ms_max))
+            cutoff = max(cutoff, await first_index_since(self._store, now_ms - self._age_ms_max))
         if self._bytes_max:
             size = await self._store.size()
             if size > self._bytes_max:
                 # Assume equally sized blocks; the next pass corrects any error.
-                below = max(below, highest - (highest - lowest) * self._bytes_max // size)
+                cutoff = max(cutoff, highest - (highest - lowest) * self._bytes_max // size)
         # Keep the newest block so that data loss can be distinguished from pruning.
-        return min(below, snapshots[-1] + 1, highest)
+        return min(cutoff, snapshots[-1] + 1, highest)
 
 
-async def first_since(store: EventReader, at_ms: int) -> int:
+async def first_index_since(store: EventReader, at_ms: int) -> int:
     """Return the first index at or after `at_ms`, or one past the end if there is none."""
     low, high = await store.bounds()
     high += 1
     while low < high:
         middle = (low + high) // 2
-        found = await store.read(middle, 1)
+        blocks = await store.read(middle, 1)
         # Indices are not contiguous, so use the first block at or after `middle`.
-        if found and entries.decode_block(found[0][1]).at_ms < at_ms:
-            low = found[0][0] + 1
+        if blocks and entries.decode_block(blocks[0][1]).at_ms < at_ms:
+            low = blocks[0][0] + 1
         else:
             high = middle
     return low

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, cast
 
-from raftalloc.core.codec.entries import Writing
+from raftalloc.core.codec.entries import SnapshotWriter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -27,19 +27,19 @@ PART_BYTES: Final = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class Pacing:
     """Time-slicing settings. States of up to `inline_rows_max` rows are serialized in one go."""
 
-    at_once_rows: int = 4096
-    turn_seconds: float = 0.004
+    inline_rows_max: int = 4096
+    slice_seconds: float = 0.004
     pause_seconds: float = 0.004
 
 
-UNHURRIED: Final = Pace()
+DEFAULT_PACING: Final = Pacing()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Recorded:
+class SerializedState:
     """The serialized state at an index, with its hex content digest."""
 
     index: int
@@ -47,28 +47,28 @@ class Recorded:
     digest: str
 
 
-class _Recording:
+class _SerializationJob:
     """One serialization in progress."""
 
-    def __init__(self, state: State, *, at_once: bool) -> None:
+    def __init__(self, state: State, *, inline: bool) -> None:
         self.state = state
         self.index = state.index
-        self.waiting: list[Callable[[Recorded], None]] = []
-        self._writing = Writing(state, at_once=at_once)
-        self._steps = self._work()
+        self.callbacks: list[Callable[[SerializedState], None]] = []
+        self._writer = SnapshotWriter(state, at_once=inline)
+        self._steps = self._serialize()
 
     def step(self) -> bool:
         """Do one unit of work. Return False once finished and all callbacks have run."""
         return next(self._steps, None) is not None
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """Abandon the job without running its callbacks."""
-        self._writing.close()
+        self._writer.close()
 
-    def _work(self) -> Iterator[bool]:
-        for _ in self._writing:
+    def _serialize(self) -> Iterator[bool]:
+        for _ in self._writer:
             yield True
-        pieces = self._writing.pieces
+        pieces = self._writer.chunks
         # Use mmap: a bytearray is zeroed up front, which stalls as long as a full copy, and its
         # memory is not returned to the OS.
         state = memoryview(mmap.mmap(-1, sum(map(len, pieces)), mmap.MAP_PRIVATE))
@@ -81,82 +81,82 @@ class _Recording:
                 end += len(part)
                 yield True
         # The buffer is never written again, so it can stand in for bytes.
-        recorded = Recorded(self.index, cast("bytes", state), digest.hexdigest())
-        for hear in self.waiting:
-            hear(recorded)
+        serialized = SerializedState(self.index, cast("bytes", state), digest.hexdigest())
+        for callback in self.callbacks:
+            callback(serialized)
 
 
-class Recorder:
+class Snapshotter:
     """Schedules state serialization for one replica. Use only from the event loop."""
 
     def __init__(
         self,
         clock: Clock,
         *,
-        failed: Callable[[BaseException], None],
-        pace: Pace = UNHURRIED,
+        on_error: Callable[[BaseException], None],
+        pace: Pacing = DEFAULT_PACING,
     ) -> None:
         """Create a snapshotter. `on_error` receives unexpected errors from its background task."""
         self._clock = clock
-        self._failed = failed
+        self._on_error = on_error
         self._pace = pace
-        self._under_way: deque[_Recording] = deque()
+        self._jobs: deque[_SerializationJob] = deque()
         self._task: asyncio.Task[None] | None = None
 
-    def record(self, state: State, hear: Callable[[Recorded], None]) -> None:
+    def serialize(self, state: State, callback: Callable[[SerializedState], None]) -> None:
         """Serialize the current state. For a small state, `callback` runs before this returns."""
-        if _rows(state) <= self._pace.at_once_rows:
-            recording = _Recording(state, at_once=True)
-            recording.waiting.append(hear)
-            _finish(recording)
+        if _estimate_rows(state) <= self._pace.inline_rows_max:
+            job = _SerializationJob(state, inline=True)
+            job.callbacks.append(callback)
+            _finish(job)
             return
-        latest = self._under_way[-1] if self._under_way else None
+        latest = self._jobs[-1] if self._jobs else None
         if latest is None or latest.state is not state or latest.index != state.index:
-            latest = _Recording(state, at_once=False)
-            self._under_way.append(latest)
-        latest.waiting.append(hear)
+            latest = _SerializationJob(state, inline=False)
+            self._jobs.append(latest)
+        latest.callbacks.append(callback)
         if self._task is None:
-            self._task = asyncio.create_task(self._go_on(), name="state-recorder")
+            self._task = asyncio.create_task(self._run(), name="state-recorder")
 
     def finish(self) -> None:
         """Complete all pending jobs synchronously, before shutdown."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
-        while self._under_way:
-            _finish(self._under_way.popleft())
+        while self._jobs:
+            _finish(self._jobs.popleft())
 
-    def give_up(self) -> None:
+    def abort(self) -> None:
         """Abandon all pending jobs after a fatal error."""
-        while self._under_way:
-            self._under_way.popleft().give_up()
+        while self._jobs:
+            self._jobs.popleft().abort()
 
-    async def _go_on(self) -> None:
+    async def _run(self) -> None:
         try:
-            while self._under_way:
-                self._work()
+            while self._jobs:
+                self._run_slice()
                 await self._clock.sleep(self._pace.pause_seconds)
             self._task = None
         except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
-            self._failed(error)
+            self._on_error(error)
 
-    def _work(self) -> None:
+    def _run_slice(self) -> None:
         """Work on the oldest job for one time slice."""
-        until = self._clock.monotonic() + self._pace.turn_seconds
-        while self._under_way[0].step():
-            if self._clock.monotonic() >= until:
+        deadline = self._clock.monotonic() + self._pace.slice_seconds
+        while self._jobs[0].step():
+            if self._clock.monotonic() >= deadline:
                 return
-        self._under_way.popleft()
+        self._jobs.popleft()
 
 
-def _finish(recording: _Recording) -> None:
-    while recording.step():
+def _finish(job: _SerializationJob) -> None:
+    while job.step():
         pass
 
 
-def _rows(state: State) -> int:
+def _estimate_rows(state: State) -> int:
     """Estimate the serialization work in allocation rows; other records count as several."""
     sessions = state.sessions
-    outcomes = sum(len(one.outcomes) for one in sessions.sessions.values())
-    others = sessions.keys_count() + state.waiting_count() + outcomes
+    outcomes = sum(len(session.outcomes) for session in sessions.sessions.values())
+    others = sessions.keys_count() + state.pending_count() + outcomes
     return state.live_count() + 4 * (state.node_count() + others)

@@ -20,155 +20,157 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.core.encoding.results import of_types
+from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.model.commands import MeasureNode
 from raftalloc.core.model.events import LOST, READY, NodeRegistered, NodeRemoved, NodeStateChanged
 from raftalloc.core.query import views
-from raftalloc.core.state.node_load import FULL
+from raftalloc.core.state.node_load import FULL_UTILIZATION
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.quantities import Vector
     from raftalloc.core.model.records import Node
     from raftalloc.core.state.matrix import Column
     from raftalloc.core.state.root import State
 
-_PAGE: Final = 1000
+_PAGE_SIZE: Final = 1000
 
-STEP: Final = 50
-VALID_MS: Final = 600_000
-NODE_EVERY_MS: Final = 30_000
-EVERY_S: Final = 10.0
+LOAD_STEP: Final = 50
+REPORT_TTL_MS: Final = 600_000
+NODE_INTERVAL_MS: Final = 30_000
+FLUSH_INTERVAL_SECONDS: Final = 10.0
 REPORTS_MAX: Final = 500
 
 
-class Heartbeats:
+class HeartbeatTracker:
     """The last heartbeat time of each node, in monotonic seconds."""
 
     def __init__(self) -> None:
-        self._heard: dict[str, float] = {}
+        self._last_seen: dict[str, float] = {}
         self._states: dict[str, int] = {}
 
     def reset(self, state: State, now: float) -> None:
         """Restart every node's timeout when this replica becomes leader."""
-        self._heard.clear()
+        self._last_seen.clear()
         self._states.clear()
         after = ""
-        while page := views.nodes(state, after=after, limit=_PAGE):
+        while page := views.nodes(state, after=after, limit=_PAGE_SIZE):
             for node in page:
                 self._add(node, now)
             after = page[-1].node_id
 
-    def follow(self, happened: Iterable[Happened], now: float) -> None:
+    def apply_events(self, events: Iterable[EventRecord], now: float) -> None:
         """Track the node registrations, removals and state changes in an entry."""
-        for event in of_types(happened, NodeRegistered, NodeRemoved, NodeStateChanged):
+        for event in filter_by_type(events, NodeRegistered, NodeRemoved, NodeStateChanged):
             match event:
                 case NodeRegistered():
                     self._register(event, now)
                 case NodeRemoved():
-                    self._heard.pop(event.node_id, None)
+                    self._last_seen.pop(event.node_id, None)
                     self._states.pop(event.node_id, None)
                 case NodeStateChanged() if event.node_id in self._states:
                     self._states[event.node_id] = event.state
                 case _:
                     continue
 
-    def hear(self, node_id: str, now: float) -> None:
+    def record(self, node_id: str, now: float) -> None:
         """Record a heartbeat, ignoring untracked nodes."""
-        if node_id in self._heard:
-            self._heard[node_id] = now
+        if node_id in self._last_seen:
+            self._last_seen[node_id] = now
 
-    def waits_for(self, node_id: str) -> bool:
+    def is_tracked(self, node_id: str) -> bool:
         """Return whether the node is expected to send heartbeats."""
-        return node_id in self._heard
+        return node_id in self._last_seen
 
-    def silent(self, now: float, timeout: float) -> list[str]:
+    def timed_out_nodes(self, now: float, timeout: float) -> list[str]:
         """Return ready nodes with no heartbeat for `timeout` seconds, in registration order."""
         return [
             node_id
-            for node_id, heard in self._heard.items()
-            if now - heard > timeout and self._states[node_id] == READY
+            for node_id, last_seen in self._last_seen.items()
+            if now - last_seen > timeout and self._states[node_id] == READY
         ]
 
-    def returned(self, now: float, timeout: float) -> list[str]:
+    def returned_nodes(self, now: float, timeout: float) -> list[str]:
         """Return lost nodes that have resumed heartbeats."""
         return [
             node_id
             for node_id, state in self._states.items()
-            if state == LOST and now - self._heard[node_id] <= timeout
+            if state == LOST and now - self._last_seen[node_id] <= timeout
         ]
 
     def _add(self, node: Node, now: float) -> None:
         if node.static or node.provider:
             return
         # A lost node gets no fresh timeout: only a real heartbeat brings it back.
-        self._heard[node.node_id] = float("-inf") if node.state == LOST else now
+        self._last_seen[node.node_id] = float("-inf") if node.state == LOST else now
         self._states[node.node_id] = node.state
 
     def _register(self, event: NodeRegistered, now: float) -> None:
         if event.static or event.provider:
-            self._heard.pop(event.node_id, None)
+            self._last_seen.pop(event.node_id, None)
             self._states.pop(event.node_id, None)
             return
-        self._heard[event.node_id] = now
+        self._last_seen[event.node_id] = now
         self._states.setdefault(event.node_id, READY)
 
 
-class Reports:
+class LoadReports:
     """Load reports waiting to be logged, oldest first."""
 
     def __init__(self) -> None:
-        self._waiting: dict[str, Vector] = {}
-        self._next_at = 0.0
+        self._pending: dict[str, Vector] = {}
+        self._next_flush_at = 0.0
 
     def clear(self) -> None:
         """Drop pending reports on a term change. The next heartbeats repeat them."""
-        self._waiting.clear()
+        self._pending.clear()
 
-    def hear(self, state: State, now_ms: int, node_id: str, shares: Mapping[str, int]) -> None:
+    def record(self, state: State, now_ms: int, node_id: str, shares: Mapping[str, int]) -> None:
         """Queue a node's report if it is worth logging. Costs about 5 us."""
         row = state.fleet.row(node_id)
         if row < 0 or not state.fleet.is_node[row]:
             return
         offered = state.fleet.matrix.capacity[row]
         columns = state.kinds.column
-        told = {
+        reported = {
             kind: share for kind, share in shares.items() if _is_offered(offered, columns(kind))
         }
-        event = state.fleet.measures.by_row.get(row)
-        known = dict(event.shares) if event else {}
-        since_ms = now_ms - (event.until_ms - VALID_MS) if event else VALID_MS
-        if since_ms < NODE_EVERY_MS or not (
-            _moved(known, told) or (told and since_ms > VALID_MS // 2)
+        event = state.fleet.load_reports.by_row.get(row)
+        logged = dict(event.shares) if event else {}
+        age_ms = now_ms - (event.until_ms - REPORT_TTL_MS) if event else REPORT_TTL_MS
+        if age_ms < NODE_INTERVAL_MS or not (
+            _has_changed(logged, reported) or (reported and age_ms > REPORT_TTL_MS // 2)
         ):
-            self._waiting.pop(node_id, None)
+            self._pending.pop(node_id, None)
         else:
-            self._waiting[node_id] = tuple(sorted((k, quantised(v)) for k, v in told.items()))
+            self._pending[node_id] = tuple(sorted((k, quantize(v)) for k, v in reported.items()))
 
     def due_in(self, now: float) -> float | None:
         """Return the seconds until the next flush, or None if no reports are pending."""
-        return max(0.0, self._next_at - now) if self._waiting else None
+        return max(0.0, self._next_flush_at - now) if self._pending else None
 
-    def take(self, now: float) -> list[MeasureNode]:
+    def pop_due(self, now: float) -> list[MeasureNode]:
         """Remove and return the reports for one entry, if a flush is due."""
-        if not self._waiting or now < self._next_at:
+        if not self._pending or now < self._next_flush_at:
             return []
-        self._next_at = now + EVERY_S
-        chosen = list(self._waiting)[:REPORTS_MAX]
-        return [MeasureNode(node_id, self._waiting.pop(node_id), VALID_MS) for node_id in chosen]
+        self._next_flush_at = now + FLUSH_INTERVAL_SECONDS
+        chosen = list(self._pending)[:REPORTS_MAX]
+        return [
+            MeasureNode(node_id, self._pending.pop(node_id), REPORT_TTL_MS) for node_id in chosen
+        ]
 
 
-def quantised(share: int) -> int:
+def quantize(share: int) -> int:
     """Round to the nearest multiple of `LOAD_STEP`, with ties rounding up."""
-    return min(FULL, (share + STEP // 2) // STEP * STEP)
+    return min(FULL_UTILIZATION, (share + LOAD_STEP // 2) // LOAD_STEP * LOAD_STEP)
 
 
-def _moved(known: Mapping[str, int], told: Mapping[str, int]) -> bool:
-    if known.keys() != told.keys():
+def _has_changed(logged: Mapping[str, int], reported: Mapping[str, int]) -> bool:
+    if logged.keys() != reported.keys():
         return True
-    return any(abs(share - known[kind]) > STEP for kind, share in told.items())
+    return any(abs(share - logged[kind]) > LOAD_STEP for kind, share in reported.items())
 
 
 def _is_offered(capacity: Column, column: int) -> bool:

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.codec import entries
-from raftalloc.core.encoding.blocks import Asks, joined
+from raftalloc.core.encoding.blocks import CommandColumns, concat_commands
 from raftalloc.core.encoding.results import Outcomes
-from raftalloc.core.fastpath.job_arrays import wanted
-from raftalloc.core.model.commands import Asked, Entry, TakeLead
+from raftalloc.core.fastpath.job_arrays import count_requested
+from raftalloc.core.model.commands import CommandEnvelope, Entry, TakeLead
 from raftalloc.errors import (
     InvalidRequest,
     NoLeader,
@@ -29,7 +29,7 @@ from raftalloc.errors import (
     ReplicaFailed,
     Unavailable,
 )
-from raftalloc.service.fsm.engine import Decided
+from raftalloc.service.fsm.engine import AppliedEntry
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -50,17 +50,17 @@ BATCH_MEMBERS_MAX: Final = 2_000
 """Maximum allocations requested per entry: about 0.2 s on the slow path, which is below the
 election timeout. A single call is never split, so an array of 10,000 members is still one entry.
 """
-TOGETHER_MEMBERS_MAX: Final = 4_000
+FAST_PATH_MEMBERS_MAX: Final = 4_000
 """The limit after a fast-path entry, since the next will probably take the fast path too. That is
 about 50 times faster, and larger entries cost less per command.
 """
-_ALONE_MAX: Final = 8
+_SLOW_COMMANDS_MAX: Final = 8
 """An entry still counts as fast-path with this many slow-path commands, such as `Tick`."""
 QUEUE_COMMANDS_MAX: Final = 50_000
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class ProposalResult:
     """The outcomes of one `submit` call, in command order, with their entry's index and time.
 
     `granted[i]` holds the allocations that outcome i granted, renewed or resized, as of that entry.
@@ -74,17 +74,17 @@ class Answer:
 
 
 @dataclass(frozen=True, slots=True)
-class _Ticket:
-    asked: Sequence[Asked]
-    answered: asyncio.Future[Answer]
+class _Proposal:
+    commands: Sequence[CommandEnvelope]
+    future: asyncio.Future[ProposalResult]
 
     @property
     def members(self) -> int:
         """Number of allocations requested."""
-        return wanted(self.asked)
+        return count_requested(self.commands)
 
 
-class Submitter:
+class Proposer:
     """The single writer of commands to the log. Bound to the event loop that creates it."""
 
     def __init__(
@@ -111,32 +111,32 @@ class Submitter:
         self._batch_commands = batch_commands
         self._batch_bytes = batch_bytes
         self._queue_commands = queue_commands
-        self._initial = tuple(Asked(command) for command in initial)
-        self._queue: deque[_Ticket] = deque()
-        self._waiting = 0
+        self._initial = tuple(CommandEnvelope(command) for command in initial)
+        self._queue: deque[_Proposal] = deque()
+        self._pending_commands = 0
         self._members_max = BATCH_MEMBERS_MAX
-        self._led_term = 0
+        self._established_term = 0
         self._wake = asyncio.Event()
-        self._closed: RaftallocError | None = None
-        self._pump: asyncio.Task[None] | None = None
+        self._close_error: RaftallocError | None = None
+        self._task: asyncio.Task[None] | None = None
 
     @property
-    def waiting(self) -> int:
+    def pending_commands(self) -> int:
         """Number of commands that are queued or in flight."""
-        return self._waiting
+        return self._pending_commands
 
     @property
-    def has_lead(self) -> bool:
+    def is_active_leader(self) -> bool:
         """Whether this replica is leader and this term's `TakeLead` has been applied."""
-        return self._consensus.is_leader and self._led_term == self._consensus.term
+        return self._consensus.is_leader and self._established_term == self._consensus.term
 
-    def take_lead(self) -> None:
+    def establish_leadership(self) -> None:
         """Propose `TakeLead` in the background if this leader has not done so in this term."""
-        if self._consensus.is_leader and not self.has_lead:
+        if self._consensus.is_leader and not self.is_active_leader:
             self._start()
             self._wake.set()
 
-    async def submit(self, asked: Sequence[Asked]) -> Answer:
+    async def submit(self, commands: Sequence[CommandEnvelope]) -> ProposalResult:
         """Propose 1 to `batch_commands` commands in one entry and wait for their outcomes.
 
         The caller sets the timeout. A call cancelled before its entry is built is not proposed.
@@ -146,53 +146,53 @@ class Submitter:
             OutcomeUnknown: The commands may have been applied.
             ReplicaFailed: The replica has stopped.
         """
-        if self._closed is not None:
-            raise self._closed
-        if not 1 <= len(asked) <= self._batch_commands:
+        if self._close_error is not None:
+            raise self._close_error
+        if not 1 <= len(commands) <= self._batch_commands:
             raise InvalidRequest(
-                "requests", f"{len(asked)} commands", f"send 1 to {self._batch_commands} at once"
+                "requests", f"{len(commands)} commands", f"send 1 to {self._batch_commands} at once"
             )
         if not self._consensus.is_leader:
-            raise self._no_lead()
-        if self._waiting + len(asked) > self._queue_commands:
+            raise self._not_leader_error()
+        if self._pending_commands + len(commands) > self._queue_commands:
             raise Overloaded(
-                f"{self._waiting} commands are waiting (limit {self._queue_commands}); try again later"
+                f"{self._pending_commands} commands are waiting (limit {self._queue_commands}); try again later"
             )
         self._start()
-        ticket = _Ticket(
-            asked if isinstance(asked, Asks) else tuple(asked),
+        proposal = _Proposal(
+            commands if isinstance(commands, CommandColumns) else tuple(commands),
             asyncio.get_running_loop().create_future(),
         )
-        self._queue.append(ticket)
-        self._waiting += len(asked)
+        self._queue.append(proposal)
+        self._pending_commands += len(commands)
         self._wake.set()
         try:
-            return await ticket.answered
+            return await proposal.future
         finally:
-            self._waiting -= len(asked)
+            self._pending_commands -= len(commands)
 
     async def close(self) -> None:
         """Fail queued calls and stop. An in-flight entry may still commit. Idempotent."""
         self._close(NoLeader(f"replica {self._replica_id} is stopping"))
-        pump, self._pump = self._pump, None
-        if pump is not None:
-            pump.cancel()
-            await asyncio.wait([pump])
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.wait([task])
 
     def _start(self) -> None:
-        if self._pump is None:
-            self._pump = asyncio.create_task(self._run(), name="submit")
+        if self._task is None:
+            self._task = asyncio.create_task(self._run(), name="submit")
 
     def _close(self, error: RaftallocError) -> None:
-        self._closed = self._closed or error
-        self._refuse_all(error)
+        self._close_error = self._close_error or error
+        self._fail_queued(error)
 
-    def _refuse_all(self, error: Exception) -> None:
-        tickets = list(self._queue)
+    def _fail_queued(self, error: Exception) -> None:
+        proposals = list(self._queue)
         self._queue.clear()
-        _refuse_each(tickets, error)
+        _fail_proposals(proposals, error)
 
-    def _no_lead(self) -> Unavailable:
+    def _not_leader_error(self) -> Unavailable:
         leader_id = self._consensus.leader_id
         if leader_id and leader_id != self._replica_id:
             return NotLeader(leader_id)
@@ -204,11 +204,11 @@ class Submitter:
             while True:
                 await self._wake.wait()
                 self._wake.clear()
-                while self._queue or (self._consensus.is_leader and not self.has_lead):
-                    if not self.has_lead and not await self._take_lead():
-                        self._refuse_all(self._no_lead())
+                while self._queue or (self._consensus.is_leader and not self.is_active_leader):
+                    if not self.is_active_leader and not await self._propose_take_lead():
+                        self._fail_queued(self._not_leader_error())
                         break
-                    await self._engine.room()
+                    await self._engine.wait_for_capacity()
                     await self._propose_batch()
         except ReplicaFailed as error:
             self._close(error)
@@ -216,124 +216,129 @@ class Submitter:
             self._close(ReplicaFailed(f"replica {self._replica_id} has stopped: {error}"))
             self._engine.fail(error)
 
-    async def _take_lead(self) -> bool:
+    async def _propose_take_lead(self) -> bool:
         """Propose `TakeLead` and return whether it committed. If not, the next leader retries."""
         if not self._consensus.is_leader:
             return False
         term = self._consensus.term
-        gap_ms = self._clock.take_lead(self._engine.state.now_ms)
-        command = Asked(TakeLead(replica_id=self._replica_id, gap_ms=gap_ms))
-        initial = () if self._engine.state.queue.was_set else self._initial
+        gap_ms = self._clock.begin_leadership(self._engine.state.now_ms)
+        command = CommandEnvelope(TakeLead(replica_id=self._replica_id, gap_ms=gap_ms))
+        initial = () if self._engine.state.queue.configured else self._initial
         try:
             await self._propose(self._encode((command, *initial)))
         except (Unavailable, OutcomeUnknown) as error:
             logger.warning("could not establish leadership", term=term, reason=str(error))
             return False
-        self._led_term = term
-        self._clock.took_lead(term)
+        self._established_term = term
+        self._clock.confirm_leadership(term)
         logger.info("established leadership", term=term, gap_ms=gap_ms)
         return True
 
     async def _propose_batch(self) -> None:
-        tickets, data = self._gather()
-        if not tickets:
+        proposals, data = self._build_batch()
+        if not proposals:
             return
         try:
-            decided = await self._propose(data)
+            applied = await self._propose(data)
         except asyncio.CancelledError:
-            _refuse_each(
-                tickets, OutcomeUnknown("the replica stopped while the entry was in flight")
+            _fail_proposals(
+                proposals, OutcomeUnknown("the replica stopped while the entry was in flight")
             )
             raise
         except RaftallocError as error:
-            _refuse_each(tickets, error)
+            _fail_proposals(proposals, error)
             if isinstance(error, ReplicaFailed):
                 raise
             return
-        together = isinstance(decided.outcomes, Outcomes) and decided.outcomes.alone <= _ALONE_MAX
-        self._members_max = TOGETHER_MEMBERS_MAX if together else BATCH_MEMBERS_MAX
-        _answer_all(tickets, decided)
+        used_fast_path = (
+            isinstance(applied.outcomes, Outcomes)
+            and applied.outcomes.slow_path_count <= _SLOW_COMMANDS_MAX
+        )
+        self._members_max = FAST_PATH_MEMBERS_MAX if used_fast_path else BATCH_MEMBERS_MAX
+        _resolve_proposals(proposals, applied)
 
-    async def _propose(self, data: bytes) -> Decided:
-        decided = await self._consensus.propose(data)
+    async def _propose(self, data: bytes) -> AppliedEntry:
+        applied = await self._consensus.propose(data)
         # None would mean that a new entry reused an index already in the event store.
-        assert isinstance(decided, Decided), "the journal is behind the event store"
-        return decided
+        assert isinstance(applied, AppliedEntry), "the journal is behind the event store"
+        return applied
 
-    def _gather(self) -> tuple[list[_Ticket], bytes]:
+    def _build_batch(self) -> tuple[list[_Proposal], bytes]:
         """Dequeue and encode as many proposals as fit one entry, dropping cancelled calls."""
-        tickets: list[_Ticket] = []
+        proposals: list[_Proposal] = []
         count = members = 0
         while self._queue:
-            ticket = self._queue[0]
-            if not ticket.answered.done():
-                full = count + len(ticket.asked) > self._batch_commands
-                members += ticket.members
-                if tickets and (full or members > self._members_max):
+            proposal = self._queue[0]
+            if not proposal.future.done():
+                full = count + len(proposal.commands) > self._batch_commands
+                members += proposal.members
+                if proposals and (full or members > self._members_max):
                     break
-                tickets.append(ticket)
-                count += len(ticket.asked)
+                proposals.append(proposal)
+                count += len(proposal.commands)
             self._queue.popleft()
-        tickets = _in_sequence(tickets)
-        data = self._encode_tickets(tickets)
-        while len(data) > self._batch_bytes and len(tickets) > 1:
-            half = len(tickets) // 2
-            self._queue.extendleft(reversed(tickets[half:]))
-            tickets = tickets[:half]
-            data = self._encode_tickets(tickets)
-        return tickets, data
+        proposals = _sort_by_sequence(proposals)
+        data = self._encode_proposals(proposals)
+        while len(data) > self._batch_bytes and len(proposals) > 1:
+            half = len(proposals) // 2
+            self._queue.extendleft(reversed(proposals[half:]))
+            proposals = proposals[:half]
+            data = self._encode_proposals(proposals)
+        return proposals, data
 
-    def _encode_tickets(self, tickets: list[_Ticket]) -> bytes:
-        return self._encode(joined([ticket.asked for ticket in tickets]))
+    def _encode_proposals(self, proposals: list[_Proposal]) -> bytes:
+        return self._encode(concat_commands([proposal.commands for proposal in proposals]))
 
-    def _encode(self, asked: Sequence[Asked]) -> bytes:
+    def _encode(self, commands: Sequence[CommandEnvelope]) -> bytes:
         at_ms = self._clock.stamp(self._engine.state.now_ms)
-        return entries.encode_entry(Entry(at_ms=at_ms, proposer=self._replica_id, asked=asked))
+        return entries.encode_entry(
+            Entry(at_ms=at_ms, proposer=self._replica_id, envelopes=commands)
+        )
 
 
-def _in_sequence(tickets: list[_Ticket]) -> list[_Ticket]:
+def _sort_by_sequence(proposals: list[_Proposal]) -> list[_Proposal]:
     """Sort each session's single-command calls by sequence number, as the fast path requires.
 
     Reordering is safe because the calls are concurrent. Other proposals keep their positions.
     """
-    places: dict[int, list[int]] = {}
-    for place, ticket in enumerate(tickets):
-        if len(ticket.asked) == 1 and (session := ticket.asked[0].origin.session):
-            places.setdefault(session, []).append(place)
-    ordered = list(tickets)
-    for its in places.values():
-        calls = sorted((tickets[place] for place in its), key=_sequence)
-        for place, ticket in zip(its, calls, strict=True):
-            ordered[place] = ticket
+    positions_by_session: dict[int, list[int]] = {}
+    for position, proposal in enumerate(proposals):
+        if len(proposal.commands) == 1 and (session := proposal.commands[0].origin.session):
+            positions_by_session.setdefault(session, []).append(position)
+    ordered = list(proposals)
+    for positions in positions_by_session.values():
+        calls = sorted((proposals[position] for position in positions), key=_sequence)
+        for position, proposal in zip(positions, calls, strict=True):
+            ordered[position] = proposal
     return ordered
 
 
-def _sequence(ticket: _Ticket) -> int:
-    return ticket.asked[0].origin.sequence
+def _sequence(proposal: _Proposal) -> int:
+    return proposal.commands[0].origin.sequence
 
 
-def _refuse_each(tickets: list[_Ticket], error: Exception) -> None:
-    for ticket in tickets:
-        if not ticket.answered.done():
-            ticket.answered.set_exception(error)
+def _fail_proposals(proposals: list[_Proposal], error: Exception) -> None:
+    for proposal in proposals:
+        if not proposal.future.done():
+            proposal.future.set_exception(error)
 
 
-def _part(outcomes: Sequence[Outcome], first: int, end: int) -> Sequence[Outcome]:
-    return outcomes.part(first, end) if isinstance(outcomes, Outcomes) else outcomes[first:end]
+def _slice_outcomes(outcomes: Sequence[Outcome], first: int, end: int) -> Sequence[Outcome]:
+    return outcomes.subrange(first, end) if isinstance(outcomes, Outcomes) else outcomes[first:end]
 
 
-def _answer_all(tickets: list[_Ticket], decided: Decided) -> None:
+def _resolve_proposals(proposals: list[_Proposal], applied: AppliedEntry) -> None:
     row = 0
-    for ticket in tickets:
-        end = row + len(ticket.asked)
-        if not ticket.answered.done():
-            ticket.answered.set_result(
-                Answer(
-                    outcomes=_part(decided.outcomes, row, end),
-                    index=decided.index,
-                    at_ms=decided.at_ms,
-                    granted=decided.granted.part(row, end),
+    for proposal in proposals:
+        end = row + len(proposal.commands)
+        if not proposal.future.done():
+            proposal.future.set_result(
+                ProposalResult(
+                    outcomes=_slice_outcomes(applied.outcomes, row, end),
+                    index=applied.index,
+                    at_ms=applied.at_ms,
+                    granted=applied.granted.part(row, end),
                 )
             )
         row = end
-    assert row == len(decided.outcomes), "expected one outcome per command"
+    assert row == len(applied.outcomes), "expected one outcome per command"

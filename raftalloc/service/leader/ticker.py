@@ -6,10 +6,10 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core import machine
-from raftalloc.core.model.commands import Asked, MarkLost, MarkReturned, Tick
+from raftalloc.core.model.commands import CommandEnvelope, MarkLost, MarkReturned, Tick
 from raftalloc.core.query import views
 from raftalloc.errors import NoLeader, NotLeader, OutcomeUnknown, ReplicaFailed, Unavailable
-from raftalloc.service.leader.heartbeats import Heartbeats, Reports
+from raftalloc.service.leader.heartbeats import HeartbeatTracker, LoadReports
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from raftalloc.core.state.root import State
     from raftalloc.ports import Clock, Consensus
     from raftalloc.service.fsm.clock import ClusterClock
-    from raftalloc.service.fsm.engine import Decided, Engine
-    from raftalloc.service.leader.proposer import Submitter
+    from raftalloc.service.fsm.engine import AppliedEntry, Engine
+    from raftalloc.service.leader.proposer import Proposer
 
 logger = get_logger(__name__)
 
-LOOK_SECONDS: Final = 0.02
+CHECK_INTERVAL_SECONDS: Final = 0.02
 """Minimum interval between checks, which bounds how late a newly created deadline can fire."""
 RETRY_SECONDS: Final = 0.1
 """Interval between attempts to commit `TakeLead` after winning an election."""
@@ -31,7 +31,7 @@ IDLE_SECONDS: Final = 1.0
 """Fallback polling interval on a follower. An election win normally calls `wake`."""
 TICK_MS_MAX: Final = 1000
 """Maximum interval between entries while leases exist, so a cold start can measure the outage."""
-FLEET_LOOKS_PER_TIMEOUT: Final = 10
+FLEET_SCANS_PER_TIMEOUT: Final = 10
 MARKS_MAX: Final = 1000
 """Maximum number of nodes marked lost or returned in one entry."""
 _NO_REPORTS: Final[Mapping[str, Mapping[str, int]]] = {}
@@ -45,39 +45,39 @@ class Ticker:
         *,
         engine: Engine,
         consensus: Consensus,
-        submitter: Submitter,
+        proposer: Proposer,
         clock: Clock,
         cluster_clock: ClusterClock,
         replica_id: str,
         heartbeat_timeout_ms: int = 10_000,
-        is_wanted: Callable[[int], bool] = lambda _now_ms: False,
+        needs_tick: Callable[[int], bool] = lambda _now_ms: False,
     ) -> None:
         """Create a stopped ticker. `needs_tick(now_ms)` can force a tick when no timer is due."""
         self._engine = engine
         self._consensus = consensus
-        self._submitter = submitter
+        self._proposer = proposer
         self._clock = clock
         self._cluster_clock = cluster_clock
         self._replica_id = replica_id
         self._timeout = heartbeat_timeout_ms / 1000
-        self._is_wanted = is_wanted
-        self._heartbeats = Heartbeats()
-        self._reports = Reports()
-        self._followed_term = 0
-        self._fleet_looked_at = 0.0
-        self._unsubscribe: Callable[[], None] = _nothing
+        self._needs_tick = needs_tick
+        self._heartbeats = HeartbeatTracker()
+        self._reports = LoadReports()
+        self._tracked_term = 0
+        self._fleet_scanned_at = 0.0
+        self._unsubscribe: Callable[[], None] = _noop
         self._task: asyncio.Task[None] | None = None
-        self._resting: asyncio.Future[None] | None = None
+        self._wakeup: asyncio.Future[None] | None = None
 
     async def start(self) -> None:
         """Start the loop. The engine must have recovered."""
-        self._unsubscribe = self._engine.subscribe(self._follow)
+        self._unsubscribe = self._engine.subscribe(self._on_applied)
         self._task = asyncio.create_task(self._run(), name="ticker")
 
     @property
-    def has_lead(self) -> bool:
+    def is_active_leader(self) -> bool:
         """Whether this leader has applied `TakeLead` and accepts commands and heartbeats."""
-        return self._submitter.has_lead
+        return self._proposer.is_active_leader
 
     def heartbeat(
         self, node_ids: Sequence[str], measured: Mapping[str, Mapping[str, int]] = _NO_REPORTS
@@ -87,140 +87,146 @@ class Ticker:
         `measured` maps node id to resource kind to utilization, in thousandths of capacity. Raises
         `NotLeader` or `NoLeader`.
         """
-        if not self._leads():
+        if not self._check_leadership():
             leader_id = self._consensus.leader_id
             if leader_id and leader_id != self._replica_id:
                 raise NotLeader(leader_id)
             raise NoLeader("the cluster currently has no leader")
         now = self._clock.monotonic()
         for node_id in node_ids:
-            self._heartbeats.hear(node_id, now)
+            self._heartbeats.record(node_id, now)
         state = self._engine.state
         if measured:
-            self._measured(state, measured, now)
+            self._record_load(state, measured, now)
         return [
             node_id
             for node_id in node_ids
-            if not self._heartbeats.waits_for(node_id) and views.node(state, node_id) is None
+            if not self._heartbeats.is_tracked(node_id) and views.node(state, node_id) is None
         ]
 
-    def _measured(
+    def _record_load(
         self, state: State, measured: Mapping[str, Mapping[str, int]], now: float
     ) -> None:
-        waited = self._reports.due_in(now) is not None
+        had_pending = self._reports.due_in(now) is not None
         now_ms = self._cluster_clock.now_ms()
         for node_id, shares in measured.items():
-            self._reports.hear(state, now_ms, node_id, shares)
-        if not waited and self._reports.due_in(now) is not None:
+            self._reports.record(state, now_ms, node_id, shares)
+        if not had_pending and self._reports.due_in(now) is not None:
             self.wake()
 
     def wake(self) -> None:
         """Wake the loop because a deadline or the leadership may have changed."""
-        resting, self._resting = self._resting, None
-        if resting is not None and not resting.done():
-            resting.set_result(None)
+        wakeup, self._wakeup = self._wakeup, None
+        if wakeup is not None and not wakeup.done():
+            wakeup.set_result(None)
 
     async def close(self) -> None:
         """Stop proposing. Idempotent."""
         self._unsubscribe()
-        self._unsubscribe = _nothing
+        self._unsubscribe = _noop
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
             await asyncio.wait([task])
 
-    def _leads(self) -> bool:
+    def _check_leadership(self) -> bool:
         """Return whether leadership is established, resetting node timeouts once per term."""
-        if not self._submitter.has_lead:
+        if not self._proposer.is_active_leader:
             return False
-        if self._followed_term != self._consensus.term:
-            self._followed_term = self._consensus.term
+        if self._tracked_term != self._consensus.term:
+            self._tracked_term = self._consensus.term
             self._heartbeats.reset(self._engine.state, self._clock.monotonic())
             self._reports.clear()
         return True
 
-    def _follow(self, decided: Decided) -> None:
-        if self._followed_term:
-            self._heartbeats.follow(decided.happened, self._clock.monotonic())
-        if self._submitter.has_lead:
+    def _on_applied(self, applied: AppliedEntry) -> None:
+        if self._tracked_term:
+            self._heartbeats.apply_events(applied.events, self._clock.monotonic())
+        if self._proposer.is_active_leader:
             self.wake()
 
     async def _run(self) -> None:
         try:
             while True:
-                if self._leads():
-                    await self._look()
+                if self._check_leadership():
+                    await self._propose_due()
                     # Limit the check rate, since every applied entry wakes the loop.
-                    await self._clock.sleep(LOOK_SECONDS)
+                    await self._clock.sleep(CHECK_INTERVAL_SECONDS)
                 else:
-                    self._submitter.take_lead()
-                await self._rest(self._due_in())
+                    self._proposer.establish_leadership()
+                await self._sleep(self._due_in())
         except ReplicaFailed:
             return  # The failure has already been reported.
         except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self._engine.fail(error)
 
-    async def _rest(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float) -> None:
         """Sleep for `seconds` or until `wake` is called."""
         if seconds <= 0:
             return
-        resting = self._resting = asyncio.get_running_loop().create_future()
+        wakeup = self._wakeup = asyncio.get_running_loop().create_future()
         timer = self._clock.call_later(seconds, self.wake)
         try:
-            await resting
+            await wakeup
         finally:
             timer.cancel()
 
     def _due_in(self) -> float:
         """Return the seconds until a command may be due."""
-        if not self._leads():
+        if not self._check_leadership():
             return RETRY_SECONDS if self._consensus.is_leader else IDLE_SECONDS
         now = self._clock.monotonic()
-        wait = self._fleet_looked_at + self._timeout / FLEET_LOOKS_PER_TIMEOUT - now
+        wait = self._fleet_scanned_at + self._timeout / FLEET_SCANS_PER_TIMEOUT - now
         reports_in = self._reports.due_in(now)
         wait = wait if reports_in is None else min(wait, reports_in)
         state = self._engine.state
         due_ms = machine.next_due_ms(state)
         if due_ms:
-            if machine.minds_time(state):
+            if machine.needs_clock_ticks(state):
                 due_ms = min(due_ms, state.now_ms + TICK_MS_MAX)
             wait = min(wait, (due_ms - self._cluster_clock.now_ms()) / 1000)
         return wait
 
-    async def _look(self) -> None:
+    async def _propose_due(self) -> None:
         """Propose the commands that are due. After a failure they become due again."""
-        commands = [*self._time(), *self._fleet(), *self._reports.take(self._clock.monotonic())]
+        commands = [
+            *self._due_ticks(),
+            *self._scan_fleet(),
+            *self._reports.pop_due(self._clock.monotonic()),
+        ]
         if not commands:
             return
         try:
-            await self._submitter.submit([Asked(command) for command in commands])
+            await self._proposer.submit([CommandEnvelope(command) for command in commands])
         except (Unavailable, OutcomeUnknown) as error:
             logger.debug("could not propose tick", reason=str(error))
 
-    def _time(self) -> list[Tick]:
+    def _due_ticks(self) -> list[Tick]:
         state = self._engine.state
         due_ms = machine.next_due_ms(state)
         now_ms = self._cluster_clock.now_ms()
-        if self._is_wanted(now_ms):
+        if self._needs_tick(now_ms):
             return [Tick()]
         if not due_ms:
             return []
-        stale = machine.minds_time(state) and now_ms - state.now_ms >= TICK_MS_MAX
+        stale = machine.needs_clock_ticks(state) and now_ms - state.now_ms >= TICK_MS_MAX
         return [Tick()] if due_ms <= now_ms or stale else []
 
-    def _fleet(self) -> list[MarkLost | MarkReturned]:
+    def _scan_fleet(self) -> list[MarkLost | MarkReturned]:
         """Return node liveness changes. The scan is O(nodes), so it is rate-limited."""
         now = self._clock.monotonic()
-        if now - self._fleet_looked_at < self._timeout / FLEET_LOOKS_PER_TIMEOUT:
+        if now - self._fleet_scanned_at < self._timeout / FLEET_SCANS_PER_TIMEOUT:
             return []
-        self._fleet_looked_at = now
+        self._fleet_scanned_at = now
         marks: list[MarkLost | MarkReturned] = []
-        marks += [MarkLost(node_id) for node_id in self._heartbeats.silent(now, self._timeout)]
         marks += [
-            MarkReturned(node_id) for node_id in self._heartbeats.returned(now, self._timeout)
+            MarkLost(node_id) for node_id in self._heartbeats.timed_out_nodes(now, self._timeout)
+        ]
+        marks += [
+            MarkReturned(node_id) for node_id in self._heartbeats.returned_nodes(now, self._timeout)
         ]
         return marks[:MARKS_MAX]
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Stand in for the unsubscribe function while not subscribed."""

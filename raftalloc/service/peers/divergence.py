@@ -32,32 +32,32 @@ if TYPE_CHECKING:
     from raftalloc.core.state.root import State
     from raftalloc.ports import Clock
     from raftalloc.service.fsm.engine import Engine
-    from raftalloc.service.fsm.snapshotter import Recorded
+    from raftalloc.service.fsm.snapshotter import SerializedState
 
 logger = get_logger(__name__)
 
 CHAIN: Final = 0
 CONTENT: Final = 1
-NAMES: Final = {CHAIN: "chain", CONTENT: "content"}
-CHAIN_EVERY_MS: Final = 1000
+DIGEST_KIND_NAMES: Final = {CHAIN: "chain", CONTENT: "content"}
+CHAIN_INTERVAL_MS: Final = 1000
 CONTENT_ENTRIES: Final = 10_000
-DOUBT_SECONDS: Final = 5.0
+DISPUTE_TIMEOUT_SECONDS: Final = 5.0
 """Time to wait for a majority to resolve a mismatch. Replicas gossip once a second."""
 DIGEST_BYTES: Final = 16
-MARK_SECONDS_MAX: Final = 10
-OWN_MAX: Final = 1024
-HEARD_MAX: Final = 256
-SAID_CHAINS: Final = 6
-SAID_CONTENTS: Final = 16
+SCHEDULE_AHEAD_SECONDS_MAX: Final = 10
+LOCAL_CHECKPOINTS_MAX: Final = 1024
+PEER_CHECKPOINTS_MAX: Final = 256
+GOSSIP_CHAIN_DIGESTS: Final = 6
+GOSSIP_CONTENT_DIGESTS: Final = 16
 """More than one second's content checkpoints, because a majority needs reports for one index."""
 
-PATIENCE_SECONDS: Final = 8.0
-AHEAD_SECONDS: Final = 2
+VERIFY_TIMEOUT_SECONDS: Final = 8.0
+CHECKPOINT_LEAD_SECONDS: Final = 2
 """Lead time for a requested checkpoint, in cluster seconds. Replicas gossip once a second."""
-FORGET_SECONDS: Final = 2.0
+POLL_IDLE_SECONDS: Final = 2.0
 """Restart the verification timeout if `can_send` has not been polled for this long."""
 
-Point = tuple[int, int]
+Checkpoint = tuple[int, int]
 """(log index, `CHAIN` or `CONTENT`)."""
 
 
@@ -73,41 +73,43 @@ class Divergence:
 
     def __str__(self) -> str:
         """Describe the mismatch in one sentence."""
-        who = ", ".join(f"{digest} on {name}" for name, digest in sorted(self.others.items()))
-        why = "a majority" if self.by_majority else "no majority agrees on either"
-        return f"the {self.sort} digest at index {self.index} is {self.own} here, and {who} ({why})"
+        peer_digests = ", ".join(
+            f"{digest} on {name}" for name, digest in sorted(self.others.items())
+        )
+        basis = "a majority" if self.by_majority else "no majority agrees on either"
+        return f"the {self.sort} digest at index {self.index} is {self.own} here, and {peer_digests} ({basis})"
 
 
-class Judgement(Enum):
+class DigestVerdict(Enum):
     """The result of comparing the local digest with peers' digests at one checkpoint."""
 
     AGREED = "a majority matches the local digest"
     OTHERS_DIFFER = "a majority matches the local digest, but a peer differs"
     DIFFERS = "a majority has a different digest"
-    DOUBT = "digests differ and there is no majority yet"
-    OPEN = "digests match, but too few replicas have reported"
+    DISPUTED = "digests differ and there is no majority yet"
+    PENDING = "digests match, but too few replicas have reported"
 
 
-def judge(own: bytes, others: Mapping[str, bytes], needed: int) -> Judgement:
+def compare_digests(local: bytes, others: Mapping[str, bytes], quorum: int) -> DigestVerdict:
     """Compare `local` with digests keyed by peer id. `quorum` equal digests form a majority."""
-    counts = Counter([own, *others.values()])
-    agreed = counts[own] >= needed
+    counts = Counter([local, *others.values()])
+    agreed = counts[local] >= quorum
     if len(counts) == 1:
-        return Judgement.AGREED if agreed else Judgement.OPEN
+        return DigestVerdict.AGREED if agreed else DigestVerdict.PENDING
     if agreed:
-        return Judgement.OTHERS_DIFFER
-    return Judgement.DIFFERS if max(counts.values()) >= needed else Judgement.DOUBT
+        return DigestVerdict.OTHERS_DIFFER
+    return DigestVerdict.DIFFERS if max(counts.values()) >= quorum else DigestVerdict.DISPUTED
 
 
 @dataclass(slots=True)
-class _Doubt:
+class _Dispute:
     """Checkpoints whose digests differ without a majority, and when the dispute began."""
 
     since: float = 0.0
-    points: set[Point] = field(default_factory=set)
+    checkpoints: set[Checkpoint] = field(default_factory=set)
 
 
-class Digests:
+class DivergenceDetector:
     """Compares local and peer digests. Event loop only; peer input never raises an exception."""
 
     def __init__(
@@ -115,230 +117,258 @@ class Digests:
         *,
         engine: Engine,
         clock: Clock,
-        group_size: Callable[[], int],
+        cluster_size: Callable[[], int],
         on_diverged: Callable[[Divergence], None],
         content_entries: int = CONTENT_ENTRIES,
     ) -> None:
         """Subscribe to a recovered engine. `on_diverged` is called once and must stop serving."""
         self.agreed_index = 0
         """Highest index at which a majority matched the local digest."""
-        self.differing: dict[str, Point] = {}
+        self.diverged_peers: dict[str, Checkpoint] = {}
         """Peers that differ from the majority, with the checkpoint of their latest mismatch."""
         self.divergence: Divergence | None = None
         self._engine = engine
         self._clock = clock
-        self._group_size = group_size
+        self._cluster_size = cluster_size
         self._on_diverged = on_diverged
         self.voters: Callable[[], Collection[str]] = tuple
         """Returns the ids of the other voting replicas."""
-        self.wanted_second = 0
+        self.requested_second = 0
         """Cluster second at which this replica requests a content checkpoint, or 0."""
-        self._marks: set[int] = set()
+        self._scheduled_seconds: set[int] = set()
         self._verified = {CHAIN: 0, CONTENT: 0}
         self._content_entries = content_entries
         self._index = engine.index
-        self._second = engine.state.now_ms // CHAIN_EVERY_MS
-        self._own: dict[Point, bytes] = {}
-        self._coming: dict[int, None] = {}
-        self._heard: dict[Point, dict[str, bytes]] = {}
-        self._doubt = _Doubt()
-        engine.subscribe(lambda _decided: self._follow())
+        self._second = engine.state.now_ms // CHAIN_INTERVAL_MS
+        self._local_digests: dict[Checkpoint, bytes] = {}
+        self._pending_indices: dict[int, None] = {}
+        self._peer_digests: dict[Checkpoint, dict[str, bytes]] = {}
+        self._dispute = _Dispute()
+        engine.subscribe(lambda _decided: self._on_applied())
 
-    def newest(self) -> list[tuple[int, int, bytes]]:
+    def recent_digests(self) -> list[tuple[int, int, bytes]]:
         """Return (index, kind, digest) for the latest local checkpoints, for gossip."""
-        chains = [point for point in self._own if point[1] == CHAIN][-SAID_CHAINS:]
-        contents = [point for point in self._own if point[1] == CONTENT][-SAID_CONTENTS:]
-        return [(*point, self._own[point]) for point in chains + contents]
+        chains = [checkpoint for checkpoint in self._local_digests if checkpoint[1] == CHAIN][
+            -GOSSIP_CHAIN_DIGESTS:
+        ]
+        contents = [checkpoint for checkpoint in self._local_digests if checkpoint[1] == CONTENT][
+            -GOSSIP_CONTENT_DIGESTS:
+        ]
+        return [(*checkpoint, self._local_digests[checkpoint]) for checkpoint in chains + contents]
 
-    def hear(self, replica_id: str, index: int, sort: int, digest: bytes) -> None:
+    def receive(self, replica_id: str, index: int, kind: int, digest: bytes) -> None:
         """Record a peer's digest for a past or future checkpoint."""
-        point = (index, sort)
-        is_known = point in self._heard or point in self._own
-        if not is_known and index <= self._index and index not in self._coming:
+        checkpoint = (index, kind)
+        is_known = checkpoint in self._peer_digests or checkpoint in self._local_digests
+        if not is_known and index <= self._index and index not in self._pending_indices:
             return  # Too old, or not a local checkpoint.
-        self._heard.setdefault(point, {})[replica_id] = digest
-        while len(self._heard) > HEARD_MAX:
-            del self._heard[min(self._heard)]
-        self._judge(point)
+        self._peer_digests.setdefault(checkpoint, {})[replica_id] = digest
+        while len(self._peer_digests) > PEER_CHECKPOINTS_MAX:
+            del self._peer_digests[min(self._peer_digests)]
+        self._compare(checkpoint)
 
     def is_verified(self, index: int) -> bool:
         """Return whether a majority of voters matched both local digests at or after `index`."""
         return not self.voters() or min(self._verified.values()) >= index
 
     @property
-    def is_in_doubt(self) -> bool:
+    def is_disputed(self) -> bool:
         """Whether a mismatch is unresolved or this replica has diverged."""
-        return bool(self._doubt.points) or self.divergence is not None
+        return bool(self._dispute.checkpoints) or self.divergence is not None
 
-    def want(self, second: int) -> None:
+    def request_checkpoint(self, second: int) -> None:
         """Ask every replica for a content digest at the first entry of a cluster second."""
-        self.wanted_second = second
-        self.mark(second)
+        self.requested_second = second
+        self.schedule_checkpoint(second)
 
-    def mark(self, second: int) -> None:
+    def schedule_checkpoint(self, second: int) -> None:
         """Schedule a content digest for a cluster second, unless it is past or too far ahead."""
-        if 0 < second - self._second <= MARK_SECONDS_MAX:
-            self._marks.add(second)
+        if 0 < second - self._second <= SCHEDULE_AHEAD_SECONDS_MAX:
+            self._scheduled_seconds.add(second)
 
-    def look(self) -> None:
+    def resolve_disputes(self) -> None:
         """Resolve disputes that have timed out. Call about once a second."""
-        doubt = self._doubt
-        if doubt.points and self._clock.monotonic() - doubt.since > DOUBT_SECONDS:
-            for point in sorted(doubt.points):
-                self._settle_doubt(point)
-            doubt.points.clear()
+        dispute = self._dispute
+        if (
+            dispute.checkpoints
+            and self._clock.monotonic() - dispute.since > DISPUTE_TIMEOUT_SECONDS
+        ):
+            for checkpoint in sorted(dispute.checkpoints):
+                self._resolve_dispute(checkpoint)
+            dispute.checkpoints.clear()
 
-    def _follow(self) -> None:
+    def _on_applied(self) -> None:
         """Take digests if the entry just applied is a checkpoint."""
-        state, before = self._engine.state, self._index
+        state, previous_index = self._engine.state, self._index
         self._index = state.index
-        second = state.now_ms // CHAIN_EVERY_MS
+        second = state.now_ms // CHAIN_INTERVAL_MS
         if second != self._second:
             self._second = second
-            self._note((state.index, CHAIN), self._engine.chain[:DIGEST_BYTES])
+            self._record_local((state.index, CHAIN), self._engine.chain[:DIGEST_BYTES])
         entries = self._content_entries
-        is_marked = any(mark <= second for mark in self._marks)
-        if is_marked:
-            self._marks = {mark for mark in self._marks if mark > second}
-        if is_marked or (
-            state.index // entries != before // entries and _is_content_due(state, before, entries)
+        is_scheduled = any(scheduled <= second for scheduled in self._scheduled_seconds)
+        if is_scheduled:
+            self._scheduled_seconds = {
+                scheduled for scheduled in self._scheduled_seconds if scheduled > second
+            }
+        if is_scheduled or (
+            state.index // entries != previous_index // entries
+            and _is_content_due(state, previous_index, entries)
         ):
-            self._coming[state.index] = None
-            self._engine.record(self._note_content)
+            self._pending_indices[state.index] = None
+            self._engine.serialize_state(self._record_content)
 
-    def _note_content(self, recorded: Recorded) -> None:
+    def _record_content(self, serialized: SerializedState) -> None:
         """Record a content digest once serialization completes."""
-        self._coming.pop(recorded.index, None)
-        self._note((recorded.index, CONTENT), bytes.fromhex(recorded.digest)[:DIGEST_BYTES])
+        self._pending_indices.pop(serialized.index, None)
+        self._record_local(
+            (serialized.index, CONTENT), bytes.fromhex(serialized.digest)[:DIGEST_BYTES]
+        )
 
-    def _note(self, point: Point, digest: bytes) -> None:
-        self._own[point] = digest
-        if len(self._own) > OWN_MAX:
-            oldest = next(iter(self._own))
-            del self._own[oldest]
-            self._heard.pop(oldest, None)
-        if point in self._heard:
-            self._judge(point)
+    def _record_local(self, checkpoint: Checkpoint, digest: bytes) -> None:
+        self._local_digests[checkpoint] = digest
+        if len(self._local_digests) > LOCAL_CHECKPOINTS_MAX:
+            oldest = next(iter(self._local_digests))
+            del self._local_digests[oldest]
+            self._peer_digests.pop(oldest, None)
+        if checkpoint in self._peer_digests:
+            self._compare(checkpoint)
 
-    def _judge(self, point: Point) -> None:
-        own = self._own.get(point)
-        if own is None or self.divergence is not None:
+    def _compare(self, checkpoint: Checkpoint) -> None:
+        local = self._local_digests.get(checkpoint)
+        if local is None or self.divergence is not None:
             return
-        others = self._heard[point]
-        self._verify(point, own, others)
-        judgement = judge(own, others, self._group_size() // 2 + 1)
-        if judgement in (Judgement.AGREED, Judgement.OTHERS_DIFFER):
-            self._agreed(point, own, others)
-        elif judgement is Judgement.DIFFERS:
-            self._diverged(point, own, others, by_majority=True)
-        elif judgement is Judgement.DOUBT and not self._are_known(own, others):
-            if not self._doubt.points:
-                self._doubt.since = self._clock.monotonic()
-            self._doubt.points.add(point)
+        others = self._peer_digests[checkpoint]
+        self._verify(checkpoint, local, others)
+        verdict = compare_digests(local, others, self._cluster_size() // 2 + 1)
+        if verdict in (DigestVerdict.AGREED, DigestVerdict.OTHERS_DIFFER):
+            self._record_agreement(checkpoint, local, others)
+        elif verdict is DigestVerdict.DIFFERS:
+            self._report_divergence(checkpoint, local, others, by_majority=True)
+        elif verdict is DigestVerdict.DISPUTED and not self._peers_already_diverged(local, others):
+            if not self._dispute.checkpoints:
+                self._dispute.since = self._clock.monotonic()
+            self._dispute.checkpoints.add(checkpoint)
 
-    def _verify(self, point: Point, own: bytes, others: Mapping[str, bytes]) -> None:
+    def _verify(self, checkpoint: Checkpoint, local: bytes, others: Mapping[str, bytes]) -> None:
         """Advance the verified index if a majority of voters agree.
 
         This replica counts as a voter because only a leader sends snapshots.
         """
         voters = self.voters()
-        agreeing = 1 + sum(others.get(name) == own for name in voters)
+        agreeing = 1 + sum(others.get(name) == local for name in voters)
         if 2 * agreeing > len(voters) + 1:
-            index, sort = point
-            self._verified[sort] = max(self._verified[sort], index)
+            index, kind = checkpoint
+            self._verified[kind] = max(self._verified[kind], index)
 
-    def _agreed(self, point: Point, own: bytes, others: Mapping[str, bytes]) -> None:
-        index, sort = point
+    def _record_agreement(
+        self, checkpoint: Checkpoint, local: bytes, others: Mapping[str, bytes]
+    ) -> None:
+        index, kind = checkpoint
         self.agreed_index = max(self.agreed_index, index)
         # Divergence is permanent, so agreement here also resolves earlier checkpoints.
-        self._doubt.points = {
-            each for each in self._doubt.points if each[0] > index or each[1] != sort
+        self._dispute.checkpoints = {
+            disputed
+            for disputed in self._dispute.checkpoints
+            if disputed[0] > index or disputed[1] != kind
         }
         for name, digest in others.items():
-            seen = self.differing.get(name)
-            if digest != own:
-                if seen is None:
+            last_mismatch = self.diverged_peers.get(name)
+            if digest != local:
+                if last_mismatch is None:
                     logger.error("another replica has diverged", replica=name, index=index)
-                self.differing[name] = max(point, seen or point)
-            elif seen is not None and seen[1] == sort and seen[0] < index:
-                del self.differing[name]  # The peer was rebuilt.
+                self.diverged_peers[name] = max(checkpoint, last_mismatch or checkpoint)
+            elif (
+                last_mismatch is not None and last_mismatch[1] == kind and last_mismatch[0] < index
+            ):
+                del self.diverged_peers[name]  # The peer was rebuilt.
 
-    def _are_known(self, own: bytes, others: Mapping[str, bytes]) -> bool:
+    def _peers_already_diverged(self, local: bytes, others: Mapping[str, bytes]) -> bool:
         """Return whether every disagreeing peer is already known to differ from a majority."""
-        return all(name in self.differing for name, each in others.items() if each != own)
+        return all(
+            name in self.diverged_peers for name, digest in others.items() if digest != local
+        )
 
-    def _settle_doubt(self, point: Point) -> None:
+    def _resolve_dispute(self, checkpoint: Checkpoint) -> None:
         """Resolve a timed-out dispute by a majority of the replicas that reported."""
-        own, others = self._own.get(point), self._heard.get(point)
-        if own is None or not others or self.divergence is not None:
+        local, others = self._local_digests.get(checkpoint), self._peer_digests.get(checkpoint)
+        if local is None or not others or self.divergence is not None:
             return
-        if self._are_known(own, others):
+        if self._peers_already_diverged(local, others):
             return
-        needed = (len(others) + 1) // 2 + 1
-        judgement = judge(own, others, needed)
-        if judgement is Judgement.OTHERS_DIFFER:
-            self._agreed(point, own, others)
-        elif judgement in (Judgement.DIFFERS, Judgement.DOUBT):
-            by_majority = judgement is Judgement.DIFFERS
-            self._diverged(point, own, others, by_majority=by_majority)
+        quorum = (len(others) + 1) // 2 + 1
+        verdict = compare_digests(local, others, quorum)
+        if verdict is DigestVerdict.OTHERS_DIFFER:
+            self._record_agreement(checkpoint, local, others)
+        elif verdict in (DigestVerdict.DIFFERS, DigestVerdict.DISPUTED):
+            by_majority = verdict is DigestVerdict.DIFFERS
+            self._report_divergence(checkpoint, local, others, by_majority=by_majority)
 
-    def _diverged(
-        self, point: Point, own: bytes, others: Mapping[str, bytes], *, by_majority: bool
+    def _report_divergence(
+        self,
+        checkpoint: Checkpoint,
+        local: bytes,
+        others: Mapping[str, bytes],
+        *,
+        by_majority: bool,
     ) -> None:
         self.divergence = Divergence(
-            index=point[0],
-            sort=NAMES[point[1]],
-            own=own.hex(),
-            others={name: each.hex() for name, each in others.items() if each != own},
+            index=checkpoint[0],
+            sort=DIGEST_KIND_NAMES[checkpoint[1]],
+            own=local.hex(),
+            others={name: digest.hex() for name, digest in others.items() if digest != local},
             by_majority=by_majority,
         )
         self._on_diverged(self.divergence)
 
 
-def _is_content_due(state: State, before: int, entries: int) -> bool:
+def _is_content_due(state: State, previous_index: int, entries: int) -> bool:
     """Return whether a content checkpoint is due, based only on the replicated state.
 
     The interval grows with the state to keep the amortized cost near a microsecond per entry.
     """
-    rows = state.live_count() + state.waiting_count()
-    every = entries
-    while every < rows:
-        every *= 2
-    return state.index // every != before // every
+    rows = state.live_count() + state.pending_count()
+    interval = entries
+    while interval < rows:
+        interval *= 2
+    return state.index // interval != previous_index // interval
 
 
-class Vouching:
+class SnapshotVerifier:
     """Delays snapshot transfers until peers confirm the state. Use only from the event loop."""
 
-    def __init__(self, *, digests: Digests, engine: Engine, clock: Clock) -> None:
-        self._digests = digests
+    def __init__(self, *, detector: DivergenceDetector, engine: Engine, clock: Clock) -> None:
+        self._detector = detector
         self._engine = engine
         self._clock = clock
-        self._since: float | None = None
-        self._asked_at = 0.0
+        self._waiting_since: float | None = None
+        self._polled_at = 0.0
 
-    def vouches(self, index: int) -> bool:
+    def can_send(self, index: int) -> bool:
         """Return whether the snapshot at `index` may be sent. The sender polls this."""
-        digests, now = self._digests, self._clock.monotonic()
-        if digests.is_verified(index):
-            self._since, digests.wanted_second = None, 0
+        detector, now = self._detector, self._clock.monotonic()
+        if detector.is_verified(index):
+            self._waiting_since, detector.requested_second = None, 0
             return True
-        if self._since is None or now - self._asked_at > FORGET_SECONDS:
-            self._since = now
-        self._asked_at = now
-        if now - self._since > PATIENCE_SECONDS and not digests.is_in_doubt:
+        if self._waiting_since is None or now - self._polled_at > POLL_IDLE_SECONDS:
+            self._waiting_since = now
+        self._polled_at = now
+        if now - self._waiting_since > VERIFY_TIMEOUT_SECONDS and not detector.is_disputed:
             logger.warning("sending unverified snapshot: no majority reported digests", index=index)
             return True
-        self._want()
+        self._request_checkpoint()
         return False
 
     def is_tick_due(self, now_ms: int) -> bool:
         """Return whether an entry is needed to trigger the requested checkpoint."""
-        wanted_ms = self._digests.wanted_second * CHAIN_EVERY_MS
+        wanted_ms = self._detector.requested_second * CHAIN_INTERVAL_MS
         return wanted_ms > self._engine.state.now_ms and wanted_ms <= now_ms
 
-    def _want(self) -> None:
-        second = self._engine.state.now_ms // CHAIN_EVERY_MS
+    def _request_checkpoint(self) -> None:
+        second = self._engine.state.now_ms // CHAIN_INTERVAL_MS
         # Give lagging replicas time to report before requesting another checkpoint.
-        if self._digests.wanted_second + AHEAD_SECONDS < second or not self._digests.wanted_second:
-            self._digests.want(second + AHEAD_SECONDS)
+        if (
+            self._detector.requested_second + CHECKPOINT_LEAD_SECONDS < second
+            or not self._detector.requested_second
+        ):
+            self._detector.request_checkpoint(second + CHECKPOINT_LEAD_SECONDS)

@@ -21,7 +21,7 @@ import msgpack
 
 from raftalloc.core.codec import entries
 from raftalloc.service.fsm.event_log import Gap
-from raftalloc.service.fsm.indexing import keys_of
+from raftalloc.service.fsm.indexing import build_index_keys
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -30,33 +30,33 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-PIECE_BYTES: Final = 192 << 10
+CHUNK_BYTES: Final = 192 << 10
 PAGE_BYTES: Final = 192 << 10
 """Soft page limit: a page ends with the block that reaches this size."""
 PAGE_BYTES_MAX: Final = 256 << 20
 PAGE_BLOCKS: Final = 512
-ANSWER_SECONDS: Final = 2.0
-PAUSE_SECONDS: Final = 0.5
+RESPONSE_TIMEOUT_SECONDS: Final = 2.0
+RETRY_SECONDS: Final = 0.5
 """Delay after a fetch that made no progress."""
 
 
-class Backfill:
+class EventRepair:
     """Repairs this replica's history gaps and serves blocks to peers."""
 
     def __init__(
-        self, *, engine: Engine, peers: Peers, clock: Clock, piece_bytes: int = PIECE_BYTES
+        self, *, engine: Engine, peers: Peers, clock: Clock, chunk_bytes: int = CHUNK_BYTES
     ) -> None:
-        self._piece_bytes = piece_bytes
+        self._chunk_bytes = chunk_bytes
         self._engine = engine
         self._peers = peers
         self._clock = clock
-        self._turn = 0
-        self._lacking: set[str] = set()
-        self._asked: tuple[str, int, int] | None = None
-        self._answer: asyncio.Future[dict[str, Any]] | None = None
-        self._giving: dict[str, asyncio.Task[None]] = {}
+        self._peer_cursor = 0
+        self._exhausted_peers: set[str] = set()
+        self._pending_request: tuple[str, int, int] | None = None
+        self._response: asyncio.Future[dict[str, Any]] | None = None
+        self._send_tasks: dict[str, asyncio.Task[None]] = {}
         self._task: asyncio.Task[None] | None = None
-        peers.on_message("blocks_wanted", self._on_wanted)
+        peers.on_message("blocks_wanted", self._on_request)
         peers.on_message("blocks", self._on_blocks)
 
     def start(self) -> None:
@@ -66,52 +66,54 @@ class Backfill:
     async def close(self) -> None:
         """Stop repairing and serving. Idempotent."""
         task, self._task = self._task, None
-        tasks = [each for each in (task, *self._giving.values()) if each is not None]
-        for each in tasks:
-            each.cancel()
+        tasks = [running for running in (task, *self._send_tasks.values()) if running is not None]
+        for running in tasks:
+            running.cancel()
         if tasks:
             await asyncio.wait(tasks)
 
     # Serving blocks
 
-    def _on_wanted(self, replica_id: str, message: dict[str, Any]) -> None:
+    def _on_request(self, replica_id: str, message: dict[str, Any]) -> None:
         """Serve one request at a time per peer, dropping any that overlap."""
-        if self._task is None or replica_id in self._giving:
+        if self._task is None or replica_id in self._send_tasks:
             return
         after, until, offset = message["after"], message["until"], message["offset"]
-        task = asyncio.create_task(self._give(replica_id, after, until, offset))
-        self._giving[replica_id] = task
-        task.add_done_callback(lambda ended: self._gave(replica_id, ended))
+        task = asyncio.create_task(self._send_chunk(replica_id, after, until, offset))
+        self._send_tasks[replica_id] = task
+        task.add_done_callback(lambda finished: self._on_sent(replica_id, finished))
 
-    def _gave(self, replica_id: str, ended: asyncio.Task[None]) -> None:
-        del self._giving[replica_id]
-        error = None if ended.cancelled() else ended.exception()
+    def _on_sent(self, replica_id: str, finished: asyncio.Task[None]) -> None:
+        del self._send_tasks[replica_id]
+        error = None if finished.cancelled() else finished.exception()
         if error is not None:
             self._engine.fail(error)
 
-    async def _give(self, replica_id: str, after: int, until: int, offset: int) -> None:
-        page = await self._page(after, until)
-        self._peers.tell(
+    async def _send_chunk(self, replica_id: str, after: int, until: int, offset: int) -> None:
+        page = await self._encode_page(after, until)
+        self._peers.send_message(
             replica_id,
             {
                 "type": "blocks",
                 "after": after,
                 "offset": offset,
                 "size": len(page),
-                "data": page[offset : offset + self._piece_bytes],
-                "is_all": self._is_all(after, until),
+                "data": page[offset : offset + self._chunk_bytes],
+                "is_all": self._is_definitive(after, until),
             },
         )
 
-    def _is_all(self, after: int, until: int) -> bool:
+    def _is_definitive(self, after: int, until: int) -> bool:
         """Return whether asking this replica again cannot yield more blocks.
 
         A replica with the same gap could only fill it from a third, which the requester also asks.
         """
         gaps = self._engine.gaps
-        return self._engine.stored_index >= until and (gaps.wanted is None or gaps.lacks(after))
+        return self._engine.stored_index >= until and (
+            gaps.next_to_repair is None or gaps.is_missing_after(after)
+        )
 
-    async def _page(self, after: int, until: int) -> bytes:
+    async def _encode_page(self, after: int, until: int) -> bytes:
         """Encode a page as [[index, block], ...]. Repeated calls return the same page."""
         blocks: list[tuple[int, bytes]] = []
         size = 0
@@ -131,13 +133,13 @@ class Backfill:
         gaps = self._engine.gaps
         try:
             while True:
-                gap = gaps.wanted
-                if gap is None or not gaps.may_fill:
+                gap = gaps.next_to_repair
+                if gap is None or not gaps.can_repair:
                     gaps.changed.clear()
-                    self._lacking.clear()
+                    self._exhausted_peers.clear()
                     await gaps.changed.wait()
-                elif not self._peers.others or not await self._fetch(gap):
-                    await self._clock.sleep(PAUSE_SECONDS)
+                elif not self._peers.peer_ids or not await self._fetch(gap):
+                    await self._clock.sleep(RETRY_SECONDS)
         except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
             self._engine.fail(error)
 
@@ -146,101 +148,105 @@ class Backfill:
         peer = self._next_peer()
         page = bytearray()
         while True:
-            answer = await self._ask(peer, gap, len(page))
-            if answer is None or answer["size"] > PAGE_BYTES_MAX:
-                self._turn += 1
+            response = await self._request_chunk(peer, gap, len(page))
+            if response is None or response["size"] > PAGE_BYTES_MAX:
+                self._peer_cursor += 1
                 return False
-            page += answer["data"]
-            if len(page) >= answer["size"] or not answer["data"]:
+            page += response["data"]
+            if len(page) >= response["size"] or not response["data"]:
                 break
-        self._turn += 1
+        self._peer_cursor += 1
         try:
             blocks = [(index, data) for index, data in msgpack.unpackb(page)]
         except (ValueError, TypeError):
             return False
-        if await self._take(gap, blocks):
-            self._turn -= 1
-            self._lacking.clear()
+        if await self._store_blocks(gap, blocks):
+            self._peer_cursor -= 1
+            self._exhausted_peers.clear()
             return True
-        if answer["is_all"]:
-            self._lacking.add(peer)
-        return self._lacking >= set(self._peers.others) and await self._skip(gap, blocks)
+        if response["is_all"]:
+            self._exhausted_peers.add(peer)
+        return self._exhausted_peers >= set(self._peers.peer_ids) and await self._mark_lost(
+            gap, blocks
+        )
 
     def _next_peer(self) -> str:
         """Choose the leader first, then rotate through the peers."""
-        others, leader = self._peers.others, self._peers.leader_id
-        if self._turn == 0 and leader in others:
+        others, leader = self._peers.peer_ids, self._peers.leader_id
+        if self._peer_cursor == 0 and leader in others:
             return leader
-        return others[self._turn % len(others)]
+        return others[self._peer_cursor % len(others)]
 
-    async def _take(self, gap: Gap, blocks: list[tuple[int, bytes]]) -> bool:
+    async def _store_blocks(self, gap: Gap, blocks: list[tuple[int, bytes]]) -> bool:
         """Store the blocks that extend the hash chain and return whether there were any."""
-        chain, above = gap.above_chain, gap.above
-        kept: list[tuple[int, bytes, list[str]]] = []
+        chain, last_index = gap.after_chain, gap.after
+        verified: list[tuple[int, bytes, list[str]]] = []
         for index, data in blocks:
-            found = _continued(chain, index, data) if index <= gap.below else None
-            if found is None:
+            block = _verify_block(chain, index, data) if index <= gap.until else None
+            if block is None:
                 break
-            chain, above = found.chain, index
-            kept.append((index, data, keys_of(entries.decode_events(found.events))))
-        if not kept:
+            chain, last_index = block.chain, index
+            verified.append((index, data, build_index_keys(entries.decode_events(block.events))))
+        if not verified:
             return False
-        rest = () if above >= gap.below else (Gap(above, chain, gap.below, gap.below_chain),)
-        if above >= gap.below and chain != gap.below_chain:
-            logger.error("fetched events do not match the snapshot's hash chain", index=above)
+        remaining = (
+            () if last_index >= gap.until else (Gap(last_index, chain, gap.until, gap.until_chain),)
+        )
+        if last_index >= gap.until and chain != gap.until_chain:
+            logger.error("fetched events do not match the snapshot's hash chain", index=last_index)
             return False
-        await self._engine.gaps.fill(gap, rest, kept)
-        if not rest:
+        await self._engine.gaps.fill(gap, remaining, verified)
+        if not remaining:
             logger.info("repaired gap in event history", lowest_index=self._engine.gaps.floor)
         return True
 
-    async def _skip(self, gap: Gap, blocks: list[tuple[int, bytes]]) -> bool:
+    async def _mark_lost(self, gap: Gap, blocks: list[tuple[int, bytes]]) -> bool:
         """Mark unavailable blocks as lost and resume from the first surviving block's hash."""
-        index, chain = gap.below, gap.below_chain  # If no block survives, the whole gap is lost.
+        index, chain = gap.until, gap.until_chain  # If no block survives, the whole gap is lost.
         if blocks:
             try:
                 index, chain = blocks[0][0], entries.decode_block(blocks[0][1]).chain
             except (ValueError, TypeError):
                 return False
-            if not gap.above < index < gap.below:
+            if not gap.after < index < gap.until:
                 return False
-        lost = Gap(gap.above, gap.above_chain, index, chain, is_lost=True)
-        rest = () if index == gap.below else (Gap(index, chain, gap.below, gap.below_chain),)
-        await self._engine.gaps.fill(gap, (lost, *rest), ())
+        lost = Gap(gap.after, gap.after_chain, index, chain, is_lost=True)
+        remaining = () if index == gap.until else (Gap(index, chain, gap.until, gap.until_chain),)
+        await self._engine.gaps.fill(gap, (lost, *remaining), ())
         logger.warning(
-            "missing events are not available on any replica", after=gap.above, up_to=index
+            "missing events are not available on any replica", after=gap.after, up_to=index
         )
-        self._lacking.clear()
+        self._exhausted_peers.clear()
         return True
 
-    async def _ask(self, peer: str, gap: Gap, offset: int) -> dict[str, Any] | None:
+    async def _request_chunk(self, peer: str, gap: Gap, offset: int) -> dict[str, Any] | None:
         """Request one chunk, returning None on timeout."""
-        after, until = gap.above, gap.below
-        answer: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
-        self._asked, self._answer = (peer, after, offset), answer
-        wanted = {"type": "blocks_wanted", "after": after, "until": until, "offset": offset}
-        self._peers.tell(peer, wanted)
-        timer: Timer = self._clock.call_later(ANSWER_SECONDS, lambda: _give_up(answer))
+        after, until = gap.after, gap.until
+        response: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
+        self._pending_request, self._response = (peer, after, offset), response
+        request = {"type": "blocks_wanted", "after": after, "until": until, "offset": offset}
+        self._peers.send_message(peer, request)
+        timer: Timer = self._clock.call_later(RESPONSE_TIMEOUT_SECONDS, lambda: _time_out(response))
         try:
-            return await answer
+            return await response
         except TimeoutError:
             return None
         finally:
             timer.cancel()
-            self._asked = self._answer = None
+            self._pending_request = self._response = None
 
     def _on_blocks(self, replica_id: str, message: dict[str, Any]) -> None:
-        is_asked = self._asked == (replica_id, message["after"], message["offset"])
-        if is_asked and self._answer is not None and not self._answer.done():
-            self._answer.set_result(message)
+        is_expected = self._pending_request == (replica_id, message["after"], message["offset"])
+        if is_expected and self._response is not None and not self._response.done():
+            self._response.set_result(message)
 
 
-def _give_up(answer: asyncio.Future[dict[str, Any]]) -> None:
-    if not answer.done():
-        answer.set_exception(TimeoutError("block request timed out"))
+def _time_out(response: asyncio.Future[dict[str, Any]]) -> None:
+    if not response.done():
+        response.set_exception(TimeoutError("block request timed out"))
 
 
-def _continued(chain: bytes, index: object, data: object) -> entries.Block | None:
+def _verify_block(chain: bytes, index: object, data: object) -> entries.Block | None:
     """Decode a block, returning None unless it is valid and extends `chain`."""
     if not isinstance(index, int) or not isinstance(data, bytes):
         return None

@@ -28,8 +28,8 @@ from raftalloc.telemetry.logs import get_logger
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftalloc.service.peers.divergence import Digests
-    from raftalloc.service.peers.skipped_entries import Skips
+    from raftalloc.service.peers.divergence import DivergenceDetector
+    from raftalloc.service.peers.skipped_entries import SkipCoordinator
 
 logger = get_logger(__name__)
 
@@ -38,7 +38,7 @@ CHECKPOINTS_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
+class PeerVersion:
     """The software and rules versions that a peer last reported."""
 
     version: str
@@ -48,64 +48,68 @@ class Peer:
 class Gossip:
     """Builds outgoing gossip messages and dispatches incoming ones."""
 
-    def __init__(self, *, digests: Digests, skips: Skips, version: str) -> None:
-        self.peers: dict[str, Peer] = {}
+    def __init__(
+        self, *, digests: DivergenceDetector, skips: SkipCoordinator, version: str
+    ) -> None:
+        self.peers: dict[str, PeerVersion] = {}
         """Versions by replica id, for peers that have reported since this process started."""
         self.digests = digests
         self.skips = skips
         self._version = version
-        self._writing = writing()
+        self._state_format = state_format_fingerprint()
 
-    def without_rules(self, version: int, members: Iterable[str]) -> list[str]:
+    def members_without_rules(self, version: int, members: Iterable[str]) -> list[str]:
         """Return the members that have not reported support for a rules version."""
         return sorted(
             name for name in members if name not in self.peers or self.peers[name].rules < version
         )
 
-    def say(self) -> bytes:
+    def build_message(self) -> bytes:
         """Run periodic checks and build the message to broadcast. Called once a second."""
-        self.digests.look()
-        self.skips.look()
+        self.digests.resolve_disputes()
+        self.skips.adopt_majority_marks()
         return _pack(
             {
                 "v": self._version,
                 "r": RULES_VERSION,
-                "c": self._writing,
-                "d": [list(each) for each in self.digests.newest()],
-                "s": [list(each) for each in self.skips.known().items()],
+                "c": self._state_format,
+                "d": [list(row) for row in self.digests.recent_digests()],
+                "s": [list(row) for row in self.skips.local_marks().items()],
                 "f": self.skips.first_index(),
-                "k": self.digests.wanted_second,
+                "k": self.digests.requested_second,
             }
         )
 
-    def hear(self, replica_id: str, data: bytes) -> None:
+    def receive(self, replica_id: str, data: bytes) -> None:
         """Process a peer's message."""
         try:
-            said = _unpack(data)
-            self.peers[replica_id] = Peer(str(said["v"]), int(said["r"]))
-            checkpoints = _checkpoints(said["d"])
-            skips = {int(index): str(why) for index, why in said.get("s", [])}
-            first, wanted = int(said.get("f", 0)), int(said.get("k", 0))
+            payload = _unpack(data)
+            self.peers[replica_id] = PeerVersion(str(payload["v"]), int(payload["r"]))
+            checkpoints = _parse_checkpoints(payload["d"])
+            skips = {int(index): str(reason) for index, reason in payload.get("s", [])}
+            first_index, requested_second = int(payload.get("f", 0)), int(payload.get("k", 0))
         except (ValueError, KeyError, TypeError) as error:
             logger.warning(
                 "dropped malformed gossip message", replica=replica_id, reason=repr(error)
             )
             return
-        reached = max([index for index, _, _ in checkpoints], default=0)
-        self.skips.hear(replica_id, skips, range(first, reached + 1) if first else range(0))
-        self.digests.mark(wanted)
-        for index, sort, digest in checkpoints:
-            if sort == CHAIN or said.get("c") == self._writing:
-                self.digests.hear(replica_id, index, sort, digest)
+        last_index = max([index for index, _, _ in checkpoints], default=0)
+        self.skips.receive(
+            replica_id, skips, range(first_index, last_index + 1) if first_index else range(0)
+        )
+        self.digests.schedule_checkpoint(requested_second)
+        for index, kind, digest in checkpoints:
+            if kind == CHAIN or payload.get("c") == self._state_format:
+                self.digests.receive(replica_id, index, kind, digest)
 
 
-def writing() -> bytes:
+def state_format_fingerprint() -> bytes:
     """Return 8 bytes that identify this build's state serialization format."""
     return blake2b(entries.encode_state(State.genesis()), digest_size=8).digest()
 
 
-def _pack(said: dict[str, Any]) -> bytes:
-    packed: bytes = msgpack.packb(said, use_bin_type=True)
+def _pack(payload: dict[str, Any]) -> bytes:
+    packed: bytes = msgpack.packb(payload, use_bin_type=True)
     return packed
 
 
@@ -114,20 +118,20 @@ def _unpack(data: bytes) -> dict[str, Any]:
     if len(data) > GOSSIP_BYTES_MAX:
         raise ValueError(f"message too large: {len(data)} bytes")
     try:
-        said = msgpack.unpackb(data, raw=False)
+        payload = msgpack.unpackb(data, raw=False)
     except msgpack.UnpackException as error:
         raise ValueError(repr(error)) from error
-    if not isinstance(said, dict):
+    if not isinstance(payload, dict):
         raise TypeError("message is not a map")
-    return said
+    return payload
 
 
-def _checkpoints(said: Any) -> list[tuple[int, int, bytes]]:
+def _parse_checkpoints(payload: Any) -> list[tuple[int, int, bytes]]:
     """Validate a checkpoint list. Raises `ValueError` or `TypeError` if it is malformed."""
-    found: list[tuple[int, int, bytes]] = []
-    for index, sort, digest in said:
-        well = isinstance(index, int) and index > 0 and sort in (CHAIN, CONTENT)
-        if not well or not isinstance(digest, bytes) or len(digest) != DIGEST_BYTES:
+    checkpoints: list[tuple[int, int, bytes]] = []
+    for index, kind, digest in payload:
+        is_valid = isinstance(index, int) and index > 0 and kind in (CHAIN, CONTENT)
+        if not is_valid or not isinstance(digest, bytes) or len(digest) != DIGEST_BYTES:
             raise ValueError("invalid checkpoint")
-        found.append((index, sort, digest))
-    return found[:CHECKPOINTS_MAX]
+        checkpoints.append((index, kind, digest))
+    return checkpoints[:CHECKPOINTS_MAX]

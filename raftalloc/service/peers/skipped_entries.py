@@ -48,11 +48,11 @@ class SkippingLog(Protocol):
         """Mark an entry as skipped in the local log."""
 
 
-class Skips:
+class SkipCoordinator:
     """Tracks local and peer skip marks. Use only from the event loop."""
 
     def __init__(
-        self, *, clock: Clock, stopped_at: int, decided: Callable[[], int] = lambda: 0
+        self, *, clock: Clock, stopped_at: int, applied_index: Callable[[], int] = lambda: 0
     ) -> None:
         """Create a coordinator.
 
@@ -60,24 +60,24 @@ class Skips:
         last index in the state; entries up to it are never decided again.
         """
         self._clock = clock
-        self._decided = decided
-        self.waits_for = 0
+        self._applied_index = applied_index
+        self.blocked_index = 0
         """Index of a locally marked entry that is waiting for a majority, or 0."""
         self._held_index = stopped_at
         self._held_until: float | None = None
         self._log: SkippingLog | None = None
-        self._heard: dict[int, dict[str, str]] = {}
-        self._applied: dict[str, range] = {}
+        self._peer_marks: dict[int, dict[str, str]] = {}
+        self._peer_applied: dict[str, range] = {}
 
     def attach(self, log: SkippingLog) -> None:
         """Attach this replica's Raft log."""
         self._log = log
 
-    def group_size(self) -> int:
+    def cluster_size(self) -> int:
         """Return the number of known cluster members."""
         return 1 if self._log is None else len(self._log.members)
 
-    def known(self) -> dict[int, str]:
+    def local_marks(self) -> dict[int, str]:
         """Return the newest `SKIPS_MAX` marks in the local log."""
         skips = {} if self._log is None else self._log.skips
         return {index: skips[index] for index in sorted(skips)[-SKIPS_MAX:]}
@@ -86,62 +86,62 @@ class Skips:
         """Return the first index of the local log. Earlier marks have been compacted away."""
         return 0 if self._log is None else self._log.first_index
 
-    def skippers(self, index: int) -> list[str]:
+    def peers_skipping(self, index: int) -> list[str]:
         """Return the peers known to have marked an entry."""
-        return sorted(self._heard.get(index, ()))
+        return sorted(self._peer_marks.get(index, ()))
 
-    def hear(self, replica_id: str, skips: Mapping[int, str], applied: range = range(0)) -> None:
+    def receive(self, replica_id: str, skips: Mapping[int, str], applied: range = range(0)) -> None:
         """Record a peer's marks.
 
         `applied` is the range in both the peer's log and its state; it skipped no other entry
         there.
         """
-        self._applied[replica_id] = applied
+        self._peer_applied[replica_id] = applied
         for index, reason in skips.items():
-            if index not in self._heard and len(self._heard) >= SKIPS_MAX:
-                del self._heard[min(self._heard)]
-            self._heard.setdefault(index, {})[replica_id] = reason
-        self.look()
+            if index not in self._peer_marks and len(self._peer_marks) >= SKIPS_MAX:
+                del self._peer_marks[min(self._peer_marks)]
+            self._peer_marks.setdefault(index, {})[replica_id] = reason
+        self.adopt_majority_marks()
 
     def _is_agreed(self, index: int) -> bool:
         """Return whether a majority, including this replica, has marked the entry."""
-        agreed = 2 * (1 + len(self._heard.get(index, ()))) > self.group_size()
+        agreed = 2 * (1 + len(self._peer_marks.get(index, ()))) > self.cluster_size()
         if agreed:
-            self.waits_for = 0
+            self.blocked_index = 0
             return True
-        self._refuse_applied(index)
-        if self.waits_for != index:
-            self.waits_for = index
+        self._check_not_applied(index)
+        if self.blocked_index != index:
+            self.blocked_index = index
             logger.warning(
                 "apply is paused: entry is marked as skipped here but not by a majority; "
                 "skip it on another replica too",
                 index=index,
-                skipping=self.skippers(index),
+                skipping=self.peers_skipping(index),
             )
         return False
 
-    def _refuse_applied(self, index: int) -> None:
+    def _check_not_applied(self, index: int) -> None:
         """Raise `DataDirectoryError` if a majority has applied a locally marked entry."""
-        skippers = self.skippers(index)
+        skipping = self.peers_skipping(index)
         applied = [
             name
-            for name, its in sorted(self._applied.items())
-            if index in its and name not in skippers
+            for name, indices in sorted(self._peer_applied.items())
+            if index in indices and name not in skipping
         ]
-        if 2 * len(applied) > self.group_size():
+        if 2 * len(applied) > self.cluster_size():
             raise DataDirectoryError(
                 f"entry {index} is marked as skipped in this replica's Raft log, but {', '.join(applied)} have "
                 "already applied it, so it is too late to skip; move this replica's data directory away, "
                 "restart it empty and rejoin it (raftalloc replica replace)"
             )
 
-    def look(self) -> None:
+    def adopt_majority_marks(self) -> None:
         """Adopt marks held by a majority once their entries are in the local log."""
         log = self._log
-        if log is None or not self._heard:
+        if log is None or not self._peer_marks:
             return
-        for index, reasons in self._heard.items():
-            if 2 * len(reasons) > self.group_size() and index not in log.skips:
+        for index, reasons in self._peer_marks.items():
+            if 2 * len(reasons) > self.cluster_size() and index not in log.skips:
                 name = min(reasons)
                 if log.learn_skip(index, self._clock.wall_ms(), f"as {name}: {reasons[name]}"):
                     logger.warning(
@@ -154,7 +154,7 @@ class Skips:
         Raises `DataDirectoryError` if it is marked locally but a majority has applied it.
         """
         if self._log is not None and index in self._log.skips:
-            return index <= self._decided() or self._is_agreed(index)
+            return index <= self._applied_index() or self._is_agreed(index)
         if index != self._held_index:
             return True
         now = self._clock.monotonic()

@@ -11,8 +11,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.ports import Image
-from raftalloc.service.fsm.recovery import state_of
+from raftalloc.ports import RaftSnapshot
+from raftalloc.service.fsm.recovery import decode_snapshot
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.engine import Engine
 
 
-class Images:
+class SnapshotTransfer:
     """Provides and installs snapshots for one engine."""
 
     def __init__(
@@ -31,60 +31,62 @@ class Images:
         engine: Engine,
         store: EventStore,
         cluster_id: str,
-        vouches: Callable[[int], bool] = lambda _index: True,
+        can_send: Callable[[int], bool] = lambda _index: True,
     ) -> None:
         """Wrap an engine and its store. The engine must recover before Raft starts.
 
         `can_send` gates outgoing snapshots; see `divergence.SnapshotVerifier`.
         """
-        self.vouches = vouches
+        self.can_send_snapshot = can_send
         self._engine = engine
         self._store = store
         self._cluster_id = cluster_id
-        self._kept: tuple[State, bytes] | None = None
+        self._staged: tuple[State, bytes] | None = None
 
-    def installed(self) -> Image | None:
+    def installed_snapshot(self) -> RaftSnapshot | None:
         """Return the recovered snapshot's metadata if it came from a peer."""
-        return self._engine.installed
+        return self._engine.installed_snapshot
 
     def begin(self, first_index: int) -> int:
         """Record where the Raft log starts and return the last applied index."""
-        self._engine.begin(first_index)
+        self._engine.set_log_start(first_index)
         return self._engine.index
 
-    async def image(self, at_least: int) -> Image | None:
+    async def latest_snapshot(self, min_index: int) -> RaftSnapshot | None:
         """Return the newest durable snapshot at or above an index, taking one if necessary."""
-        found = await self._store.load_snapshot()
-        if found is None or found[0] < at_least:
-            if self._engine.index < at_least:
+        stored = await self._store.load_snapshot()
+        if stored is None or stored[0] < min_index:
+            if self._engine.index < min_index:
                 return None
             await self._engine.snapshot()
-            found = await self._store.load_snapshot()
-        if found is None or found[0] < at_least:
+            stored = await self._store.load_snapshot()
+        if stored is None or stored[0] < min_index:
             return None
-        index, state, manifest = found
-        return Image(index=index, term=0, members=b"", manifest=manifest, state=state)
+        index, state, manifest = stored
+        return RaftSnapshot(index=index, term=0, members=b"", manifest=manifest, state=state)
 
-    async def keep(self, image: Image) -> None:
+    async def persist_snapshot(self, snapshot: RaftSnapshot) -> None:
         """Persist a peer's snapshot.
 
         Raises `DataDirectoryError` if it is unreadable or from another cluster.
         """
         engine = self._engine
-        state, manifest = state_of(image.index, image.state, image.manifest, self._cluster_id)
-        manifest = replace(manifest, term=image.term, members=image.members.hex())
+        state, manifest = decode_snapshot(
+            snapshot.index, snapshot.state, snapshot.manifest, self._cluster_id
+        )
+        manifest = replace(manifest, term=snapshot.term, members=snapshot.members.hex())
         chain = bytes.fromhex(manifest.chain)
-        await engine.stored(engine.index)
-        await engine.gaps.add(engine.index, engine.chain, image.index, chain)
-        await self._store.save_snapshot(image.index, image.state, manifest.encode())
-        if image.index not in await self._store.snapshots():
-            raise DataDirectoryError(f"the snapshot at index {image.index} was not stored")
-        engine.gaps.kept()
-        self._kept = state, chain
+        await engine.wait_stored(engine.index)
+        await engine.gaps.add(engine.index, engine.chain, snapshot.index, chain)
+        await self._store.save_snapshot(snapshot.index, snapshot.state, manifest.encode())
+        if snapshot.index not in await self._store.snapshots():
+            raise DataDirectoryError(f"the snapshot at index {snapshot.index} was not stored")
+        engine.gaps.mark_snapshot_durable()
+        self._staged = state, chain
 
-    def adopt(self, image: Image) -> None:
+    def restore_snapshot(self, snapshot: RaftSnapshot) -> None:
         """Switch the engine to the most recently persisted peer snapshot."""
-        assert self._kept is not None, "a snapshot must be persisted before it is installed"
-        (state, chain), self._kept = self._kept, None
-        assert state.index == image.index
-        self._engine.adopt(state, chain)
+        assert self._staged is not None, "a snapshot must be persisted before it is installed"
+        (state, chain), self._staged = self._staged, None
+        assert state.index == snapshot.index
+        self._engine.install_state(state, chain)

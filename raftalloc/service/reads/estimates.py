@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgpack
 
-from raftalloc.core.encoding.results import only
+from raftalloc.core.encoding.results import filter_by_field
 from raftalloc.core.model.events import Granted, Withdrawn
 from raftalloc.errors import RaftallocError
 from raftalloc.service.reads.forecast import NOT_READY, Estimate, Forecast, forecast
-from raftalloc.service.reads.past_states import At, ReaderError
+from raftalloc.service.reads.past_states import LogPosition, ReaderError
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -27,48 +27,50 @@ if TYPE_CHECKING:
 
     from raftalloc.core.state.root import State
     from raftalloc.ports import Clock
-    from raftalloc.service.fsm.engine import Decided, Engine
+    from raftalloc.service.fsm.engine import AppliedEntry, Engine
     from raftalloc.service.reads.past_states import PastStates
 
-SECONDS_MAX: Final = 5.0
+WAIT_SECONDS_MAX: Final = 5.0
 """Maximum wait for a forecast. After a timeout it still completes, for later callers."""
-REUSED_SECONDS_MAX: Final = 5.0
-GIVEN_MAX: Final = 100_000
+CACHE_SECONDS_MAX: Final = 5.0
+TRACKED_MAX: Final = 100_000
 """Maximum number of estimates tracked until their requests start or are withdrawn."""
 
 logger = get_logger(__name__)
 
 
-class Estimating(Protocol):
+class Estimator(Protocol):
     """A source of start time forecasts for pending requests."""
 
-    async def newest(self, request_ids: Sequence[int]) -> Forecast | None:
+    async def get_forecast(self, request_ids: Sequence[int]) -> Forecast | None:
         """Return a forecast to report for these pending requests, or None on timeout."""
 
 
-def estimate_of(found: Forecast | None, request_id: int) -> Estimate:
+def get_estimate(result: Forecast | None, request_id: int) -> Estimate:
     """Return a request's estimate, or `NOT_READY` if there is no forecast."""
-    return found.of(request_id) if found is not None else Estimate(0, NOT_READY, 0, 0)
+    return result.estimate(request_id) if result is not None else Estimate(0, NOT_READY, 0, 0)
 
 
-class StillEstimates:
+class ReadOnlyEstimator:
     """Forecasts a read-only state in the current process, caching the latest result."""
 
     def __init__(self, state: Callable[[], State]) -> None:
         self._state = state
-        self._of: State | None = None
-        self._last: Forecast | None = None
+        self._cached_state: State | None = None
+        self._cached: Forecast | None = None
 
-    async def newest(self, request_ids: Sequence[int]) -> Forecast | None:
+    async def get_forecast(self, request_ids: Sequence[int]) -> Forecast | None:
         """Return the cached forecast if it covers these requests, otherwise compute one."""
-        state, last = self._state(), self._last
-        is_of_now = last is not None and state is self._of and last.index == state.index
-        if last is None or not is_of_now or not last.knows(request_ids):
-            self._of, self._last = state, forecast(state, request_ids)
-        return self._last
+        state, cached = self._state(), self._cached
+        is_current = (
+            cached is not None and state is self._cached_state and cached.index == state.index
+        )
+        if cached is None or not is_current or not cached.covers(request_ids):
+            self._cached_state, self._cached = state, forecast(state, request_ids)
+        return self._cached
 
 
-class Estimates:
+class LiveEstimator:
     """Forecasts the live state in a query worker.
 
     `on_error` receives the actual minus the estimated start time, in ms.
@@ -86,34 +88,37 @@ class Estimates:
         self._past = past
         self._clock = clock
         self._on_error = on_error
-        self._last: Forecast | None = None
-        self._reused_until = 0.0
+        self._cached: Forecast | None = None
+        self._cached_until = 0.0
         self._work: asyncio.Task[None] | None = None
-        self._given: dict[int, int] = {}
-        engine.observe("estimates", self._decided)
-        engine.on_jump(self._given.clear)
+        self._estimated_starts: dict[int, int] = {}
+        engine.observe("estimates", self._on_applied)
+        engine.on_snapshot_install(self._estimated_starts.clear)
 
-    async def newest(self, request_ids: Sequence[int]) -> Forecast | None:
+    async def get_forecast(self, request_ids: Sequence[int]) -> Forecast | None:
         """Return a forecast for these requests and track its accuracy; None if unavailable."""
         requests = self._engine.state.queue.requests
-        index = max((requests[each].index for each in request_ids if each in requests), default=0)
-        found = await self._newest(index, request_ids)
-        if found is not None:
-            self._remember(found, request_ids)
-        return found
+        index = max(
+            (requests[request_id].index for request_id in request_ids if request_id in requests),
+            default=0,
+        )
+        result = await self._wait_for_forecast(index, request_ids)
+        if result is not None:
+            self._track(result, request_ids)
+        return result
 
-    async def _newest(self, index: int, request_ids: Sequence[int]) -> Forecast | None:
+    async def _wait_for_forecast(self, index: int, request_ids: Sequence[int]) -> Forecast | None:
         """Wait for a forecast at or after `index` that covers these requests."""
-        until = self._clock.monotonic() + SECONDS_MAX
-        while not self._serves(index, request_ids):
-            if self._clock.monotonic() >= until:
+        deadline = self._clock.monotonic() + WAIT_SECONDS_MAX
+        while not self._is_cache_valid(index, request_ids):
+            if self._clock.monotonic() >= deadline:
                 return None
             if self._work is None:
-                self._work = asyncio.create_task(self._make(list(request_ids)), name="forecast")
-            failed = await self._within(self._work, until)
+                self._work = asyncio.create_task(self._compute(list(request_ids)), name="forecast")
+            failed = await self._fails_or_times_out(self._work, deadline)
             if failed:
                 return None
-        return self._last
+        return self._cached
 
     async def close(self) -> None:
         """Cancel any running forecast. Idempotent."""
@@ -122,50 +127,54 @@ class Estimates:
             work.cancel()
             await asyncio.wait([work])
 
-    def _remember(self, found: Forecast, request_ids: Sequence[int]) -> None:
+    def _track(self, result: Forecast, request_ids: Sequence[int]) -> None:
         """Save the first estimate of each pending request to compare with its actual start."""
-        for ident in request_ids:
-            start_ms = found.starts.get(ident, 0)
-            waits = ident in self._engine.state.queue.requests
-            if start_ms and waits and len(self._given) < GIVEN_MAX:
-                self._given.setdefault(ident, start_ms)
+        for request_id in request_ids:
+            start_ms = result.starts.get(request_id, 0)
+            is_pending = request_id in self._engine.state.queue.requests
+            if start_ms and is_pending and len(self._estimated_starts) < TRACKED_MAX:
+                self._estimated_starts.setdefault(request_id, start_ms)
 
-    def _serves(self, index: int, request_ids: Sequence[int]) -> bool:
-        last, requests = self._last, self._engine.state.queue.requests
-        if last is None or last.index < index:
+    def _is_cache_valid(self, index: int, request_ids: Sequence[int]) -> bool:
+        cached, requests = self._cached, self._engine.state.queue.requests
+        if cached is None or cached.index < index:
             return False
-        if not last.knows([each for each in request_ids if each in requests]):
+        if not cached.covers([request_id for request_id in request_ids if request_id in requests]):
             return False
-        return last.index == self._engine.index or self._clock.monotonic() < self._reused_until
+        return cached.index == self._engine.index or self._clock.monotonic() < self._cached_until
 
-    async def _within(self, work: asyncio.Task[None], until: float) -> bool:
+    async def _fails_or_times_out(self, work: asyncio.Task[None], deadline: float) -> bool:
         """Wait for `work` until the deadline. Return True if it failed or timed out."""
-        timer = asyncio.create_task(self._clock.sleep(max(0.0, until - self._clock.monotonic())))
+        timer = asyncio.create_task(self._clock.sleep(max(0.0, deadline - self._clock.monotonic())))
         try:
             await asyncio.wait([work, timer], return_when=asyncio.FIRST_COMPLETED)
         finally:
             timer.cancel()
         return not work.done() or work.cancelled() or work.exception() is not None
 
-    async def _make(self, request_ids: list[int]) -> None:
-        began = self._clock.monotonic()
+    async def _compute(self, request_ids: list[int]) -> None:
+        started_at = self._clock.monotonic()
         try:
-            packed = await self._past.ask(At(), "forecast", request_ids)
-            self._last = Forecast.unpacked(msgpack.unpackb(packed))
-            took = self._clock.monotonic() - began
-            self._reused_until = began + took + min(10 * took, REUSED_SECONDS_MAX)
+            packed = await self._past.query(LogPosition(), "forecast", request_ids)
+            self._cached = Forecast.unpack(msgpack.unpackb(packed))
+            elapsed = self._clock.monotonic() - started_at
+            self._cached_until = started_at + elapsed + min(10 * elapsed, CACHE_SECONDS_MAX)
         except (RaftallocError, ReaderError) as error:
             logger.info("forecast failed", why=str(error))
             raise
         finally:
             self._work = None
 
-    def _decided(self, decided: Decided) -> None:
+    def _on_applied(self, applied: AppliedEntry) -> None:
         """Report the estimation error of requests that started, and drop withdrawn ones."""
-        if not self._given:
+        if not self._estimated_starts:
             return
-        for event in only(decided.happened, Granted, "request_id", self._given):
-            if event.request_id in self._given:  # Count only the first member.
-                self._on_error(self._engine.state.now_ms - self._given.pop(event.request_id))
-        for event in only(decided.happened, Withdrawn, "request_id", self._given):
-            del self._given[event.request_id]
+        for event in filter_by_field(applied.events, Granted, "request_id", self._estimated_starts):
+            if event.request_id in self._estimated_starts:  # Count only the first member.
+                self._on_error(
+                    self._engine.state.now_ms - self._estimated_starts.pop(event.request_id)
+                )
+        for event in filter_by_field(
+            applied.events, Withdrawn, "request_id", self._estimated_starts
+        ):
+            del self._estimated_starts[event.request_id]

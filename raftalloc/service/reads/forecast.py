@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from raftalloc.core.state.root import State
-    from raftalloc.service.reads.whatif import Taken
+    from raftalloc.service.reads.whatif import StepResult
 
 STEPS_MAX: Final = 5_000
 """Maximum number of deadlines to simulate."""
-LINES_MAX: Final = 20_000
+BUCKET_VISITS_MAX: Final = 20_000
 """Maximum queue buckets summed over all steps. Each step may try every bucket, so this bounds a
 forecast to a few seconds.
 """
@@ -38,7 +38,7 @@ NOTHING_ENDS: Final = "NOTHING_ENDS"
 WAIT_ENDS_FIRST: Final = "WAIT_ENDS_FIRST"
 TOO_FAR: Final = "TOO_FAR"
 NOT_READY: Final = "NOT_READY"
-UNKNOWN_BECAUSE: Final = {
+UNKNOWN_REASONS: Final = {
     NOTHING_ENDS: "no allocation has a duration that ends before the request's wait timeout",
     WAIT_ENDS_FIRST: "the request's wait timeout expires before enough capacity is released",
     TOO_FAR: "the start is beyond the forecast's simulation limit",
@@ -46,7 +46,7 @@ UNKNOWN_BECAUSE: Final = {
 }
 """Display text for each reason that an estimate is unavailable."""
 
-_ALWAYS: Final = (
+_BASE_ASSUMPTIONS: Final = (
     "no new requests arrive",
     "allocations run for their full duration, or indefinitely if they have none",
     "leases are renewed",
@@ -83,123 +83,125 @@ class Forecast:
     index: int
     at_ms: int
     until_ms: int
-    back_ms: int
+    first_release_ms: int
     may_preempt: bool
-    is_whole: bool
+    is_complete: bool
     starts: dict[int, int]
-    over: dict[int, int]
+    timeouts: dict[int, int]
 
     @property
     def assumptions(self) -> tuple[str, ...]:
         """The forecast's assumptions, as display text."""
-        return (*_ALWAYS, _NO_PREEMPTION) if self.may_preempt else _ALWAYS
+        return (*_BASE_ASSUMPTIONS, _NO_PREEMPTION) if self.may_preempt else _BASE_ASSUMPTIONS
 
-    def of(self, request_id: int) -> Estimate:
+    def estimate(self, request_id: int) -> Estimate:
         """Return a request's estimate. It is unknown if the request was not pending at `index`."""
         start_ms, unknown = self.starts.get(request_id, 0), ""
         if not start_ms:
-            over_ms = self.over.get(request_id, 0)
-            unknown = self._why_over(over_ms) if over_ms else TOO_FAR
+            timeout_at_ms = self.timeouts.get(request_id, 0)
+            unknown = self._timeout_reason(timeout_at_ms) if timeout_at_ms else TOO_FAR
         return Estimate(start_ms, unknown, self.index, self.at_ms)
 
-    def packed(self) -> list[Any]:
+    def pack(self) -> list[Any]:
         """Convert to a list that msgpack can encode."""
-        numbers = [self.index, self.at_ms, self.until_ms, self.back_ms]
-        lists = [*self.starts.items()], [*self.over.items()]
-        return [*numbers, self.may_preempt, self.is_whole, *lists]
+        scalars = [self.index, self.at_ms, self.until_ms, self.first_release_ms]
+        lists = [*self.starts.items()], [*self.timeouts.items()]
+        return [*scalars, self.may_preempt, self.is_complete, *lists]
 
     @classmethod
-    def unpacked(cls, values: Sequence[Any]) -> Forecast:
+    def unpack(cls, values: Sequence[Any]) -> Forecast:
         """Rebuild a forecast from the result of `pack`."""
-        *numbers, starts, over = values
-        return cls(*numbers, dict(starts), dict(over))  # type: ignore[call-arg]  # six scalars
+        *scalars, starts, timeouts = values
+        return cls(*scalars, dict(starts), dict(timeouts))  # type: ignore[call-arg]  # six scalars
 
-    def knows(self, request_ids: Iterable[int]) -> bool:
+    def covers(self, request_ids: Iterable[int]) -> bool:
         """Return whether the simulation ran far enough for these requests."""
-        return self.is_whole or all(
-            each in self.starts or each in self.over for each in request_ids
+        return self.is_complete or all(
+            request_id in self.starts or request_id in self.timeouts for request_id in request_ids
         )
 
-    def _why_over(self, over_ms: int) -> str:
-        return WAIT_ENDS_FIRST if 0 < self.back_ms <= over_ms else NOTHING_ENDS
+    def _timeout_reason(self, timeout_at_ms: int) -> str:
+        return WAIT_ENDS_FIRST if 0 < self.first_release_ms <= timeout_at_ms else NOTHING_ENDS
 
 
-def forecast(state: State, wanted: Iterable[int] = ()) -> Forecast:
+def forecast(state: State, targets: Iterable[int] = ()) -> Forecast:
     """Predict starts for `targets`, or all pending requests, without modifying the state.
 
     Costs O(state), plus simulation bounded by `BUCKET_VISITS_MAX` and `STEPS_MAX`.
     """
     fork = Fork(state, entries_max=STEPS_MAX, events_max=EVENTS_MAX)
     may_preempt = fork.state.queue.settings.preemption == LOWER_PRIORITY
-    _assume(fork.state)
-    run = _Run(fork.state, wanted)
-    is_whole = run.go(fork)
+    _apply_assumptions(fork.state)
+    simulation = _Simulation(fork.state, targets)
+    is_complete = simulation.run(fork)
     return Forecast(
         index=state.index,
         at_ms=state.now_ms,
         until_ms=fork.now_ms,
-        back_ms=run.back_ms,
+        first_release_ms=simulation.first_release_ms,
         may_preempt=may_preempt,
-        is_whole=is_whole,
-        starts=run.starts,
-        over=run.over,
+        is_complete=is_complete,
+        starts=simulation.starts,
+        timeouts=simulation.timeouts,
     )
 
 
-class _Run:
+class _Simulation:
     """The progress of one forecast."""
 
-    def __init__(self, state: State, wanted: Iterable[int]) -> None:
-        self.left: dict[int, None] = dict.fromkeys(state.queue.requests)
-        self.wanted = dict.fromkeys(each for each in wanted if each in self.left)
+    def __init__(self, state: State, targets: Iterable[int]) -> None:
+        self.unresolved: dict[int, None] = dict.fromkeys(state.queue.requests)
+        self.targets = dict.fromkeys(
+            request_id for request_id in targets if request_id in self.unresolved
+        )
         self.starts: dict[int, int] = {}
-        self.over: dict[int, int] = {}
-        self.back_ms = 0
+        self.timeouts: dict[int, int] = {}
+        self.first_release_ms = 0
 
-    def go(self, fork: Fork) -> bool:
+    def run(self, fork: Fork) -> bool:
         """Step until the targets are resolved or a limit is hit. Return False if stopped early."""
-        had_wanted, lines_left = bool(self.wanted), LINES_MAX
+        has_targets, visits_left = bool(self.targets), BUCKET_VISITS_MAX
         try:
-            while self.left and lines_left > 0 and (self.wanted or not had_wanted):
-                lines_left -= len(fork.state.queue.lines.by_shape)
-                taken = fork.step()
-                if taken is None:
+            while self.unresolved and visits_left > 0 and (self.targets or not has_targets):
+                visits_left -= len(fork.state.queue.buckets.by_key)
+                step = fork.step()
+                if step is None:
                     return True
-                self.note(taken)
+                self.record(step)
         except TooMuch:
             return True  # The remaining requests start beyond the simulation limit.
-        return not self.left or lines_left <= 0
+        return not self.unresolved or visits_left <= 0
 
-    def note(self, taken: Taken) -> None:
+    def record(self, step: StepResult) -> None:
         """Record the starts, timeouts and releases of one step."""
-        for _, at_ms, item in taken.happened:
+        for _, at_ms, item in step.events:
             match item.event:
-                case Granted(request_id=ident) if ident in self.left:
-                    self.starts[ident] = at_ms
-                    self._known(ident)
-                case Withdrawn(request_id=ident) if ident in self.left:
-                    self.over[ident] = at_ms
-                    self._known(ident)
+                case Granted(request_id=request_id) if request_id in self.unresolved:
+                    self.starts[request_id] = at_ms
+                    self._resolve(request_id)
+                case Withdrawn(request_id=request_id) if request_id in self.unresolved:
+                    self.timeouts[request_id] = at_ms
+                    self._resolve(request_id)
                 case Ended() | ReservationEnded():
-                    self.back_ms = self.back_ms or at_ms
+                    self.first_release_ms = self.first_release_ms or at_ms
 
-    def _known(self, ident: int) -> None:
-        del self.left[ident]
-        self.wanted.pop(ident, None)
+    def _resolve(self, request_id: int) -> None:
+        del self.unresolved[request_id]
+        self.targets.pop(request_id, None)
 
 
-def _assume(state: State) -> None:
+def _apply_assumptions(state: State) -> None:
     """Disable lease expiry and new preemptions on a forked state."""
     settings = state.queue.settings
     state.queue.settings = replace(settings, preemption=NO_PREEMPTION)
-    for ident, waiting in state.queue.requests.items():
-        if waiting.queued.lease_ttl_ms:
-            state.queue.requests[ident].queued = replace(waiting.queued, lease_ttl_ms=0)
-    table, leases = state.leases.table, state.leases
-    leased = (table.columns["id"][: table.high] > 0) & (
-        table.columns["expires_ms"][: table.high] > 0
+    for request_id, pending in state.queue.requests.items():
+        if pending.queued.lease_ttl_ms:
+            state.queue.requests[request_id].queued = replace(pending.queued, lease_ttl_ms=0)
+    table, allocations = state.allocations.table, state.allocations
+    leased = (table.columns["id"][: table.high_water] > 0) & (
+        table.columns["expires_ms"][: table.high_water] > 0
     )
     for row in np.flatnonzero(leased).tolist():
-        leases.set(row, "expires_ms", 0)
-        leases.set(row, "lease_ttl_ms", 0)
-        leases.watch(row)
+        allocations.set(row, "expires_ms", 0)
+        allocations.set(row, "lease_ttl_ms", 0)
+        allocations.update_deadline(row)

@@ -26,11 +26,11 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest
 from raftalloc.service.fsm.indexing import agent_key, find_allocation, resized_key, workflow_key
-from raftalloc.service.watch.streams import is_first
+from raftalloc.service.watch.streams import is_first_block
 
 if TYPE_CHECKING:
     from raftalloc.core.model.quantities import Vector
-    from raftalloc.core.model.records import Allocation, Waiting
+    from raftalloc.core.model.records import Allocation, PendingRequestView
     from raftalloc.ports import EventReader
     from raftalloc.service.fsm.engine import Engine
 
@@ -41,7 +41,7 @@ BLOCKS_MAX: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class Past:
+class FinishedRequest:
     """An ended allocation (`granted` is set) or a withdrawn request (`queued` is set).
 
     `granted` reflects the final resources, lease expiry and end time.
@@ -76,59 +76,61 @@ class HistoryPage:
     next_before: int
 
 
-class Queries:
+class HistoryQueries:
     """Read-only queries that combine the current state with the event store."""
 
     def __init__(self, *, engine: Engine, store: EventReader) -> None:
         self._engine = engine
         self._store = store
 
-    async def find(self, number: int) -> Allocation | Waiting | Past | None:
+    async def find(
+        self, subject_id: int
+    ) -> Allocation | PendingRequestView | FinishedRequest | None:
         """Find an allocation or request by id. Return None if it never existed or was pruned."""
         state = self._engine.state
-        live = views.allocation(state, number) or views.waiting(state, number)
-        if live is not None or number <= 0:
+        live = views.allocation(state, subject_id) or views.pending_request(state, subject_id)
+        if live is not None or subject_id <= 0:
             return live
-        await self._engine.stored(self._engine.index)
-        return await self._past(number)
+        await self._engine.wait_stored(self._engine.index)
+        return await self._find_finished(subject_id)
 
-    async def unknown(self, field: str, number: int) -> Rejection:
+    async def reject_unknown_id(self, field: str, subject_id: int) -> Rejection:
         """Build the rejection for an unknown id, noting whether it may have been pruned."""
         lowest = await self._store.read(0, 1)
-        was_given = 0 < number < self._engine.state.next_id
-        gone = was_given and bool(lowest) and not is_first(lowest[0][1])
-        numbers = (("lowest_index", lowest[0][0]),) if gone else ()
-        return Rejection(rejections.UNKNOWN_ALLOCATION, field, str(number), numbers)
+        was_issued = 0 < subject_id < self._engine.state.next_id
+        is_pruned = was_issued and bool(lowest) and not is_first_block(lowest[0][1])
+        numbers = (("lowest_index", lowest[0][0]),) if is_pruned else ()
+        return Rejection(rejections.UNKNOWN_ALLOCATION, field, str(subject_id), numbers)
 
-    async def decision_of(self, number: int) -> tuple[int, int] | None:
+    async def find_decision(self, subject_id: int) -> tuple[int, int] | None:
         """Return (index, sequence) of the latest decision on an allocation or request.
 
         Prefers a `Preempting` that was not cancelled, then `Granted`, then `Queued`. Returns None
         if the store has none.
         """
-        await self._engine.stored(self._engine.index)
+        await self._engine.wait_stored(self._engine.index)
         queued, spared, position = None, False, INDEX_MAX
-        while blocks := await find_allocation(self._store, number, position, PAGE_BLOCKS):
+        while blocks := await find_allocation(self._store, subject_id, position, PAGE_BLOCKS):
             for index, data in blocks:
                 position = index
-                happened = entries.decode_events(entries.decode_block(data).events)
-                for sequence, item in reversed(list(enumerate(happened))):
+                events = entries.decode_events(entries.decode_block(data).events)
+                for sequence, item in reversed(list(enumerate(events))):
                     match item.event:
-                        case Spared(allocation_id=found) if found == number:
+                        case Spared(allocation_id=found) if found == subject_id:
                             spared = True
-                        case Preempting(allocation_id=found) if found == number and not spared:
+                        case Preempting(allocation_id=found) if found == subject_id and not spared:
                             return index, sequence
-                        case Granted(allocation_id=found) if found == number:
+                        case Granted(allocation_id=found) if found == subject_id:
                             return index, sequence
-                        case Queued(request_id=found) if found == number:
+                        case Queued(request_id=found) if found == subject_id:
                             queued = (index, sequence)
                         case _:
                             continue
         return queued
 
-    async def queued_of(self, request_id: int) -> tuple[int, Queued] | None:
+    async def find_queued(self, request_id: int) -> tuple[int, Queued] | None:
         """Return a request's `Queued` event with its index, or None if the store has none."""
-        await self._engine.stored(self._engine.index)
+        await self._engine.wait_stored(self._engine.index)
         position = INDEX_MAX
         while blocks := await find_allocation(self._store, request_id, position, PAGE_BLOCKS):
             for index, data in blocks:
@@ -140,9 +142,9 @@ class Queries:
 
     async def block_at(self, index: int) -> bytes | None:
         """Return the block at `index`, or None if there is none."""
-        await self._engine.stored(self._engine.index)
-        found = await self._store.read(index, 1)
-        return found[0][1] if found and found[0][0] == index else None
+        await self._engine.wait_stored(self._engine.index)
+        blocks = await self._store.read(index, 1)
+        return blocks[0][1] if blocks and blocks[0][0] == index else None
 
     async def history(
         self,
@@ -163,92 +165,96 @@ class Queries:
             raise InvalidRequest(
                 "agent_id", "an agent or workflow is required", "set agent_id or workflow_id"
             )
-        await self._engine.stored(self._engine.index)
+        await self._engine.wait_stored(self._engine.index)
         scan = _Scan(agent_id, workflow_id, from_ms, to_ms or INDEX_MAX)
         key = agent_key(agent_id) if agent_id else workflow_key(workflow_id)
         position = before or INDEX_MAX
-        looked_at = 0
-        while len(scan.grants) < limit and looked_at < BLOCKS_MAX:
+        scanned = 0
+        while len(scan.grants) < limit and scanned < BLOCKS_MAX:
             blocks = await self._store.find(key, position, PAGE_BLOCKS)
             for index, data in blocks:
                 block = entries.decode_block(data)
                 if block.at_ms < from_ms:
-                    return await self._page(scan, 0)
-                scan.take(block)
+                    return await self._build_page(scan, 0)
+                scan.add_block(block)
                 position = index
                 if len(scan.grants) >= limit:
                     break
             if not blocks:
-                return await self._page(scan, 0)
-            looked_at += len(blocks)
-        return await self._page(scan, position)
+                return await self._build_page(scan, 0)
+            scanned += len(blocks)
+        return await self._build_page(scan, position)
 
-    async def _page(self, scan: _Scan, next_before: int) -> HistoryPage:
-        rows = [await self._row(scan, grant) for grant in scan.grants]
+    async def _build_page(self, scan: _Scan, next_before: int) -> HistoryPage:
+        rows = [await self._build_row(scan, grant) for grant in scan.grants]
         return HistoryPage(tuple(rows), next_before)
 
-    async def _row(self, scan: _Scan, grant: _Grant) -> HistoryRow:
+    async def _build_row(self, scan: _Scan, grant: _Grant) -> HistoryRow:
         """Build a row, finding the grant's end in the scan, the state or a newer block.
 
         If the scan saw the end, it also saw every resize before it.
         """
-        number, demand = grant.event.allocation_id, grant.event.demand
-        reason, ended_ms = scan.ends.get(number, ("", 0))
+        subject_id, demand = grant.event.allocation_id, grant.event.demand
+        reason, ended_ms = scan.ends.get(subject_id, ("", 0))
         state = self._engine.state
         if reason:
-            demand = scan.sizes.get(number, demand)
-        elif (live := views.allocation(state, number)) is not None:
+            demand = scan.sizes.get(subject_id, demand)
+        elif (live := views.allocation(state, subject_id)) is not None:
             demand = live.demand
-        elif (ended := views.ended(state, number)) is not None:
+        elif (ended := views.tombstone(state, subject_id)) is not None:
             reason, ended_ms = ended.reason, ended.ended_ms
-            demand = await self._last_size(number) or demand
-        elif (past := await self._past(number)) is not None and past.granted is not None:
-            reason, ended_ms, demand = past.reason, past.ended_ms, past.granted.demand
+            demand = await self._last_size(subject_id) or demand
+        elif (
+            finished := await self._find_finished(subject_id)
+        ) is not None and finished.granted is not None:
+            reason, ended_ms, demand = finished.reason, finished.ended_ms, finished.granted.demand
         return HistoryRow(grant.event, demand, grant.at_ms, grant.index, ended_ms, reason)
 
-    async def _last_size(self, number: int) -> Vector:
+    async def _last_size(self, subject_id: int) -> Vector:
         """Return an allocation's demand after its last resize, or () if it was never resized."""
-        for _, data in await self._store.find(resized_key(number), INDEX_MAX, 1):
+        for _, data in await self._store.find(resized_key(subject_id), INDEX_MAX, 1):
             for item in reversed(entries.decode_events(entries.decode_block(data).events)):
-                if isinstance(item.event, Resized) and item.event.allocation_id == number:
+                if isinstance(item.event, Resized) and item.event.allocation_id == subject_id:
                     return item.event.demand
         return ()
 
-    async def _past(self, number: int) -> Past | None:
+    async def _find_finished(self, subject_id: int) -> FinishedRequest | None:
         """Reconstruct a finished allocation or request by scanning its events, newest first."""
         reason, ended_ms, position = "", 0, INDEX_MAX
         replacement = -1
         resized: Resized | None = None
         renewed: Renewed | None = None
-        while blocks := await find_allocation(self._store, number, position, PAGE_BLOCKS):
+        while blocks := await find_allocation(self._store, subject_id, position, PAGE_BLOCKS):
             for index, data in blocks:
                 position = index
                 block = entries.decode_block(data)
                 for item in reversed(entries.decode_events(block.events)):
                     match item.event:
-                        case Ended(allocation_id=found) if found == number:
+                        case Ended(allocation_id=found) if found == subject_id:
                             reason, ended_ms = item.event.reason, block.at_ms
-                        case Withdrawn(request_id=found) if found == number:
+                        case Withdrawn(request_id=found) if found == subject_id:
                             reason, ended_ms = item.event.reason, block.at_ms
-                        case Migrating() | Stayed() if item.event.allocation_id == number:
+                        case Migrating() | Stayed() if item.event.allocation_id == subject_id:
                             if replacement < 0:  # The latest event wins.
                                 replacement = getattr(item.event, "replacement", 0)
-                        case Resized(allocation_id=found) if found == number:
+                        case Resized(allocation_id=found) if found == subject_id:
                             resized = resized or item.event
-                        case Renewed(allocation_id=found) if found == number:
+                        case Renewed(allocation_id=found) if found == subject_id:
                             renewed = renewed or item.event
-                        case Granted(allocation_id=found) if found == number:
-                            told = index, reason, ended_ms, max(0, replacement)
-                            last = _as_last(item.event, resized, renewed)
-                            return Past(last, None, block.at_ms, *told)
-                        case Queued(request_id=found) if found == number and reason:
-                            return Past(None, item.event, 0, index, reason, ended_ms)
+                        case Granted(allocation_id=found) if found == subject_id:
+                            details = index, reason, ended_ms, max(0, replacement)
+                            last = _with_final_values(item.event, resized, renewed)
+                            return FinishedRequest(last, None, block.at_ms, *details)
+                        case Queued(request_id=found) if found == subject_id and reason:
+                            return FinishedRequest(None, item.event, 0, index, reason, ended_ms)
                         case _:
                             continue
         return None
 
 
-def _as_last(granted: Granted, resized: Resized | None, renewed: Renewed | None) -> Granted:
+def _with_final_values(
+    granted: Granted, resized: Resized | None, renewed: Renewed | None
+) -> Granted:
     """Return the grant updated with its last resize and renewal."""
     if resized is not None:
         demand, suppliers, devices = resized.demand, resized.suppliers, resized.devices
@@ -278,7 +284,7 @@ class _Scan:
         self.ends: dict[int, tuple[str, int]] = {}
         self.sizes: dict[int, Vector] = {}
 
-    def take(self, block: entries.Block) -> None:
+    def add_block(self, block: entries.Block) -> None:
         """Scan a block's events, newest first."""
         for item in reversed(entries.decode_events(block.events)):
             event = item.event
@@ -286,10 +292,10 @@ class _Scan:
                 self.ends[event.allocation_id] = (event.reason, block.at_ms)
             elif isinstance(event, Resized):
                 self.sizes.setdefault(event.allocation_id, event.demand)  # The latest resize wins.
-            elif isinstance(event, Granted) and self._wants(event, block.at_ms):
+            elif isinstance(event, Granted) and self._matches(event, block.at_ms):
                 self.grants.append(_Grant(event, block.at_ms, block.index))
 
-    def _wants(self, event: Granted, at_ms: int) -> bool:
+    def _matches(self, event: Granted, at_ms: int) -> bool:
         return (
             self._from_ms <= at_ms <= self._to_ms
             and self._agent_id in ("", event.agent_id)

@@ -24,31 +24,31 @@ from raftalloc.errors import (
     ReplicaFailed,
     Unavailable,
 )
-from raftalloc.service.fsm.retention import first_since
+from raftalloc.service.fsm.retention import first_index_since
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from raftalloc.ports import Child, Clock, EventReader, Spawn, Timer
+    from raftalloc.ports import ChildProcess, Clock, EventReader, Spawner, Timer
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
 
-READERS_MAX: Final = 2
+WORKERS_MAX: Final = 2
 WAITING_MAX: Final = 16
 """Maximum callers waiting for a worker. Further calls raise `Overloaded`."""
 PAGE_BLOCKS: Final = 128
-SECONDS_MAX: Final = 60.0
+QUERY_SECONDS_MAX: Final = 60.0
 """Time limit per query, after which the worker is killed."""
 IDLE_SECONDS: Final = 60.0
 """Stop a worker after this much idle time, since it holds a full state in memory."""
 _CALLER_ERRORS: Final = ("Rejected", "InvalidRequest")
-ANSWERED: Final = "answered"
+REPLY_OK: Final = "answered"
 """Status of a successful (status, result) reply. A failure is (error name, details)."""
 
 logger = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class At:
+class LogPosition:
     """A log position: `index`, the last entry at or before `time_ms`, or now if both are 0."""
 
     index: int = 0
@@ -61,7 +61,7 @@ class At:
 
 
 @dataclass(frozen=True, slots=True)
-class _Question:
+class _Query:
     """A worker call. `until_index` is the end of a report's range, or -1 for other queries."""
 
     name: str
@@ -87,11 +87,11 @@ class PastStates:
         *,
         engine: Engine,
         store: EventReader,
-        spawn: Spawn,
+        spawn: Spawner,
         clock: Clock,
         cluster_clock: ClusterClock,
         program: tuple[str, ...],
-        seconds_max: float = SECONDS_MAX,
+        seconds_max: float = QUERY_SECONDS_MAX,
         idle_seconds: float = IDLE_SECONDS,
     ) -> None:
         """Create an empty pool. `program` is the worker's module followed by its arguments."""
@@ -103,14 +103,14 @@ class PastStates:
         self._program = program
         self._seconds_max = seconds_max
         self._idle_seconds = idle_seconds
-        self._readers: list[_Reader] = []
+        self._workers: list[_Worker] = []
         self._waiting = 0
-        self._free = asyncio.Condition()
-        self._working: set[asyncio.Task[Any]] = set()
-        self._ending: set[asyncio.Task[None]] = set()
+        self._worker_available = asyncio.Condition()
+        self._query_tasks: set[asyncio.Task[Any]] = set()
+        self._stop_tasks: set[asyncio.Task[None]] = set()
         self._closed = False
 
-    async def ask(self, at: At, question: str, *arguments: object) -> bytes:
+    async def query(self, at: LogPosition, method: str, *arguments: object) -> bytes:
         """Run a worker method on the state at a log position and return the encoded result.
 
         Raises:
@@ -120,44 +120,46 @@ class PastStates:
             Unavailable: The worker timed out or exited.
             ReaderError: The worker returned an error.
         """
-        index = await self._index_of(at)
-        return await self._do(index, _Question(question, arguments))
+        index = await self._resolve_index(at)
+        return await self._dispatch(index, _Query(method, arguments))
 
-    async def report(self, begin: At, until: At, until_ms: int, request: bytes) -> bytes:
+    async def report(
+        self, begin: LogPosition, until: LogPosition, until_ms: int, request: bytes
+    ) -> bytes:
         """Compute a report between two log positions. Raises the same errors as `query`."""
-        last = await self._index_of(until)
-        first = min(last, await self._index_of(begin))
-        return await self._do(first, _Question("report", (request,), last, until_ms))
+        last = await self._resolve_index(until)
+        first = min(last, await self._resolve_index(begin))
+        return await self._dispatch(first, _Query("report", (request,), last, until_ms))
 
-    async def _do(self, index: int, question: _Question) -> bytes:
-        reader = await self._take(index)
-        work = asyncio.create_task(self._work(reader, index, question))
-        self._working.add(work)
-        work.add_done_callback(self._done)
-        return await asyncio.shield(work)
+    async def _dispatch(self, index: int, query: _Query) -> bytes:
+        worker = await self._acquire(index)
+        task = asyncio.create_task(self._run_query(worker, index, query))
+        self._query_tasks.add(task)
+        task.add_done_callback(self._on_query_done)
+        return await asyncio.shield(task)
 
     async def close(self) -> None:
         """Stop all workers. Idempotent."""
         self._closed = True
-        for reader in list(self._readers):
-            self._end(reader)
-        async with self._free:
-            self._free.notify_all()
-        while self._ending or self._working:
-            await asyncio.wait([*self._ending, *self._working])
+        for worker in list(self._workers):
+            self._stop_worker(worker)
+        async with self._worker_available:
+            self._worker_available.notify_all()
+        while self._stop_tasks or self._query_tasks:
+            await asyncio.wait([*self._stop_tasks, *self._query_tasks])
 
-    def _done(self, work: asyncio.Task[Any]) -> None:
+    def _on_query_done(self, task: asyncio.Task[Any]) -> None:
         """Log a failed query, since its caller may have been cancelled."""
-        self._working.discard(work)
-        if not work.cancelled() and work.exception() is not None:
-            logger.debug("historical query failed", why=str(work.exception()))
+        self._query_tasks.discard(task)
+        if not task.cancelled() and task.exception() is not None:
+            logger.debug("historical query failed", why=str(task.exception()))
 
     # Index resolution
 
-    async def _index_of(self, at: At) -> int:
+    async def _resolve_index(self, at: LogPosition) -> int:
         """Resolve a position to an index and wait until its blocks are stored."""
         head = self._engine.index
-        await self._engine.stored(head)
+        await self._engine.wait_stored(head)
         if at.is_now:
             return head
         if at.time_ms:
@@ -174,132 +176,144 @@ class PastStates:
         if time_ms > now_ms:
             remedy = f"the cluster time is {now_ms}; use a what-if simulation to look ahead"
             raise InvalidRequest("at_time_ms", f"{time_ms} is in the future", remedy)
-        return max(0, min(head, await first_since(self._store, time_ms + 1) - 1))
+        return max(0, min(head, await first_index_since(self._store, time_ms + 1) - 1))
 
-    async def _missing(self, index: int, block_index: int) -> Exception:
+    async def _missing_block_error(self, index: int, block_index: int) -> Exception:
         """Build the error for a query at `index` when the block before `block_index` is missing."""
         lowest, _ = await self._store.bounds()
         if block_index > lowest:
             return DataDirectoryError(
                 f"the event store is damaged: blocks are missing before index {block_index}"
             )
-        snapshots = [each for each in await self._store.snapshots() if each >= block_index - 1]
+        snapshots = [
+            snapshot_index
+            for snapshot_index in await self._store.snapshots()
+            if snapshot_index >= block_index - 1
+        ]
         return Compacted(index, min(snapshots, default=self._engine.index))
 
     # Worker management
 
-    async def _take(self, index: int) -> _Reader:
+    async def _acquire(self, index: int) -> _Worker:
         """Acquire an idle worker, preferring one that is already at `index`."""
         if self._waiting >= WAITING_MAX:
             raise Overloaded(f"{self._waiting} historical queries are already waiting; try again")
         self._waiting += 1
         try:
-            async with self._free:
+            async with self._worker_available:
                 while True:
-                    self._refuse_closed()
-                    free = [reader for reader in self._readers if not reader.is_busy]
+                    self._check_open()
+                    free = [worker for worker in self._workers if not worker.is_busy]
                     free.sort(
-                        key=lambda reader: (reader.at != index, reader.at > index, -reader.at)
+                        key=lambda worker: (
+                            worker.index != index,
+                            worker.index > index,
+                            -worker.index,
+                        )
                     )
                     if free:
-                        return free[0].taken()
-                    if len(self._readers) < READERS_MAX:
-                        self._readers.append(_Reader())
-                        return self._readers[-1].taken()
-                    await self._free.wait()
+                        return free[0].acquire()
+                    if len(self._workers) < WORKERS_MAX:
+                        self._workers.append(_Worker())
+                        return self._workers[-1].acquire()
+                    await self._worker_available.wait()
         finally:
             self._waiting -= 1
 
-    async def _give_back(self, reader: _Reader) -> None:
-        reader.is_busy = False
-        if reader.child is None:
-            if reader in self._readers:
-                self._readers.remove(reader)
+    async def _release(self, worker: _Worker) -> None:
+        worker.is_busy = False
+        if worker.child is None:
+            if worker in self._workers:
+                self._workers.remove(worker)
         else:
-            reader.idle = self._clock.call_later(self._idle_seconds, lambda: self._end(reader))
-        async with self._free:
-            self._free.notify()
+            worker.idle_timer = self._clock.call_later(
+                self._idle_seconds, lambda: self._stop_worker(worker)
+            )
+        async with self._worker_available:
+            self._worker_available.notify()
 
-    async def _work(self, reader: _Reader, index: int, question: _Question) -> bytes:
-        timer = self._clock.call_later(self._seconds_max, lambda: self._end(reader, slow=True))
+    async def _run_query(self, worker: _Worker, index: int, query: _Query) -> bytes:
+        timer = self._clock.call_later(
+            self._seconds_max, lambda: self._stop_worker(worker, timed_out=True)
+        )
         try:
-            if reader.child is None:
-                module, *words = self._program
-                reader.child = await self._spawn.child(module, words)
-            if reader.at != index:
-                await self._rewind(reader, index)
-            answer: bytes = await reader.call(question.name, *question.arguments)
-            if question.until_index >= 0:
-                await self._go_on(reader, index, question.until_index)
-                answer = await reader.call("close_report", question.until_ms)
-            return answer
+            if worker.child is None:
+                module, *arguments = self._program
+                worker.child = await self._spawn.start_child(module, arguments)
+            if worker.index != index:
+                await self._rewind(worker, index)
+            result: bytes = await worker.call(query.name, *query.arguments)
+            if query.until_index >= 0:
+                await self._advance(worker, index, query.until_index)
+                result = await worker.call("close_report", query.until_ms)
+            return result
         except ReaderError as error:
             if error.name not in _CALLER_ERRORS:
-                error.add_note(f"in the query worker, during {question.name}: {error.detail[0]}")
+                error.add_note(f"in the query worker, during {query.name}: {error.detail[0]}")
                 self._engine.guard.report("analytics", error)
             raise
-        except EOFError as gone:
-            self._end(reader)
-            self._refuse_closed()
-            if reader.is_slow:
+        except EOFError as eof:
+            self._stop_worker(worker)
+            self._check_open()
+            if worker.timed_out:
                 raise Unavailable(
                     f"the query took longer than {self._seconds_max:g} s; narrow it or query just after a snapshot"
-                ) from gone
-            raise Unavailable("the query worker exited; try again") from gone
+                ) from eof
+            raise Unavailable("the query worker exited; try again") from eof
         finally:
             timer.cancel()
-            await self._give_back(reader)
+            await self._release(worker)
 
-    async def _rewind(self, reader: _Reader, index: int) -> None:
+    async def _rewind(self, worker: _Worker, index: int) -> None:
         """Bring the worker's state to `index`."""
-        reader.at = -1
-        reached = int(await reader.call("rewind", index))
-        await self._go_on(reader, reached, index)
+        worker.index = -1
+        reached = int(await worker.call("rewind", index))
+        await self._advance(worker, reached, index)
 
-    async def _go_on(self, reader: _Reader, reached: int, index: int) -> None:
+    async def _advance(self, worker: _Worker, reached: int, index: int) -> None:
         """Send the worker the blocks after `reached`, up to `index`."""
-        reader.at = -1
+        worker.index = -1
         while reached < index:
             page = await self._store.read(reached + 1, PAGE_BLOCKS)
             if not page:
                 break
-            block_index = await reader.call("fold", page, index)
+            block_index = await worker.call("fold", page, index)
             if block_index:
-                raise await self._missing(index, block_index)
+                raise await self._missing_block_error(index, block_index)
             reached = page[-1][0]
-        reader.at = index
+        worker.index = index
 
-    def _end(self, reader: _Reader, *, slow: bool = False) -> None:
+    def _stop_worker(self, worker: _Worker, *, timed_out: bool = False) -> None:
         """Kill the worker's process, failing any call in progress."""
-        reader.is_slow = reader.is_slow or slow
-        child, reader.child, reader.at = reader.child, None, -1
+        worker.timed_out = worker.timed_out or timed_out
+        child, worker.child, worker.index = worker.child, None, -1
         if child is not None:
-            if not reader.is_busy and reader in self._readers:
-                self._readers.remove(reader)
-            ending = asyncio.create_task(_stop(child))
-            self._ending.add(ending)
-            ending.add_done_callback(self._ending.discard)
+            if not worker.is_busy and worker in self._workers:
+                self._workers.remove(worker)
+            stop_task = asyncio.create_task(_stop(child))
+            self._stop_tasks.add(stop_task)
+            stop_task.add_done_callback(self._stop_tasks.discard)
 
-    def _refuse_closed(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
             raise ReplicaFailed("this replica is stopping")
 
 
-class _Reader:
+class _Worker:
     """A handle to a query worker. `index` is the position of its state, or -1 if unknown."""
 
     def __init__(self) -> None:
-        self.child: Child | None = None
-        self.at = -1
+        self.child: ChildProcess | None = None
+        self.index = -1
         self.is_busy = False
-        self.is_slow = False
-        self.idle: Timer | None = None
+        self.timed_out = False
+        self.idle_timer: Timer | None = None
 
-    def taken(self) -> _Reader:
+    def acquire(self) -> _Worker:
         """Mark the worker busy and cancel its idle timer."""
-        if self.idle is not None:
-            self.idle.cancel()
-            self.idle = None
+        if self.idle_timer is not None:
+            self.idle_timer.cancel()
+            self.idle_timer = None
         self.is_busy = True
         return self
 
@@ -309,11 +323,11 @@ class _Reader:
         if child is None:
             raise EOFError("the query worker was stopped")
         await child.send(msgpack.packb((method, arguments)))
-        said, result = msgpack.unpackb(await child.receive())
-        if said == ANSWERED:
+        status, result = msgpack.unpackb(await child.receive())
+        if status == REPLY_OK:
             return result
-        raise ReaderError(said, result)
+        raise ReaderError(status, result)
 
 
-async def _stop(child: Child) -> None:
+async def _stop(child: ChildProcess) -> None:
     await child.kill()

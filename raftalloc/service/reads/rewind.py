@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 from raftalloc.core.codec import entries
 from raftalloc.core.state.root import State
 from raftalloc.errors import DataDirectoryError
-from raftalloc.service.fsm.recovery import own_state_of
+from raftalloc.service.fsm.recovery import decode_local_snapshot
 from raftalloc.service.fsm.replay import fold_block
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class MissingBlocks(Exception):
         self.index = index
 
 
-class Rewound:
+class StateCursor:
     """A state positioned at the most recently requested index."""
 
     def __init__(self, snapshots: SnapshotDirectory) -> None:
@@ -47,14 +47,21 @@ class Rewound:
 
     def rewind(self, index: int) -> int:
         """Move to the closest state at or below `index` and return its index, to fold from."""
-        here = self.state.index
-        nearest = next((each for each in self._snapshots.indices() if each <= index), 0)
-        if nearest <= here <= index:
-            return here
-        self.forget()
-        found = self._snapshots.load_at(index)
-        if found is not None:
-            self._load(*found)
+        current = self.state.index
+        nearest = next(
+            (
+                snapshot_index
+                for snapshot_index in self._snapshots.indices()
+                if snapshot_index <= index
+            ),
+            0,
+        )
+        if nearest <= current <= index:
+            return current
+        self.reset()
+        snapshot = self._snapshots.load_at(index)
+        if snapshot is not None:
+            self._load(*snapshot)
         return self.state.index
 
     def fold(self, blocks: Sequence[tuple[int, bytes]], until: int) -> None:
@@ -71,10 +78,10 @@ class Rewound:
                 self.chain = fold_block(self.state, previous, index, data)
             except DataDirectoryError:
                 self._check_missing(previous, index, data)
-                self.forget()
+                self.reset()
                 raise
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard the state and return to genesis."""
         self.state, self.chain = State.genesis(), entries.CHAIN_START
 
@@ -83,16 +90,16 @@ class Rewound:
         return entries.decode_state(entries.encode_state(self.state))
 
     def _check_missing(self, chain: bytes, index: int, data: bytes) -> None:
-        if not _continues(chain, data):
-            self.forget()
+        if not _extends_chain(chain, data):
+            self.reset()
             raise MissingBlocks(index)
 
     def _load(self, index: int, data: bytes, manifest_bytes: bytes) -> None:
-        state, manifest = own_state_of(index, data, manifest_bytes)
+        state, manifest = decode_local_snapshot(index, data, manifest_bytes)
         self.state, self.chain = state, bytes.fromhex(manifest.chain)
 
 
-def _continues(chain: bytes, data: bytes) -> bool:
+def _extends_chain(chain: bytes, data: bytes) -> bool:
     """Return whether a block extends `chain`. Also True if unreadable: corrupt, not missing."""
     try:
         block = entries.decode_block(data)

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
-from raftalloc.core.model.commands import Asked, Entry, Tick
+from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
 
 if TYPE_CHECKING:
-    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.records import Outcome
     from raftalloc.core.state.root import State
 
@@ -32,13 +32,13 @@ class TooMuch(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class StepResult:
     """The result of one step, ending at `at_ms`. `outcome` is None if it only advanced time."""
 
     index: int
     at_ms: int
     outcome: Outcome | None
-    happened: tuple[tuple[int, int, Happened], ...]
+    events: tuple[tuple[int, int, EventRecord], ...]
     """(index, time in ms, event), in order."""
 
 
@@ -57,47 +57,53 @@ class Fork:
         self._entries_max = self._entries_left = entries_max or ENTRIES_MAX
         self._events_max = self._events_left = events_max or EVENTS_MAX
 
-    def ask(self, asked: Asked) -> Taken:
+    def submit(self, envelope: CommandEnvelope) -> StepResult:
         """Apply one command at the current time. Raises `TooMuch`."""
-        applied = self._apply(asked)
-        return self._taken(applied.outcomes[0], self._dated(applied))
+        applied = self._apply(envelope)
+        return self._build_result(applied.outcomes[0], self._timestamp_events(applied))
 
-    def advance(self, length_ms: int) -> Taken:
+    def advance(self, duration_ms: int) -> StepResult:
         """Advance the clock, firing each timer at its deadline. Raises `TooMuch`."""
-        until_ms = self.now_ms + length_ms
-        happened: list[tuple[int, int, Happened]] = []
+        until_ms = self.now_ms + duration_ms
+        events: list[tuple[int, int, EventRecord]] = []
         while True:
             due_ms = machine.next_due_ms(self.state)
             if not due_ms or due_ms > until_ms:
                 break
             self.now_ms = max(self.now_ms, due_ms)
-            happened += self._dated(self._apply(Asked(Tick())))
+            events += self._timestamp_events(self._apply(CommandEnvelope(Tick())))
         self.now_ms = until_ms
-        happened += self._dated(self._apply(Asked(Tick())))
-        return self._taken(None, happened)
+        events += self._timestamp_events(self._apply(CommandEnvelope(Tick())))
+        return self._build_result(None, events)
 
-    def step(self) -> Taken | None:
+    def step(self) -> StepResult | None:
         """Fire the next timer, or return None if there is none. Raises `TooMuch`."""
         due_ms = machine.next_due_ms(self.state)
         if not due_ms:
             return None
         self.now_ms = max(self.now_ms, due_ms)
-        return self._taken(None, self._dated(self._apply(Asked(Tick()))))
+        return self._build_result(
+            None, self._timestamp_events(self._apply(CommandEnvelope(Tick())))
+        )
 
-    def _apply(self, asked: Asked) -> machine.Applied:
+    def _apply(self, envelope: CommandEnvelope) -> machine.ApplyResult:
         """Apply a command after a round trip through the entry codec, as on a replica."""
         self._entries_left -= 1
         if self._entries_left < 0 or self._events_left < 0:
             raise TooMuch(
                 f"the simulation would produce more than {self._entries_max} entries or {self._events_max} events"
             )
-        entry = entries.decode_entry(entries.encode_entry(Entry(self.now_ms, PROPOSER, (asked,))))
+        entry = entries.decode_entry(
+            entries.encode_entry(Entry(self.now_ms, PROPOSER, (envelope,)))
+        )
         applied = machine.apply(self.state, entry, self.state.index + 1)
-        self._events_left -= len(applied.happened)
+        self._events_left -= len(applied.events)
         return applied
 
-    def _dated(self, applied: machine.Applied) -> list[tuple[int, int, Happened]]:
-        return [(self.state.index, self.now_ms, item) for item in applied.happened]
+    def _timestamp_events(self, applied: machine.ApplyResult) -> list[tuple[int, int, EventRecord]]:
+        return [(self.state.index, self.now_ms, item) for item in applied.events]
 
-    def _taken(self, outcome: Outcome | None, happened: list[tuple[int, int, Happened]]) -> Taken:
-        return Taken(self.state.index, self.now_ms, outcome, tuple(happened))
+    def _build_result(
+        self, outcome: Outcome | None, events: list[tuple[int, int, EventRecord]]
+    ) -> StepResult:
+        return StepResult(self.state.index, self.now_ms, outcome, tuple(events))

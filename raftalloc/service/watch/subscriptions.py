@@ -18,27 +18,27 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import numpy as np
 
-from raftalloc.core.encoding.blocks import Lazy
-from raftalloc.core.encoding.results import Happenings
+from raftalloc.core.encoding.blocks import LazySequence
+from raftalloc.core.encoding.results import EventColumns
 from raftalloc.errors import InvalidRequest, Overloaded
-from raftalloc.service.fsm.indexing import SUBJECTS
+from raftalloc.service.fsm.indexing import SUBJECT_FIELD_BY_TYPE
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 
     from raftalloc.core.columnar.columns import Column
-    from raftalloc.core.encoding.blocks import Columns
-    from raftalloc.core.model.events import Event, Happened
+    from raftalloc.core.encoding.blocks import RecordColumns
+    from raftalloc.core.model.events import Event, EventRecord
     from raftalloc.ports import Clock, Timer
-    from raftalloc.service.fsm.engine import Decided
+    from raftalloc.service.fsm.engine import AppliedEntry
 
 EVENTS_MAX: Final = 1_024
 """Soft limit on events per message, for fairness between streams. Entries are never split."""
 FILTERS_MAX: Final = 4_096
 """Maximum number of active filters per stream."""
 
-_TEXTS: Final = ("agent_id", "workflow_id")
-_NAMED: Final = ("subject", *_TEXTS, "type")
+_STRING_FIELDS: Final = ("agent_id", "workflow_id")
+_INDEXED_FIELDS: Final = ("subject", *_STRING_FIELDS, "type")
 _ALL: Final = ""
 
 
@@ -53,7 +53,7 @@ class EventFilter:
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class LoggedEvent:
     """An event with its log position. `sequence` is its place in the entry before filtering."""
 
     index: int
@@ -62,175 +62,183 @@ class Seen:
     event: Event
 
 
-def pick(
-    index: int, at_ms: int, happened: Iterable[Happened], wanted: EventFilter
-) -> Iterator[Seen]:
+def filter_events(
+    index: int, at_ms: int, records: Iterable[EventRecord], event_filter: EventFilter
+) -> Iterator[LoggedEvent]:
     """Yield the events of an entry that match a filter."""
-    for sequence, item in enumerate(happened):
-        if is_wanted(item.event, wanted):
-            yield Seen(index, sequence, at_ms, item.event)
+    for sequence, item in enumerate(records):
+        if matches_filter(item.event, event_filter):
+            yield LoggedEvent(index, sequence, at_ms, item.event)
 
 
-def is_wanted(event: Event, wanted: EventFilter) -> bool:
+def matches_filter(event: Event, event_filter: EventFilter) -> bool:
     """Return whether an event matches every field set in the filter."""
     kind = type(event)
     return (
-        (not wanted.types or kind.__name__ in wanted.types)
-        and (not wanted.agent_id or getattr(event, "agent_id", "") == wanted.agent_id)
-        and (not wanted.workflow_id or getattr(event, "workflow_id", "") == wanted.workflow_id)
-        and (not wanted.subject or getattr(event, SUBJECTS[kind], 0) == wanted.subject)
+        (not event_filter.types or kind.__name__ in event_filter.types)
+        and (not event_filter.agent_id or getattr(event, "agent_id", "") == event_filter.agent_id)
+        and (
+            not event_filter.workflow_id
+            or getattr(event, "workflow_id", "") == event_filter.workflow_id
+        )
+        and (
+            not event_filter.subject
+            or getattr(event, SUBJECT_FIELD_BY_TYPE[kind], 0) == event_filter.subject
+        )
     )
 
 
 _ANY: Final = EventFilter()
-Part: TypeAlias = "tuple[int, Sequence[Seen]]"
+FilterMatch: TypeAlias = "tuple[int, Sequence[LoggedEvent]]"
 """A filter number and the events of one entry that match the filter."""
 
 
-class Listener:
+class Subscription:
     """One filter of a stream, identified by its number within the stream."""
 
-    def __init__(self, backlog: Backlog, wanted: EventFilter, number: int = 0) -> None:
-        self.wanted = wanted
+    def __init__(self, buffer: StreamBuffer, event_filter: EventFilter, number: int = 0) -> None:
+        self.event_filter = event_filter
         self.number = number
-        self._backlog = backlog
+        self._buffer = buffer
 
-    def hear(self, index: int, events: Sequence[Seen]) -> None:
+    def deliver(self, index: int, events: Sequence[LoggedEvent]) -> None:
         """Buffer the matching events of an entry."""
-        self._backlog.add(index, (self.number, events))
+        self._buffer.add(index, (self.number, events))
 
 
-class Audience:
+class SubscriptionIndex:
     """Subscriptions indexed by filter field and value."""
 
     def __init__(self) -> None:
         # Field name -> value -> subscriptions, in insertion order.
-        self._under: dict[str, dict[str | int, dict[Listener, None]]] = {
-            name: {} for name in (*_NAMED, _ALL)
+        self._by_field: dict[str, dict[str | int, dict[Subscription, None]]] = {
+            name: {} for name in (*_INDEXED_FIELDS, _ALL)
         }
         # Subscription count per event type; "" counts those that accept any type.
-        self._types: Counter[str] = Counter()
+        self._type_counts: Counter[str] = Counter()
 
-    def join(self, listener: Listener) -> None:
+    def add(self, subscription: Subscription) -> None:
         """Add a subscription, effective from the next entry."""
-        for name, value in _places_of(listener.wanted):
-            self._under[name].setdefault(value, {})[listener] = None
-        self._types.update(listener.wanted.types or [""])
+        for name, value in _index_keys(subscription.event_filter):
+            self._by_field[name].setdefault(value, {})[subscription] = None
+        self._type_counts.update(subscription.event_filter.types or [""])
 
-    def leave(self, listener: Listener) -> None:
+    def remove(self, subscription: Subscription) -> None:
         """Remove a subscription if it is present."""
-        for name, value in _places_of(listener.wanted):
-            some = self._under[name].get(value, {})
-            if listener not in some:
+        for name, value in _index_keys(subscription.event_filter):
+            bucket = self._by_field[name].get(value, {})
+            if subscription not in bucket:
                 return
-            del some[listener]
-            if not some:
-                del self._under[name][value]
-        self._types.subtract(listener.wanted.types or [""])
+            del bucket[subscription]
+            if not bucket:
+                del self._by_field[name][value]
+        self._type_counts.subtract(subscription.event_filter.types or [""])
 
-    def tell(self, decided: Decided) -> None:
+    def publish(self, applied: AppliedEntry) -> None:
         """Deliver an entry's events to the matching subscriptions."""
-        found = self.find(decided.index, decided.at_ms, decided.happened)
-        for listener, events in found.items():
-            listener.hear(decided.index, events)
+        matches = self.find_matches(applied.index, applied.at_ms, applied.events)
+        for subscription, events in matches.items():
+            subscription.deliver(applied.index, events)
 
-    def find(
-        self, index: int, at_ms: int, happened: Sequence[Happened]
-    ) -> dict[Listener, Sequence[Seen]]:
+    def find_matches(
+        self, index: int, at_ms: int, records: Sequence[EventRecord]
+    ) -> dict[Subscription, Sequence[LoggedEvent]]:
         """Return an entry's matching events, grouped by subscription."""
-        everything = self._under[_ALL].get(0)
-        whole: dict[Listener, Sequence[Seen]] = {}
-        if everything and happened:
-            all_of_it = Lazy(len(happened), lambda: list(pick(index, at_ms, happened, _ANY)))
-            whole = dict.fromkeys(everything, all_of_it)
-        heard: dict[Listener, list[Seen]] = {}
-        for sequence, event in self._perhaps_wanted(happened):
-            seen = None
-            for listener in self._who(event):
-                if is_wanted(event, listener.wanted):
-                    seen = seen or Seen(index, sequence, at_ms, event)
-                    heard.setdefault(listener, []).append(seen)
-        return {**whole, **heard}
+        unfiltered = self._by_field[_ALL].get(0)
+        unfiltered_matches: dict[Subscription, Sequence[LoggedEvent]] = {}
+        if unfiltered and records:
+            all_events = LazySequence(
+                len(records), lambda: list(filter_events(index, at_ms, records, _ANY))
+            )
+            unfiltered_matches = dict.fromkeys(unfiltered, all_events)
+        matches: dict[Subscription, list[LoggedEvent]] = {}
+        for sequence, event in self._candidate_events(records):
+            logged = None
+            for subscription in self._candidate_subscriptions(event):
+                if matches_filter(event, subscription.event_filter):
+                    logged = logged or LoggedEvent(index, sequence, at_ms, event)
+                    matches.setdefault(subscription, []).append(logged)
+        return {**unfiltered_matches, **matches}
 
-    def _who(self, event: Event) -> Iterator[Listener]:
+    def _candidate_subscriptions(self, event: Event) -> Iterator[Subscription]:
         """Yield each subscription indexed under one of the event's attributes, once."""
-        under = self._under
-        if by := under["type"]:
-            yield from by.get(type(event).__name__, ())
-        for name in _TEXTS:
-            if by := under[name]:
-                yield from by.get(getattr(event, name, ""), ())
-        if (by := under["subject"]) and (name := SUBJECTS[type(event)]):
-            yield from by.get(getattr(event, name), ())
+        by_field = self._by_field
+        if by_value := by_field["type"]:
+            yield from by_value.get(type(event).__name__, ())
+        for name in _STRING_FIELDS:
+            if by_value := by_field[name]:
+                yield from by_value.get(getattr(event, name, ""), ())
+        if (by_value := by_field["subject"]) and (name := SUBJECT_FIELD_BY_TYPE[type(event)]):
+            yield from by_value.get(getattr(event, name), ())
 
-    def _perhaps_wanted(self, happened: Sequence[Happened]) -> Iterable[tuple[int, Event]]:
+    def _candidate_events(self, records: Sequence[EventRecord]) -> Iterable[tuple[int, Event]]:
         """Return (sequence, event) for a superset of the events matching a nonempty filter."""
-        if not any(self._under[name] for name in _NAMED):
+        if not any(self._by_field[name] for name in _INDEXED_FIELDS):
             return ()
-        if not isinstance(happened, Happenings):
-            return enumerate(item.event for item in happened)
-        found: list[tuple[int, Event]] = []
-        numbers = np.frombuffer(happened.rows.numbers, np.uint8)
-        for number, columns in happened.rows.columns.items():
-            places = self._rows(columns)
-            if len(places):
-                sequences = np.flatnonzero(numbers == number)[places]
-                found += zip(sequences.tolist(), columns.take(places).records(), strict=True)
-        return sorted(found, key=itemgetter(0))
+        if not isinstance(records, EventColumns):
+            return enumerate(item.event for item in records)
+        matches: list[tuple[int, Event]] = []
+        numbers = np.frombuffer(records.rows.type_ids, np.uint8)
+        for number, columns in records.rows.columns.items():
+            rows = self._candidate_rows(columns)
+            if len(rows):
+                sequences = np.flatnonzero(numbers == number)[rows]
+                matches += zip(sequences.tolist(), columns.take(rows).records(), strict=True)
+        return sorted(matches, key=itemgetter(0))
 
-    def _rows(self, columns: Columns) -> Column:
+    def _candidate_rows(self, columns: RecordColumns) -> Column:
         """Return the rows of one event type that may match a subscription."""
-        kind, under = columns.layout.record_type, self._under
-        if kind.__name__ in under["type"]:
+        kind, by_field = columns.layout.record_type, self._by_field
+        if kind.__name__ in by_field["type"]:
             return np.arange(columns.count)
-        wanted = np.zeros(columns.count, np.bool_)
-        if not (self._types[""] or self._types[kind.__name__]):
-            return np.flatnonzero(wanted)
-        for name in _TEXTS:
-            if under[name] and hasattr(kind, name):
-                wanted |= columns.translate(name, under[name].__contains__) > 0
-        if under["subject"] and (subject := SUBJECTS[kind]):
-            wanted |= np.isin(columns.column(subject), list(under["subject"]))
-        return np.flatnonzero(wanted)
+        mask = np.zeros(columns.count, np.bool_)
+        if not (self._type_counts[""] or self._type_counts[kind.__name__]):
+            return np.flatnonzero(mask)
+        for name in _STRING_FIELDS:
+            if by_field[name] and hasattr(kind, name):
+                mask |= columns.map_strings(name, by_field[name].__contains__) > 0
+        if by_field["subject"] and (subject := SUBJECT_FIELD_BY_TYPE[kind]):
+            mask |= np.isin(columns.column(subject), list(by_field["subject"]))
+        return np.flatnonzero(mask)
 
 
-def _places_of(wanted: EventFilter) -> list[tuple[str, str | int]]:
+def _index_keys(event_filter: EventFilter) -> list[tuple[str, str | int]]:
     """Return the (field, value) index keys for a filter's most selective field."""
-    for name in ("subject", *_TEXTS):
-        if value := getattr(wanted, name):
+    for name in ("subject", *_STRING_FIELDS):
+        if value := getattr(event_filter, name):
             return [(name, value)]
-    return [("type", name) for name in dict.fromkeys(wanted.types)] or [(_ALL, 0)]
+    return [("type", name) for name in dict.fromkeys(event_filter.types)] or [(_ALL, 0)]
 
 
 @dataclass(slots=True)
-class Heard:
+class BufferedMatches:
     """Matches through `index`. A nonzero `filters` is the number of filters activated by then."""
 
     index: int
-    parts: list[Part] = field(default_factory=list)
+    matches: list[FilterMatch] = field(default_factory=list)
     filters: int = 0
 
 
-class Backlog:
+class StreamBuffer:
     """A bounded queue of undelivered matches, read by a single stream."""
 
     def __init__(self, clock: Clock, entries_max: int) -> None:
         self._clock = clock
         self._entries_max = entries_max
-        self._heard: deque[Heard] = deque()
+        self._entries: deque[BufferedMatches] = deque()
         self._error: Exception | None = None
         self._wake = asyncio.Event()
         self._timer: Timer | None = None
 
-    def add(self, index: int, part: Part) -> None:
+    def add(self, index: int, match: FilterMatch) -> None:
         """Buffer the events of an entry that match one filter."""
-        if heard := self._at(index):
-            heard.parts.append(part)
+        if slot := self._get_slot(index):
+            slot.matches.append(match)
 
-    def begin(self, index: int, filters: int) -> None:
+    def acknowledge_filters(self, index: int, filters: int) -> None:
         """Record that the stream's first `filters` filters are in effect after entry `index`."""
-        if heard := self._at(index):
-            heard.filters = filters
+        if slot := self._get_slot(index):
+            slot.filters = filters
 
     def end(self, error: Exception) -> None:
         """End the stream with an error. Only the first error is kept."""
@@ -239,121 +247,125 @@ class Backlog:
 
     def abort(self, index: int, error: Exception) -> None:
         """End the stream before entry `index`, dropping any part of it so that the client resumes there."""
-        if self._heard and self._heard[-1].index == index:
-            self._heard.pop()
+        if self._entries and self._entries[-1].index == index:
+            self._entries.pop()
         self.end(error)
 
     def close(self) -> None:
         """Discard buffered events and cancel the timer."""
-        self._heard.clear()
+        self._entries.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    async def rest(self, seconds: float) -> None:
+    async def pause(self, seconds: float) -> None:
         """Wait for `seconds` while events accumulate."""
         if not seconds:
             return
-        rested = asyncio.Event()
-        self._timer = self._clock.call_later(seconds, rested.set)
-        await rested.wait()
+        elapsed = asyncio.Event()
+        self._timer = self._clock.call_later(seconds, elapsed.set)
+        await elapsed.wait()
 
-    async def listen(self, seconds: float) -> Heard | None:
+    async def receive(self, seconds: float) -> BufferedMatches | None:
         """Return buffered matches, or None after `seconds` without any.
 
         The error that ended the stream is raised only once the buffer is empty.
         """
-        if not self._heard and self._error is None:
+        if not self._entries and self._error is None:
             self._timer = self._clock.call_later(seconds, self._wake.set)
             await self._wake.wait()
             self._timer.cancel()
         self._wake.clear()
-        if not self._heard:
+        if not self._entries:
             if self._error is not None:
                 raise self._error
             return None
-        found, count = Heard(0), 0
-        while self._heard and count < EVENTS_MAX:
-            heard = self._heard.popleft()
-            found.index, found.filters = heard.index, heard.filters or found.filters
-            found.parts += heard.parts
-            count += sum(len(events) for _, events in heard.parts)
-        return found
+        matches, count = BufferedMatches(0), 0
+        while self._entries and count < EVENTS_MAX:
+            slot = self._entries.popleft()
+            matches.index, matches.filters = slot.index, slot.filters or matches.filters
+            matches.matches += slot.matches
+            count += sum(len(events) for _, events in slot.matches)
+        return matches
 
-    def _at(self, index: int) -> Heard | None:
+    def _get_slot(self, index: int) -> BufferedMatches | None:
         """Return the buffer slot for the newest entry, or None if the stream has ended."""
         # After one entry is dropped, drop all later ones so that the client resumes without a gap.
         if self._error is not None:
             return None
-        if not self._heard or self._heard[-1].index != index:
-            if len(self._heard) >= self._entries_max:
+        if not self._entries or self._entries[-1].index != index:
+            if len(self._entries) >= self._entries_max:
                 self.end(
                     Overloaded(
                         "this watcher reads too slowly; resume after the last index received"
                     )
                 )
                 return None
-            self._heard.append(Heard(index))
+            self._entries.append(BufferedMatches(index))
         self._wake.set()
-        return self._heard[-1]
+        return self._entries[-1]
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class FilterChange:
     """Filters to add to a stream, and the numbers of the filters to drop."""
 
     added: Sequence[EventFilter] = ()
     dropped: Sequence[int] = ()
 
 
-class Filters:
+class StreamFilters:
     """The filters of one stream, numbered from 0 in the order they were added."""
 
-    def __init__(self, backlog: Backlog, first: Change) -> None:
+    def __init__(self, buffer: StreamBuffer, initial: FilterChange) -> None:
         """Put the filters in a private index, used for stored events until `attach`."""
-        self.audience = Audience()
+        self.index = SubscriptionIndex()
         self.count = 0
         """Number of filters ever added, including dropped ones."""
-        self._backlog = backlog
-        self._listeners: dict[int, Listener] = {}
-        self._change(first)
+        self._buffer = buffer
+        self._subscriptions: dict[int, Subscription] = {}
+        self._apply_change(initial)
 
-    def join(self, audience: Audience) -> None:
+    def attach(self, index: SubscriptionIndex) -> None:
         """Join the shared index to receive live events."""
-        self.audience = audience
-        for listener in self._listeners.values():
-            audience.join(listener)
+        self.index = index
+        for subscription in self._subscriptions.values():
+            index.add(subscription)
 
-    async def follow(self, changes: AsyncIterator[Change], head: Callable[[], int]) -> None:
+    async def apply_changes(
+        self, changes: AsyncIterator[FilterChange], head: Callable[[], int]
+    ) -> None:
         """Apply changes as they arrive, ending the stream on an invalid one.
 
         `head` returns the last applied index.
         """
         try:
             async for change in changes:
-                self._change(change)
-                self._backlog.begin(head(), self.count)
+                self._apply_change(change)
+                self._buffer.acknowledge_filters(head(), self.count)
         except Exception as error:  # noqa: BLE001 - re-raised by the stream
-            self._backlog.end(error)
+            self._buffer.end(error)
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         """Stop receiving events."""
-        for listener in self._listeners.values():
-            self.audience.leave(listener)
+        for subscription in self._subscriptions.values():
+            self.index.remove(subscription)
 
-    def _change(self, change: Change) -> None:
+    def _apply_change(self, change: FilterChange) -> None:
         for row, number in enumerate(change.dropped):
-            listener = self._listeners.pop(number, None)
-            if listener is None:
+            subscription = self._subscriptions.pop(number, None)
+            if subscription is None:
                 problem = f"this stream has no filter number {number}"
                 raise InvalidRequest(
                     f"dropped[{row}]", problem, "drop only filters that are currently active"
                 )
-            self.audience.leave(listener)
-        if len(self._listeners) + len(change.added) > FILTERS_MAX:
+            self.index.remove(subscription)
+        if len(self._subscriptions) + len(change.added) > FILTERS_MAX:
             problem = f"exceeds the limit of {FILTERS_MAX} filters per stream"
             raise InvalidRequest("added", problem, "open another stream")
-        for wanted in change.added:
-            listener = self._listeners[self.count] = Listener(self._backlog, wanted, self.count)
+        for event_filter in change.added:
+            subscription = self._subscriptions[self.count] = Subscription(
+                self._buffer, event_filter, self.count
+            )
             self.count += 1
-            self.audience.join(listener)
+            self.index.add(subscription)

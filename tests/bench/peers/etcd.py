@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
-from raftalloc.cli.commands.demo.dice import Dice
+from raftalloc.cli.commands.demo.dice import SplitMix64
 from raftalloc.cli.local_cluster import HOST
 from tests.bench.job import AGENTS, QUOTA, nodes
 from tests.bench.peers.peer import Peer, PeerFailed, Running
@@ -66,7 +66,7 @@ class Transactions:
         """`load` must follow."""
         self._channel = grpc.aio.insecure_channel(f"{HOST}:{port}")
         self._call: Any = self._channel.unary_unary(_TXN)
-        self._dice = Dice(port)
+        self._dice = SplitMix64(port)
         self._last = 0
         self._known: dict[bytes, _Known] = {}
         self._by_cpu: list[tuple[int, bytes]] = []
@@ -117,7 +117,7 @@ class Transactions:
                     break
         if not found:
             raise PeerFailed("no node has room")
-        return self._dice.pick(found)
+        return self._dice.choice(found)
 
     async def _change(
         self, node: bytes, quota: bytes, cpu: int, memory: int, record: tuple[int, bytes]

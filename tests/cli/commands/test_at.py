@@ -93,5 +93,5 @@ def test_a_moment_that_is_missing_double_or_no_time_is_a_usage_error(
 def test_what_is_gone_says_what_is_left(group, raftalloc):
     group.answer("ListNodes", Compacted(5, 900))
     shown = raftalloc("at", "nodes", "--index", "5")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     assert "the lowest kept is 900" in shown.stderr

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from typer.testing import CliRunner
 
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.main import app
 from raftalloc.errors import ConfigError
-from raftalloc.security.authority import DAY_SECONDS, Authority
+from raftalloc.security.authority import DAY_SECONDS, CertificateAuthority
 from raftalloc.security.files import TlsFiles
-from raftalloc.security.inspection import check_own_files
+from raftalloc.security.inspection import check_replica_certificate
 from tests.certificates import now_s
 
 if TYPE_CHECKING:
@@ -119,74 +119,77 @@ def test_an_unknown_replica_is_refused(here: Path):
 
 def test_a_local_group_renews_by_itself_what_ends_soon(tmp_path: Path):
     now = now_s()
-    Authority(tmp_path, "g", now).ensure(REPLICAS)
-    later = Authority(tmp_path, "g", now + 340 * DAY_SECONDS)
-    assert [each.what for each in later.ensure(REPLICAS)] == ["made", "made"]
-    assert [each.what for each in later.ensure(REPLICAS)] == ["kept", "kept"]
-    much_later = Authority(tmp_path, "g", now + 3_640 * DAY_SECONDS)
-    assert [each.what for each in much_later.ensure(REPLICAS)] == ["made", "made"]
-    assert sum(each.is_ca for _, each in much_later.show()) == 2
+    CertificateAuthority(tmp_path, "g", now).ensure_valid(REPLICAS)
+    later = CertificateAuthority(tmp_path, "g", now + 340 * DAY_SECONDS)
+    assert [each.status for each in later.ensure_valid(REPLICAS)] == ["made", "made"]
+    assert [each.status for each in later.ensure_valid(REPLICAS)] == ["kept", "kept"]
+    much_later = CertificateAuthority(tmp_path, "g", now + 3_640 * DAY_SECONDS)
+    assert [each.status for each in much_later.ensure_valid(REPLICAS)] == ["made", "made"]
+    assert sum(each.is_ca for _, each in much_later.list_certificates()) == 2
 
 
 def test_without_the_cas_key_a_local_group_leaves_everything_as_it_is(tmp_path: Path):
-    authority = Authority(tmp_path, "g", now_s())
-    authority.ensure(REPLICAS)
+    authority = CertificateAuthority(tmp_path, "g", now_s())
+    authority.ensure_valid(REPLICAS)
     (tmp_path / "ca-key.pem").unlink()
-    assert Authority(tmp_path, "g", now_s() + 360 * DAY_SECONDS).ensure(REPLICAS) == []
+    assert (
+        CertificateAuthority(tmp_path, "g", now_s() + 360 * DAY_SECONDS).ensure_valid(REPLICAS)
+        == []
+    )
 
 
 def test_a_replica_refuses_files_that_no_other_would_take(tmp_path: Path):
     now = now_s()
-    authority = Authority(tmp_path, "g", now)
-    authority.ensure(REPLICAS)
+    authority = CertificateAuthority(tmp_path, "g", now)
+    authority.ensure_valid(REPLICAS)
     own = TlsFiles.of_client(tmp_path, "n1")
-    assert check_own_files(own, "g", "n1", REPLICAS["n1"], now) == ""
-    assert "ends in 5 days" in check_own_files(
+    assert check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now) == ""
+    assert "ends in 5 days" in check_replica_certificate(
         own, "g", "n1", REPLICAS["n1"], now + 360 * DAY_SECONDS
     )
     with pytest.raises(ConfigError, match="has expired"):
-        check_own_files(own, "g", "n1", REPLICAS["n1"], now + 366 * DAY_SECONDS)
+        check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now + 366 * DAY_SECONDS)
     with pytest.raises(ConfigError, match="is for spiffe://raftalloc/g/replica/n1, not for"):
-        check_own_files(own, "g", "n2", (), now)
+        check_replica_certificate(own, "g", "n2", (), now)
     with pytest.raises(ConfigError, match="is for spiffe://raftalloc/g/client/local, not for"):
-        check_own_files(TlsFiles.of_client(tmp_path), "g", "client", (), now)
+        check_replica_certificate(TlsFiles.of_client(tmp_path), "g", "client", (), now)
     with pytest.raises(ConfigError, match=r"is not for 10\.0\.0\.9"):
-        check_own_files(own, "g", "n1", ("10.0.0.9",), now)
+        check_replica_certificate(own, "g", "n1", ("10.0.0.9",), now)
     authority.init(force=True)
-    authority.forget_old()
+    authority.remove_old_cas()
     with pytest.raises(ConfigError, match="is of another CA"):
-        check_own_files(own, "g", "n1", REPLICAS["n1"], now)
+        check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now)
     mixed = TlsFiles(own.ca, own.certificate, str(tmp_path / "client-key.pem"))
     with pytest.raises(ConfigError, match="must be a certificate and its key"):
-        check_own_files(mixed, "g", "n1", REPLICAS["n1"], now)
+        check_replica_certificate(mixed, "g", "n1", REPLICAS["n1"], now)
     (tmp_path / "n1-key.pem").unlink()
     with pytest.raises(ConfigError, match="there is no such file; make certificates with"):
-        check_own_files(own, "g", "n1", REPLICAS["n1"], now)
+        check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now)
 
 
 @pytest.fixture
-def running(here: Path, monkeypatch: pytest.MonkeyPatch) -> LocalGroup:
+def running(here: Path, monkeypatch: pytest.MonkeyPatch) -> LocalCluster:
     """A group of its own in ./local, beside the cluster.toml of another that names the same certificates."""
     (here / "cluster.toml").write_text(TOML + '[tls]\ndirectory = "local/certs"\n')
-    group = LocalGroup.create(here / "local", replicas=1, any_ports=True)
-    monkeypatch.setattr(LocalGroup, "find", lambda _: group)
+    group = LocalCluster.create(here / "local", replicas=1, any_ports=True)
+    monkeypatch.setattr(LocalCluster, "find", lambda _: group)
     monkeypatch.setattr(group, "running", lambda: ["n1"])
-    group.certify()
+    group.ensure_certificates()
     return group
 
 
-def test_the_group_that_runs_is_the_one_that_is_meant(running: LocalGroup):
+def test_the_group_that_runs_is_the_one_that_is_meant(running: LocalCluster):
     made = certs("issue", "--force")["certificates"]
     assert {each["cluster_id"] for each in made} == {"local"}
     assert "replica n1 of local" in CliRunner().invoke(app, ["certs", "show"]).output
     said = CliRunner().invoke(app, ["certs", "issue", "--force"]).output
     assert said.count("group local, good until") == 2
     own = TlsFiles.of_client(running.config.tls.directory, "n1")
-    assert check_own_files(own, "local", "n1", ("127.0.0.1",), now_s()) == ""
+    assert check_replica_certificate(own, "local", "n1", ("127.0.0.1",), now_s()) == ""
 
 
 def test_certificates_of_another_group_do_not_replace_those_of_one_that_runs(
-    here: Path, running: LocalGroup
+    here: Path, running: LocalCluster
 ):
     before = (here / "local" / "certs" / "client.pem").read_bytes()
     for verb in ("init", "issue"):

@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 
 from raftalloc.cli.commands.demo import command
-from raftalloc.cli.commands.demo.collect import Digests
-from raftalloc.cli.commands.demo.log import Fault
-from raftalloc.cli.commands.demo.report import Course, Judgement, Report, report_of
-from raftalloc.cli.commands.demo.tally import Tally
+from raftalloc.cli.commands.demo.collect import ReplicaDigests
+from raftalloc.cli.commands.demo.log import Violation
+from raftalloc.cli.commands.demo.report import CheckResults, Report, RunSummary, build_report
+from raftalloc.cli.commands.demo.tally import AgentStats
 from raftalloc.cli.output import Exit
 from raftalloc.errors import InvalidRequest, Unavailable
 
@@ -29,39 +29,39 @@ SURFACE = [
     "nodes",
     "agents",
 ]
-COURSE = Course(
+COURSE = RunSummary(
     replicas=3,
     nodes=1000,
     agents=5,
-    began=10.0,
-    ended=30.0,
+    started_at=10.0,
+    ended_at=30.0,
     killed_at=15.0,
     killed="n1",
     new_leader="n2",
-    left=0,
+    remaining=0,
 )
-NOTHING = Judgement(lost=[], duplicated=[], over_capacity=[], disagreements=[])
-EQUAL = Digests(9, {"n1": ("a", "b"), "n2": ("a", "b")}, {"n1": "ok", "n2": "ok"})
+NOTHING = CheckResults(lost=[], duplicated=[], over_capacity=[], disagreements=[])
+EQUAL = ReplicaDigests(9, {"n1": ("a", "b"), "n2": ("a", "b")}, {"n1": "ok", "n2": "ok"})
 
 
 def report(
-    judgement: Judgement = NOTHING,
-    found: Digests = EQUAL,
-    tally: Tally | None = None,
+    judgement: CheckResults = NOTHING,
+    found: ReplicaDigests = EQUAL,
+    tally: AgentStats | None = None,
     acknowledged: int = 100,
 ) -> Report:
-    tally = tally or Tally(granted=100, calls=[(11.0, 11.01), (15.2, 15.6)])
-    return report_of(COURSE, tally, acknowledged, found, judgement, events=500)
+    tally = tally or AgentStats(granted=100, calls=[(11.0, 11.01), (15.2, 15.6)])
+    return build_report(COURSE, tally, acknowledged, found, judgement, events=500)
 
 
-def fault(check: str, replica: str = "n1") -> Fault:
-    return Fault(check, replica, 4, "grant 7")
+def fault(check: str, replica: str = "n1") -> Violation:
+    return Violation(check, replica, 4, "grant 7")
 
 
 def test_a_clean_run_passes_and_has_every_figure():
     made = report()
     assert made.passed
-    assert set(SURFACE) <= set(made.plain())
+    assert set(SURFACE) <= set(made.to_dict())
     assert (made.failover_ms, made.allocations_per_s) == (600.0, 5.0)
     assert made.digests_equal
 
@@ -73,7 +73,7 @@ FAILURES = {
     "logs differ": report(replace(NOTHING, disagreements=[fault("disagreement")])),
     "digests differ": report(found=replace(EQUAL, by_replica={"n1": ("a", "b"), "n2": ("a", "c")})),
     "unsound": report(found=replace(EQUAL, invariants={"n1": "ok", "n2": "used is not the sum"})),
-    "no failover": report(tally=Tally(granted=1, calls=[(11.0, 11.01)])),
+    "no failover": report(tally=AgentStats(granted=1, calls=[(11.0, 11.01)])),
     "nothing done": report(acknowledged=0),
 }
 
@@ -95,7 +95,7 @@ def play(monkeypatch, outcome):
             raise outcome
         return outcome
 
-    monkeypatch.setattr(command, "_played", played)
+    monkeypatch.setattr(command, "_run_on_cluster", played)
 
 
 def kept(tmp_path):
@@ -120,7 +120,7 @@ def test_a_run_that_passed_exits_with_0_and_leaves_nothing(tmp_path, monkeypatch
 def test_a_run_that_failed_exits_with_1_and_is_kept(tmp_path, monkeypatch, raftalloc):
     play(monkeypatch, FAILURES["lost"])
     shown = raftalloc("demo", "--json")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     (directory,) = kept(tmp_path)
     answer = json.loads(shown.stdout)
     assert (answer["lost"], answer["kept_in"]) == (1, str(directory.relative_to(tmp_path)))
@@ -150,8 +150,8 @@ def test_keep_keeps_a_run_that_passed(tmp_path, monkeypatch, raftalloc):
 
 def test_the_script_writes_its_report_to_a_file(tmp_path, monkeypatch):
     play(monkeypatch, report())
-    command.perform(
-        command._plan(True, 50, None, None, 1), tmp_path, report_to="r.json", keep=False
+    command.run_demo(
+        command._build_plan(True, 50, None, None, 1), tmp_path, report_to="r.json", keep=False
     )
     assert json.loads((tmp_path / "r.json").read_text())["passed"]
 
@@ -161,8 +161,8 @@ def test_a_report_that_cannot_be_written_is_refused_before_the_run(
 ):
     play(monkeypatch, AssertionError("it must not be played"))
     with pytest.raises(InvalidRequest, match="nowhere"):
-        command.perform(
-            command._plan(True, 50, None, None, 1),
+        command.run_demo(
+            command._build_plan(True, 50, None, None, 1),
             tmp_path,
             report_to="nowhere/r.json",
             keep=False,

@@ -6,13 +6,15 @@ from dataclasses import replace
 
 from raftalloc.api.v1.events_pb2 import Event
 from raftalloc.cli.commands.demo import oracle
-from raftalloc.cli.commands.demo.log import Log, Seen, seen
-from raftalloc.cli.commands.demo.oracle import Acknowledged
+from raftalloc.cli.commands.demo.log import Log, ParsedEvent, parse_event
+from raftalloc.cli.commands.demo.oracle import Acknowledgements
 
 
-def registered(node_id: str, capacity: dict[str, int], devices: tuple[str, ...] = ()) -> Seen:
+def registered(
+    node_id: str, capacity: dict[str, int], devices: tuple[str, ...] = ()
+) -> ParsedEvent:
     detail = {"node_id": node_id, "capacity": capacity, "devices": list(devices)}
-    return Seen(0, 0, "NodeRegistered", detail)
+    return ParsedEvent(0, 0, "NodeRegistered", detail)
 
 
 def granted(
@@ -24,7 +26,7 @@ def granted(
     suppliers: dict[str, str] | None = None,
     devices: dict[str, int] | None = None,
     agent_type: str = "auditor",
-) -> Seen:
+) -> ParsedEvent:
     detail = {
         "allocation_id": allocation_id,
         "token": token or allocation_id,
@@ -35,22 +37,22 @@ def granted(
         "suppliers": [(suppliers or {}).get(kind, "n1") for kind in sorted(demand)],
         "devices": devices or {},
     }
-    return Seen(0, 0, "Granted", detail)
+    return ParsedEvent(0, 0, "Granted", detail)
 
 
-def ended(allocation_id: int, reason: str = "RELEASED") -> Seen:
-    return Seen(0, 0, "Ended", {"allocation_id": allocation_id, "reason": reason})
+def ended(allocation_id: int, reason: str = "RELEASED") -> ParsedEvent:
+    return ParsedEvent(0, 0, "Ended", {"allocation_id": allocation_id, "reason": reason})
 
 
-def answered(session: int, sequence: int) -> Seen:
-    return Seen(0, 0, "Answered", {"session": session, "sequence": sequence, "key": ""})
+def answered(session: int, sequence: int) -> ParsedEvent:
+    return ParsedEvent(0, 0, "Answered", {"session": session, "sequence": sequence, "key": ""})
 
 
-def quota(name: str, limits: dict[str, int], parent: str = "") -> Seen:
-    return Seen(0, 0, "QuotaSet", {"name": name, "parent": parent, "limits": limits})
+def quota(name: str, limits: dict[str, int], parent: str = "") -> ParsedEvent:
+    return ParsedEvent(0, 0, "QuotaSet", {"name": name, "parent": parent, "limits": limits})
 
 
-def log(*events: Seen) -> Log:
+def log(*events: ParsedEvent) -> Log:
     """One entry per event."""
     return tuple(replace(event, index=row + 1) for row, event in enumerate(events))
 
@@ -65,8 +67,8 @@ CLEAN = log(
 )
 
 
-def told(*grants: tuple[int, int]) -> Acknowledged:
-    acknowledged = Acknowledged()
+def told(*grants: tuple[int, int]) -> Acknowledgements:
+    acknowledged = Acknowledgements()
     for allocation_id, token in grants:
         acknowledged.asked[f"job-{allocation_id}"] = 1
         acknowledged.grants[allocation_id] = (token, f"job-{allocation_id}")
@@ -77,71 +79,73 @@ def test_a_clean_run_has_no_faults():
     acknowledged = told((1, 1), (2, 2))
     acknowledged.released.add(1)
     logs = {"r1": CLEAN, "r2": CLEAN}
-    assert oracle.lost(acknowledged, logs) == []
-    assert oracle.duplicated(acknowledged, logs) == []
-    assert oracle.over_capacity(logs) == []
-    assert oracle.disagreements(logs) == []
+    assert oracle.find_lost(acknowledged, logs) == []
+    assert oracle.find_duplicates(acknowledged, logs) == []
+    assert oracle.find_over_capacity(logs) == []
+    assert oracle.find_disagreements(logs) == []
 
 
 def test_a_grant_that_one_replica_does_not_have_is_lost():
     logs = {"r1": CLEAN, "r2": log(*(event for event in CLEAN if event.index != 5))}
-    faults = oracle.lost(told((1, 1), (2, 2)), logs)
+    faults = oracle.find_lost(told((1, 1), (2, 2)), logs)
     assert [(fault.replica, fault.message) for fault in faults] == [
         ("r2", "grant 2 with token 2 (job-2)")
     ]
 
 
 def test_a_grant_that_is_logged_with_another_token_is_lost():
-    assert len(oracle.lost(told((2, 9)), {"r1": CLEAN})) == 1
+    assert len(oracle.find_lost(told((2, 9)), {"r1": CLEAN})) == 1
 
 
 def test_a_release_that_was_acknowledged_and_is_not_logged_is_lost():
-    acknowledged = Acknowledged(released={2})
-    assert [fault.message for fault in oracle.lost(acknowledged, {"r1": CLEAN})] == ["release of 2"]
+    acknowledged = Acknowledgements(released={2})
+    assert [fault.message for fault in oracle.find_lost(acknowledged, {"r1": CLEAN})] == [
+        "release of 2"
+    ]
 
 
 def test_an_expiry_does_not_pass_for_the_release_that_was_acknowledged():
     logs = {"r1": log(ended(1, "LEASE_EXPIRED"))}
-    assert len(oracle.lost(Acknowledged(released={1}), logs)) == 1
+    assert len(oracle.find_lost(Acknowledgements(released={1}), logs)) == 1
 
 
 def test_a_queued_request_that_is_not_logged_is_lost():
-    assert len(oracle.lost(Acknowledged(queued={5: "job-5"}), {"r1": CLEAN})) == 1
+    assert len(oracle.find_lost(Acknowledgements(queued={5: "job-5"}), {"r1": CLEAN})) == 1
 
 
 def test_a_job_granted_twice_is_duplicated():
     twice = log(granted(1, {"cpu": 1}, workflow="job"), granted(2, {"cpu": 1}, workflow="job"))
-    faults = oracle.duplicated(Acknowledged(asked={"job": 1}), {"r1": twice})
+    faults = oracle.find_duplicates(Acknowledgements(asked={"job": 1}), {"r1": twice})
     assert [fault.index for fault in faults] == [2]
 
 
 def test_an_array_granted_as_often_as_asked_is_not_duplicated():
     twice = log(granted(1, {"cpu": 1}, workflow="job"), granted(2, {"cpu": 1}, workflow="job"))
-    assert oracle.duplicated(Acknowledged(asked={"job": 2}), {"r1": twice}) == []
+    assert oracle.find_duplicates(Acknowledgements(asked={"job": 2}), {"r1": twice}) == []
 
 
 def test_an_allocation_id_given_twice_is_duplicated():
     twice = log(granted(1, {"cpu": 1}, token=1), granted(1, {"cpu": 1}, token=2))
-    assert len(oracle.duplicated(Acknowledged(), {"r1": twice})) == 1
+    assert len(oracle.find_duplicates(Acknowledgements(), {"r1": twice})) == 1
 
 
 def test_a_token_given_twice_is_duplicated():
     twice = log(granted(1, {"cpu": 1}, token=4), granted(2, {"cpu": 1}, token=4))
-    assert len(oracle.duplicated(Acknowledged(), {"r1": twice})) == 1
+    assert len(oracle.find_duplicates(Acknowledgements(), {"r1": twice})) == 1
 
 
 def test_a_token_that_falls_is_reported():
     falling = log(granted(1, {"cpu": 1}, token=4), granted(2, {"cpu": 1}, token=3))
-    assert len(oracle.duplicated(Acknowledged(), {"r1": falling})) == 1
+    assert len(oracle.find_duplicates(Acknowledgements(), {"r1": falling})) == 1
 
 
 def test_an_attempt_carried_out_twice_is_duplicated():
     twice = log(answered(7, 1), answered(7, 1))
-    assert len(oracle.duplicated(Acknowledged(), {"r1": twice})) == 1
+    assert len(oracle.find_duplicates(Acknowledgements(), {"r1": twice})) == 1
 
 
-def over_capacity(*events: Seen) -> list[str]:
-    return [fault.message for fault in oracle.over_capacity({"r1": log(*events)})]
+def over_capacity(*events: ParsedEvent) -> list[str]:
+    return [fault.message for fault in oracle.find_over_capacity({"r1": log(*events)})]
 
 
 def test_a_node_that_gives_more_than_it_has_is_over_capacity():
@@ -174,7 +178,7 @@ def test_a_row_that_is_not_there_gives_nothing():
 
 
 def test_a_removed_node_gives_nothing():
-    removed = Seen(0, 0, "NodeRemoved", {"node_id": "n1"})
+    removed = ParsedEvent(0, 0, "NodeRemoved", {"node_id": "n1"})
     assert over_capacity(registered("n1", {"cpu": 9}), removed, granted(1, {"cpu": 1})) != []
 
 
@@ -228,22 +232,22 @@ def test_logs_that_differ_in_one_field_disagree():
         replace(event, detail={**event.detail, "token": 99}) if event.index == 5 else event
         for event in CLEAN
     )
-    assert [fault.index for fault in oracle.disagreements({"r1": CLEAN, "r2": other})] == [5]
+    assert [fault.index for fault in oracle.find_disagreements({"r1": CLEAN, "r2": other})] == [5]
 
 
 def test_a_log_that_ends_early_disagrees():
-    assert len(oracle.disagreements({"r1": CLEAN, "r2": CLEAN[:-1]})) == 1
+    assert len(oracle.find_disagreements({"r1": CLEAN, "r2": CLEAN[:-1]})) == 1
 
 
 def test_a_log_with_an_event_missing_within_an_entry_is_out_of_order():
     holed = (replace(CLEAN[0], sequence=0), replace(CLEAN[1], index=1, sequence=2))
-    assert len(oracle.disagreements({"r1": holed})) == 1
+    assert len(oracle.find_disagreements({"r1": holed})) == 1
 
 
 def test_a_log_out_of_order_disagrees_with_itself():
-    assert len(oracle.disagreements({"r1": (CLEAN[1], CLEAN[0])})) >= 1
+    assert len(oracle.find_disagreements({"r1": (CLEAN[1], CLEAN[0])})) >= 1
 
 
 def test_an_event_of_the_api_is_read_with_its_details():
     event = Event(index=3, sequence=1, type="Ended", detail_json='{"allocation_id": 4}')
-    assert seen(event) == Seen(3, 1, "Ended", {"allocation_id": 4})
+    assert parse_event(event) == ParsedEvent(3, 1, "Ended", {"allocation_id": 4})

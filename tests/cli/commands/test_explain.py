@@ -21,7 +21,7 @@ def test_the_proof_and_the_least_change_are_shown(group, raftalloc):
     )
     group.answer("Explain", answer)
     shown = raftalloc("explain", "7", "--index", "9")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     assert (group.only("Explain").request_id, group.only("Explain").at_index) == (7, 9)
     assert "proof 1: the fleet: 3 asked (enough by itself)" in shown.stdout
     assert "the least that would let it start: give 1 of cpu back on n1" in shown.stdout

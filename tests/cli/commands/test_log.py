@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from raftalloc.cli.main import app
 from raftalloc.core.codec.entries import encode_entry
-from raftalloc.core.model.commands import Asked, Cordon, Entry, Tick
+from raftalloc.core.model.commands import CommandEnvelope, Cordon, Entry, Tick
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import SEGMENT_BYTES, Journal
 from raftalloc.raft.wal.segments import Identity
@@ -29,7 +29,7 @@ def data(tmp_path: Path) -> Path:
     journal = open_log(tmp_path)
     journal.setCurrentTerm(1, "n1")
     journal.add(b"\x01", 1, 1)
-    asked = (Asked(Cordon("a")), Asked(Cordon("b")), Asked(Tick()))
+    asked = (CommandEnvelope(Cordon("a")), CommandEnvelope(Cordon("b")), CommandEnvelope(Tick()))
     journal.add(b"\0" + encode_entry(Entry(5, "n1", asked)), 2, 1)
     journal.add(b"\0not an entry", 3, 1)
     journal.flush()

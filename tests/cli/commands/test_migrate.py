@@ -42,7 +42,7 @@ def test_who_ends_a_drain_is_told_what_still_moves_and_how_to_keep_it(group, raf
 
 
 def test_a_drain_is_followed_until_nothing_is_left(group, raftalloc, monkeypatch):
-    monkeypatch.setattr("raftalloc.cli.commands.migrate.LOOK_S", 0.01)
+    monkeypatch.setattr("raftalloc.cli.commands.migrate.POLL_SECONDS", 0.01)
     group.answer("Drain", fleet_pb2.NodeChangeResponse(moving_count=2))
     cordoned = fleet_pb2.Node(node_id="n-1", state=fleet_pb2.Node.STATE_CORDONED)
     group.answer("ListNodes", fleet_pb2.ListNodesResponse(nodes=[cordoned]))

@@ -115,7 +115,7 @@ def test_a_drain_may_have_a_deadline_by_the_clock_of_the_group(group, raftalloc)
 def test_a_node_that_is_not_there_is_a_no(group, raftalloc):
     group.answer("ListNodes", fleet_pb2.ListNodesResponse())
     shown = raftalloc("node", "show", "n-9")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     assert "n-9" in shown.stderr
 
 
@@ -137,7 +137,7 @@ def test_a_node_is_shown_with_its_devices(group, raftalloc):
 def test_a_heartbeat_of_an_unknown_node_is_a_no(group, raftalloc):
     group.answer("Heartbeat", fleet_pb2.HeartbeatResponse(unknown_node_ids=["b"]))
     shown = raftalloc("node", "heartbeat", "a", "b")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     assert "b is unknown" in shown.stdout
 
 
@@ -354,7 +354,7 @@ def test_status_with_digests_that_differ_is_a_no(group, raftalloc):
     )
     group.answer("Status", lambda _: next(answers))
     shown = raftalloc("status", "--digest")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     assert "DIFFER" in shown.stderr
 
 
@@ -362,7 +362,7 @@ def test_status_with_a_broken_law_is_a_no(group, raftalloc):
     broken = status("n1", content_digest="aa", invariants="node n-1: used 5, live sum 4")
     group.answer("Status", broken)
     shown = raftalloc("status", "--digest")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     assert "used 5, live sum 4" in shown.stderr
 
 

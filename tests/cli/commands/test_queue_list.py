@@ -21,7 +21,7 @@ def test_where_nobody_waits_it_says_so(group, raftalloc):
 def test_a_what_if_on_an_index_that_is_gone_names_the_lowest_there_is(group, raftalloc):
     group.answer("WhatIf", Compacted(5, 900))
     shown = raftalloc("what-if", "advance 1m", "--index", "5")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     assert group.only("WhatIf").at_index == 5
     assert "the lowest kept is 900" in shown.stderr
     assert not shown.stdout

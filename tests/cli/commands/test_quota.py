@@ -9,10 +9,10 @@ import pytest
 
 from raftalloc.api.quota_fields import FIELDS
 from raftalloc.api.v1 import queue_pb2, quotas_pb2
-from raftalloc.cli.commands.quota.options import RuleOptions
+from raftalloc.cli.commands.quota.options import QuotaOptions
 from raftalloc.cli.output import Exit
 from raftalloc.client.model import quotas
-from raftalloc.core.model.quota_spec import Allowance
+from raftalloc.core.model.quota_spec import QuotaSpec
 from raftalloc.errors import Rejected
 
 
@@ -63,8 +63,8 @@ def test_every_rule_has_an_option_and_is_replaced_as_a_whole(group, raftalloc):
 def test_every_rule_of_an_allowance_can_be_written_in_a_file_and_set_by_an_option():
     named = {field.name for field in quotas_pb2.Allowance.DESCRIPTOR.fields}
     assert {spec.name for spec in FIELDS} == named
-    assert {spec.attribute for spec in FIELDS} == {field.name for field in fields(Allowance)}
-    keys = {field.name for field in fields(RuleOptions)}
+    assert {spec.attribute for spec in FIELDS} == {field.name for field in fields(QuotaSpec)}
+    keys = {field.name for field in fields(QuotaOptions)}
     assert {quotas.api_name(key) for key in keys} == named
     assert {"parent", "limits", "weight", *keys} == set(quotas.KEYS)
 
@@ -136,7 +136,7 @@ def test_none_takes_all_limits_away(group, raftalloc):
 
 def test_a_quota_in_use_is_not_deleted(group, raftalloc):
     group.answer("DeleteQuota", Rejected("QUOTA_IN_USE", "in use"))
-    assert raftalloc("quota", "delete", "auditor").exit_code == Exit.NO
+    assert raftalloc("quota", "delete", "auditor").exit_code == Exit.FAILURE
 
 
 TREE = """

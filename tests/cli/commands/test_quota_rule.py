@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli.output import Exit
-from raftalloc.client.model.adjustments import adjustment_of
+from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.errors import InvalidRequest, Rejected
 from tests.server.support.calls import allocate_request, ask, opened, register
 
@@ -26,7 +26,7 @@ def known_quota(group) -> quotas_pb2.QuotaUsage:
     )
     usage = quotas_pb2.QuotaUsage(agent_type="risk", parent="org", kinds=[kind], version=7)
     for name, text in (("busy", BUSY), ("idle", "fleet<9%: limit-50%")):
-        usage.allowance.adjustments.append(adjustment_of(name, text, field=name))
+        usage.allowance.adjustments.append(parse_adjustment(name, text, field=name))
     usage.adjusted.add(name="busy", steps=2, until_ms=1_000_000, fired_ms=400_000)
     usage.adjusted.add(name="idle", due_ms=2_000_000)
     group.answer("GetQuotaUsage", quotas_pb2.GetQuotaUsageResponse(quota=usage))
@@ -107,13 +107,13 @@ def test_a_rule_is_tried_on_the_log_of_a_directory(run: Run, tmp_path: Path, raf
     assert "limit cpu 2 -> 4" in drawn.stdout
     assert "waiting 1" in drawn.stdout
     missing = raftalloc(*words[:3], "nonesuch", *words[4:], *directory)
-    assert missing.exit_code == Exit.NO
+    assert missing.exit_code == Exit.FAILURE
     assert "there is no quota nonesuch" in missing.stderr
 
 
 def test_a_rule_is_not_tried_on_a_quota_that_the_group_does_not_have(group, raftalloc):
     group.answer("GetQuotaUsage", Rejected("UNKNOWN_QUOTA", "there is no quota nonesuch"))
     missing = raftalloc("quota", "rule", "try", "nonesuch", BUSY)
-    assert missing.exit_code == Exit.NO
+    assert missing.exit_code == Exit.FAILURE
     assert "there is no quota nonesuch" in missing.stderr
     assert not group.requests("ReadBlocks"), "the log is not read for it"

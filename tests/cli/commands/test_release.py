@@ -92,7 +92,7 @@ def test_what_matches_is_released(group, raftalloc):
 def test_many_are_released_only_when_asked_about(group, raftalloc):
     fleet = Fleet(group, range(1, 12))
     shown = raftalloc("allocation", "release", "--agent", "auditor_01")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     assert "Release 11 allocations?" in shown.stderr
     told = json.loads(raftalloc("allocation", "release", "--agent", "a", "--json").stdout)
     assert (told["error"]["code"], told["error"]["remedy"]) == ("NOT_CONFIRMED", "add --yes")
@@ -104,7 +104,7 @@ def test_one_is_released_in_the_name_of_its_holder_or_as_given(group, raftalloc)
     Fleet(group, range(7, 8))
     assert raftalloc("allocation", "release", "7").exit_code == Exit.OK
     refused = raftalloc("allocation", "release", "6000")
-    assert refused.exit_code == Exit.NO
+    assert refused.exit_code == Exit.FAILURE
     assert refused.stdout == ""
     looks = len(group.requests("Get"))
     raftalloc("allocation", "release", "7", "--agent", "b", "--token", "1")
@@ -117,7 +117,7 @@ def test_one_is_released_in_the_name_of_its_holder_or_as_given(group, raftalloc)
 def test_what_failed_among_others_is_told(group, raftalloc):
     Fleet(group, range(1, 3))
     shown = raftalloc("allocation", "release", "1", "2", "6000")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     assert "2 released, 1 failed" in shown.stdout
     assert "6000" in shown.stderr
     told = json.loads(raftalloc("allocation", "release", "1", "6000", "--json").stdout)

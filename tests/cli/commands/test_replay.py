@@ -10,9 +10,9 @@ import typer
 from typer.testing import CliRunner
 
 from raftalloc.cli.commands import replay as command
-from raftalloc.cli.commands.replay import drawn_line
+from raftalloc.cli.commands.replay import sparkline
 from raftalloc.core.model.commands import ORDERS
-from raftalloc.replay.offline.runner import EmbeddedReplay
+from raftalloc.replay.offline.runner import OfflineReplay
 
 app = typer.Typer(pretty_exceptions_enable=False)
 app.command()(command.replay)
@@ -106,13 +106,13 @@ def test_a_table_has_a_row_for_each_setting(trace):
 
 
 def test_ctrl_c_ends_a_table_with_the_rows_that_are_done(trace, monkeypatch):
-    facts = EmbeddedReplay.facts
+    facts = OfflineReplay.run_info
 
     def facts_and_press(self, **given):
         os.kill(os.getpid(), signal.SIGINT)
         return facts(self, **given)
 
-    monkeypatch.setattr(EmbeddedReplay, "facts", facts_and_press)
+    monkeypatch.setattr(OfflineReplay, "run_info", facts_and_press)
     result = replayed(trace, "--nodes", "uniform:1,cpu=2,memory=4", "--table", "--json")
     report = json.loads(result.stdout)
     assert result.exit_code == 130
@@ -156,14 +156,14 @@ def test_a_trace_that_asks_for_nothing_is_refused(tmp_path):
 
 
 def test_ctrl_c_ends_it_with_the_report_of_what_was_done(trace, monkeypatch):
-    submit = EmbeddedReplay._submit
+    submit = OfflineReplay._submit
 
     def submit_and_press(self, at_ms, block):
         submit(self, at_ms, block)
         if at_ms > 5_000:
             os.kill(os.getpid(), signal.SIGINT)
 
-    monkeypatch.setattr(EmbeddedReplay, "_submit", submit_and_press)
+    monkeypatch.setattr(OfflineReplay, "_submit", submit_and_press)
     before = signal.getsignal(signal.SIGINT)
     result = replayed(trace, "--nodes", "uniform:1,cpu=2,memory=4", "--embedded", "--json")
     report = json.loads(result.stdout)
@@ -173,7 +173,7 @@ def test_ctrl_c_ends_it_with_the_report_of_what_was_done(trace, monkeypatch):
 
 
 def test_violations_and_losses_make_it_fail(trace, monkeypatch):
-    monkeypatch.setattr(EmbeddedReplay, "verify", lambda _: ["the books do not balance"])
+    monkeypatch.setattr(OfflineReplay, "verify", lambda _: ["the books do not balance"])
     result = replayed(trace, "--nodes", "uniform:1,cpu=2,memory=4", "--embedded", "--verify")
     assert result.exit_code == 1
     assert "the books do not balance" in result.stdout
@@ -184,7 +184,7 @@ def test_violations_and_losses_make_it_fail(trace, monkeypatch):
     [([], ""), ([0.0, 0.0], ""), ([0.0, 0.005, 0.01], " ▄█"), ([0.25, 0.5, 1.0], "▂▄█")],
 )
 def test_the_course_of_a_kind_is_drawn_as_high_as_its_peak(shares, line):
-    assert drawn_line(shares) == line
+    assert sparkline(shares) == line
 
 
 SCARCE = """\
@@ -234,7 +234,7 @@ def test_without_preemption_there_are_no_victims_to_speak_of(trace, options):
 def test_where_there_is_no_terminal_lines_tell_how_far_it_is(trace, monkeypatch):
     asked = [trace, "--nodes", "uniform:1,cpu=2,memory=4", "--embedded"]
     assert "replaying" not in replayed(*asked).stderr, "what takes no time says nothing"
-    monkeypatch.setattr("raftalloc.cli.progress._TELL_EVERY_S", 0.0)
+    monkeypatch.setattr("raftalloc.cli.progress._LOG_INTERVAL_S", 0.0)
     result = replayed(*asked)
     lines = [line for line in result.stderr.splitlines() if line.startswith("replaying: ")]
     assert lines[-1].startswith("replaying: 4 of 4 (at ")

@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import admin_pb2
-from raftalloc.cli.commands.status import health
+from raftalloc.cli.commands.status import assess_health
 from raftalloc.cli.output import Exit
 from raftalloc.errors import Rejected
 
@@ -114,9 +114,9 @@ def test_one_that_was_removed_and_still_runs_is_shown_and_not_counted(
     leads = answer("n1", "n1", role="leader", leader_id="n1", applied_index=9)
     gone = answer("n3", "n1", "n2", "n3", without_seat=True, removed=True, applied_index=20)
     statuses = {"a:1": leads, "b:1": gone}
-    found = health(statuses)
+    found = assess_health(statuses)
     assert (found.leader, found.up, found.total) == ("n1", 1, 1)
-    assert found.exit is Exit.OK
+    assert found.exit_code is Exit.OK
     group.answer("Status", gone)
     told = raftalloc("status")
     assert "removed" in told.stdout

@@ -99,7 +99,7 @@ def test_submit_exits_with_1_and_the_reason_when_it_is_refused(group, raftalloc)
     refused = types_pb2.Rejection(code="NO_CAPACITY", message="no room", remedy="wait")
     group.answer("Allocate", allocator_pb2.AllocateResponse(rejected=refused))
     shown = raftalloc("submit", "cpu=4")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     assert "no room" in shown.stderr
     assert "wait" in shown.stderr
 
@@ -161,7 +161,7 @@ def test_submit_follow_exits_with_1_when_it_is_withdrawn(group, raftalloc):
     group.answer("Allocate", queued(why=types_pb2.Rejection(message="no room")))
     group.stream("Watch", [event("Withdrawn", {"request_id": 7, "reason": "DEADLINE"})])
     shown = raftalloc("submit", "cpu=4", "--wait", "1m", "--follow")
-    assert shown.exit_code == Exit.NO
+    assert shown.exit_code == Exit.FAILURE
     assert "DEADLINE" in shown.stderr
     assert "no room" in shown.stderr
 
@@ -201,7 +201,7 @@ def test_watch_until_granted_exits_with_1_when_it_is_withdrawn(group, raftalloc)
     waits = allocation(7, state=WAITING, waiting_count=1)
     group.answer("Get", allocator_pb2.GetResponse(allocation=waits))
     group.stream("Watch", [event("Withdrawn", {"request_id": 7, "reason": "CANCELLED"})])
-    assert raftalloc("watch", "7", "--until", "granted").exit_code == Exit.NO
+    assert raftalloc("watch", "7", "--until", "granted").exit_code == Exit.FAILURE
 
 
 def test_watch_of_what_waits_goes_on_with_its_members(group, raftalloc):
@@ -225,7 +225,7 @@ def test_watch_of_what_has_ended_ends_at_once(group, raftalloc):
     ended = allocation(7, state=types_pb2.Allocation.STATE_ENDED, end_reason="RELEASED")
     group.answer("Get", allocator_pb2.GetResponse(allocation=ended))
     assert raftalloc("watch", "7").exit_code == Exit.OK
-    assert raftalloc("watch", "7", "--until", "granted").exit_code == Exit.NO
+    assert raftalloc("watch", "7", "--until", "granted").exit_code == Exit.FAILURE
     assert group.requests("Watch") == []
 
 

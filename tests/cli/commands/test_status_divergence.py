@@ -6,7 +6,7 @@ import pytest
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
-from raftalloc.cli.commands.status import health, replicas_table
+from raftalloc.cli.commands.status import assess_health, replicas_table
 from raftalloc.cli.output import Exit
 
 
@@ -23,9 +23,9 @@ def status(replica_id: str, **fields: object) -> admin_pb2.StatusResponse:
 )
 def test_one_that_differs_is_a_complaint_whoever_says_so(told: admin_pb2.StatusResponse):
     statuses = {"a:1": status("n1", role="leader"), "a:2": told}
-    found = health(statuses)
-    assert found.differing
-    assert found.exit is Exit.NO
+    found = assess_health(statuses)
+    assert found.diverged
+    assert found.exit_code is Exit.FAILURE
 
 
 def test_it_is_marked_in_the_table(capsys: pytest.CaptureFixture[str]):
@@ -37,4 +37,4 @@ def test_it_is_marked_in_the_table(capsys: pytest.CaptureFixture[str]):
 
 def test_a_group_at_one_is_no_complaint():
     statuses = {"a:1": status("n1", role="leader"), "a:2": status("n2")}
-    assert health(statuses).exit is Exit.OK
+    assert assess_health(statuses).exit_code is Exit.OK

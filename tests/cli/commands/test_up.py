@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.output import Exit
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(120)]
@@ -43,7 +43,7 @@ def test_a_session_at_the_command_line(one_replica, raftalloc):
 
     def no(*words: str) -> Any:
         shown = raftalloc(*words)
-        assert shown.exit_code == Exit.NO, shown.stdout + shown.stderr
+        assert shown.exit_code == Exit.FAILURE, shown.stdout + shown.stderr
         return shown.stderr
 
     ok("node", "register", "box", "cpu=8", "memory=16", "--gpu", "T4:2", "-a", "zone=a")
@@ -57,11 +57,11 @@ def test_a_session_at_the_command_line(one_replica, raftalloc):
 
     assert "auditor" in no("submit", "cpu=4", "-a", "auditor_02"), "the quota is named"
     assert no("submit", "cpu=9")
-    assert raftalloc("explain", "cpu=5").exit_code == Exit.NO
+    assert raftalloc("explain", "cpu=5").exit_code == Exit.FAILURE
     waits = raftalloc("submit", "cpu=6", "-a", "other", "--wait", "1m", "--json")
     assert waits.exit_code == Exit.QUEUED
     request_id = str(json.loads(waits.stdout)["queued"]["request_id"])
-    assert raftalloc("explain", request_id, "--json").exit_code == Exit.NO
+    assert raftalloc("explain", request_id, "--json").exit_code == Exit.FAILURE
 
     ok("allocation", "release", str(granted["id"]))
     # The release made room for what waited.
@@ -104,7 +104,7 @@ def test_a_directory_keeps_its_number_of_replicas(tmp_path, monkeypatch, raftall
     monkeypatch.chdir(tmp_path)
     (tmp_path / "local").mkdir()
     assert raftalloc("up", "--replicas", "2").exit_code == Exit.USAGE
-    LocalGroup.create(tmp_path / "local", replicas=1, any_ports=True)
+    LocalCluster.create(tmp_path / "local", replicas=1, any_ports=True)
     shown = raftalloc("up", "--replicas", "3", "--detach")
     assert shown.exit_code == Exit.LOCAL
     assert "a group of 1" in shown.stderr
@@ -112,7 +112,7 @@ def test_a_directory_keeps_its_number_of_replicas(tmp_path, monkeypatch, raftall
 
 def test_where_a_port_is_in_use_free_ones_can_be_had(tmp_path, monkeypatch, raftalloc):
     monkeypatch.chdir(tmp_path)
-    group = LocalGroup.create(tmp_path / "local", replicas=1, any_ports=True)
+    group = LocalCluster.create(tmp_path / "local", replicas=1, any_ports=True)
     taken = group.config.replica("n1").grpc
     assert taken is not None
     with socket.create_server((taken.host, taken.port)):

@@ -140,7 +140,7 @@ def test_unknown_quota_suggests_report_only_for_a_similar_name(group, raftalloc,
     error = Rejected("UNKNOWN_QUOTA", f"quota {name} not found", field="under", remedy="create it")
     group.answer("ListQuotas", error)
     result = raftalloc("usage", name)
-    assert result.exit_code == Exit.NO
+    assert result.exit_code == Exit.FAILURE
     assert f"quota {name} not found" in result.stderr
     assert "under:" not in result.stderr
     assert ("Did you mean `usage report`?" in result.stderr) == is_typo

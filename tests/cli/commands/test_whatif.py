@@ -30,7 +30,7 @@ advance 2h
 
 
 def test_every_verb_is_read_as_the_command_of_its_name_would_be():
-    read = whatif.parse(
+    read = whatif.parse_steps(
         [
             'submit cpu=4 memory=1.5 -a "a 1" --count 2 --gang --wait 10m -c zone=a,b',
             "renew 7 --extend 1h",
@@ -86,7 +86,7 @@ def test_every_verb_is_read_as_the_command_of_its_name_would_be():
         "submit renew resize release cancel reserve register cordon uncordon measure migrate drain remove lose return "
         "quota rule queue advance"
     )
-    assert set(whatif.VERBS) == set(verbs.split())
+    assert set(whatif.STEP_NAMES) == set(verbs.split())
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_every_verb_is_read_as_the_command_of_its_name_would_be():
 )
 def test_a_step_that_cannot_be_meant_is_named_by_its_number(line: str, problem: str, capsys):
     with pytest.raises(InvalidRequest) as refused:
-        whatif.parse(["advance 1h", "", line], now_ms=0)
+        whatif.parse_steps(["advance 1h", "", line], now_ms=0)
     assert refused.value.field.startswith("step 3")
     assert problem in refused.value.problem
     assert refused.value.remedy

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.client.batching.reads import Looking
-from raftalloc.client.batching.writes import UNDER_WAY_MAX
+from raftalloc.client.batching.reads import ReadBatcher
+from raftalloc.client.batching.writes import BATCHES_IN_FLIGHT_MAX
 from raftalloc.errors import InvalidRequest, Unavailable
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ def allocation(number: int) -> types_pb2.Allocation:
     return types_pb2.Allocation(id=number, state=state)
 
 
-def reads(looking: Looking, *ids: int) -> list[asyncio.Task[allocator_pb2.GetResponse]]:
+def reads(looking: ReadBatcher, *ids: int) -> list[asyncio.Task[allocator_pb2.GetResponse]]:
     return [asyncio.create_task(looking.get(allocator_pb2.GetRequest(id=number))) for number in ids]
 
 
@@ -74,7 +74,7 @@ async def answers(tasks: list[asyncio.Task[allocator_pb2.GetResponse]]) -> list[
 def test_what_is_asked_together_is_one_call_and_what_is_asked_alone_its_own(run: Run):
     async def scene() -> None:
         replica = Replica()
-        looking = Looking(replica.get)
+        looking = ReadBatcher(replica.get)
         assert await answers(reads(looking, 7)) == [allocation(7)]
         ids = [3, 4, ENDED, 3]
         assert await answers(reads(looking, *ids)) == [allocation(number) for number in ids]
@@ -87,15 +87,15 @@ def test_nobody_is_answered_by_a_call_that_was_sent_before(run: Run):
     async def scene() -> None:
         replica = Replica()
         replica.answers.clear()
-        looking = Looking(replica.get)
+        looking = ReadBatcher(replica.get)
         tasks = []
         for number in range(1, 11):  # each in a turn of its own
             tasks += reads(looking, number)
             await turns()
-        assert replica.asked == [[number] for number in range(1, UNDER_WAY_MAX + 1)]
+        assert replica.asked == [[number] for number in range(1, BATCHES_IN_FLIGHT_MAX + 1)]
         replica.answers.set()
         assert await answers(tasks) == [allocation(number) for number in range(1, 11)]
-        assert replica.asked[UNDER_WAY_MAX:] == [[*range(UNDER_WAY_MAX + 1, 11)]]
+        assert replica.asked[BATCHES_IN_FLIGHT_MAX:] == [[*range(BATCHES_IN_FLIGHT_MAX + 1, 11)]]
 
     run(scene())
 
@@ -104,7 +104,7 @@ def test_an_error_is_everybodys_and_the_next_call_is_made(run: Run):
     async def scene() -> None:
         replica = Replica()
         replica.error = Unavailable("gone")
-        looking = Looking(replica.get)
+        looking = ReadBatcher(replica.get)
         for ids in ((1,), (1, 2, 3), (4,)):
             found = await asyncio.gather(*reads(looking, *ids), return_exceptions=True)
             assert found == [replica.error] * len(ids)
@@ -118,7 +118,7 @@ def test_an_older_replica_is_asked_one_by_one(run: Run):
     async def scene() -> None:
         replica = Replica()
         replica.knows_many = False
-        looking = Looking(replica.get)
+        looking = ReadBatcher(replica.get)
         for _ in range(2):
             assert await answers(reads(looking, 1, 2)) == [allocation(1), allocation(2)]
         assert replica.asked == [[1, 2], [1], [2], [1], [2]]
@@ -131,7 +131,7 @@ def test_a_call_that_nobody_waits_for_is_given_up(run: Run, count: int):
     async def scene() -> None:
         replica = Replica()
         replica.answers.clear()
-        looking = Looking(replica.get)
+        looking = ReadBatcher(replica.get)
         tasks = reads(looking, *range(1, count + 1))
         await turns()
         for task in tasks[1:]:

@@ -217,7 +217,7 @@ def test_who_begins_far_back_has_a_stream_of_its_own_until_then(run: Run, replic
 def test_who_reads_too_slowly_catches_up_alone_and_holds_nobody_up(
     run: Run, replicas: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch_mux, "BEHIND_EVENTS_MAX", 3)
+    monkeypatch.setattr(watch_mux, "UNREAD_EVENTS_MAX", 3)
 
     async def scene() -> None:
         shared = Shared()
@@ -250,7 +250,7 @@ def test_who_reads_too_slowly_catches_up_alone_and_holds_nobody_up(
 def test_where_many_watch_the_stream_leaves_the_leader(
     run: Run, replicas: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch_mux, "FEW", 2)
+    monkeypatch.setattr(watch_mux, "LEADER_WATCHERS_MAX", 2)
 
     async def history(request: Any, context: Any) -> Any:
         return events_pb2.HistoryResponse()
@@ -337,11 +337,11 @@ def test_a_replica_that_says_nothing_is_left_and_who_is_new_need_not_wait_for_th
                 replica.answers[MANY] = its.answer
             old = Watcher(client, "a")
             await all_heard(old)
-            client._router.leader_is(group[1].address)
+            client._router.set_leader(group[1].address)
             new = Watcher(client, "b")
             await all_heard(new)
             assert [each.agents for each in shared] == [["a"], ["b"]]
-            monkeypatch.setattr(watch_mux, "SILENCE_S", 0.2)
+            monkeypatch.setattr(watch_mux, "IDLE_TIMEOUT_S", 0.2)
             shared[0].say("a")
             await until(lambda: shared[1].agents == ["a"])
             await old.stop()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.client.batching.writes import Gathering
+from raftalloc.client.batching.writes import WriteBatcher
 from raftalloc.client.client import Client
 from raftalloc.client.rpc.retry import Caller, loop_time
 from raftalloc.client.rpc.routing import Router
@@ -66,13 +66,13 @@ class Callers:
     """Who calls at the same time, in the shape of a transport."""
 
     def __init__(self, caller: Caller) -> None:
-        self.gathering = Gathering(caller)
+        self.gathering = WriteBatcher(caller)
 
     async def unary(
         self, method: str, request: Any, answer: Any, *, timeout: float, metadata: Any = ()
     ) -> Any:
         assert not metadata
-        return await self.gathering.change(method, request, answer, timeout=timeout), {}
+        return await self.gathering.write(method, request, answer, timeout=timeout), {}
 
 
 async def gathered(to: Transport) -> tuple[Wire, Transport]:
@@ -80,7 +80,7 @@ async def gathered(to: Transport) -> tuple[Wire, Transport]:
     wire = Wire(to)
     router = Router(["here"], lambda _: cast("Transport", wire), loop_time)
     caller = Caller(router, timeout=PATIENCE_S, attempt_timeout=PATIENCE_S)
-    caller.sessions.done(await caller.sessions.take(1))
+    caller.sessions.release(await caller.sessions.acquire(1))
     wire.sent.clear()
     return wire, cast("Transport", Callers(caller))
 

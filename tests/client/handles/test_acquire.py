@@ -8,7 +8,7 @@ import pytest
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.client.client import Client
-from raftalloc.client.handles.acquire import Asking
+from raftalloc.client.handles.acquire import Acquirer
 from raftalloc.errors import Compacted, OutcomeUnknown, RaftallocError, Rejected
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ def request(wait_ms: int = 5000, count: int = 1) -> allocator_pb2.AllocateReques
 
 def decide(run: Run, group: Group, asked: allocator_pb2.AllocateRequest) -> Any:
     async def scene() -> Any:
-        return await Asking(Client(transport=group)).decide(asked)
+        return await Acquirer(Client(transport=group)).acquire(asked)
 
     return run(scene())
 
@@ -172,7 +172,7 @@ def test_who_is_cancelled_before_the_answer_gives_back_what_it_brings(run: Run) 
             granted=allocator_pb2.Granted(allocations=[allocation(10), allocation(11)])
         )
         group.slow.clear()
-        task = asyncio.create_task(Asking(Client(transport=group)).decide(request()))
+        task = asyncio.create_task(Acquirer(Client(transport=group)).acquire(request()))
         await group.asked.wait()
         task.cancel()
         await asyncio.sleep(0.01)
@@ -189,7 +189,7 @@ def test_who_is_cancelled_while_it_waits_withdraws_and_gives_back(run: Run) -> N
     async def scene() -> None:
         group = Group()
         group.live = [allocation(10)]
-        task = asyncio.create_task(Asking(Client(transport=group)).decide(request()))
+        task = asyncio.create_task(Acquirer(Client(transport=group)).acquire(request()))
         await group.watching.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -203,12 +203,12 @@ def test_who_is_cancelled_while_it_waits_withdraws_and_gives_back(run: Run) -> N
 def test_what_cannot_be_taken_back_is_said_and_does_not_hold_the_caller(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("raftalloc.client.handles.acquire.ABANDON_S", 0.05)
+    monkeypatch.setattr("raftalloc.client.handles.acquire.CLEANUP_TIMEOUT_S", 0.05)
 
     async def scene() -> None:
         group = Group()
         group.slow.clear()
-        task = asyncio.create_task(Asking(Client(transport=group)).decide(request()))
+        task = asyncio.create_task(Acquirer(Client(transport=group)).acquire(request()))
         await group.asked.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

@@ -55,14 +55,14 @@ def test_a_lease_is_renewed_with_its_token_again_and_again_until_it_is_dropped(r
     async def scene() -> None:
         group, holder = Group(), Holder()
         keeper = KeepAlive(group.renew)
-        keeper.keep(LEASED, renewed=holder.renewed, lost=holder.lost)
-        keeper.keep(LEASED, renewed=holder.renewed, lost=holder.lost)
+        keeper.start(LEASED, on_renewal=holder.renewed, on_loss=holder.lost)
+        keeper.start(LEASED, on_renewal=holder.renewed, on_loss=holder.lost)
         await holder.until_renewed(3)
         assert group.asked[0] == allocator_pb2.RenewRequest(
             allocation_id=3, fencing_token=8, agent_id="a"
         )
-        keeper.drop(3)
-        assert not keeper.kept
+        keeper.stop(3)
+        assert not keeper.allocation_ids
         count = len(group.asked)
         await asyncio.sleep(0.08)
         assert len(group.asked) == count
@@ -76,7 +76,7 @@ def test_a_fault_is_no_loss(run: Run, fault: RaftallocError) -> None:
     async def scene() -> None:
         group, holder = Group(fault, fault), Holder()
         keeper = KeepAlive(group.renew)
-        keeper.keep(LEASED, renewed=holder.renewed, lost=holder.lost)
+        keeper.start(LEASED, on_renewal=holder.renewed, on_loss=holder.lost)
         await holder.until_renewed(1)
         assert len(group.asked) == 3
         assert holder.losses.empty()
@@ -90,10 +90,10 @@ def test_a_definite_no_ends_it_and_is_told_once(run: Run) -> None:
         no = Rejected("LEASE_EXPIRED", "too late")
         group, holder = Group(no), Holder()
         keeper = KeepAlive(group.renew)
-        keeper.keep(LEASED, renewed=holder.renewed, lost=holder.lost)
+        keeper.start(LEASED, on_renewal=holder.renewed, on_loss=holder.lost)
         assert await asyncio.wait_for(holder.losses.get(), 5) is no
         await asyncio.sleep(0.08)
-        assert not keeper.kept
+        assert not keeper.allocation_ids
         assert holder.losses.empty()
         assert len(group.asked) == 1
 
@@ -104,7 +104,7 @@ def test_what_has_no_lease_is_not_renewed(run: Run) -> None:
     async def scene() -> None:
         keeper = KeepAlive(Group().renew)
         plain = types_pb2.Allocation(id=3)
-        keeper.keep(plain, renewed=lambda _: None, lost=lambda _: None)
-        assert not keeper.kept
+        keeper.start(plain, on_renewal=lambda _: None, on_loss=lambda _: None)
+        assert not keeper.allocation_ids
 
     run(scene())

@@ -5,7 +5,12 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.model.adjustments import adjustment_of, adjustments_of, change_told, told
+from raftalloc.client.model.adjustments import (
+    format_adjustment,
+    format_change,
+    parse_adjustment,
+    parse_adjustments,
+)
 from raftalloc.errors import InvalidRequest
 
 Rule = quotas_pb2.Adjustment
@@ -24,13 +29,13 @@ GOOD = {
 
 @pytest.mark.parametrize("text", GOOD)
 def test_what_is_read_is_told_the_same(text):
-    rule = adjustment_of("busy", text, field="rule")
-    assert told(rule) == GOOD[text]
-    assert adjustment_of("busy", told(rule), field="rule") == rule
+    rule = parse_adjustment("busy", text, field="rule")
+    assert format_adjustment(rule) == GOOD[text]
+    assert parse_adjustment("busy", format_adjustment(rule), field="rule") == rule
 
 
 def test_it_is_read_as_it_is_meant():
-    rule = adjustment_of(
+    rule = parse_adjustment(
         "busy", "waits>5m, fleet.gpu<70%: limit.memory-1.5, for=10m, bound.memory=8", field="rule"
     )
     made = quotas_pb2.Adjustment
@@ -73,7 +78,7 @@ BAD = {
 @pytest.mark.parametrize("text", BAD)
 def test_what_is_wrong_names_itself_and_a_remedy(text):
     with pytest.raises(InvalidRequest) as caught:
-        adjustments_of({"busy": text}, field="adjustments")
+        parse_adjustments({"busy": text}, field="adjustments")
     assert BAD[text] in caught.value.problem
     assert caught.value.field.startswith("adjustments.busy")
     assert caught.value.remedy
@@ -82,11 +87,11 @@ def test_what_is_wrong_names_itself_and_a_remedy(text):
 def test_what_an_event_changed_is_told_in_whole_units():
     weight = {"target": Rule.TARGET_WEIGHT, "before": {"weight": 1000}, "after": {"weight": 1500}}
     limit = {"target": Rule.TARGET_LIMIT, "before": {"memory": 1024}, "after": {"memory": 1536}}
-    assert change_told(weight) == "weight 1 -> 1.5"
-    assert change_told(limit) == "limit memory 1 -> 1.5"
-    assert change_told({**limit, "before": {}, "after": {}}) == "limit stays so"
+    assert format_change(weight) == "weight 1 -> 1.5"
+    assert format_change(limit) == "limit memory 1 -> 1.5"
+    assert format_change({**limit, "before": {}, "after": {}}) == "limit stays so"
 
 
 def test_a_rule_without_a_name_is_refused():
     with pytest.raises(InvalidRequest, match="is no mapping of names"):
-        adjustments_of(["waits>5m: limit+1%"], field="adjustments")
+        parse_adjustments(["waits>5m: limit+1%"], field="adjustments")

@@ -9,8 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftalloc.client.model.quantities import amount_of, amounts_of, limits_of, units_of, vector_of
-from raftalloc.core.model.quantities import AMOUNT_MAX, scale_of
+from raftalloc.client.model.quantities import (
+    parse_amount,
+    parse_limits,
+    parse_resources,
+    to_whole_units,
+    vector_to_whole_units,
+)
+from raftalloc.core.model.quantities import AMOUNT_MAX, unit_scale
 from raftalloc.errors import InvalidRequest
 
 KINDS = ("cpu", "memory", "disk.nvme", "network", "gpu", "api_quota.openai")
@@ -34,7 +40,7 @@ KINDS = ("cpu", "memory", "disk.nvme", "network", "gpu", "api_quota.openai")
     ],
 )
 def test_an_amount_is_converted_exactly(kind: str, amount: Any, units: int) -> None:
-    assert units_of(kind, amount, field="x") == units
+    assert parse_amount(kind, amount, field="x") == units
 
 
 @pytest.mark.parametrize(
@@ -68,7 +74,7 @@ def test_what_is_no_exact_positive_amount_is_refused_by_name_and_with_a_remedy(
     amount: Any, problem: str
 ) -> None:
     with pytest.raises(InvalidRequest, match=problem) as caught:
-        vector_of({"cpu": amount})
+        parse_resources({"cpu": amount})
     assert caught.value.field == "resources.cpu"
     assert caught.value.remedy
     assert len(str(caught.value)) < 300
@@ -76,16 +82,16 @@ def test_what_is_no_exact_positive_amount_is_refused_by_name_and_with_a_remedy(
 
 def test_an_inexact_amount_is_answered_with_its_neighbours() -> None:
     with pytest.raises(InvalidRequest) as caught:
-        units_of("memory", 0.1, field="resources.memory")
+        parse_amount("memory", 0.1, field="resources.memory")
     assert caught.value.remedy == "nothing is rounded: write 0.099609375 or 0.1005859375"
 
 
 def test_the_nearest_amount_is_never_one_that_would_be_refused_too():
     with pytest.raises(InvalidRequest) as caught:
-        units_of("cpu", 0.0001, field="resources.cpu")
+        parse_amount("cpu", 0.0001, field="resources.cpu")
     assert caught.value.remedy == "nothing is rounded: write 0.001"
     with pytest.raises(InvalidRequest) as caught:
-        units_of("cpu", 0.0001, field="limits.cpu", zero=True)
+        parse_amount("cpu", 0.0001, field="limits.cpu", allow_zero=True)
     assert caught.value.remedy == "nothing is rounded: write 0 or 0.001"
 
 
@@ -104,44 +110,46 @@ def test_the_nearest_amount_is_never_one_that_would_be_refused_too():
 )
 def test_a_kind_that_cannot_be_is_refused_without_repeating_it_at_length(kind: Any) -> None:
     with pytest.raises(InvalidRequest, match="no resource kind") as caught:
-        vector_of({kind: 1})
+        parse_resources({kind: 1})
     assert len(str(caught.value)) < 400
     assert str(caught.value).isprintable()
 
 
 def test_a_request_names_between_one_and_eight_kinds() -> None:
     with pytest.raises(InvalidRequest, match="empty"):
-        vector_of({})
+        parse_resources({})
     with pytest.raises(InvalidRequest, match="100000 kinds"):
-        vector_of({f"disk.t{i}": 1 for i in range(100_000)})
+        parse_resources({f"disk.t{i}": 1 for i in range(100_000)})
     with pytest.raises(InvalidRequest, match="no mapping"):
-        vector_of([("cpu", 1)])  # type: ignore[arg-type]  # what the test is about
+        parse_resources([("cpu", 1)])  # type: ignore[arg-type]  # what the test is about
 
 
 def test_a_limit_may_be_zero_and_there_may_be_none() -> None:
-    assert limits_of({"cpu": 0}) == {"cpu": 0}
-    assert limits_of({}) == {}
+    assert parse_limits({"cpu": 0}) == {"cpu": 0}
+    assert parse_limits({}) == {}
     with pytest.raises(InvalidRequest, match="too little"):
-        limits_of({"cpu": -1})
+        parse_limits({"cpu": -1})
 
 
 @given(kind=st.sampled_from(KINDS), units=st.integers(1, AMOUNT_MAX))
 def test_every_amount_that_is_given_out_is_taken_back_exactly(kind: str, units: int) -> None:
-    assert units_of(kind, amount_of(kind, units), field="x") == units
+    assert parse_amount(kind, to_whole_units(kind, units), field="x") == units
 
 
 @given(kind=st.sampled_from(KINDS), amount=st.floats(allow_nan=True, allow_infinity=True))
 def test_a_float_is_refused_or_means_the_decimal_it_prints_as(kind: str, amount: float) -> None:
     try:
-        units = units_of(kind, amount, field="x")
+        units = parse_amount(kind, amount, field="x")
     except InvalidRequest:
         return
-    exact = {Fraction(str(amount)) * scale_of(kind), Fraction(amount) * scale_of(kind)}
+    exact = {Fraction(str(amount)) * unit_scale(kind), Fraction(amount) * unit_scale(kind)}
     assert units in exact
 
 
 def test_amounts_read_as_people_write_them_in_the_order_of_the_kinds() -> None:
-    shown = amounts_of({"memory": 8192, "cpu": 500, "api_quota.openai": 1_000_000, "disk.a": 1})
+    shown = vector_to_whole_units(
+        {"memory": 8192, "cpu": 500, "api_quota.openai": 1_000_000, "disk.a": 1}
+    )
     assert list(shown.items()) == [
         ("cpu", 0.5),
         ("memory", 8),

@@ -13,9 +13,9 @@ from raftalloc.client.model.requests import (
     Policy,
     Priority,
     ResourceRequest,
-    reserve_message,
+    build_reserve_request,
 )
-from raftalloc.client.model.times import length_ms, moment_ms, moment_of
+from raftalloc.client.model.times import to_datetime, to_duration_ms, to_epoch_ms
 from raftalloc.errors import InvalidRequest
 
 
@@ -156,7 +156,7 @@ def test_a_priority_may_be_named() -> None:
     ],
 )
 def test_a_length_of_time_is_whole_milliseconds(value: Any, ms: int) -> None:
-    assert length_ms(value, field="x") == ms
+    assert to_duration_ms(value, field="x") == ms
 
 
 @pytest.mark.parametrize(
@@ -165,17 +165,17 @@ def test_a_length_of_time_is_whole_milliseconds(value: Any, ms: int) -> None:
 )
 def test_what_is_no_length_of_time_is_refused(value: Any) -> None:
     with pytest.raises(InvalidRequest, match=r"^x: "):
-        length_ms(value, field="x")
+        to_duration_ms(value, field="x")
 
 
 def test_a_moment_has_a_time_zone() -> None:
     ms = 1_796_115_600_000
-    assert moment_ms("2026-12-01T09:00:00Z", field="x") == ms
-    assert moment_ms("2026-12-01T10:00:00+01:00", field="x") == ms
+    assert to_epoch_ms("2026-12-01T09:00:00Z", field="x") == ms
+    assert to_epoch_ms("2026-12-01T10:00:00+01:00", field="x") == ms
     there = datetime(2026, 12, 1, 4, tzinfo=timezone(timedelta(hours=-5)))
-    assert moment_ms(there, field="x") == ms
-    assert moment_of(ms) == datetime(2026, 12, 1, 9, tzinfo=UTC)
-    assert moment_of(0) is None
+    assert to_epoch_ms(there, field="x") == ms
+    assert to_datetime(ms) == datetime(2026, 12, 1, 9, tzinfo=UTC)
+    assert to_datetime(0) is None
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_a_moment_has_a_time_zone() -> None:
 )
 def test_what_is_no_moment_is_refused(value: Any) -> None:
     with pytest.raises(InvalidRequest, match=r"^x: "):
-        moment_ms(value, field="x")
+        to_epoch_ms(value, field="x")
 
 
 def test_a_window_has_a_length() -> None:
@@ -198,6 +198,6 @@ def test_a_window_has_a_length() -> None:
         "gpu_models": (),
         "constraints": (),
     }
-    assert reserve_message(**given).duration_ms == 7_200_000
+    assert build_reserve_request(**given).duration_ms == 7_200_000
     with pytest.raises(InvalidRequest, match="duration"):
-        reserve_message(**{**given, "duration": 0})
+        build_reserve_request(**{**given, "duration": 0})

@@ -11,7 +11,7 @@ import pytest
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.client.client import Client
-from raftalloc.client.rpc.status import error_of
+from raftalloc.client.rpc.status import from_rpc_error
 from raftalloc.errors import (
     Forbidden,
     NoLeader,
@@ -148,7 +148,7 @@ def test_what_grpc_says_itself_is_unknown_unless_nothing_was_sent(
 ) -> None:
     nothing = grpc.aio.Metadata()
     error = grpc.aio.AioRpcError(code, nothing, nothing, details=text)
-    assert type(error_of(error, "here")) is expected
+    assert type(from_rpc_error(error, "here")) is expected
 
 
 def test_a_watch_outlasts_any_number_of_breaks_within_its_timeout(
@@ -166,7 +166,7 @@ def test_a_watch_outlasts_any_number_of_breaks_within_its_timeout(
             await asyncio.sleep(60)
 
         async with replicas(1) as group, Client(addresses(group)) as client:
-            client._caller.pause = no_pause  # type: ignore[method-assign]
+            client._caller.backoff = no_pause  # type: ignore[method-assign]
             group[0].answers[WATCH] = breaks
             async with contextlib.aclosing(client.events.watch(timeout=20.0)) as stream:
                 assert (await anext(stream)).index == 4

@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
     from google.protobuf.message import Message
 
-    from raftalloc.client.rpc.sessions import Sessions
+    from raftalloc.client.rpc.sessions import SessionPool
     from raftalloc.client.rpc.transport import Transport
     from tests.conftest import Run
 
 
-def forget(sessions: Sessions) -> None:
+def forget(sessions: SessionPool) -> None:
     """The client's session is now one that the group does not know."""
     known = next(iter(sessions._sessions.values()))
     known.session = 4_711  # of nobody
@@ -107,7 +107,7 @@ def test_a_batch_that_is_late_pushes_nobody_out_of_the_session(tmp_path: Path, r
             router = Router(["a:1", "b:2"], lambda _: cast("Transport", wire), loop_time)
             wire = Late(to)
             caller = Caller(router, timeout=PATIENCE_S, attempt_timeout=PATIENCE_S)
-            caller.sessions.done(await caller.sessions.take(1))
+            caller.sessions.release(await caller.sessions.acquire(1))
             gathering = cast("Transport", Callers(caller))
             answers = await asyncio.gather(
                 *(ask(gathering, "Allocator/Allocate", allocate_request()) for _ in range(5000))

@@ -6,7 +6,7 @@ import pytest
 from grpc import StatusCode
 from grpc.aio import AioRpcError, Metadata
 
-from raftalloc.client.rpc.status import ERROR, error_of
+from raftalloc.client.rpc.status import ERROR, from_rpc_error
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Overloaded, Unavailable
 
 TOO_LARGE = "SERVER: Received message larger than max (10000020 vs. 4194304)"
@@ -17,7 +17,7 @@ def failed(code: StatusCode, details: str, *trailing: tuple[str, str]) -> AioRpc
 
 
 def test_a_request_too_large_for_a_replica_is_not_worth_asking_again():
-    error = error_of(failed(StatusCode.RESOURCE_EXHAUSTED, TOO_LARGE), "a:1")
+    error = from_rpc_error(failed(StatusCode.RESOURCE_EXHAUSTED, TOO_LARGE), "a:1")
     assert isinstance(error, InvalidRequest)
     assert (error.field, error.problem) == ("request", TOO_LARGE)
     assert error.remedy
@@ -31,12 +31,12 @@ def test_a_request_too_large_for_a_replica_is_not_worth_asking_again():
     ],
 )
 def test_any_other_exhaustion_is(error: AioRpcError):
-    assert isinstance(error_of(error, "a:1"), Overloaded)
+    assert isinstance(from_rpc_error(error, "a:1"), Overloaded)
 
 
 def test_an_answer_that_is_too_large_was_given_perhaps_to_what_was_done():
     error = failed(StatusCode.RESOURCE_EXHAUSTED, TOO_LARGE.replace("SERVER", "CLIENT"))
-    assert isinstance(error_of(error, "a:1"), OutcomeUnknown)
+    assert isinstance(from_rpc_error(error, "a:1"), OutcomeUnknown)
 
 
 def test_a_port_at_which_nobody_listens_is_said_so_in_a_few_words():
@@ -44,7 +44,7 @@ def test_a_port_at_which_nobody_listens_is_said_so_in_a_few_words():
         "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0.1:1: "
         "Failed to connect to remote host: Connection refused"
     )
-    error = error_of(failed(StatusCode.UNAVAILABLE, said), "127.0.0.1:1")
+    error = from_rpc_error(failed(StatusCode.UNAVAILABLE, said), "127.0.0.1:1")
     assert isinstance(error, Unavailable)
     assert str(error) == "127.0.0.1:1: nobody listens there"
 
@@ -52,5 +52,5 @@ def test_a_port_at_which_nobody_listens_is_said_so_in_a_few_words():
 def test_what_never_reached_a_replica_was_not_done():
     unsent = failed(StatusCode.UNAVAILABLE, "failed to connect to all addresses")
     broken = failed(StatusCode.UNAVAILABLE, "Socket closed")
-    assert isinstance(error_of(unsent, "a:1"), Unavailable)
-    assert isinstance(error_of(broken, "a:1"), OutcomeUnknown)
+    assert isinstance(from_rpc_error(unsent, "a:1"), Unavailable)
+    assert isinstance(from_rpc_error(broken, "a:1"), OutcomeUnknown)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
-from raftalloc.client.batching.pipeline import MESSAGES_MAX, UNDER_WAY_MAX
+from raftalloc.client.batching.pipeline import MESSAGES_MAX, REQUESTS_IN_FLIGHT_MAX
 from raftalloc.client.client import Client
 from raftalloc.errors import Compacted, InvalidRequest, Overloaded, Unavailable
 
@@ -126,7 +126,7 @@ def test_a_stream_of_requests_is_answered_in_order(run: Run, replicas: Any) -> N
     async def scene() -> None:
         async with replicas(1) as group, Client(addresses(group)) as client:
             group[0].answers[STREAM] = echo
-            count = 2 * UNDER_WAY_MAX
+            count = 2 * REQUESTS_IN_FLIGHT_MAX
             stream = client.allocator.allocate_stream(numbered(count))
             ids = [answer.granted.allocations[0].id async for answer in stream]
             assert ids == list(range(1, count + 1))
@@ -161,7 +161,7 @@ def test_requests_that_are_there_together_share_messages_of_which_few_are_under_
 
         async with replicas(1) as group, Client(addresses(group)) as client:
             group[0].answers[STREAM] = late
-            count = 2 * UNDER_WAY_MAX
+            count = 2 * REQUESTS_IN_FLIGHT_MAX
             stream = client.allocator.allocate_stream(numbered(count))
             ids = [answer.granted.allocations[0].id async for answer in stream]
             assert ids == list(range(1, count + 1))

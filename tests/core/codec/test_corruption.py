@@ -38,7 +38,7 @@ def samples() -> dict[str, list[bytes]]:
 
     def keep(entry, applied):
         observe(entry, applied)
-        packed, happened = entries.encode_entry(entry), entries.encode_events(applied.happened)
+        packed, happened = entries.encode_entry(entry), entries.encode_events(applied.events)
         found["entry"].append(packed)
         found["events"].append(happened)
         found["block"].append(
@@ -63,13 +63,13 @@ def only_value_error(name: str, data: bytes) -> None:
 def flipped(dice: Dice, data: bytes) -> bytes:
     """A few bytes other than they were, or gone, or twice."""
     damaged = bytearray(data)
-    for _ in range(dice.pick((1, 1, 2, 5))):
-        place = dice.pick(range(len(damaged)))
-        match dice.pick(("flip", "flip", "set", "cut", "drop", "double")):
+    for _ in range(dice.choice((1, 1, 2, 5))):
+        place = dice.choice(range(len(damaged)))
+        match dice.choice(("flip", "flip", "set", "cut", "drop", "double")):
             case "flip":
-                damaged[place] ^= 1 << dice.pick(range(8))
+                damaged[place] ^= 1 << dice.choice(range(8))
             case "set":
-                damaged[place] = dice.pick((0, 1, 0x7F, 0x80, 0xC0, 0xFF))
+                damaged[place] = dice.choice((0, 1, 0x7F, 0x80, 0xC0, 0xFF))
             case "cut":
                 del damaged[max(place, 1) :]
             case "drop":
@@ -84,25 +84,25 @@ def misplaced(dice: Dice, data: bytes) -> bytes:
     """Good msgpack, in which one value is another's, or of another sort."""
 
     def change(value: Any) -> Any:
-        deeper = dice.pick((True, True, True, False))
+        deeper = dice.choice((True, True, True, False))
         match value:
             case list() if value and deeper:
-                place = dice.pick(range(len(value)))
+                place = dice.choice(range(len(value)))
                 return [change(v) if i == place else v for i, v in enumerate(value)]
             case dict() if value and deeper:
-                chosen = dice.pick([*value])
+                chosen = dice.choice([*value])
                 return {k: change(v) if k == chosen else v for k, v in value.items()}
             case list() if value:
-                return dice.pick((value[:-1], [*value, value[-1]], value[::-1]))
-            case bytes() if len(value) >= 8 and dice.pick((True, False)):
-                place = 8 * dice.pick(range(len(value) // 8))
-                number = dice.pick((-1, 0, 1, 63, 1 << 40, (1 << 63) - 1, -(1 << 63)))
+                return dice.choice((value[:-1], [*value, value[-1]], value[::-1]))
+            case bytes() if len(value) >= 8 and dice.choice((True, False)):
+                place = 8 * dice.choice(range(len(value) // 8))
+                number = dice.choice((-1, 0, 1, 63, 1 << 40, (1 << 63) - 1, -(1 << 63)))
                 return (
                     value[:place] + number.to_bytes(8, "little", signed=True) + value[place + 8 :]
                 )
-            case int() if dice.pick((True, False)):
-                return value + dice.pick((-1, 1, 1000))
-        return dice.pick(LEAVES)
+            case int() if dice.choice((True, False)):
+                return value + dice.choice((-1, 1, 1000))
+        return dice.choice(LEAVES)
 
     changed = change(msgpack.unpackb(data, strict_map_key=False))
     return bytes(msgpack.packb(changed, use_bin_type=True))
@@ -113,7 +113,7 @@ def misplaced(dice: Dice, data: bytes) -> bytes:
 def test_damaged_bytes_are_refused_or_read(name, damage):
     dice = SeededDice(17)
     for _ in range(20_000 if MORE else 600):
-        only_value_error(name, damage(dice, dice.pick(samples()[name])))
+        only_value_error(name, damage(dice, dice.choice(samples()[name])))
 
 
 @given(st.binary(max_size=400))

@@ -19,21 +19,21 @@ def test_the_bytes_are_the_same_however_little_is_done_at_a_time(seed, monkeypat
         walk.rush(dice)
     walk.flush()
     state = walk.rig.state
-    before, steps = entries.encode_state(state), sum(1 for _ in entries.Writing(state))
-    assert state.leases.table.high > 8
+    before, steps = entries.encode_state(state), sum(1 for _ in entries.SnapshotWriter(state))
+    assert state.allocations.table.high_water > 8
     for name in ("ROWS_A_STEP", "RECORDS_A_STEP", "VALUES_A_STEP"):
         monkeypatch.setattr(snapshot_writer, name, 3)
     assert entries.encode_state(state) == before
-    assert sum(1 for _ in entries.Writing(state)) > steps + 100
+    assert sum(1 for _ in entries.SnapshotWriter(state)) > steps + 100
 
 
 def test_who_gives_up_leaves_nothing_behind():
     walk, dice = Walk(judged=False), SeededDice(1)
     walk.begin(dice)
-    table = walk.rig.state.leases.table
-    given_up = entries.Writing(walk.rig.state)
+    table = walk.rig.state.allocations.table
+    given_up = entries.SnapshotWriter(walk.rig.state)
     next(iter(given_up))
-    assert table._stills
+    assert table._snapshots
     given_up.close()
-    assert not table._stills
-    assert given_up.pieces == []
+    assert not table._snapshots
+    assert given_up.chunks == []

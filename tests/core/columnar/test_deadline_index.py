@@ -8,50 +8,52 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftalloc.core.columnar import deadline_index as module
-from raftalloc.core.columnar.deadline_index import ROWS, Due
+from raftalloc.core.columnar.deadline_index import BLOCK_ROWS, DeadlineIndex
 
-rows = st.integers(0, 3).flatmap(lambda block: st.integers(block * ROWS, block * ROWS + 2))
+rows = st.integers(0, 3).flatmap(
+    lambda block: st.integers(block * BLOCK_ROWS, block * BLOCK_ROWS + 2)
+)
 
 
 @given(st.lists(st.tuples(rows, st.integers(0, 9), st.booleans()), max_size=60), st.integers(0, 9))
 def test_the_first_is_the_earliest_and_of_those_the_one_with_the_lowest_id(changes, now_ms):
     """Deadlines that are set, moved either way, taken away; rows that go; looked at often and seldom."""
-    ids, deadlines = np.zeros((2, 4 * ROWS), np.int64)
-    due = Due(lambda wanted: deadlines[wanted])
-    due.look_at(ids)
+    ids, deadlines = np.zeros((2, 4 * BLOCK_ROWS), np.int64)
+    due = DeadlineIndex(lambda wanted: deadlines[wanted])
+    due.rebind(ids)
     for number, (row, at_ms, asks) in enumerate(changes):
         if not ids[row]:
             ids[row] = 1000 - number
         deadlines[row] = at_ms
-        due.note(row, at_ms)
+        due.set_deadline(row, at_ms)
         if at_ms == 9:  # it goes
-            due.forget(row)
+            due.remove(row)
             ids[row] = deadlines[row] = 0
         left = [(deadlines.item(row), ids.item(row)) for row in np.flatnonzero(deadlines).tolist()]
         if left:
-            assert due.least_ms.item(0) <= min(left)[0]
+            assert due.earliest_ms.item(0) <= min(left)[0]
         if asks:
-            assert due.first(now_ms) == min(left, default=None)
-    again = Due(lambda wanted: deadlines[wanted])
-    again.look_at(ids)
-    again.note_all(np.flatnonzero(ids))
-    assert again.first() == due.first()
+            assert due.earliest(now_ms) == min(left, default=None)
+    again = DeadlineIndex(lambda wanted: deadlines[wanted])
+    again.rebind(ids)
+    again.refresh(np.flatnonzero(ids))
+    assert again.earliest() == due.earliest()
 
 
 @given(st.dictionaries(rows, st.integers(0, 4)), st.integers(1, 4), st.integers(1, 4))
 def test_all_that_is_due_comes_in_order_however_few_blocks_are_looked_at(times, now_ms, blocks):
-    ids, deadlines = np.zeros((2, 3 * ROWS + 3), np.int64)
-    due = Due(lambda wanted: deadlines[wanted])
-    due.look_at(ids)
+    ids, deadlines = np.zeros((2, 3 * BLOCK_ROWS + 3), np.int64)
+    due = DeadlineIndex(lambda wanted: deadlines[wanted])
+    due.rebind(ids)
     for ident, (row, at_ms) in enumerate(times.items(), 1):
         ids[row], deadlines[row] = ident, at_ms
-        due.note(row, at_ms)
+        due.set_deadline(row, at_ms)
     found = []
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(module, "BLOCKS_MAX", blocks)
+        patched.setattr(module, "SCAN_BLOCKS_MAX", blocks)
         while some := due.rows_due(now_ms).tolist():
             found += some
             for row in some:
-                due.forget(row)
+                due.remove(row)
                 ids[row] = deadlines[row] = 0
     assert found == sorted((row for row in times if 0 < times[row] <= now_ms), key=times.get)

@@ -14,9 +14,9 @@ from raftalloc import core
 from raftalloc.api import unparsed
 from raftalloc.api.v1.allocator_pb2 import ApplyRequest
 from raftalloc.core.columnar import varints
-from raftalloc.core.columnar.columns import bounds, pack_numbers, repeated, unpack_column
-from raftalloc.core.columnar.hash_index import Lookup
-from raftalloc.core.columnar.jit import Loop
+from raftalloc.core.columnar.columns import bounds, broadcast, pack_numbers, unpack_column
+from raftalloc.core.columnar.hash_index import HashIndex
+from raftalloc.core.columnar.jit import JitLoop
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.fastpath.kernel import KERNEL, LOOPS
 
@@ -28,14 +28,14 @@ def _either_way(request: pytest.FixtureRequest) -> Iterator[None]:
     assert KERNEL.load()
     with pytest.MonkeyPatch.context() as patched:
         for loop in LOOPS if request.param == "uncompiled" else ():
-            patched.setattr(loop, "run", loop.uncompiled)
+            patched.setattr(loop, "run", loop.fallback)
         yield
 
 
 def test_no_loop_is_left_uncompiled() -> None:
     modules = [import_module(each.name) for each in walk_packages(core.__path__, "raftalloc.core.")]
     named = [each for module in modules for each in vars(module).values()]
-    assert {each for each in named if type(each) is Loop} == set(LOOPS)
+    assert {each for each in named if type(each) is JitLoop} == set(LOOPS)
 
 
 @st.composite
@@ -71,8 +71,8 @@ def test_numbers_are_told_apart_in_the_order_in_which_they_come(numbers: list[in
     st.lists(st.integers(1, 300), min_size=1, unique=True), st.lists(INT64 | st.integers(0, 300))
 )
 def test_many_ids_are_found(there: list[int], wanted: list[int]) -> None:
-    lookup = Lookup(np.array(there))
-    lookup.fill(np.arange(len(there)))
+    lookup = HashIndex(np.array(there))
+    lookup.rebuild(np.arange(len(there)))
     expected = [there.index(each) if each in there else -1 for each in wanted]
     assert lookup.rows(np.array(wanted, np.int64)).tolist() == expected
 
@@ -98,7 +98,7 @@ def test_any_bytes_are_read_or_refused_as_by_protobuf(data: bytes) -> None:
 @pytest.mark.parametrize(
     "column",
     [
-        repeated(7, 5),
+        broadcast(7, 5),
         np.frombuffer(np.arange(5).tobytes(), np.int64),
         np.arange(10).reshape(5, 2)[:, 1],
     ],

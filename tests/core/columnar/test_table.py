@@ -19,7 +19,7 @@ WIDTHS = {"id": 1, "kinds": 3}
 
 def parts(table: Table) -> Any:
     """As they are written down."""
-    return msgpack.unpackb(b"".join(write_table(table, table.still())))
+    return msgpack.unpackb(b"".join(write_table(table, table.snapshot())))
 
 
 @given(st.lists(st.integers(-40, 200), max_size=120))
@@ -95,9 +95,11 @@ def test_a_large_table_keeps_what_it_holds_and_has_room_for_millions():
         table.columns["id"][row] = number
         table.columns["kinds"][row, 2] = -number
     assert table.rows_allocated() >= 1 << 22
-    assert table.columns["id"][: table.high].tolist() == list(range(1, 33_000))
-    assert (table.columns["kinds"][: table.high, 2] == -table.columns["id"][: table.high]).all()
-    assert not table.columns["kinds"][: table.high, :2].any()
+    assert table.columns["id"][: table.high_water].tolist() == list(range(1, 33_000))
+    assert (
+        table.columns["kinds"][: table.high_water, 2] == -table.columns["id"][: table.high_water]
+    ).all()
+    assert not table.columns["kinds"][: table.high_water, :2].any()
 
 
 def test_numbers_that_no_row_can_hold_are_refused():
@@ -113,9 +115,9 @@ def test_columns_that_are_written_in_steps_are_the_same_wherever_their_zeros_are
     for number in range(1, 12):
         table.columns["id"][table.add()] = number
     table.columns["kinds"][9, 0] = table.columns["kinds"][1, 2] = 7
-    at_once = b"".join(snapshot_writer.write_table(table, table.still()))
-    monkeypatch.setattr(snapshot_writer, "ROWS_A_STEP", 4)
-    assert b"".join(snapshot_writer.write_table(table, table.still())) == at_once
+    at_once = b"".join(snapshot_writer.write_table(table, table.snapshot()))
+    monkeypatch.setattr(snapshot_writer, "ROWS_PER_STEP", 4)
+    assert b"".join(snapshot_writer.write_table(table, table.snapshot())) == at_once
 
 
 @pytest.mark.parametrize("rows", [(1 << 16) - 1, 1 << 16])
@@ -123,13 +125,13 @@ def test_long_columns_are_the_same_bytes_in_parts(rows: int, monkeypatch: pytest
     each = np.arange(rows)
     columns = {"zeros": 0 * each, "equal": 0 * each + 7, "even": 9 - 3 * each}
     columns |= {f"{bits} bits": (each % 5 << bits) - 300 for bits in (1, 9, 20, 50)}
-    table = Table(dict.fromkeys(columns, 1), appended=list(columns))
-    table.make_room(rows)
-    table.high = rows
+    table = Table(dict.fromkeys(columns, 1), optional=list(columns))
+    table.reserve(rows)
+    table.high_water = rows
     for name, numbers in columns.items():
         table.columns[name][:rows] = numbers
-    whole = b"".join(snapshot_writer.write_table(table, table.still()))
-    monkeypatch.setattr(snapshot_writer, "ROWS_A_STEP", 10_000)
-    pieces = list(snapshot_writer.write_table(table, table.still()))
+    whole = b"".join(snapshot_writer.write_table(table, table.snapshot()))
+    monkeypatch.setattr(snapshot_writer, "ROWS_PER_STEP", 10_000)
+    pieces = list(snapshot_writer.write_table(table, table.snapshot()))
     assert b"".join(pieces) == whole
     assert max(map(len, pieces)) == 80_000

@@ -8,7 +8,7 @@ from raftalloc.core.model import commands, rejections
 from raftalloc.core.model.commands import HIGH, LOW, Constraint, SetQueue
 from raftalloc.core.model.events import Ended, Granted, Preempting, PromiseDropped, Spared
 from raftalloc.core.model.records import QUEUED
-from raftalloc.core.model.rejections import describe, remedy_of
+from raftalloc.core.model.rejections import describe, suggest_remedy
 from raftalloc.core.query import views
 from tests.core.support.commands import Talk, allocate, node, quota, there
 
@@ -22,11 +22,11 @@ def talk() -> Talk:
 
 def refused(talk: Talk, command) -> tuple[str, str]:
     """(code, field), and that nothing was granted or queued."""
-    before = (talk.state.live_count(), talk.state.waiting_count())
+    before = (talk.state.live_count(), talk.state.pending_count())
     rejection = there(talk.ask(2000, command).rejection)
-    assert (talk.state.live_count(), talk.state.waiting_count()) == before
+    assert (talk.state.live_count(), talk.state.pending_count()) == before
     assert describe(rejection)
-    assert remedy_of(rejection)
+    assert suggest_remedy(rejection)
     return rejection.code, rejection.field
 
 
@@ -110,7 +110,7 @@ def test_a_victim_that_goes_with_its_node_leaves_the_preemptor_waiting(talk):
     talk.ask(3000, commands.RemoveNode("n1", force=True))
     assert {e.reason for e in talk.happened(Ended)} == {"NODE_REMOVED"}
     assert len(talk.happened(PromiseDropped)) == 1
-    assert (talk.state.live_count(), talk.state.waiting_count()) == (0, 1)
+    assert (talk.state.live_count(), talk.state.pending_count()) == (0, 1)
     talk.ask(4000, node("n2", cpu=2000))
     assert [(g.agent_id, g.node_id) for g in talk.happened(Granted)] == [("x", "n2")]
 
@@ -157,4 +157,4 @@ def test_who_waits_is_listed_with_the_index_at_which_it_came(talk):
     talk.ask(1000, node("n1", cpu=1000), allocate("a", cpu=1000))
     waiting = talk.ask(2000, allocate("b", cpu=1000, wait_ms=90_000))
     talk.ask(3000, commands.Tick())
-    assert there(views.waiting(talk.state, waiting.subject)).index == 2
+    assert there(views.pending_request(talk.state, waiting.subject)).index == 2

@@ -9,7 +9,7 @@ from raftalloc.core.decide import allocations
 from raftalloc.core.invariants import check
 from raftalloc.core.machine import apply, fold, next_due_ms
 from raftalloc.core.model import commands, events, rejections
-from raftalloc.core.model.commands import Asked, Constraint, Entry
+from raftalloc.core.model.commands import CommandEnvelope, Constraint, Entry
 from raftalloc.core.model.events import Granted, ReservationEnded
 from raftalloc.core.model.quantities import AMOUNT_MAX, FLEET_AMOUNT_MAX
 from raftalloc.core.model.records import DONE, GRANTED, REJECTED
@@ -71,15 +71,15 @@ def test_ten_thousand_members_start_and_wait():
 
     def ask(command):
         index = state.index + 1
-        applied = apply(state, Entry(1000, "r1", (Asked(command),)), index)
-        fold(folded, applied.happened, index=index, at_ms=1000)
+        applied = apply(state, Entry(1000, "r1", (CommandEnvelope(command),)), index)
+        fold(folded, applied.events, index=index, at_ms=1000)
         return applied.outcomes[0]
 
     ask(node("n1", cpu=7_000_000))
     outcome = ask(allocate("a", cpu=1000, count=10_000, wait_ms=60_000))
     assert (outcome.status, outcome.count) == (GRANTED, 7000)
     ask(node("n2", cpu=9_000_000))
-    while state.waiting_count():
+    while state.pending_count():
         assert 0 < next_due_ms(state) <= 1000, "a tick is wanted to go on"
         ask(commands.Tick())
     assert state.index <= 3 + 3000 // ADMITTED_MAX
@@ -188,7 +188,7 @@ def test_the_snapshot_is_as_small_as_what_is_left(talk):
         talk.ask(2000, *[allocate(agent, agent_type="t", cpu=1000) for agent in agents])
         grants = talk.happened(Granted)
         talk.ask(2000, *[commands.Release(g.allocation_id, g.token, g.agent_id) for g in grants])
-        assert talk.state.names.count() == 1
-        assert talk.state.leases.table.high == 100
+        assert talk.state.strings.count() == 1
+        assert talk.state.allocations.table.high_water == 100
     assert len(entries.encode_state(talk.state)) < 60_000
-    assert allocations.gone(talk.state, 1).code == rejections.ALREADY_ENDED
+    assert allocations.not_live_rejection(talk.state, 1).code == rejections.ALREADY_ENDED

@@ -6,7 +6,7 @@ import pytest
 
 from raftalloc.core.decide import idempotency
 from raftalloc.core.model import commands, rejections
-from raftalloc.core.model.commands import Asked, Constraint, Origin
+from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin
 from raftalloc.core.model.records import DONE
 from raftalloc.core.state import sessions
 from tests.core.support.commands import Talk, allocate, code_of, node
@@ -20,18 +20,18 @@ def talk():
     return Talk()
 
 
-def attempt(session: int, sequence: int, command=None) -> Asked:
-    return Asked(command or commands.Tick(), Origin("local", session, sequence))
+def attempt(session: int, sequence: int, command=None) -> CommandEnvelope:
+    return CommandEnvelope(command or commands.Tick(), Origin("local", session, sequence))
 
 
 def test_the_window_of_a_session_forgets_the_oldest_and_grants_nothing_twice(talk):
     talk.rig.judged = False
     talk.ask(1000, node("n1", cpu=8000), commands.OpenSession())
     first = talk.ask(1001, attempt(1, 1, allocate("a", cpu=1000)))
-    talk.ask(1002, *[attempt(1, sequence) for sequence in range(2, sessions.WINDOW + 1)])
+    talk.ask(1002, *[attempt(1, sequence) for sequence in range(2, sessions.SEQUENCE_WINDOW + 1)])
     again = talk.ask(1003, attempt(1, 1, allocate("a", cpu=1000)))
     assert (again.replayed, again.subject, again.token) == (True, first.subject, first.token)
-    talk.ask(1004, attempt(1, sessions.WINDOW + 1))
+    talk.ask(1004, attempt(1, sessions.SEQUENCE_WINDOW + 1))
     talk.rig.restore()
     late = talk.ask(1005, attempt(1, 1, allocate("a", cpu=1000)))
     assert code_of(late) == rejections.KEY_EXPIRED
@@ -42,8 +42,11 @@ def test_the_window_of_a_session_forgets_the_oldest_and_grants_nothing_twice(tal
 def test_a_sequence_far_ahead_expires_what_is_a_window_behind(talk):
     talk.ask(1000, commands.OpenSession())
     talk.ask(1001, attempt(1, 10_000))
-    assert code_of(talk.ask(1002, attempt(1, 10_000 - sessions.WINDOW))) == rejections.KEY_EXPIRED
-    assert talk.ask(1003, attempt(1, 10_001 - sessions.WINDOW)).status == DONE
+    assert (
+        code_of(talk.ask(1002, attempt(1, 10_000 - sessions.SEQUENCE_WINDOW)))
+        == rejections.KEY_EXPIRED
+    )
+    assert talk.ask(1003, attempt(1, 10_001 - sessions.SEQUENCE_WINDOW)).status == DONE
 
 
 def test_sequences_may_come_in_any_order(talk):
@@ -61,7 +64,8 @@ def test_a_session_is_kept_while_it_is_used_and_goes_when_it_is_not(talk):
     assert code_of(talk.ask(650_001, attempt(2, 1))) == rejections.KEY_EXPIRED
     assert talk.ask(650_002, attempt(1, 1)).replayed
     assert (
-        code_of(talk.ask(650_003, Asked(commands.Tick(), Origin("other", 1, 2)))) == "KEY_EXPIRED"
+        code_of(talk.ask(650_003, CommandEnvelope(commands.Tick(), Origin("other", 1, 2))))
+        == "KEY_EXPIRED"
     )
 
 

@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core.model import commands, events, rejections
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.core.query import views
-from raftalloc.core.state.allocations import device_set, devices_of
+from raftalloc.core.state.allocations import pack_devices, unpack_devices
 from tests.core.support.commands import Talk, allocate, code_of, node, there
 
 
@@ -108,9 +108,9 @@ def test_an_old_token_is_stale_and_the_latest_is_not(talk):
 
 @pytest.mark.parametrize("devices", [[], [0], [63], [0, 1, 62, 63], list(range(64))])
 def test_sixty_four_devices_fit_one_number(devices):
-    bits = device_set(devices)
+    bits = pack_devices(devices)
     assert -(1 << 63) <= bits < 1 << 63
-    assert devices_of(bits) == devices
+    assert unpack_devices(bits) == devices
 
 
 def test_all_sixty_four_devices_of_a_node_can_be_held(talk):

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftalloc.core.codec import entries
 from raftalloc.core.machine import apply, next_due_ms
 from raftalloc.core.model import commands, rejections
-from raftalloc.core.model.commands import Asked, Command, Entry, MeasureNode
+from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, MeasureNode
 from raftalloc.core.model.events import Granted, NodeMeasured
 from raftalloc.core.query import views
 from raftalloc.core.state.root import State
@@ -198,8 +198,8 @@ def test_with_reports_too_everything_goes_where_the_reference_has_it(fleet, step
             terms = {"policy": second} if second else {"terms": COMBINED}
             blocks.append([allocate("a", **first, **terms)])
     for index, block in enumerate(blocks, 1):
-        applied = apply(state, Entry(1000, "r1", tuple(map(Asked, block))), index)
-        for happened in applied.happened:
+        applied = apply(state, Entry(1000, "r1", tuple(map(CommandEnvelope, block))), index)
+        for happened in applied.events:
             event = happened.event
             if isinstance(event, Granted):
                 command = block[0]

@@ -6,9 +6,9 @@ import pytest
 
 from raftalloc.core import machine
 from raftalloc.core.decide import quotas
-from raftalloc.core.model.commands import ApplyQuotas, Asked, Entry, Release
+from raftalloc.core.model.commands import ApplyQuotas, CommandEnvelope, Entry, Release
 from raftalloc.core.model.events import Granted, QuotaDeleted, QuotaSet
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode, QuotaPassed
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaPassed, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, REJECTED
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.query import views
@@ -87,7 +87,7 @@ def test_a_subtree_moves_with_what_is_charged(talk):
 
 
 def test_limits_and_nominals_below_use_are_taken_and_nothing_more_is_granted(talk):
-    low = Allowance(nominal=(("cpu", 1000),), borrowing=(("cpu", 0),))
+    low = QuotaSpec(nominal=(("cpu", 1000),), borrowing=(("cpu", 0),))
     assert talk.ask(2000, apply(QuotaNode("a", "team", allowance=low))).status == DONE
     assert code_of(talk.ask(2001, allocate("a", cpu=1))) == "QUOTA_EXCEEDED"
     assert dict(there(views.quota(talk.state, "a")).borrowed) == {"cpu": 2000}
@@ -132,9 +132,9 @@ def test_of_a_million_nodes_those_beyond_the_limit_leave_nothing_behind():
     for index, first in enumerate(range(0, 6 * at_once, at_once), 1):
         nodes = tuple(QuotaNode(f"t{at}", "root", CPU) for at in range(first, first + at_once))
         before = state.quotas.count(), state.quotas.limit.nbytes
-        outcome = machine.apply(state, Entry(1000, "r1", (Asked(apply(*nodes)),)), index).outcomes[
-            0
-        ]
+        outcome = machine.apply(
+            state, Entry(1000, "r1", (CommandEnvelope(apply(*nodes)),)), index
+        ).outcomes[0]
         statuses.append(outcome.status)
         if outcome.status != DONE:
             assert code_of(outcome) == "LIMIT_REACHED"
@@ -143,7 +143,7 @@ def test_of_a_million_nodes_those_beyond_the_limit_leave_nothing_behind():
 
 
 def test_nominals_whose_sum_does_not_fit_are_refused(talk):
-    most = Allowance(nominal=(("cpu", 1 << 59),))
+    most = QuotaSpec(nominal=(("cpu", 1 << 59),))
     nodes = [QuotaNode(f"t{at}", "root", allowance=most) for at in range(3)]
     assert code_of(talk.ask(2000, apply(*nodes))) == "LIMIT_REACHED"
 
@@ -154,7 +154,7 @@ def test_a_tree_too_deep_is_refused(talk):
 
 
 def test_unknown_agent_types_are_refused_where_default_says_so(talk):
-    talk.ask(2000, apply(QuotaNode("default", "root", allowance=Allowance(refuse_unknown=True))))
+    talk.ask(2000, apply(QuotaNode("default", "root", allowance=QuotaSpec(refuse_unknown=True))))
     refused = talk.ask(2001, allocate("stranger", cpu=1))
     assert refused.rejection == Rejection("UNKNOWN_QUOTA", "agent_type.unknown", "stranger")
     assert talk.ask(2002, allocate("a", cpu=1)).status == GRANTED
@@ -164,7 +164,7 @@ def test_unknown_agent_types_are_refused_where_default_says_so(talk):
 
 
 def test_each_agent_holds_so_much_and_its_line_does_not_block_others(talk):
-    each = Allowance(agent_limits=(("cpu", 1000),))
+    each = QuotaSpec(agent_limits=(("cpu", 1000),))
     talk.ask(2000, apply(QuotaNode("b", "root", allowance=each)))
     for agent in ("b_1", "b_2"):
         assert talk.ask(2001, allocate(agent, agent_type="b", cpu=1000)).status == GRANTED
@@ -180,7 +180,7 @@ def test_each_agent_holds_so_much_and_its_line_does_not_block_others(talk):
 
 
 def test_the_nearest_node_decides_what_an_agent_may_hold(talk):
-    everyone, these = (Allowance(agent_limits=(("cpu", amount),)) for amount in (1000, 2000))
+    everyone, these = (QuotaSpec(agent_limits=(("cpu", amount),)) for amount in (1000, 2000))
     tree = (QuotaNode("root", "", allowance=everyone), QuotaNode("b", "root", allowance=these))
     talk.ask(2000, apply(*tree))
     assert talk.ask(2001, allocate("b", cpu=2000)).status == GRANTED
@@ -188,7 +188,7 @@ def test_the_nearest_node_decides_what_an_agent_may_hold(talk):
 
 
 def test_so_many_allocations_at_a_time(talk):
-    rules = Allowance(allocations_max=3, agent_allocations_max=2)
+    rules = QuotaSpec(allocations_max=3, agent_allocations_max=2)
     talk.ask(2000, apply(QuotaNode("b", "root", allowance=rules)))
     agents = ["b_1", "b_1", "b_1", "b_2", "b_3"]
     told = [talk.ask(2001, allocate(who, agent_type="b", cpu=1)) for who in agents]
@@ -198,7 +198,7 @@ def test_so_many_allocations_at_a_time(talk):
 
 
 def test_a_soft_quota_grants_and_says_so(talk):
-    rules = Allowance(agent_limits=(("cpu", 500),), allocations_max=0, soft=True)
+    rules = QuotaSpec(agent_limits=(("cpu", 500),), allocations_max=0, soft=True)
     talk.ask(2000, apply(QuotaNode("b", "root", (("cpu", 1000),), allowance=rules)))
     assert talk.ask(2001, allocate("b", cpu=1500)).status == GRANTED
     marks = [(e.rule, e.kind, e.limit, e.used) for e in talk.happened(QuotaPassed)]

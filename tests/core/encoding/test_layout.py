@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from raftalloc.core.columnar import columns
 from raftalloc.core.columnar.columns import pack_numbers, unpack_column, unpack_numbers
-from raftalloc.core.encoding.fields import Strings
-from raftalloc.core.encoding.layout import Family, Layout
+from raftalloc.core.encoding.fields import StringTableBuilder
+from raftalloc.core.encoding.layout import Layout, UnionLayout
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Constraint
 from raftalloc.core.model.quantities import Vector
@@ -59,18 +59,18 @@ everything = st.builds(
 
 @given(st.lists(everything, max_size=6))
 def test_records_come_back_as_they_were(records):
-    strings, layout = Strings(), Layout(Everything)
+    strings, layout = StringTableBuilder(), Layout(Everything)
     packed = layout.pack(records, strings)
-    assert layout.unpack(packed, strings.texts, len(records)) == records
-    assert len(strings.texts) == len(set(strings.texts)), "a text is written once"
+    assert layout.unpack(packed, strings.table, len(records)) == records
+    assert len(strings.table) == len(set(strings.table)), "a text is written once"
 
 
 @given(st.lists(st.sampled_from([commands.Tick(), commands.Cordon("n"), commands.OpenSession()])))
 def test_records_of_several_types_keep_their_order(records):
-    family = Family((commands.Cordon, commands.Tick, commands.OpenSession))
-    strings = Strings()
+    family = UnionLayout((commands.Cordon, commands.Tick, commands.OpenSession))
+    strings = StringTableBuilder()
     packed = family.pack(records, strings)
-    assert family.unpack(packed, strings.texts) == records
+    assert family.unpack(packed, strings.table) == records
 
 
 def test_a_field_of_a_type_without_layout_is_refused_at_once():
@@ -106,7 +106,7 @@ def test_a_text_that_is_not_there_is_refused(numbers):
 )
 def test_a_list_that_is_longer_or_shorter_than_it_says_is_refused(column):
     quota = commands.SetQuota("q", "", (("cpu", 1),))
-    packed = Layout(commands.SetQuota).pack([quota], Strings())
+    packed = Layout(commands.SetQuota).pack([quota], StringTableBuilder())
     packed[2] = column
     with pytest.raises((ValueError, IndexError, TypeError)):
         Layout(commands.SetQuota).unpack(packed, ["q", "", "cpu"], 1)
@@ -138,7 +138,7 @@ def test_a_column_is_the_same_bytes_whoever_writes_it(numbers):
     packed = pack_numbers(numbers)
     assert pack_numbers(np.array(numbers, np.int64)) == packed
     if len(numbers) >= 2:
-        assert columns._pack_few(numbers) == columns._pack_many(np.array(numbers, np.int64))
+        assert columns._pack_list(numbers) == columns._pack_array(np.array(numbers, np.int64))
     assert unpack_numbers(packed, len(numbers)) == numbers
     assert unpack_column(packed, len(numbers)).tolist() == numbers
 
@@ -167,10 +167,10 @@ def test_a_column_that_says_little_is_short():
 )
 def test_a_constraint_that_is_damaged_or_new_is_refused(text):
     commands_of = Layout(commands.Allocate)
-    strings = Strings()
+    strings = StringTableBuilder()
     packed = commands_of.pack(
         [commands.Allocate("a", "a", "", 1, (), constraints=(Constraint("k", 3),))], strings
     )
-    damaged = [text if one == "2:1:k1:3" else one for one in strings.texts]
+    damaged = [text if one == "2:1:k1:3" else one for one in strings.table]
     with pytest.raises((ValueError, IndexError)):
         commands_of.unpack(packed, damaged, 1)

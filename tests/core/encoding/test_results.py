@@ -6,9 +6,9 @@ from dataclasses import fields
 import numpy as np
 import pytest
 
-from raftalloc.core.encoding.blocks import Rows
-from raftalloc.core.encoding.results import EVENTS, Happenings, count_by, only
-from raftalloc.core.model.events import Happened, Queued, Refused
+from raftalloc.core.encoding.blocks import MixedRecords
+from raftalloc.core.encoding.results import EVENTS, EventColumns, count_by, filter_by_field
+from raftalloc.core.model.events import EventRecord, Queued, Refused
 from raftalloc.core.state.budgets import BudgetReached
 
 # Integer, string, boolean and list fields, and fields that have no column because all rows hold the default.
@@ -26,14 +26,14 @@ SAMPLES = [
 def test_count_and_filter_by_every_field(kind, columnar):
     parts = SAMPLES, SAMPLES[::2]
     events = [event for part in parts for event in part]
-    happened = [Happened(event, 0) for event in events]
+    happened = [EventRecord(event, 0) for event in events]
     if columnar:
         # Joining leaves duplicates in the string table.
-        rows = Rows.join([Rows.of(EVENTS, part) for part in parts])
-        happened = Happenings(rows, np.zeros(len(events), np.int64))
+        rows = MixedRecords.concat([MixedRecords.from_records(EVENTS, part) for part in parts])
+        happened = EventColumns(rows, np.zeros(len(events), np.int64))
     of_kind = [event for event in events if isinstance(event, kind)]
     for field in fields(kind):
         values = [getattr(event, field.name) for event in of_kind]
         assert count_by(happened, kind, field.name) == Counter(values), field.name
         matching = [event for event in of_kind if getattr(event, field.name) == values[0]]
-        assert only(happened, kind, field.name, values[:1]) == matching, field.name
+        assert filter_by_field(happened, kind, field.name, values[:1]) == matching, field.name

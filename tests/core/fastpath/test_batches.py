@@ -6,15 +6,15 @@ import pytest
 
 from raftalloc.core import settle
 from raftalloc.core.codec import entries
-from raftalloc.core.encoding.blocks import Asks
+from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.fastpath import kernel, quota_guard, runner
-from raftalloc.core.fastpath.kernel import KERNEL, Kernel, mark_of, run
-from raftalloc.core.fastpath.runner import going_together
+from raftalloc.core.fastpath.kernel import KERNEL, Kernel, hash_code, run
+from raftalloc.core.fastpath.runner import count_eligible
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import (
     Allocate,
-    Asked,
+    CommandEnvelope,
     Cordon,
     Entry,
     Origin,
@@ -25,7 +25,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.scheduler import admission
 from raftalloc.core.state import sessions
-from raftalloc.core.state.allocations import Leases
+from raftalloc.core.state.allocations import AllocationTable
 from raftalloc.core.state.quotas import Quotas
 from raftalloc.core.state.root import State
 from tests.core.support.busy_walks import busy_walk
@@ -58,9 +58,9 @@ def test_a_new_part_of_the_state_is_thought_of(part):
 
 
 def test_a_new_column_of_leases_is_thought_of():
-    """Must it be 0 for a lease that a batch may end (`plain.LEASE`), and is it 0 for one that a batch made (`bulk`)?"""
-    assert list(Leases().table.columns)[-1] == "replaces"
-    assert len(Leases().table.columns) == 31
+    """A new column must be handled in `eligibility.SLOW_PATH_COLUMNS` and in `commit`."""
+    assert list(AllocationTable().table.columns)[-1] == "replaces"
+    assert len(AllocationTable().table.columns) == 31
 
 
 @pytest.fixture(params=[False, True], ids=["", "little at a time"])
@@ -69,7 +69,7 @@ def bounds(request, monkeypatch):
     if request.param:
         monkeypatch.setattr(settle, "FIRED_MAX", 2)
         monkeypatch.setattr(admission, "ADMITTED_MAX", 2)
-        monkeypatch.setattr(sessions, "WINDOW", 24)
+        monkeypatch.setattr(sessions, "SEQUENCE_WINDOW", 24)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -91,16 +91,18 @@ def test_renewals_are_the_same_in_batches(seed):
     )  # fmt: skip
     renewed = 0
     for _ in range(80):
-        dice.pick(between)(dice)
+        dice.choice(between)(dice)
         walk.flush()
         live, before = sorted(walk.world.live), walk.rig.together
-        for _ in range(dice.pick((9, 20, 40)) if live else 0):
-            grant = walk.world.live[dice.pick(live)].grant
-            token = grant.token + dice.pick([0] * 30 + [1])
-            extension_ms = dice.pick([0] * 30 + [500])
+        for _ in range(dice.choice((9, 20, 40)) if live else 0):
+            grant = walk.world.live[dice.choice(live)].grant
+            token = grant.token + dice.choice([0] * 30 + [1])
+            extension_ms = dice.choice([0] * 30 + [500])
             renew = commands.Renew(grant.allocation_id, token, grant.agent_id, extension_ms)
             walk.batch.append(
-                Asked(renew, Origin("local") if dice.pick(range(20)) else walk.origin(dice))
+                CommandEnvelope(
+                    renew, Origin("local") if dice.choice(range(20)) else walk.origin(dice)
+                )
             )
         walk.flush()
         renewed += walk.rig.together - before
@@ -125,7 +127,7 @@ def test_a_fleet_of_many_nodes_is_filled_the_same_in_batches(seed, monkeypatch):
         RegisterNode(
             f"n{at}",
             provider=False,
-            capacity=(("cpu", dice.pick(sizes)), ("disk", 500), ("memory", dice.pick(sizes))),
+            capacity=(("cpu", dice.choice(sizes)), ("disk", 500), ("memory", dice.choice(sizes))),
         )
         for at in range(300)
     ]
@@ -138,12 +140,16 @@ def test_a_fleet_of_many_nodes_is_filled_the_same_in_batches(seed, monkeypatch):
     held: list[Release] = []
     asked = fleet
     for index in range(1, 16):
-        entry = Entry(index, "r1", tuple(map(Asked, asked)))
+        entry = Entry(index, "r1", tuple(map(CommandEnvelope, asked)))
         applied = apply(alone, entry, index)
         for loop, together in ways:
             with in_batches(loop):
-                same = apply(together, Entry(index, "r1", Asks.of(entry.asked)), index)
-            assert entries.encode_events(same.happened) == entries.encode_events(applied.happened)
+                same = apply(
+                    together,
+                    Entry(index, "r1", CommandColumns.from_envelopes(entry.envelopes)),
+                    index,
+                )
+            assert entries.encode_events(same.events) == entries.encode_events(applied.events)
             assert entries.encode_state(together) == entries.encode_state(alone)
         granted = [outcome for outcome in applied.outcomes if outcome.status == GRANTED]
         held += [
@@ -153,20 +159,23 @@ def test_a_fleet_of_many_nodes_is_filled_the_same_in_batches(seed, monkeypatch):
         ]
         asked = []
         for _ in range(120):
-            if dice.pick((True, False, False)) and held:
-                asked.append(held.pop(dice.pick(range(len(held)))))
+            if dice.choice((True, False, False)) and held:
+                asked.append(held.pop(dice.choice(range(len(held)))))
                 continue
             demand = (
-                ("cpu", dice.pick((500, 1000, 2000, 3000))),
-                *([("disk", dice.pick((50, 100)))] if index % 4 == 3 else []),
-                ("memory", dice.pick((100, 200, 300, 400, 500, 700, 1000, 2000, 3000, 5000, 9000))),
+                ("cpu", dice.choice((500, 1000, 2000, 3000))),
+                *([("disk", dice.choice((50, 100)))] if index % 4 == 3 else []),
+                (
+                    "memory",
+                    dice.choice((100, 200, 300, 400, 500, 700, 1000, 2000, 3000, 5000, 9000)),
+                ),
             )
-            count = dice.pick((1, 1, 1, 4))
+            count = dice.choice((1, 1, 1, 4))
             asked.append(Allocate("a", "t", "", commands.LOW, demand, count=count))
-        asked += dice.pick(
+        asked += dice.choice(
             (
                 [],
-                [Cordon(f"n{dice.pick(range(300))}")],
+                [Cordon(f"n{dice.choice(range(300))}")],
                 [Uncordon(f"n{at}") for at in range(0, 300, 41)],
                 [RegisterNode(f"more{index}", provider=False, capacity=(("cpu", 64_000),))],
                 [Allocate("a", "t", "", commands.LOW, (("memory", 10),), policy=commands.SPREAD)],
@@ -186,7 +195,7 @@ def test_what_is_granted_in_batches_is_remembered_as_if_it_were_granted_one_by_o
         walk.pause(dice)
     walk.flush()
     assert walk.rig.together > 20
-    assert walk.rig.state.quotas.past.since_ms > 1_000_000
+    assert walk.rig.state.quotas.history.since_ms > 1_000_000
 
 
 def test_a_batch_that_is_asked_again_is_looked_at_once_in_a_while(monkeypatch):
@@ -198,17 +207,25 @@ def test_a_batch_that_is_asked_again_is_looked_at_once_in_a_while(monkeypatch):
 
     def counted(state, run):
         nonlocal looked_at
-        looked_at += len(run.releases)
-        return going_together(state, run)
+        looked_at += len(run.is_release)
+        return count_eligible(state, run)
 
-    monkeypatch.setattr(runner, "going_together", counted)
+    monkeypatch.setattr(runner, "count_eligible", counted)
     state, count = State.genesis(), 1000
     register = RegisterNode("n1", provider=False, capacity=(("cpu", 1 << 40),))
-    opened = apply(state, Entry(1, "n1", [Asked(register), Asked(commands.OpenSession())]), 1)
+    opened = apply(
+        state,
+        Entry(1, "n1", [CommandEnvelope(register), CommandEnvelope(commands.OpenSession())]),
+        1,
+    )
     session = opened.outcomes[-1].subject
     request = allocate("a", cpu=1)
-    apply(state, Entry(2, "n1", [Asked(request)]), 2)  # from now on the quota of the agent is there
-    asked = [Asked(request, commands.Origin("local", session, at + 1)) for at in range(count)]
+    apply(
+        state, Entry(2, "n1", [CommandEnvelope(request)]), 2
+    )  # from now on the quota of the agent is there
+    asked = [
+        CommandEnvelope(request, commands.Origin("local", session, at + 1)) for at in range(count)
+    ]
     data = entries.encode_entry(Entry(2, "n1", asked))
     first = apply(state, entries.decode_entry(data), 3)
     assert looked_at == count
@@ -219,8 +236,8 @@ def test_a_batch_that_is_asked_again_is_looked_at_once_in_a_while(monkeypatch):
 
 def test_compiled_code_of_another_version_is_told_from_this(monkeypatch):
     """numba looks at the file of one function alone: what else it calls, and their numbers, must be in its name."""
-    before = mark_of((run, quota_guard.allowed))
-    assert mark_of((run, quota_guard.allowed)) == before
-    assert mark_of((run, kernel.placed)) != before
+    before = hash_code((run, quota_guard.fits_quotas))
+    assert hash_code((run, quota_guard.fits_quotas)) == before
+    assert hash_code((run, kernel.try_place)) != before
     monkeypatch.setattr(quota_guard, "NO_LIMIT", 5)
-    assert mark_of((run, quota_guard.allowed)) != before
+    assert hash_code((run, quota_guard.fits_quotas)) != before

@@ -9,17 +9,17 @@ import pytest
 
 from raftalloc.core import settle
 from raftalloc.core.codec import entries
-from raftalloc.core.decide.allocations import ended
-from raftalloc.core.encoding.blocks import Asks, Columns
+from raftalloc.core.decide.allocations import build_ended_event
+from raftalloc.core.encoding.blocks import CommandColumns, RecordColumns
 from raftalloc.core.encoding.results import count_by
-from raftalloc.core.machine import Applied, apply
+from raftalloc.core.machine import ApplyResult, apply
 from raftalloc.core.model import commands, records
-from raftalloc.core.model.commands import Asked, Command, Entry, Origin
+from raftalloc.core.model.commands import Command, CommandEnvelope, Entry, Origin
 from raftalloc.core.model.events import Ended
 from raftalloc.core.model.periods import DAY
 from raftalloc.core.model.records import Outcome
 from raftalloc.core.state.root import State
-from raftalloc.core.state.sessions import WINDOW
+from raftalloc.core.state.sessions import SEQUENCE_WINDOW
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import allocate, node, quota
 from tests.core.support.rig import in_batches
@@ -36,17 +36,21 @@ class Twice:
         self.outcomes: Sequence[Outcome] = ()
         """Of the last entry, as the second has them."""
 
-    def ask(self, at_ms: int, asked: Sequence[Command | Asked]) -> Applied:
+    def ask(self, at_ms: int, asked: Sequence[Command | CommandEnvelope]) -> ApplyResult:
         """One entry. Both come to the same."""
         self.index += 1
-        named = tuple(one if isinstance(one, Asked) else Asked(one) for one in asked)
+        named = tuple(
+            one if isinstance(one, CommandEnvelope) else CommandEnvelope(one) for one in asked
+        )
         with in_batches(None):
             applied = apply(self.alone, Entry(at_ms, "r1", named), self.index)
         with in_batches():
-            same = apply(self.together, Entry(at_ms, "r1", Asks.of(named)), self.index)
+            same = apply(
+                self.together, Entry(at_ms, "r1", CommandColumns.from_envelopes(named)), self.index
+            )
         self.outcomes = same.outcomes
         assert list(same.outcomes) == list(applied.outcomes)
-        assert entries.encode_events(same.happened) == entries.encode_events(applied.happened)
+        assert entries.encode_events(same.events) == entries.encode_events(applied.events)
         assert entries.encode_state(self.together) == entries.encode_state(self.alone)
         return applied
 
@@ -64,12 +68,12 @@ def test_what_is_written_down_is_as_it_was_when_a_batch_makes_the_lookup_grow(tw
     """It is filled anew by the kernel: what it held must be kept before."""
     twice.ask(1, [node("n1", cpu=10**6)])
     granted = twice.ask(1, [allocate(cpu=1)] * 40).outcomes
-    before, writing = entries.encode_state(twice.together), entries.Writing(twice.together)
+    before, writing = entries.encode_state(twice.together), entries.SnapshotWriter(twice.together)
     given_back = [commands.Release(each.subject, each.token, "a") for each in granted[:10]]
     twice.ask(2, [*given_back, *[allocate(cpu=1)] * 60])
     for _ in writing:
         continue
-    assert b"".join(writing.pieces) == before
+    assert b"".join(writing.chunks) == before
 
 
 def test_leases_that_run_out_in_great_number_are_not_renewed(twice):
@@ -91,10 +95,12 @@ def test_requests_that_wait_in_great_number_start_between_renewals(twice):
 def test_attempts_that_come_late_are_done_and_push_nobody_out(twice):
     """A session remembers the latest WINDOW sequences, in whichever order they come: a client relies on it."""
 
-    def attempts(*sequences: int) -> list[Asked]:
-        return [Asked(allocate(cpu=1), Origin("local", session, each)) for each in sequences]
+    def attempts(*sequences: int) -> list[CommandEnvelope]:
+        return [
+            CommandEnvelope(allocate(cpu=1), Origin("local", session, each)) for each in sequences
+        ]
 
-    ahead = WINDOW + 1000
+    ahead = SEQUENCE_WINDOW + 1000
     opened = twice.ask(1000, [node("n1", cpu=10**9), commands.OpenSession(), allocate(cpu=1)])
     session = opened.outcomes[1].subject
     twice.ask(1001, attempts(ahead))
@@ -104,9 +110,9 @@ def test_attempts_that_come_late_are_done_and_push_nobody_out(twice):
     kept = twice.ask(1004, attempts(*range(ahead + 1, ahead + 501), 1501, 1502)).outcomes
     assert kept[-1].replayed
     assert kept[-2].replayed
-    twice.ask(1005, attempts(*range(ahead + 501, ahead + 3 * WINDOW)))
-    assert len(twice.alone.sessions.sessions[session].outcomes) <= 2 * WINDOW
-    gone = twice.ask(1006, attempts(1502, ahead + 2 * WINDOW)).outcomes
+    twice.ask(1005, attempts(*range(ahead + 501, ahead + 3 * SEQUENCE_WINDOW)))
+    assert len(twice.alone.sessions.sessions[session].outcomes) <= 2 * SEQUENCE_WINDOW
+    gone = twice.ask(1006, attempts(1502, ahead + 2 * SEQUENCE_WINDOW)).outcomes
     assert (gone[0].status, gone[1].replayed) == (records.REJECTED, True)
 
 
@@ -124,19 +130,19 @@ def test_what_runs_out_together_ends_as_one_by_one(twice: Twice, monkeypatch, fi
 
     def counted(state: State, row: int, reason: str) -> Ended:
         alone.append(state is twice.together)
-        return ended(state, row, reason)
+        return build_ended_event(state, row, reason)
 
-    monkeypatch.setattr(settle, "ended", counted)
+    monkeypatch.setattr(settle, "build_ended_event", counted)
     dice, times = SeededDice(fired_max), (1_000, 1_500, 2_000, 2_500)
     twice.ask(1, [*(node(f"n{at}", cpu=50) for at in range(6)), quota("t", cpu=300)])
     twice.ask(
         2,
         [
             allocate(
-                dice.pick("abc"),
+                dice.choice("abc"),
                 cpu=1,
-                lease_ttl_ms=dice.pick(times),
-                duration_ms=dice.pick((0, *times)),
+                lease_ttl_ms=dice.choice(times),
+                duration_ms=dice.choice((0, *times)),
                 requeue=at % 50 == 0,
                 wait_ms=10,
             )
@@ -153,7 +159,7 @@ def test_what_runs_out_together_ends_as_one_by_one(twice: Twice, monkeypatch, fi
     )
     reasons: Counter[str] = Counter()
     for at_ms in (1_600, 1_600, 1_600, 3_000, 3_000, 3_000):
-        reasons.update(count_by(twice.ask(at_ms, [commands.Tick()]).happened, Ended, "reason"))
+        reasons.update(count_by(twice.ask(at_ms, [commands.Tick()]).events, Ended, "reason"))
     assert (set(reasons), reasons.total()) == ({"LEASE_EXPIRED", "DURATION_ENDED"}, 300)
     assert 0 < sum(alone) < 20
     assert twice.together.live_count() >= 2, "who waited long enough has started"
@@ -162,9 +168,11 @@ def test_what_runs_out_together_ends_as_one_by_one(twice: Twice, monkeypatch, fi
 def test_one_command_that_goes_alone_makes_no_objects_of_the_others(twice: Twice, monkeypatch):
     twice.ask(1, [node("n", cpu=1_000), allocate("a", cpu=1)])
     many: list[Command] = [allocate("a", cpu=1)] * 50
-    asked = list(map(Asked, [*many, commands.Tick(), *many, allocate("a", cpu=999), *many]))
+    asked = list(
+        map(CommandEnvelope, [*many, commands.Tick(), *many, allocate("a", cpu=999), *many])
+    )
     entry = entries.decode_entry(entries.encode_entry(Entry(2, "r1", asked)))
-    monkeypatch.delattr(Columns, "records")
+    monkeypatch.delattr(RecordColumns, "records")
     with in_batches():
         outcomes = apply(twice.together, entry, 2).outcomes
     assert [outcomes[row].status for row in (101, -1)] == [records.REJECTED, records.GRANTED]

@@ -13,11 +13,18 @@ import pytest
 
 from raftalloc.core.invariants import check
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import COUNT_MAX, Asked, Command, Origin, Release, Renew
+from raftalloc.core.model.commands import (
+    COUNT_MAX,
+    Command,
+    CommandEnvelope,
+    Origin,
+    Release,
+    Renew,
+)
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.periods import DAY, ROLLING
 from raftalloc.core.model.quantities import AMOUNT_MAX, DURATION_MS_MAX
-from raftalloc.core.model.quota_spec import PREEMPT, Allowance, Budget, QuotaNode
+from raftalloc.core.model.quota_spec import PREEMPT, Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import DONE, GRANTED, REJECTED
 from tests.core.fastpath.test_bounds import Twice
 from tests.core.fastpath.test_queue_guard import told
@@ -29,13 +36,13 @@ SEEDS = int(os.environ.get("HOSTILE_SEEDS", "30"))
 TREE = {"p": "root", "a": "p", "b": "p", "c": "root"}
 MIDNIGHT_MS = 86_400_000
 ALLOWANCES = (
-    *[Allowance()] * 8,
-    Allowance(cpu(3), lending=cpu(1)),
-    Allowance(cpu(AMOUNT_MAX), borrowing=cpu(AMOUNT_MAX)),
-    Allowance(agent_limits=cpu(4), allocations_max=9),
-    Allowance(agent_allocations_max=3, soft=True),
-    Allowance(budgets=(Budget("cpu", 30, DAY),)),
-    Allowance(budgets=(Budget("cpu", 100, ROLLING, 60_000, PREEMPT),)),
+    *[QuotaSpec()] * 8,
+    QuotaSpec(cpu(3), lending=cpu(1)),
+    QuotaSpec(cpu(AMOUNT_MAX), borrowing=cpu(AMOUNT_MAX)),
+    QuotaSpec(agent_limits=cpu(4), allocations_max=9),
+    QuotaSpec(agent_allocations_max=3, soft=True),
+    QuotaSpec(budgets=(Budget("cpu", 30, DAY),)),
+    QuotaSpec(budgets=(Budget("cpu", 100, ROLLING, 60_000, PREEMPT),)),
 )
 
 
@@ -63,63 +70,67 @@ def test_an_array_may_ask_for_more_than_int64_holds():
 
 
 def request(dice: Dice) -> Command:
-    amount = dice.pick((1, 1, 1, 1, 2, 7, AMOUNT_MAX))
-    kinds = dice.pick(
+    amount = dice.choice((1, 1, 1, 1, 2, 7, AMOUNT_MAX))
+    kinds = dice.choice(
         (["cpu"], ["cpu"], ["memory"], ["cpu", "memory"], ["api_quota"], ["cpu", "disk"])
     )
     return replace(
-        allocate(dice.pick("ax")),
+        allocate(dice.choice("ax")),
         demand=tuple((kind, amount) for kind in kinds),
-        agent_type=dice.pick("aabbccpz"),
-        count=dice.pick((1, 1, 1, 1, 3, COUNT_MAX if amount == AMOUNT_MAX else 1)),
-        gang=dice.pick(range(9)) == 0,
-        priority=dice.pick((commands.MEDIUM,) * 4 + (commands.LOW, commands.HIGH)),
-        duration_ms=dice.pick((0, 1, 2000, 5000, 20_000, DURATION_MS_MAX)),
-        lease_ttl_ms=dice.pick((0, 0, 2000, DURATION_MS_MAX)),
-        wait_ms=dice.pick((0, 2000, 99_000)) * (amount > 1),
+        agent_type=dice.choice("aabbccpz"),
+        count=dice.choice((1, 1, 1, 1, 3, COUNT_MAX if amount == AMOUNT_MAX else 1)),
+        gang=dice.choice(range(9)) == 0,
+        priority=dice.choice((commands.MEDIUM,) * 4 + (commands.LOW, commands.HIGH)),
+        duration_ms=dice.choice((0, 1, 2000, 5000, 20_000, DURATION_MS_MAX)),
+        lease_ttl_ms=dice.choice((0, 0, 2000, DURATION_MS_MAX)),
+        wait_ms=dice.choice((0, 2000, 99_000)) * (amount > 1),
     )
 
 
 def of_a_holder(dice: Dice, twice: Twice, granted: list[Granted]) -> Command:
     """Also of what has ended, is another's, or is about to be granted."""
     known = [(each.allocation_id, each.token, each.agent_id) for each in granted[-9:]]
-    ident, token, agent = dice.pick(
+    ident, token, agent = dice.choice(
         [*known, (twice.alone.next_id, twice.alone.token + 1, "a"), ((1 << 63) - 1, 1, "a")]
     )
-    token, agent = dice.pick([(token, agent)] * 6 + [(1, agent), (token, "nobody")])
-    return Release(ident, token, agent) if dice.pick(range(4)) else Renew(ident, token, agent)
+    token, agent = dice.choice([(token, agent)] * 6 + [(1, agent), (token, "nobody")])
+    return Release(ident, token, agent) if dice.choice(range(4)) else Renew(ident, token, agent)
 
 
 def of_an_operator(dice: Dice, now_ms: int) -> Command:
-    name = dice.pick(list(TREE))
+    name = dice.choice(list(TREE))
     choices: tuple[Command, ...] = (
         commands.ApplyQuotas(
-            (QuotaNode(name, TREE[name], dice.pick(((), cpu(6))), allowance=dice.pick(ALLOWANCES)),)
+            (
+                QuotaNode(
+                    name, TREE[name], dice.choice(((), cpu(6))), allowance=dice.choice(ALLOWANCES)
+                ),
+            )
         ),
         commands.SetQueue(
-            order=dice.pick(commands.ORDERS),
-            backfill=dice.pick(commands.BACKFILLS),
-            half_life_ms=dice.pick((0, 0, 60_000)),
+            order=dice.choice(commands.ORDERS),
+            backfill=dice.choice(commands.BACKFILLS),
+            half_life_ms=dice.choice((0, 0, 60_000)),
         ),
         commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0, grace_ms=1000),
-        window(now_ms + dice.pick((0, 1000)), name, cpu=2),
+        window(now_ms + dice.choice((0, 1000)), name, cpu=2),
         node(
             "m",
-            cpu=dice.pick((3, 30)),
-            memory=dice.pick((20, AMOUNT_MAX)),
-            disk=dice.pick((0, 5)),
+            cpu=dice.choice((3, 30)),
+            memory=dice.choice((20, AMOUNT_MAX)),
+            disk=dice.choice((0, 5)),
         ),
         commands.Cordon("m"),
         commands.RemoveNode("m"),
     )
-    return dice.pick(choices)
+    return dice.choice(choices)
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_whatever_a_batch_asks_it_is_decided_as_one_by_one(seed: int):
     dice, twice, now_ms = SeededDice(seed), Twice(), MIDNIGHT_MS - 6000
     tree = tuple(
-        QuotaNode(name, above, allowance=dice.pick(ALLOWANCES)) for name, above in TREE.items()
+        QuotaNode(name, above, allowance=dice.choice(ALLOWANCES)) for name, above in TREE.items()
     )
     fleet = [
         node("n", cpu=8, memory=20),
@@ -134,17 +145,19 @@ def test_whatever_a_batch_asks_it_is_decided_as_one_by_one(seed: int):
     granted: list[Granted] = []
     sequence = 9
     for _ in range(20):
-        now_ms += dice.pick((0, 0, 1, 999, 1000, 2000, 60_000))
-        asked = [Asked(of_an_operator(dice, now_ms))] * dice.pick((0, 0, 1))
-        for _ in range(dice.pick((1, 4, 9))):
+        now_ms += dice.choice((0, 0, 1, 999, 1000, 2000, 60_000))
+        asked = [CommandEnvelope(of_an_operator(dice, now_ms))] * dice.choice((0, 0, 1))
+        for _ in range(dice.choice((1, 4, 9))):
             command = (
-                request(dice) if dice.pick(range(5)) < 3 else of_a_holder(dice, twice, granted)
+                request(dice) if dice.choice(range(5)) < 3 else of_a_holder(dice, twice, granted)
             )
             sequence += 1
-            named = replace(Origin(), session=session, sequence=sequence - dice.pick((0, 0, 0, 3)))
-            asked += [Asked(command, dice.pick((Origin(), Origin(), named)))] * dice.pick(
-                (1, 1, 1, 2)
+            named = replace(
+                Origin(), session=session, sequence=sequence - dice.choice((0, 0, 0, 3))
             )
+            asked += [
+                CommandEnvelope(command, dice.choice((Origin(), Origin(), named)))
+            ] * dice.choice((1, 1, 1, 2))
         granted += told(twice.ask(now_ms, asked), Granted)
     assert granted
     assert check(twice.together) == []

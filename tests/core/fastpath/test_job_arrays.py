@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core.encoding.blocks import Asks
-from raftalloc.core.encoding.results import of_types
+from raftalloc.core.encoding.blocks import CommandColumns
+from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.fastpath import runner
-from raftalloc.core.fastpath.job_arrays import wanted
+from raftalloc.core.fastpath.job_arrays import count_requested
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands, records
-from raftalloc.core.model.commands import COUNT_MAX, Asked, Entry, Origin
+from raftalloc.core.model.commands import COUNT_MAX, CommandEnvelope, Entry, Origin
 from raftalloc.core.model.events import Ended, Granted
 from raftalloc.core.state.root import State
 from tests.core.fastpath.test_bounds import Twice
@@ -26,21 +26,23 @@ COUNTS = (1, 1, 1, 2, 3, 7, 12, 40)
 def crowd(walk: Walk, dice: Dice) -> None:
     """Arrays among plain requests and releases; rarely one whose members wait, or that is not plain."""
     live = sorted(walk.world.live)
-    for _ in range(dice.pick((1, 2, 5, 12))):
+    for _ in range(dice.choice((1, 2, 5, 12))):
         origin = walk.origin(dice)
-        if dice.pick((True, False)) and live:
-            grants = [walk.world.live[dice.pick(live)].grant for _ in range(dice.pick((1, 5, 20)))]
+        if dice.choice((True, False)) and live:
+            grants = [
+                walk.world.live[dice.choice(live)].grant for _ in range(dice.choice((1, 5, 20)))
+            ]
             for grant in grants:
                 release = commands.Release(grant.allocation_id, grant.token, grant.agent_id)
-                walk.batch.append(Asked(release, Origin(grant.principal)))
+                walk.batch.append(CommandEnvelope(release, Origin(grant.principal)))
             continue
-        demand = vector({dice.pick(("cpu", "memory", "api_quota")): dice.pick((1, 50, 400))})
+        demand = vector({dice.choice(("cpu", "memory", "api_quota")): dice.choice((1, 50, 400))})
         command = walk.allocate_command(
-            dice, demand=demand, gpu_models=(), constraints=(), count=dice.pick(COUNTS),
-            gang=not dice.pick(range(4)), policy=commands.BEST_FIT, protected=False, requeue=False,
-            wait_ms=dice.pick((0, 0, 0, 0, 0, 200)),
+            dice, demand=demand, gpu_models=(), constraints=(), count=dice.choice(COUNTS),
+            gang=not dice.choice(range(4)), policy=commands.BEST_FIT, protected=False, requeue=False,
+            wait_ms=dice.choice((0, 0, 0, 0, 0, 200)),
         )  # fmt: skip
-        walk.batch.append(Asked(command, origin))
+        walk.batch.append(CommandEnvelope(command, origin))
         if origin.session or origin.key:
             walk.done.append(walk.batch[-1])
     walk.flush()
@@ -69,36 +71,46 @@ def twice() -> Twice:
 def test_of_an_array_that_is_too_large_those_start_that_fit(twice, agent, wait_ms, others):
     """In a session: who asks again is told the same, also where the rest waits."""
     array = allocate(agent, cpu=1, count=60, wait_ms=wait_ms)
-    between = [Asked(allocate("few", cpu=1, count=2))] * others
-    asked = [*between, Asked(array, Origin("local", 1, 1)), *between]
+    between = [CommandEnvelope(allocate("few", cpu=1, count=2))] * others
+    asked = [*between, CommandEnvelope(array, Origin("local", 1, 1)), *between]
     applied = twice.ask(2, asked)
     fit = (20 if agent == "few" else 50) - 2 * others
     granted = applied.outcomes[others]
     assert (granted.status, granted.count) == (records.GRANTED, fit)
-    told = [event for event in of_types(applied.happened, Granted) if isinstance(event, Granted)]
+    told = [
+        event for event in filter_by_type(applied.events, Granted) if isinstance(event, Granted)
+    ]
     assert [event.request_id for event in told].count(granted.subject) == fit
     assert twice.alone.waiting_count() == (wait_ms > 0)
-    again = twice.ask(3, [*between, Asked(array, Origin("local", 1, 1))]).outcomes[-1]
+    again = twice.ask(3, [*between, CommandEnvelope(array, Origin("local", 1, 1))]).outcomes[-1]
     assert (again.subject, again.count, again.replayed) == (granted.subject, fit, True)
 
 
 def test_members_of_many_arrays_go_together_up_to_as_many_as_one_may_have(monkeypatch):
     """What is made ready for one run is bounded, whatever an entry asks."""
     made: list[int] = []
-    decide = runner.decide
+    decide = runner.execute_run
 
     def watched(state, run):
-        made.append(len(run.releases))
+        made.append(len(run.is_release))
         return decide(state, run)
 
-    monkeypatch.setattr(runner, "decide", watched)
+    monkeypatch.setattr(runner, "execute_run", watched)
     state = State.genesis()
-    apply(state, Entry(1, "r1", [Asked(node("n1", cpu=10**6)), Asked(allocate(cpu=1))]), 1)
-    asked = [Asked(allocate(cpu=1, count=COUNT_MAX // 4 - 1))] * 6
-    assert wanted(asked) == wanted(Asks.of(asked)) == 6 * (COUNT_MAX // 4 - 1)
+    apply(
+        state,
+        Entry(1, "r1", [CommandEnvelope(node("n1", cpu=10**6)), CommandEnvelope(allocate(cpu=1))]),
+        1,
+    )
+    asked = [CommandEnvelope(allocate(cpu=1, count=COUNT_MAX // 4 - 1))] * 6
+    assert (
+        count_requested(asked)
+        == count_requested(CommandColumns.from_envelopes(asked))
+        == 6 * (COUNT_MAX // 4 - 1)
+    )
     with in_batches():
-        apply(state, Entry(2, "r1", Asks.of(asked)), 2)
-    assert state.live_count() == 1 + wanted(asked)
+        apply(state, Entry(2, "r1", CommandColumns.from_envelopes(asked)), 2)
+    assert state.live_count() == 1 + count_requested(asked)
     assert made == [COUNT_MAX - 4, COUNT_MAX // 2 - 2]
 
 
@@ -117,27 +129,29 @@ def test_gangs_at_the_edge_of_what_fits_are_the_same_in_batches(seed):
     both, dice, now_ms = Twice(), SeededDice(seed), 1
     live: dict[int, Granted] = {}
     fleet: list[commands.Command] = [
-        node(f"n{at}", cpu=dice.pick((3, 5, 8, 13)), memory=dice.pick((4, 9, 20)))
-        for at in range(dice.pick((2, 5, 8)))
+        node(f"n{at}", cpu=dice.choice((3, 5, 8, 13)), memory=dice.choice((4, 9, 20)))
+        for at in range(dice.choice((2, 5, 8)))
     ]
-    fleet += [provider(f"p{at}", api_quota=dice.pick((3, 7, 11))) for at in range(2)]
-    fleet += [quota("team", cpu=dice.pick((6, 15, 40)))]
-    fleet += [quota(name, dice.pick(("team", "root")), cpu=dice.pick((5, 12, 30))) for name in "ab"]
+    fleet += [provider(f"p{at}", api_quota=dice.choice((3, 7, 11))) for at in range(2)]
+    fleet += [quota("team", cpu=dice.choice((6, 15, 40)))]
+    fleet += [
+        quota(name, dice.choice(("team", "root")), cpu=dice.choice((5, 12, 30))) for name in "ab"
+    ]
     both.ask(now_ms, fleet)
     for _ in range(25):
-        now_ms += dice.pick((0, 0, 1, 5, 50))
-        kinds = dice.pick((("cpu",), ("memory",), ("cpu", "memory"), ("cpu", "api_quota")))
+        now_ms += dice.choice((0, 0, 1, 5, 50))
+        kinds = dice.choice((("cpu",), ("memory",), ("cpu", "memory"), ("cpu", "api_quota")))
         request = allocate(
-            dice.pick("ab"), **{kind: dice.pick((1, 1, 2, 3)) for kind in kinds},
-            count=dice.pick((2, 3, 5, 8, 13)), gang=dice.pick((True, True, True, False)),
-            duration_ms=dice.pick((0, 0, 20, 100)), wait_ms=dice.pick((0, 0, 1000)),
-            priority=dice.pick(commands.PRIORITIES),
+            dice.choice("ab"), **{kind: dice.choice((1, 1, 2, 3)) for kind in kinds},
+            count=dice.choice((2, 3, 5, 8, 13)), gang=dice.choice((True, True, True, False)),
+            duration_ms=dice.choice((0, 0, 20, 100)), wait_ms=dice.choice((0, 0, 1000)),
+            priority=dice.choice(commands.PRIORITIES),
         )  # fmt: skip
         asked: list[commands.Command] = [request]
-        if dice.pick((True, False)) and live:
-            grant = live[dice.pick(sorted(live))]
+        if dice.choice((True, False)) and live:
+            grant = live[dice.choice(sorted(live))]
             asked.append(commands.Release(grant.allocation_id, grant.token, grant.agent_id))
-        happened = both.ask(now_ms, asked).happened
+        happened = both.ask(now_ms, asked).events
         for each in (one.event for one in happened):
             if isinstance(each, Granted):
                 live[each.allocation_id] = each

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core.encoding.results import of_types
+from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Asked
+from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.core.model.events import Granted, Promised, Unpromised
-from raftalloc.core.model.placement_spec import Terms
+from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.scheduler import admission
 from tests.core.fastpath.test_bounds import Twice
 from tests.core.support.choices import Dice, SeededDice
@@ -19,31 +19,31 @@ from tests.core.support.walk import TYPES, Walk
 def crowd(walk: Walk, dice: Dice) -> None:
     """Small requests, most of which fit, and what is given back; rarely one that is to wait."""
     live = sorted(walk.world.live)
-    for _ in range(dice.pick((5, 12, 30))):
-        if dice.pick((True, False)) and live:
-            grant = walk.world.live[live.pop(dice.pick(range(len(live))))].grant
+    for _ in range(dice.choice((5, 12, 30))):
+        if dice.choice((True, False)) and live:
+            grant = walk.world.live[live.pop(dice.choice(range(len(live))))].grant
             release = commands.Release(grant.allocation_id, grant.token, grant.agent_id)
-            walk.batch.append(Asked(release, commands.Origin(grant.principal)))
+            walk.batch.append(CommandEnvelope(release, commands.Origin(grant.principal)))
             continue
-        demand = vector({dice.pick(("cpu", "memory", "api_quota")): dice.pick((1, 20, 300))})
+        demand = vector({dice.choice(("cpu", "memory", "api_quota")): dice.choice((1, 20, 300))})
         command = walk.allocate_command(
-            dice, demand=demand, gpu_models=(), constraints=(), count=dice.pick((1, 1, 1, 1, 9)),
-            gang=dice.pick((True, False)), policy=commands.BEST_FIT, protected=False, requeue=False,
-            wait_ms=dice.pick((0, 0, 0, 0, 0, 600_000)),
+            dice, demand=demand, gpu_models=(), constraints=(), count=dice.choice((1, 1, 1, 1, 9)),
+            gang=dice.choice((True, False)), policy=commands.BEST_FIT, protected=False, requeue=False,
+            wait_ms=dice.choice((0, 0, 0, 0, 0, 600_000)),
         )  # fmt: skip
-        walk.batch.append(Asked(command))
+        walk.batch.append(CommandEnvelope(command))
     walk.flush()
 
 
 def large(walk: Walk, dice: Dice) -> None:
     """One that waits for much, for long."""
-    demand = vector({"cpu": dice.pick((2000, 3900, 4000)), "memory": dice.pick((500, 2000))})
+    demand = vector({"cpu": dice.choice((2000, 3900, 4000)), "memory": dice.choice((500, 2000))})
     walk.ask(dice, walk.allocate_command(dice, demand=demand, gpu_models=(), wait_ms=600_000))
 
 
 def over_quota(walk: Walk, dice: Dice) -> None:
     """A team that has used up what it may."""
-    name = dice.pick(TYPES)
+    name = dice.choice(TYPES)
     walk.ask(dice, commands.SetQuota(name, "", vector({"cpu": 10})))
     walk.ask(dice, allocate(name, cpu=30, wait_ms=600_000))
 
@@ -57,12 +57,12 @@ def test_others_go_on_in_batches_beside_those_who_wait(seed, order):
     between = (large, over_quota, Walk.fleet, Walk.pause, Walk.until_due, Walk.hold, Walk.burst)
     beside = 0
     for _ in range(40):
-        before, waits = walk.rig.together, walk.rig.state.waiting_count()
+        before, waits = walk.rig.together, walk.rig.state.pending_count()
         crowd(walk, dice)
         if waits:
             beside += walk.rig.together - before
-        if dice.pick((True, False)):
-            dice.pick(between)(walk, dice)
+        if dice.choice((True, False)):
+            dice.choice(between)(walk, dice)
             walk.flush()
     assert beside > 40
 
@@ -73,7 +73,7 @@ def twice() -> Twice:
 
 
 def told(applied, what):
-    return list(of_types(applied.happened, what))
+    return list(filter_by_type(applied.events, what))
 
 
 def release(outcome, agent="a"):
@@ -85,7 +85,7 @@ def stir(twice, at_ms):
     node_id = f"stirred{at_ms}"
     held = twice.ask(at_ms, [node(node_id, disk=1), allocate("s", disk=1)]).outcomes[1]
     twice.ask(at_ms, [release(held, "s")])
-    assert not twice.together.queue.lines.unknown().any()
+    assert not twice.together.queue.buckets.unknown().any()
 
 
 def test_what_a_quota_gets_back_starts_who_waits_for_it(twice):
@@ -146,7 +146,7 @@ def test_a_promise_that_is_over_takes_nothing_of_what_is_promised_behind_it(twic
 
 
 def test_as_soon_as_anything_ends_a_start_is_looked_for(twice):
-    labelled = Terms(labels=(("team", "red"),))
+    labelled = PlacementSpec(labels=(("team", "red"),))
     twice.ask(
         1, [node("n1", cpu=10), allocate(cpu=1), allocate(cpu=10, wait_ms=9000, terms=labelled)]
     )

@@ -8,11 +8,18 @@ import pytest
 
 from raftalloc.core.encoding.results import Outcomes
 from raftalloc.core.invariants import check
-from raftalloc.core.machine import Applied
+from raftalloc.core.machine import ApplyResult
 from raftalloc.core.model import commands
 from raftalloc.core.model.events import Granted
 from raftalloc.core.model.periods import ROLLING
-from raftalloc.core.model.quota_spec import NO_COUNT, PREEMPT, REFUSE, Allowance, Budget, QuotaNode
+from raftalloc.core.model.quota_spec import (
+    NO_COUNT_LIMIT,
+    PREEMPT,
+    REFUSE,
+    Budget,
+    QuotaNode,
+    QuotaSpec,
+)
 from tests.core.fastpath.test_bounds import Twice
 from tests.core.fastpath.test_queue_guard import crowd, large, nodes_of, told
 from tests.core.support.choices import Dice, SeededDice
@@ -22,18 +29,24 @@ from tests.core.support.walk import QUOTAS, TYPES, Walk
 
 def rules(walk: Walk, dice: Dice) -> None:
     """Of the size that a crowd runs into."""
-    kind, name = dice.pick(("cpu", "memory", "api_quota")), dice.pick((*QUOTAS, "root", "default"))
-    amounts = [dice.pick((None, None, 0, 25, 400, 3000)) for _ in range(4)]
+    kind, name = (
+        dice.choice(("cpu", "memory", "api_quota")),
+        dice.choice((*QUOTAS, "root", "default")),
+    )
+    amounts = [dice.choice((None, None, 0, 25, 400, 3000)) for _ in range(4)]
     limits, nominal, borrowing, lending = (
         vector({} if each is None else {kind: each}) for each in amounts
     )
-    allowance = dice.pick(
+    allowance = dice.choice(
         (
-            Allowance(nominal, borrowing, lending),
-            Allowance(nominal, borrowing, lending),
-            Allowance(nominal, borrowing, soft=True),
-            Allowance(allocations_max=dice.pick((NO_COUNT, 5, 30)), soft=dice.pick((True, False))),
-            Allowance(burst=2000, burst_ms=500, refuse_unknown=name == "default"),
+            QuotaSpec(nominal, borrowing, lending),
+            QuotaSpec(nominal, borrowing, lending),
+            QuotaSpec(nominal, borrowing, soft=True),
+            QuotaSpec(
+                allocations_max=dice.choice((NO_COUNT_LIMIT, 5, 30)),
+                soft=dice.choice((True, False)),
+            ),
+            QuotaSpec(burst=2000, burst_ms=500, refuse_unknown=name == "default"),
         )
     )
     walk.ask(dice, commands.ApplyQuotas((QuotaNode(name, "", limits, allowance=allowance),)))
@@ -41,15 +54,19 @@ def rules(walk: Walk, dice: Dice) -> None:
 
 def meters(walk: Walk, dice: Dice) -> None:
     """Limits per agent and budgets, of that size too."""
-    kind, name = dice.pick(("cpu", "memory", "api_quota")), dice.pick((*QUOTAS, "root"))
+    kind, name = dice.choice(("cpu", "memory", "api_quota")), dice.choice((*QUOTAS, "root"))
     budget = Budget(
-        kind, dice.pick((0, 50, 5000, 10**6)), ROLLING, 60_000, dice.pick((REFUSE, REFUSE, PREEMPT))
+        kind,
+        dice.choice((0, 50, 5000, 10**6)),
+        ROLLING,
+        60_000,
+        dice.choice((REFUSE, REFUSE, PREEMPT)),
     )
-    allowance = Allowance(
-        agent_limits=dice.pick(((), vector({kind: 40}), vector({kind: 900}))),
-        agent_allocations_max=dice.pick((NO_COUNT, NO_COUNT, 3, 20)),
-        budgets=dice.pick(((), (budget,))),
-        soft=dice.pick((True, False, False, False)),
+    allowance = QuotaSpec(
+        agent_limits=dice.choice(((), vector({kind: 40}), vector({kind: 900}))),
+        agent_allocations_max=dice.choice((NO_COUNT_LIMIT, NO_COUNT_LIMIT, 3, 20)),
+        budgets=dice.choice(((), (budget,))),
+        soft=dice.choice((True, False, False, False)),
     )
     walk.ask(dice, commands.ApplyQuotas((QuotaNode(name, "", allowance=allowance),)))
 
@@ -59,9 +76,12 @@ def window(start_ms: int, agent_type: str = "a", **demand: int) -> commands.Rese
 
 
 def book(walk: Walk, dice: Dice) -> None:
-    demand = {dice.pick(("cpu", "cpu", "memory", "api_quota")): dice.pick((300, 900, 1900, 3500))}
+    demand = {
+        dice.choice(("cpu", "cpu", "memory", "api_quota")): dice.choice((300, 900, 1900, 3500))
+    }
     walk.ask(
-        dice, window(walk.now_ms + dice.pick((0, 500, 5000, 60_000)), dice.pick(TYPES), **demand)
+        dice,
+        window(walk.now_ms + dice.choice((0, 500, 5000, 60_000)), dice.choice(TYPES), **demand),
     )
 
 
@@ -86,11 +106,11 @@ def ruled_walk(
         Walk.until_due,
     )
     for _ in range(crowds):
-        dice.pick(between)(walk, dice)
+        dice.choice(between)(walk, dice)
         walk.flush()
         before = walk.rig.together
         crowd(walk, dice)
-        under += (walk.rig.together - before) * bool(state.quotas.allowances)
+        under += (walk.rig.together - before) * bool(state.quotas.specs)
         beside += (walk.rig.together - before) * bool(state.reservations.by_id)
     return under, beside
 
@@ -105,11 +125,11 @@ def test_crowds_go_on_in_batches_under_budgets_and_limits_per_agent(seed):
     assert ruled_walk(seed, 30, meters)[0] > 20
 
 
-def granted_together(twice: Twice, applied: Applied) -> int:
+def granted_together(twice: Twice, applied: ApplyResult) -> int:
     """How many were granted; none of them by the general path."""
     outcomes, granted = twice.outcomes, len(told(applied, Granted))
     assert isinstance(outcomes, Outcomes)
-    assert len(outcomes) - outcomes.alone == granted
+    assert len(outcomes) - outcomes.slow_path_count == granted
     return granted
 
 
@@ -120,16 +140,16 @@ def cpu(amount: int):
 @pytest.mark.parametrize(
     ("own", "granted"),
     [
-        (Allowance(cpu(4)), 4 + 6),
-        (Allowance(cpu(4), lending=cpu(1)), 4 + 6),
-        (Allowance(cpu(4), borrowing=cpu(2)), 4 + 2),
-        (Allowance(cpu(4), allocations_max=3), 3),
+        (QuotaSpec(cpu(4)), 4 + 6),
+        (QuotaSpec(cpu(4), lending=cpu(1)), 4 + 6),
+        (QuotaSpec(cpu(4), borrowing=cpu(2)), 4 + 2),
+        (QuotaSpec(cpu(4), allocations_max=3), 3),
     ],
 )
 def test_a_batch_takes_its_own_and_what_is_lent_to_the_last_core(own, granted):
     twice, tree = (
         Twice(),
-        {"root": Allowance(cpu(0)), "a": own, "b": Allowance(cpu(9), lending=cpu(6))},
+        {"root": QuotaSpec(cpu(0)), "a": own, "b": QuotaSpec(cpu(9), lending=cpu(6))},
     )
     nodes = tuple(QuotaNode(name, "", allowance=each) for name, each in tree.items())
     twice.ask(1, [node("n", cpu=100), commands.ApplyQuotas(nodes)])
@@ -153,7 +173,7 @@ def test_a_provider_fits_best_by_what_a_window_leaves_of_it():
     assert [event.suppliers for event in granted] == [("p100",)] * 2 + [("p50",)] * 2
 
 
-def ruled_by(allowance: Allowance, cores: int = 100) -> Twice:
+def ruled_by(allowance: QuotaSpec, cores: int = 100) -> Twice:
     twice = Twice()
     twice.ask(
         1, [node("n", cpu=cores), commands.ApplyQuotas((QuotaNode("a", "", allowance=allowance),))]
@@ -162,7 +182,7 @@ def ruled_by(allowance: Allowance, cores: int = 100) -> Twice:
 
 
 @pytest.mark.parametrize(
-    "own", [Allowance(agent_limits=cpu(5)), Allowance(agent_allocations_max=5)]
+    "own", [QuotaSpec(agent_limits=cpu(5)), QuotaSpec(agent_allocations_max=5)]
 )
 @pytest.mark.parametrize("cores", [100, 3])
 def test_an_agent_has_in_a_batch_what_it_may_and_what_it_gave_back(own, cores):
@@ -175,7 +195,7 @@ def test_an_agent_has_in_a_batch_what_it_may_and_what_it_gave_back(own, cores):
 
 
 def test_a_batch_spends_a_budget_until_it_has_run_out():
-    twice = ruled_by(Allowance(budgets=(Budget("cpu", 100),), agent_limits=cpu(50)))
+    twice = ruled_by(QuotaSpec(budgets=(Budget("cpu", 100),), agent_limits=cpu(50)))
     short, long = (allocate("a", cpu=1, duration_ms=each) for each in (10_000, 11_000))
     assert granted_together(twice, twice.ask(1_000, [short] * 9)) == 9
     twice.ask(11_000, [commands.Tick()])

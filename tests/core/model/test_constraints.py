@@ -8,7 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftalloc.core.model.commands import EXISTS, GT, IN, LT, NOT_IN, Constraint
-from raftalloc.core.model.constraints import contradictory, satisfies
+from raftalloc.core.model.constraints import find_contradiction, satisfies
 
 TEXTS = ("a", "b", "1", "2", "3", "4")
 texts = st.lists(st.sampled_from(TEXTS), min_size=1, max_size=3).map(tuple)
@@ -32,4 +32,4 @@ def test_they_contradict_each_other_where_no_attributes_satisfy_them(constraints
         for zone, number in product(VALUES, VALUES)
     )
     possible = any(satisfies(node, constraints) for node in nodes)
-    assert (contradictory(constraints) is None) == possible
+    assert (find_contradiction(constraints) is None) == possible

@@ -13,18 +13,18 @@ from raftalloc.core.model.quantities import (
     BASE_KINDS,
     NODE,
     PROVIDER,
-    base_of,
-    is_kind,
-    scale_of,
-    scope_of,
-    text_of,
-    unit_of,
+    base_kind,
+    display_unit,
+    format_quantity,
+    is_valid_kind,
+    kind_scope,
+    unit_scale,
 )
 
 
 @given(st.sampled_from(BASE_KINDS), st.integers(-(1 << 63), 1 << 63))
 def test_an_amount_as_text_is_exact(kind, amount):
-    assert Fraction(text_of(kind, amount)) * scale_of(kind) == amount
+    assert Fraction(format_quantity(kind, amount)) * unit_scale(kind) == amount
 
 
 @pytest.mark.parametrize(
@@ -40,16 +40,16 @@ def test_an_amount_as_text_is_exact(kind, amount):
     ],
 )
 def test_amounts_read_as_people_write_them(kind, amount, text):
-    assert text_of(kind, amount) == text
+    assert format_quantity(kind, amount) == text
 
 
 @pytest.mark.parametrize(
     "kind", [*BASE_KINDS, "disk.nvme", "api_quota.gpt-4_o", "cache." + "x" * 64]
 )
 def test_kinds(kind):
-    assert is_kind(kind)
-    assert unit_of(kind)
-    assert base_of(kind) in BASE_KINDS
+    assert is_valid_kind(kind)
+    assert display_unit(kind)
+    assert base_kind(kind) in BASE_KINDS
 
 
 @pytest.mark.parametrize(
@@ -68,11 +68,11 @@ def test_kinds(kind):
     ],
 )
 def test_what_is_no_kind(kind):
-    assert not is_kind(kind)
+    assert not is_valid_kind(kind)
 
 
 def test_a_dotted_type_lives_where_its_base_does():
-    assert [scope_of(kind) for kind in BASE_KINDS] == [NODE] * 6 + [PROVIDER] * 3
-    assert scope_of("api_quota.openai") == PROVIDER
-    assert scope_of("disk.nvme") == NODE
-    assert scale_of("disk.nvme") == 1024
+    assert [kind_scope(kind) for kind in BASE_KINDS] == [NODE] * 6 + [PROVIDER] * 3
+    assert kind_scope("api_quota.openai") == PROVIDER
+    assert kind_scope("disk.nvme") == NODE
+    assert unit_scale("disk.nvme") == 1024

@@ -10,11 +10,11 @@ import pytest
 
 from raftalloc.core.decide import admin, idempotency, reservations
 from raftalloc.core.model import commands, rejections
-from raftalloc.core.model.commands import Asked, Constraint, Origin, ReturnBudget
+from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin, ReturnBudget
 from raftalloc.core.model.events import Refused
-from raftalloc.core.model.quota_spec import Allowance, Budget, QuotaNode
+from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import REJECTED
-from raftalloc.core.model.rejections import CODES, Rejection, describe, remedy_of
+from raftalloc.core.model.rejections import CODES, Rejection, describe, suggest_remedy
 from raftalloc.core.scheduler import admission
 from raftalloc.core.state import queue
 from tests.core.support.choices import SeededDice
@@ -50,7 +50,7 @@ def check_wording(request):
 
     def check(name, rejection):
         expected = json.loads(path.read_text(encoding="utf-8"))
-        actual = [describe(rejection), remedy_of(rejection)]
+        actual = [describe(rejection), suggest_remedy(rejection)]
         if request.config.getoption("--rewrite"):
             expected[name] = actual
             path.write_text(json.dumps(expected, indent=2, sort_keys=True) + "\n", encoding="utf-8")
@@ -59,7 +59,7 @@ def check_wording(request):
     return check
 
 
-BUDGET = Allowance(budgets=(Budget("cpu", 9_000_000),))
+BUDGET = QuotaSpec(budgets=(Budget("cpu", 9_000_000),))
 EAST = (Constraint("zone", commands.IN, ("east",)),)
 
 
@@ -242,12 +242,12 @@ LATER: dict[str, tuple[list[Any], int, tuple[str, str]]] = {
         ("resources", ""),
     ),
     "KEY_EXPIRED": (
-        [commands.Tick(), Asked(commands.Tick(), Origin("local", 99, 1))],
+        [commands.Tick(), CommandEnvelope(commands.Tick(), Origin("local", 99, 1))],
         1001,
         ("idempotency.session", ""),
     ),
     "KEY_REUSED": (
-        [Asked(commands.Tick(), Origin(key="k")), Asked(commands.Cordon("n1"), Origin(key="k"))],
+        [CommandEnvelope(commands.Tick(), Origin(key="k")), CommandEnvelope(commands.Cordon("n1"), Origin(key="k"))],
         1001,
         ("idempotency", ""),
     ),
@@ -300,7 +300,7 @@ def test_every_limit_says_what_it_is(talk, check_wording, name, monkeypatch):
 
 def test_exhausted_keys_say_how_many_there_may_be(talk, check_wording, monkeypatch):
     monkeypatch.setattr(idempotency, "KEYS_MAX", 0)
-    refused = talk.ask(1000, Asked(commands.Tick(), Origin(key="k")))
+    refused = talk.ask(1000, CommandEnvelope(commands.Tick(), Origin(key="k")))
     assert refused.rejection == Rejection("KEYS_EXHAUSTED", "idempotency.key", "", (("limit", 0),))
     check_wording("KEYS_EXHAUSTED", refused.rejection)
 
@@ -312,7 +312,7 @@ def test_every_code_is_shown_here():
 
 @pytest.mark.parametrize("code", CODES)
 def test_every_code_has_a_remedy(code):
-    assert remedy_of(Rejection(code))
+    assert suggest_remedy(Rejection(code))
 
 
 @pytest.mark.parametrize(
@@ -325,10 +325,10 @@ def test_every_code_has_a_remedy(code):
     ],
 )
 def test_only_who_has_a_wait_and_would_be_helped_is_told_to_wait(rejection, waiting_helps):
-    assert "wait" not in remedy_of(rejection)
-    told = remedy_of(rejection, may_wait=True)
+    assert "wait" not in suggest_remedy(rejection)
+    told = suggest_remedy(rejection, may_wait=True)
     assert ("`wait`" in told) == waiting_helps
-    assert told.endswith(remedy_of(rejection))
+    assert told.endswith(suggest_remedy(rejection))
 
 
 @pytest.mark.parametrize("wait_ms", [0, 60_000])
@@ -336,12 +336,12 @@ def test_nobody_is_told_to_wait_for_more_than_a_quota_ever_allows(talk, wait_ms)
     talk.ask(1000, quota("a", cpu=2000))
     request = allocate("a", cpu=2001, wait_ms=wait_ms)
     refused = talk.ask(1000, request).rejection
-    assert "wait" not in remedy_of(refused, may_wait=True)
-    assert "release" not in remedy_of(refused)
+    assert "wait" not in suggest_remedy(refused, may_wait=True)
+    assert "release" not in suggest_remedy(refused)
     refused = talk.ask(1000, allocate("a", cpu=2000)).rejection
-    assert "`wait`" in remedy_of(refused, may_wait=True)
+    assert "`wait`" in suggest_remedy(refused, may_wait=True)
     spent = Rejection("BUDGET_EXCEEDED", numbers=(("asked_time.cpu", 2), ("budget_time.cpu", 1)))
-    assert "wait" not in remedy_of(spent, may_wait=True)
+    assert "wait" not in suggest_remedy(spent, may_wait=True)
 
 
 def test_whatever_is_refused_on_a_walk_is_a_sentence():

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import copy
 
-from raftalloc.core.machine import Applied
+from raftalloc.core.machine import ApplyResult
 from raftalloc.core.model import commands, events, rejections
-from raftalloc.core.model.calendars import next_start
-from raftalloc.core.model.commands import Asked, Entry
+from raftalloc.core.model.calendars import next_period_start
+from raftalloc.core.model.commands import CommandEnvelope, Entry
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
     CORDONED,
@@ -23,7 +23,7 @@ from raftalloc.core.model.events import (
     BudgetReached,
     BudgetRenewed,
     DelegationEnded,
-    Happened,
+    EventRecord,
     NodeMeasured,
 )
 from raftalloc.core.model.records import DONE, GRANTED, QUEUED, REJECTED, Outcome
@@ -62,7 +62,7 @@ class Audit:
     def __init__(self) -> None:
         self.world = World()
         self.truth = Truth(self.world)
-        self.attempts: dict[Attempt, tuple[Asked, Outcome, int]] = {}
+        self.attempts: dict[Attempt, tuple[CommandEnvelope, Outcome, int]] = {}
         self.given: set[int] = set()
         self.queue_set = False
         self.gang: tuple[int, tuple[events.Promised, ...]] = (0, ())
@@ -71,37 +71,37 @@ class Audit:
 
     # -- one entry ---------------------------------------------------------------------------------
 
-    def observe(self, entry: Entry, applied: Applied) -> None:
+    def observe(self, entry: Entry, applied: ApplyResult) -> None:
         """Check and take in everything that one entry did."""
         self.world.past.pass_time(entry.at_ms)
-        for happened in applied.happened:
-            asked = entry.asked[happened.cause] if happened.cause >= 0 else None
+        for happened in applied.events:
+            asked = entry.envelopes[happened.cause] if happened.cause >= 0 else None
             self._check(happened, asked)
             self.world.take(happened.event)
             self.world.note_use()
             self._note(happened)
         gangs_are_whole(self.world, entry, applied)
-        for row, (asked, outcome) in enumerate(zip(entry.asked, applied.outcomes, strict=True)):
-            self._outcome(asked, outcome, [h for h in applied.happened if h.cause == row])
+        for row, (asked, outcome) in enumerate(zip(entry.envelopes, applied.outcomes, strict=True)):
+            self._outcome(asked, outcome, [h for h in applied.events if h.cause == row])
         self._nothing_is_overdue()
         self._promises_are_kept(excuse=False)
         self._nothing_waits_that_fits()
 
-    def _note(self, happened: Happened) -> None:
+    def _note(self, happened: EventRecord) -> None:
         event = happened.event
         if isinstance(event, events.NodeRegistered):
             # Capacity that is lowered may break a promise; nothing else may.
             self._promises_are_kept(excuse=True)
 
-    def follow(self, entry: Entry, applied: Applied) -> None:
+    def follow(self, entry: Entry, applied: ApplyResult) -> None:
         """Take in what an entry did without judging it."""
         self.world.past.pass_time(entry.at_ms)
-        for happened in applied.happened:
+        for happened in applied.events:
             self.world.take(happened.event)
 
     # -- events ------------------------------------------------------------------------------------
 
-    def _check(self, happened: Happened, asked: Asked | None) -> None:
+    def _check(self, happened: EventRecord, asked: CommandEnvelope | None) -> None:
         world, event = self.world, happened.event
         is_again = isinstance(event, events.Queued) and event.again_of
         assert self.again is None or is_again, "a victim was to wait again"
@@ -146,7 +146,7 @@ class Audit:
                 assert event != world.queue or not self.queue_set, "a setting that was so already"
                 self.queue_set = True
             case events.PastReset():
-                begins_ms = next_start(event.reset, world.past.since_ms)
+                begins_ms = next_period_start(event.reset, world.past.since_ms)
                 assert world.past.reset == event.reset
                 assert begins_ms <= world.now_ms
             case events.Promised():
@@ -201,7 +201,7 @@ class Audit:
             assert ident not in self.given, f"id {ident} was given twice"
         self.given.add(ident)
 
-    def _granted(self, event: events.Granted, asked: Asked | None) -> None:
+    def _granted(self, event: events.Granted, asked: CommandEnvelope | None) -> None:
         if event.replaces:
             self._new_id(event.allocation_id)
             replaces_rightly(self.world, event, asked)
@@ -281,7 +281,7 @@ class Audit:
             assert left_devices[int(device)] >= units
         return min(end_ms, made.end_ms) if end_ms else made.end_ms
 
-    def _ended(self, event: events.Ended, asked: Asked | None) -> None:
+    def _ended(self, event: events.Ended, asked: CommandEnvelope | None) -> None:
         world = self.world
         live = world.live[event.allocation_id]
         grant = live.grant
@@ -324,7 +324,7 @@ class Audit:
                 assert event.reason == events.RESERVATION_ENDED
                 assert grant.reservation_id
 
-    def _check_window(self, happened: Happened) -> None:
+    def _check_window(self, happened: EventRecord) -> None:
         world, event = self.world, happened.event
         match event:
             case events.ReservationMade():
@@ -389,7 +389,7 @@ class Audit:
 
     # -- outcomes ----------------------------------------------------------------------------------
 
-    def _outcome(self, asked: Asked, outcome: Outcome, caused: list[Happened]) -> None:
+    def _outcome(self, asked: CommandEnvelope, outcome: Outcome, caused: list[EventRecord]) -> None:
         happened = [h.event for h in caused]
         if outcome.status == REJECTED:
             assert outcome.rejection is not None
@@ -408,7 +408,9 @@ class Audit:
         if origin.key or origin.session:
             self._attempt(asked, outcome, happened)
 
-    def _attempt(self, asked: Asked, outcome: Outcome, happened: list[events.Event]) -> None:
+    def _attempt(
+        self, asked: CommandEnvelope, outcome: Outcome, happened: list[events.Event]
+    ) -> None:
         """The first attempt decides; each later one is told the same, or that it is too late, and does nothing."""
         origin = asked.origin
         attempt = (origin.session, origin.sequence, origin.key)

@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Allocate, Constraint
 from raftalloc.core.model.events import READY
-from raftalloc.core.model.quantities import NODE, scope_of
-from raftalloc.core.model.records import Blocker, Certificate, Change, Node
+from raftalloc.core.model.quantities import NODE, kind_scope
+from raftalloc.core.model.records import Blocker, BlockerSets, Change, Node
 from raftalloc.core.query import views
 from raftalloc.core.state.root import State
 from tests.core.oracle.quota_blockers import Rule, Tree
@@ -64,7 +64,7 @@ class World:
         """(kind, asked, most) of each cluster-wide kind that none has enough of."""
         found = []
         for kind, amount in self.request.demand:
-            if scope_of(kind) == NODE:
+            if kind_scope(kind) == NODE:
                 continue
             providers = [row for row in self.rows if row.node.provider and row.is_ready]
             most = max((row.free.get(kind, 0) for row in providers), default=0)
@@ -74,7 +74,7 @@ class World:
 
     def any_node(self) -> bool:
         """Whether a node passes everything."""
-        wanted = [kind for kind, _ in self.request.demand if scope_of(kind) == NODE]
+        wanted = [kind for kind, _ in self.request.demand if kind_scope(kind) == NODE]
         return not wanted or any(not self.fallen(row) for row in self.nodes)
 
     @property
@@ -93,7 +93,7 @@ class World:
         if not is_added and not all(_holds(c, attributes) for c in self.request.constraints):
             found.add(("CONSTRAINTS", ""))
         for kind, amount in self.request.demand:
-            if scope_of(kind) == NODE and row.free.get(kind, 0) < amount:
+            if kind_scope(kind) == NODE and row.free.get(kind, 0) < amount:
                 found.add(("NO_CAPACITY", kind))
         return found
 
@@ -105,7 +105,7 @@ class World:
             return
         if change.what == "ADD":
             # A node has no cluster-wide kinds, and a provider no others: where both are short, one of each is added.
-            new = replace(_NEW, provider=scope_of(change.kind) != NODE)
+            new = replace(_NEW, provider=kind_scope(change.kind) != NODE)
             added = [row for row in self.rows if row.node == new]
             if not added:
                 self.rows.append(Row(new, True, {}, {}))
@@ -170,7 +170,7 @@ def _holds(constraint: Constraint, attributes: dict[str, str]) -> bool:
 
 
 def verify(
-    state: State, request: Allocate, certificate: Certificate, move: Move | None = None
+    state: State, request: Allocate, certificate: BlockerSets, move: Move | None = None
 ) -> list[str]:
     """What is wrong with a certificate; nothing, if it proves what it says."""
     world = World(state, request, move)
@@ -188,10 +188,10 @@ def verify(
         first = blockers[0]
         if first.code in ("QUOTA_EXCEEDED", "BUDGET_EXCEEDED"):
             about = (first.rule, first.subject, first.kind)
-            named_quotas[*about, first.asked, first.available] += 1
+            named_quotas[*about, first.requested, first.available] += 1
         elif first.code == "NO_PROVIDER":
             named_providers.add(first.kind)
-            if (first.asked, first.available) != providers.get(first.kind):
+            if (first.requested, first.available) != providers.get(first.kind):
                 wrong.append(f"{first} is not what the providers have")
         else:
             node_sets.append(blockers)
@@ -226,7 +226,10 @@ def _verify_nodes(world: World, blockers: tuple[Blocker, ...]) -> list[str]:
         others = [key for key in keys if key != (each.code, each.kind)]
         left = [row for row in world.nodes if not any(key in world.fallen(row) for key in others)]
         most = max((row.free.get(each.kind, 0) for row in left), default=0)
-        if each.available != max(0, most) or each.asked != dict(world.request.demand)[each.kind]:
+        if (
+            each.available != max(0, most)
+            or each.requested != dict(world.request.demand)[each.kind]
+        ):
             wrong.append(f"{each}: nodes have {most} at most")
     return wrong
 

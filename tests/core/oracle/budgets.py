@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from raftalloc.core.model import events, periods
 from raftalloc.core.model.events import BudgetReached, BudgetRenewed, Preempting
-from raftalloc.core.model.periods import ALL
+from raftalloc.core.model.periods import EXHAUSTED
 from raftalloc.core.model.quota_spec import PREEMPT, Budget
 from tests.core.oracle.delegations import HandedOn
 
@@ -124,8 +124,8 @@ class Spending(HandedOn):
         told = event.spent * 1000 + event.spent_ms
         if isinstance(event, BudgetReached):
             assert told == self.spent(event.quota, budget)
-            assert event.thousandths in (*budget.warnings, ALL)
-            assert told * ALL >= event.thousandths * event.amount * 1000
+            assert event.thousandths in (*budget.warnings, EXHAUSTED)
+            assert told * EXHAUSTED >= event.thousandths * event.amount * 1000
             return
         begin = self.since[event.quota, key]
         assert start_of(budget.period, self.now_ms) < event.ends_ms

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import Asked, DelegateBudget, ReturnBudget
+from raftalloc.core.model.commands import CommandEnvelope, DelegateBudget, ReturnBudget
 from raftalloc.core.model.events import BudgetDelegated, DelegationEnded
 from raftalloc.core.state.delegations import EXPIRED, RETURNED
 
@@ -158,7 +158,7 @@ class HandedOn:
         return short
 
     def handed_on_rightly(
-        self, event: BudgetDelegated | DelegationEnded, asked: Asked | None
+        self, event: BudgetDelegated | DelegationEnded, asked: CommandEnvelope | None
     ) -> None:
         """No more than there was; and as much comes back as nobody has taken."""
         command = asked.command if asked else None

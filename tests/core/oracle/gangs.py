@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 
-from raftalloc.core.machine import Applied
+from raftalloc.core.machine import ApplyResult
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.commands import Entry
 from tests.core.oracle.reference import World
 
 
-def gangs_are_whole(world: World, entry: Entry, applied: Applied) -> None:
+def gangs_are_whole(world: World, entry: Entry, applied: ApplyResult) -> None:
     """After an entry: of what it granted, and of what waits."""
     grants = [
-        (one.event, one.cause) for one in applied.happened if isinstance(one.event, events.Granted)
+        (one.event, one.cause) for one in applied.events if isinstance(one.event, events.Granted)
     ]
     started = Counter(grant.request_id for grant, _ in grants)
     for grant, cause in grants:
@@ -26,7 +26,7 @@ def gangs_are_whole(world: World, entry: Entry, applied: Applied) -> None:
 
 def gang_size(entry: Entry, grant: events.Granted, cause: int) -> int:
     """Members of the gang that a grant belongs to; 0: of none."""
-    command = entry.asked[cause].command if cause >= 0 else None
+    command = entry.envelopes[cause].command if cause >= 0 else None
     if isinstance(command, commands.Allocate) and not grant.waited_ms and command.gang:
         return command.count
     return 0

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.commands import Asked
+from raftalloc.core.model.commands import CommandEnvelope
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import CORDONED, DRAINING, READY
 from tests.core.oracle.planned_starts import keeping
 from tests.core.oracle.reference import Wish, World
 
 
-def replaces_rightly(world: World, event: events.Granted, asked: Asked | None) -> None:
+def replaces_rightly(world: World, event: events.Granted, asked: CommandEnvelope | None) -> None:
     """Away from where the other is, by the same rules, beside all promises, and to the same end."""
     old = world.live[event.replaces]
     assert event.token == world.token + 1, "tokens rise by one"
@@ -37,7 +37,7 @@ def replaces_rightly(world: World, event: events.Granted, asked: Asked | None) -
     assert world.over_quota(wish, 1, event.ends_ms) == []
 
 
-def _way(world: World, grant: events.Granted, asked: Asked | None) -> tuple[str, str]:
+def _way(world: World, grant: events.Granted, asked: CommandEnvelope | None) -> tuple[str, str]:
     """(what is left, where to if it was said) of a migration, or of a drain, which may try again by itself."""
     if asked is None:
         due = [
@@ -53,7 +53,7 @@ def _way(world: World, grant: events.Granted, asked: Asked | None) -> tuple[str,
     return grant.node_id, asked.command.to
 
 
-def tries_rightly(world: World, event: DrainTried, asked: Asked | None) -> None:
+def tries_rightly(world: World, event: DrainTried, asked: CommandEnvelope | None) -> None:
     """After a drain that moves, and when it was said; it goes on while anything stands there, less and less often."""
     row, before = world.rows[event.node_id], world.drains.get(event.node_id)
     on_it = [live for live in world.live.values() if event.node_id in live.grant.suppliers]
@@ -71,7 +71,7 @@ def tries_rightly(world: World, event: DrainTried, asked: Asked | None) -> None:
         assert event.wait_ms in (30_000, min(480_000, 2 * (before.wait_ms if before else 0)))
 
 
-def resizes_rightly(world: World, event: events.Resized, asked: Asked | None) -> None:
+def resizes_rightly(world: World, event: events.Resized, asked: CommandEnvelope | None) -> None:
     """Where it is, and no more of anything than is free beside windows and promises, and allowed."""
     live = world.live[event.allocation_id]
     assert asked is not None

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from raftalloc.core.machine import Applied
+from raftalloc.core.machine import ApplyResult
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.commands import Allocate, Constraint, Entry
 from raftalloc.core.model.events import READY, Granted, Queued
@@ -19,8 +19,8 @@ from raftalloc.core.model.placement_spec import (
     GANG_STRICT_SPREAD,
     Affinity,
     Label,
+    PlacementSpec,
     Spread,
-    Terms,
 )
 from tests.core.oracle.constraints import holds
 from tests.core.oracle.reference import Row, Wish, World, pick_devices
@@ -35,11 +35,11 @@ class Judge:
     options: dict[int, int] = field(default_factory=dict)
     """By allocation: what was asked (0), or which alternative to it."""
 
-    def observe(self, entry: Entry, applied: Applied) -> None:
+    def observe(self, entry: Entry, applied: ApplyResult) -> None:
         """Check and take in everything that one entry did."""
         self.world.past.pass_time(entry.at_ms)
         together: dict[int, list[Granted]] = {}
-        for happened in applied.happened:
+        for happened in applied.events:
             event = happened.event
             if isinstance(event, Queued):
                 self.asked[event.request_id] = event
@@ -51,7 +51,7 @@ class Judge:
                 self._granted(event, self.asked[event.request_id])
             elif isinstance(event, Granted) and not event.reservation_id:
                 if event.request_id not in self.asked:
-                    command = entry.asked[happened.cause].command
+                    command = entry.envelopes[happened.cause].command
                     assert isinstance(command, Allocate)
                     self.asked[event.request_id] = command
                 self.options[event.allocation_id] = event.alternative
@@ -187,7 +187,7 @@ class Judge:
         )
 
 
-def rules_of(terms: Terms) -> list[Spread | Affinity]:
+def rules_of(terms: PlacementSpec) -> list[Spread | Affinity]:
     """Those about others."""
     return [*terms.spread, *terms.affinity]
 
@@ -199,7 +199,7 @@ def labels_of(asks: Allocate | Queued | Granted) -> set[Label]:
     return {*given, *implied, ("agent_type", asks.agent_type)}
 
 
-def may_ever_stand(row: Row, constraints: tuple[Constraint, ...], terms: Terms) -> bool:
+def may_ever_stand(row: Row, constraints: tuple[Constraint, ...], terms: PlacementSpec) -> bool:
     """By attributes and taints, whatever is free."""
     attributes = dict(row.event.attributes)
     return (
@@ -210,7 +210,7 @@ def may_ever_stand(row: Row, constraints: tuple[Constraint, ...], terms: Terms) 
     )
 
 
-def is_tolerated(taint: tuple[str, str], terms: Terms) -> bool:
+def is_tolerated(taint: tuple[str, str], terms: PlacementSpec) -> bool:
     key, value = taint
     return any(
         each.key in ("", key) and (not each.values or value in each.values)

@@ -9,7 +9,7 @@ from typing import Any
 
 from raftalloc.core.model import commands, events
 from raftalloc.core.model.events import Queued
-from raftalloc.core.model.quota_spec import NO_COUNT
+from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT
 from tests.core.oracle.fair_tree import WORST, Ranking
 from tests.core.oracle.usage_history import Remembered
 
@@ -221,7 +221,9 @@ class Standing:
         """Of each line, the first: of requests that differ only in who asks, and for how long."""
         firsts: dict[object, Waits] = {}
         rules = [quota.allowance for quota in self.quotas.values()]
-        apart = any(one.agent_limits or one.agent_allocations_max != NO_COUNT for one in rules)
+        apart = any(
+            one.agent_limits or one.agent_allocations_max != NO_COUNT_LIMIT for one in rules
+        )
         for ident in sorted(self.waiting):
             queued = self.waiting[ident].queued
             line = line_of(queued), queued.agent_id if apart else ""

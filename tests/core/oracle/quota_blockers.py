@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from raftalloc.core.model.commands import Allocate
-from raftalloc.core.model.quota_spec import NO_COUNT
+from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT
 from raftalloc.core.model.records import Quota
 from raftalloc.core.query import views
 from raftalloc.core.state.root import State
@@ -52,19 +52,19 @@ class Tree:
         for quota in (self.known[name] for name in self.chain):
             used, limits = dict(quota.used), dict(quota.limits)
             for kind, amount in self.request.demand:
-                if kind in limits and not quota.allowance.soft:
+                if kind in limits and not quota.spec.soft:
                     left = limits[kind] - used.get(kind, 0)
                     yield Rule("limit", quota.name, kind, amount * members, left)
         for kind, amount in self.request.demand:
             for name, left in self.lent(kind):
                 yield Rule("borrowing", name, kind, amount * members, left)
         for quota in (self.known[name] for name in self.chain):
-            most = quota.allowance.allocations_max
-            if most != NO_COUNT and not quota.allowance.soft:
+            most = quota.spec.allocations_max
+            if most != NO_COUNT_LIMIT and not quota.spec.soft:
                 yield Rule("allocations", quota.name, "", members, most - quota.allocations)
         yield from self.of_agent(members)
         for quota in (self.known[name] for name in self.chain):
-            for use in quota.budgets if not quota.allowance.soft else ():
+            for use in quota.budgets if not quota.spec.soft else ():
                 kind, longest = use.budget.kind, LONGEST_MS[use.budget.period]
                 asked = dict(self.request.demand).get(kind, 0) * members
                 span_ms = min(self.request.duration_ms or 1, longest)
@@ -93,7 +93,7 @@ class Tree:
         quotas = [self.known[name] for name in names]
         forest = Forest([names.index(q.parent) if q.parent else -1 for q in quotas])
         for quota, one in zip(quotas, forest.nodes, strict=True):
-            rules = quota.allowance
+            rules = quota.spec
             one.nominal = dict(rules.nominal).get(kind)
             one.borrowing = None if rules.soft else dict(rules.borrowing).get(kind)
             one.lending = dict(rules.lending).get(kind)
@@ -107,16 +107,16 @@ class Tree:
         """Limits per agent: of each kind, and of the number, the nearest node that names it."""
         seen: set[str] = set()
         for quota in (self.known[name] for name in self.chain):
-            for kind, limit in quota.allowance.agent_limits:
+            for kind, limit in quota.spec.agent_limits:
                 asked = dict(self.request.demand).get(kind, 0)
-                if kind not in seen and asked and not quota.allowance.soft:
+                if kind not in seen and asked and not quota.spec.soft:
                     left = limit - self.held(quota, kind)
                     yield Rule("agent", quota.name, kind, asked * members, left)
                 seen.add(kind)
         for quota in (self.known[name] for name in self.chain):
-            most = quota.allowance.agent_allocations_max
-            if most != NO_COUNT:
-                if not quota.allowance.soft:
+            most = quota.spec.agent_allocations_max
+            if most != NO_COUNT_LIMIT:
+                if not quota.spec.soft:
                     left = most - self.held(quota, "")
                     yield Rule("agent_allocations", quota.name, "", members, left)
                 return

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftalloc.core.decide.quotas import as_it_is
+from raftalloc.core.decide.quotas import current_quota_node
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import Change
 from raftalloc.core.state.root import State
 from tests.core.support.commands import there
@@ -15,13 +15,13 @@ from tests.core.support.commands import there
 
 def raised(state: State, change: Change) -> ApplyQuotas:
     """The quota as it is, but for the one amount that the change names."""
-    node = there(as_it_is(state, change.subject))
+    node = there(current_quota_node(state, change.subject))
     if change.rule == "limit":
         return ApplyQuotas((replace(node, limits=_more(node.limits, change)),))
     return ApplyQuotas((replace(node, allowance=_allowance(node, change)),))
 
 
-def _allowance(node: QuotaNode, change: Change) -> Allowance:
+def _allowance(node: QuotaNode, change: Change) -> QuotaSpec:
     rules = node.allowance
     match change.rule:
         case "borrowing" if node.name == "root":  # which has nobody to borrow from

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftalloc.core.model.quota_spec import NO_COUNT
+from raftalloc.core.model.quota_spec import NO_COUNT_LIMIT
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import Wish, World
@@ -165,9 +165,11 @@ def too_many(world: World, wish: Wish, chain: list[str], members: int) -> list[t
     for name in chain:
         rules = world.quotas[name].allowance
         live = [x for x in world.live.values() if name in world.chain(world.charged_to(x.grant))]
-        if NO_COUNT != rules.allocations_max < len(live) + members and not rules.soft:
+        if NO_COUNT_LIMIT != rules.allocations_max < len(live) + members and not rules.soft:
             over.append((name, ""))
-    limited = [n for n in chain if world.quotas[n].allowance.agent_allocations_max != NO_COUNT]
+    limited = [
+        n for n in chain if world.quotas[n].allowance.agent_allocations_max != NO_COUNT_LIMIT
+    ]
     for name in limited[:1]:
         rules = world.quotas[name].allowance
         held = held_by(world, wish.agent_id, name, "")

@@ -108,7 +108,7 @@ def reclaimed_rightly(world: World, claim: events.Promised) -> None:
         assert over, f"{live.grant.agent_type} had no more than its own"
         if all(after.beyond(mine[at], kind) <= 0 for kind, _ in claim.demand):
             continue
-        assert world.queue.reclaim == commands.FAIR
+        assert world.queue.reclaim == commands.RECLAIM_FAIR
         assert live.grant.priority <= priority
         less = after.share(mine[at]) <= after.share(theirs[at])
         assert less or weighs(world, mine[at]) > weighs(world, theirs[at]) == 0

@@ -23,7 +23,7 @@ from raftalloc.core.model.events import (
     Queued,
     ReservationMade,
 )
-from raftalloc.core.model.placement_spec import NO_TERMS, Terms, Typical
+from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec, TypicalDemand
 from tests.core.oracle import planned_starts
 from tests.core.oracle.constraints import holds
 from tests.core.oracle.node_load import Busy, Report
@@ -94,7 +94,7 @@ class Wish:
     constraints: tuple[Constraint, ...]
     policy: int
     agent_type: str
-    terms: Terms = NO_TERMS
+    terms: PlacementSpec = NO_PLACEMENT_SPEC
     agent_id: str = ""
     resizes: bool = False
     request_id: int = 0
@@ -102,7 +102,7 @@ class Wish:
     @classmethod
     def of(cls, asks: Queued | commands.Allocate | commands.Reserve | ReservationMade) -> Wish:
         policy = getattr(asks, "policy", commands.BEST_FIT)
-        terms = getattr(asks, "terms", NO_TERMS)
+        terms = getattr(asks, "terms", NO_PLACEMENT_SPEC)
         ident = getattr(asks, "request_id", 0)
         whose = asks.agent_type, terms, asks.agent_id, False, ident
         return cls(asks.demand, asks.gpu_models, asks.constraints, policy, *whose)
@@ -137,7 +137,7 @@ class World(Limits, Standing, Busy):
     windows: dict[int, Window] = field(default_factory=dict)
     quotas: dict[str, events.QuotaSet] = field(default_factory=dict)
     weights: dict[str, int] = field(default_factory=dict)
-    workload: tuple[Typical, ...] = ()
+    workload: tuple[TypicalDemand, ...] = ()
     reports: dict[str, Report] = field(default_factory=dict)
     drains: dict[str, DrainTried] = field(default_factory=dict)
     kinds: list[str] = field(default_factory=list)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 
 from raftalloc.core.model import commands, events, rejections
-from raftalloc.core.model.commands import Asked, DelegateBudget
+from raftalloc.core.model.commands import CommandEnvelope, DelegateBudget
 from raftalloc.core.model.events import CORDONED, READY
 from tests.core.oracle.constraints import holds
 from tests.core.oracle.planned_starts import ahead_of, keeping
@@ -22,7 +22,7 @@ class Truth:
     def __init__(self, world: World) -> None:
         self.world = world
 
-    def refused(self, event: events.Refused, asked: Asked) -> None:
+    def refused(self, event: events.Refused, asked: CommandEnvelope) -> None:
         code = event.code
         assert code in rejections.CODES
         command = asked.command
@@ -42,7 +42,7 @@ class Truth:
             assert code != rejections.UNSATISFIABLE
             assert code != rejections.UNKNOWN_KIND or isinstance(command, commands.Resize)
 
-    def waits_rightly(self, asked: Asked | None, code: str | None) -> None:
+    def waits_rightly(self, asked: CommandEnvelope | None, code: str | None) -> None:
         """A request that is refused, or has to wait (code None), does not fit, and for the reason given."""
         world = self.world
         assert asked is not None
@@ -115,7 +115,7 @@ class Truth:
             world.take(grant)
         return True
 
-    def _draw_refused(self, code: str, command: commands.Allocate, asked: Asked) -> None:
+    def _draw_refused(self, code: str, command: commands.Allocate, asked: CommandEnvelope) -> None:
         """The guarantee: what is left of an open window is never refused to its owner, but with its rows."""
         window = self.world.windows.get(command.reservation_id)
         if window is None:

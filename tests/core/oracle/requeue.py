@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.core.model import commands, events
-from raftalloc.core.model.saved_request import NOT_AGAIN
+from raftalloc.core.model.saved_request import NO_REQUEUE
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import Live, World
@@ -32,7 +32,7 @@ def keeps_its_request(
     """What a victim would wait again with, where its request wants that."""
     kept = event.again
     if not asked.requeue:
-        assert kept == NOT_AGAIN
+        assert kept == NO_REQUEUE
         return
     wait_ms = asked.deadline_ms - since_ms if isinstance(asked, events.Queued) else asked.wait_ms
     assert kept.wait_ms == wait_ms

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.core.model import events
-from raftalloc.core.state.usage_history import LOOK_MS, ONE, power_of_two
+from raftalloc.core.state.usage_history import FIXED_ONE, SAMPLE_INTERVAL_MS, power_of_two
 
 if TYPE_CHECKING:
     from tests.core.oracle.reference import World
@@ -72,7 +72,7 @@ class Remembered:
 
     def begin(self, half_life_ms: int, reset: int) -> None:
         weight = self.moment(self.world.now_ms) if self.half_life_ms or self.reset else 0
-        kept = ONE if half_life_ms and weight else 0
+        kept = FIXED_ONE if half_life_ms and weight else 0
         self.spent = Counter(
             {at: spent * kept // weight for at, spent in self.spent.items() if kept}
         )
@@ -80,7 +80,10 @@ class Remembered:
 
     def used_by(self, quota: str) -> tuple[dict[str, int], int]:
         """What was used at and below a node by the end of these five minutes, and the parts of a unit it is told in."""
-        held, sees_ms = self.held_now(), (self.world.now_ms // LOOK_MS + 1) * LOOK_MS
+        held, sees_ms = (
+            self.held_now(),
+            (self.world.now_ms // SAMPLE_INTERVAL_MS + 1) * SAMPLE_INTERVAL_MS,
+        )
         if not (self.half_life_ms or self.reset):
             spent, parts = held, 1
         else:

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Asked, Command, Entry
+from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
 from raftalloc.core.model.events import Granted, WorkloadSet
-from raftalloc.core.model.placement_spec import Terms, Typical
-from raftalloc.core.placement.fragmentation import Fragments
+from raftalloc.core.model.placement_spec import PlacementSpec, TypicalDemand
+from raftalloc.core.placement.fragmentation import FragmentationModel
 from raftalloc.core.state.root import State
 from tests.core.oracle.reference import Wish, World
 from tests.core.support.commands import Talk, allocate, node
@@ -29,7 +29,7 @@ asks = st.fixed_dictionaries(
         "count": st.integers(1, 3),
     },
 )
-COMBINED = Terms(scorers=(("least_waste", 2), ("spread", 1), ("best_fit", 3)))
+COMBINED = PlacementSpec(scorers=(("least_waste", 2), ("spread", 1), ("best_fit", 3)))
 
 
 @given(
@@ -45,8 +45,8 @@ def test_every_policy_and_combination_places_as_the_reference_does(fleet, reques
         terms = {"policy": policy} if policy else {"terms": COMBINED}
         blocks.append([allocate("a", **settings_of, **terms)])
     for index, block in enumerate(blocks, 1):
-        applied = apply(state, Entry(1000, "r1", tuple(map(Asked, block))), index)
-        for happened in applied.happened:
+        applied = apply(state, Entry(1000, "r1", tuple(map(CommandEnvelope, block))), index)
+        for happened in applied.events:
             event = happened.event
             if isinstance(event, Granted):
                 command = block[0]
@@ -108,7 +108,7 @@ def test_the_workload_is_counted_anew_when_what_is_live_has_changed_by_an_eighth
         talk.ask(1001, allocate("a", cpu=100, policy=commands.FGD))
         counted += [event.live for event in talk.happened(WorkloadSet)]
     assert counted == [1, 2, 3, 4, 5, 6, 7, 8, 10, 12]
-    assert talk.state.workload.shapes == (Typical((("cpu", 100),), 12),)
+    assert talk.state.demand_mix.shapes == (TypicalDemand((("cpu", 100),), 12),)
 
 
 def test_other_policies_count_no_workload():
@@ -126,7 +126,7 @@ def test_fragments_are_counted_as_they_are_defined(data):
     shapes = data.draw(
         st.lists(
             st.builds(
-                lambda cpu, gpu, count: Typical((("cpu", cpu), ("gpu", gpu)), count),
+                lambda cpu, gpu, count: TypicalDemand((("cpu", cpu), ("gpu", gpu)), count),
                 amounts,
                 st.sampled_from([320, 470, 810, 1000, 2000]),
                 st.integers(1, 9),
@@ -135,12 +135,12 @@ def test_fragments_are_counted_as_they_are_defined(data):
         )
     )
     state = State.genesis()
-    state.workload.set(WorkloadSet(0, tuple(shapes)))
-    fragments = Fragments(state)
+    state.demand_mix.set(WorkloadSet(0, tuple(shapes)))
+    fragments = FragmentationModel(state)
     cells = st.lists(amounts, min_size=rows * 8, max_size=rows * 8)
     devices = np.array(data.draw(cells), np.int64).reshape(8, rows)
     free = devices[: len(fragments.columns)]
-    found = fragments.amount(free, devices).tolist()
+    found = fragments.measure(free, devices).tolist()
     cpu = free[0].tolist() if len(free) else [0] * rows
     counts = [(dict(shape.demand), shape.count) for shape in shapes]
     assert found == [

@@ -13,21 +13,21 @@ from typing import Any
 import pytest
 
 from raftalloc.core.codec.entries import encode_state
-from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Allocate, Asked
+from raftalloc.core.model.commands import Allocate, CommandEnvelope
 from raftalloc.core.model.placement_spec import (
     GANG_LAYOUT_NAMES,
     GANG_STRICT_PACK,
     GANG_STRICT_SPREAD,
     Affinity,
     Alternative,
+    PlacementSpec,
     Spread,
-    Terms,
     Toleration,
 )
 from raftalloc.core.model.records import FITS_NOW
-from raftalloc.core.query.explain import explain, explain_waiting
+from raftalloc.core.query.explain import explain, explain_pending
 from tests.core.oracle.placement_spec import Judge
 from tests.core.support.choices import Dice, SeededDice
 from tests.core.support.walk import ONE_IN_EIGHT, ONE_IN_FOUR, ONE_IN_TWO, Walk
@@ -52,50 +52,53 @@ class TermsWalk(Walk):
         asked, self.batch = self.batch, []
         applied = self.rig.enter(self.now_ms, asked, follower_folds=follower_folds)
         self.judge.observe(self.rig.log[-1], applied)
-        self.met |= {type(item.event).__name__ for item in applied.happened}
+        self.met |= {type(item.event).__name__ for item in applied.events}
 
     def allocate_command(self, dice: Dice, **fixed: Any) -> Allocate:
         command = super().allocate_command(dice, **fixed)
-        if command.reservation_id or dice.pick(ONE_IN_FOUR):
+        if command.reservation_id or dice.choice(ONE_IN_FOUR):
             return command
         return replace(command, terms=self.terms(dice, command))
 
-    def terms(self, dice: Dice, command: Allocate) -> Terms:
+    def terms(self, dice: Dice, command: Allocate) -> PlacementSpec:
         """Some of each, a few at a time; what belongs to gangs only where there is one."""
         gang = command.gang and command.count > 1
-        other = Alternative((("cpu", dice.pick((500, 1000, 2001))),))
-        return Terms(
-            pool=dice.pick(("", "", "", "", "", "", "audits")),
-            scorers=dice.pick(((), (), (("fgd", 2), ("spread", 1)))),
-            tolerations=dice.pick(((), (Toleration(),), (Toleration("gpu", ("only",)),))),
-            labels=dice.pick(((), LABELS[:1], LABELS[:1], LABELS[2:3])),
-            spread=(self._spread(dice),) if dice.pick(ONE_IN_FOUR) else (),
-            affinity=(self._affinity(dice),) if dice.pick(ONE_IN_TWO) else (),
-            alternatives=(other,) if dice.pick(ONE_IN_FOUR) else (),
-            gang_min=dice.pick((0, 1, 2)) if gang else 0,
-            gang_layout=dice.pick(LAYOUTS) if gang else 0,
-            gang_key=dice.pick(KEYS) if gang else "",
+        other = Alternative((("cpu", dice.choice((500, 1000, 2001))),))
+        return PlacementSpec(
+            pool=dice.choice(("", "", "", "", "", "", "audits")),
+            scorers=dice.choice(((), (), (("fgd", 2), ("spread", 1)))),
+            tolerations=dice.choice(((), (Toleration(),), (Toleration("gpu", ("only",)),))),
+            labels=dice.choice(((), LABELS[:1], LABELS[:1], LABELS[2:3])),
+            spread=(self._spread(dice),) if dice.choice(ONE_IN_FOUR) else (),
+            affinity=(self._affinity(dice),) if dice.choice(ONE_IN_TWO) else (),
+            alternatives=(other,) if dice.choice(ONE_IN_FOUR) else (),
+            gang_min=dice.choice((0, 1, 2)) if gang else 0,
+            gang_layout=dice.choice(LAYOUTS) if gang else 0,
+            gang_key=dice.choice(KEYS) if gang else "",
         )
 
     def _spread(self, dice: Dice) -> Spread:
         return Spread(
-            dice.pick(KEYS), dice.pick(LABELS), dice.pick((1, 1, 2)), dice.pick(ONE_IN_FOUR)
+            dice.choice(KEYS), dice.choice(LABELS), dice.choice((1, 1, 2)), dice.choice(ONE_IN_FOUR)
         )
 
     def _affinity(self, dice: Dice) -> Affinity:
         return Affinity(
-            dice.pick(KEYS), dice.pick(LABELS), dice.pick(ONE_IN_TWO), dice.pick(ONE_IN_FOUR)
+            dice.choice(KEYS),
+            dice.choice(LABELS),
+            dice.choice(ONE_IN_TWO),
+            dice.choice(ONE_IN_FOUR),
         )
 
     def _node(self, dice: Dice, node_id: str) -> commands.RegisterNode:
         command = super()._node(dice, node_id)
         attributes = dict(command.attributes)
-        if dice.pick(ONE_IN_TWO):
-            attributes["rack"] = dice.pick(("r1", "r2"))
-        if dice.pick(ONE_IN_TWO):
+        if dice.choice(ONE_IN_TWO):
+            attributes["rack"] = dice.choice(("r1", "r2"))
+        if dice.choice(ONE_IN_TWO):
             attributes["pool"] = "audits"
-        taints = (("gpu", dice.pick(("only", "old"))),) if dice.pick(ONE_IN_EIGHT) else ()
-        soft = (("old", ""),) if dice.pick(ONE_IN_EIGHT) else ()
+        taints = (("gpu", dice.choice(("only", "old"))),) if dice.choice(ONE_IN_EIGHT) else ()
+        soft = (("old", ""),) if dice.choice(ONE_IN_EIGHT) else ()
         return replace(
             command,
             attributes=tuple(sorted(attributes.items())),
@@ -107,7 +110,9 @@ class TermsWalk(Walk):
 def walked(seed: int, steps: int = STEPS) -> TermsWalk:
     walk, dice = TermsWalk(), SeededDice(seed)
     walk.begin(dice)
-    walk.batch.append(Asked(commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0)))
+    walk.batch.append(
+        CommandEnvelope(commands.SetQueue(preemption=commands.LOWER_PRIORITY, min_run_ms=0))
+    )
     for _ in range(steps):
         walk.step(dice)
     walk.flush()
@@ -128,11 +133,11 @@ def test_nobody_waits_for_room_that_is_there(seed):
     """Without promises, windows and quotas in the way: whoever waits has no node to stand on."""
     walk, dice = TermsWalk(), SeededDice(30_000 + seed)
     walk.begin(dice)
-    walk.batch.append(Asked(commands.SetQueue(backfill=commands.GREEDY, ageing_ms=0)))
+    walk.batch.append(CommandEnvelope(commands.SetQueue(backfill=commands.GREEDY, ageing_ms=0)))
     found = 0
     actions = [walk.allocate, walk.burst, walk.hold, walk.hold, walk.pause, walk.fleet]
     for _ in range(STEPS):
-        dice.pick(actions)(dice)
+        dice.choice(actions)(dice)
         walk.flush()
         walk.flush()  # what did not fit into one settle
         assert walk.judge.lone_ones_that_fit() == []
@@ -153,14 +158,14 @@ def test_what_is_explained_is_what_happens():
         before = encode_state(state)
         command = walk.allocate_command(dice, wait_ms=0)
         told = explain(state, command)
-        queued = as_queued(state, command, commands.Origin())
+        queued = to_queued(state, command, commands.Origin())
         assert told.nodes >= told.feasible
         for ident in list(walk.judge.world.waiting)[:2]:
-            waiting = explain_waiting(state, ident)
+            waiting = explain_pending(state, ident)
             assert waiting is not None
             assert waiting.verdict != FITS_NOW
         assert encode_state(state) == before
-        walk.batch.append(Asked(command))
+        walk.batch.append(CommandEnvelope(command))
         walk.flush()
         started = [
             a for a in walk.judge.world.live.values() if a.grant.request_id == queued.request_id

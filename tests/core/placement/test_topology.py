@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Asked, Constraint, Origin
+from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin
 from raftalloc.core.model.events import GANG_REDUCED, Granted, Withdrawn
 from raftalloc.core.model.placement_spec import (
     GANG_PACK,
@@ -15,15 +15,15 @@ from raftalloc.core.model.placement_spec import (
     GANG_STRICT_SPREAD,
     Affinity,
     Alternative,
+    PlacementSpec,
     Spread,
-    Terms,
     Toleration,
 )
 from raftalloc.core.model.records import NEVER_FITS, Change
-from raftalloc.core.model.rejections import Rejection, remedy_of
-from raftalloc.core.query.blockers import certify
+from raftalloc.core.model.rejections import Rejection, suggest_remedy
+from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.query.explain import explain
-from raftalloc.core.query.rejection_details import as_told
+from raftalloc.core.query.rejection_details import add_rejection_details
 from tests.core.support.commands import Talk, allocate, node, provider, quota, there
 
 WEB = ("app", "web")
@@ -59,19 +59,23 @@ def refused(talk, **settings):
 
 def test_a_pool_is_the_nodes_whose_attribute_says_so(talk):
     talk.ask(1000, node("n1", cpu=1000), node("n2", cpu=9000, attributes=(("pool", "audits"),)))
-    assert nodes(talk, cpu=500, terms=Terms(pool="audits")) == ["n2"]
-    assert refused(talk, cpu=500, terms=Terms(pool="none")) == ("UNSATISFIABLE", "pool")
+    assert nodes(talk, cpu=500, terms=PlacementSpec(pool="audits")) == ["n2"]
+    assert refused(talk, cpu=500, terms=PlacementSpec(pool="none")) == ("UNSATISFIABLE", "pool")
 
 
 def test_a_taint_keeps_away_who_does_not_tolerate_it(talk):
     talk.ask(1000, node("n1", cpu=1000, taints=(("gpu", "only"),)))
     assert refused(talk, cpu=500) == ("UNSATISFIABLE", "tolerations")
-    assert refused(talk, cpu=500, terms=Terms(tolerations=(Toleration("gpu", ("no",)),))) == (
+    assert refused(
+        talk, cpu=500, terms=PlacementSpec(tolerations=(Toleration("gpu", ("no",)),))
+    ) == (
         "UNSATISFIABLE",
         "tolerations",
     )
-    assert nodes(talk, cpu=500, terms=Terms(tolerations=(Toleration("gpu", ("only",)),))) == ["n1"]
-    assert nodes(talk, cpu=500, terms=Terms(tolerations=(Toleration(),))) == ["n1"]
+    assert nodes(
+        talk, cpu=500, terms=PlacementSpec(tolerations=(Toleration("gpu", ("only",)),))
+    ) == ["n1"]
+    assert nodes(talk, cpu=500, terms=PlacementSpec(tolerations=(Toleration(),))) == ["n1"]
 
 
 def test_from_a_soft_taint_they_stay_away_while_they_can(talk):
@@ -85,7 +89,7 @@ def test_from_a_soft_taint_they_stay_away_while_they_can(talk):
 
 def test_spread_keeps_the_counts_of_domains_within_the_skew(talk):
     rows(talk, "a", "a", "b", "c")
-    terms = Terms(labels=(WEB,), spread=(Spread("zone", WEB),))
+    terms = PlacementSpec(labels=(WEB,), spread=(Spread("zone", WEB),))
     zone = {"n1": "a", "n2": "a", "n3": "b", "n4": "c"}
     went = [zone[node_id] for node_id in nodes(talk, cpu=1000, count=7, terms=terms)]
     for so_far in range(1, 8):
@@ -96,20 +100,20 @@ def test_spread_keeps_the_counts_of_domains_within_the_skew(talk):
 def test_a_hard_spread_waits_and_a_soft_one_does_not(talk):
     rows(talk, "a", "b")
     talk.ask(1000, allocate("b", cpu=8000, constraints=(Constraint("zone", commands.IN, ("b",)),)))
-    hard = Terms(labels=(WEB,), spread=(Spread("zone", WEB),))
+    hard = PlacementSpec(labels=(WEB,), spread=(Spread("zone", WEB),))
     assert nodes(talk, cpu=1000, terms=hard) == ["n1"]
     assert refused(talk, cpu=1000, terms=hard) == ("NO_CAPACITY", "resources")
-    soft = Terms(labels=(WEB,), spread=(Spread("zone", WEB, soft=True),))
+    soft = PlacementSpec(labels=(WEB,), spread=(Spread("zone", WEB, soft=True),))
     assert nodes(talk, cpu=1000, terms=soft) == ["n1"]
 
 
 def test_affinity_follows_a_label_and_its_opposite_flees_it(talk):
     rows(talk, "a", "b", "b")
     in_b = (Constraint("zone", commands.IN, ("b",)),)
-    assert nodes(talk, cpu=1000, constraints=in_b, terms=Terms(labels=(WEB,))) == ["n2"]
-    near = Terms(affinity=(Affinity("zone", WEB),))
+    assert nodes(talk, cpu=1000, constraints=in_b, terms=PlacementSpec(labels=(WEB,))) == ["n2"]
+    near = PlacementSpec(affinity=(Affinity("zone", WEB),))
     assert nodes(talk, cpu=8000, terms=near) == ["n3"]
-    away = Terms(affinity=(Affinity("zone", WEB, anti=True),))
+    away = PlacementSpec(affinity=(Affinity("zone", WEB, anti=True),))
     assert nodes(talk, cpu=1000, terms=away) == ["n1"]
     assert refused(talk, cpu=8000, terms=away) == ("NO_CAPACITY", "resources.cpu")
 
@@ -117,9 +121,10 @@ def test_affinity_follows_a_label_and_its_opposite_flees_it(talk):
 def test_the_first_of_its_own_kind_may_stand_anywhere(talk):
     rows(talk, "a", "b")
     assert (
-        refused(talk, cpu=1000, terms=Terms(affinity=(Affinity("zone", WEB),)))[0] == "NO_CAPACITY"
+        refused(talk, cpu=1000, terms=PlacementSpec(affinity=(Affinity("zone", WEB),)))[0]
+        == "NO_CAPACITY"
     )
-    own = Terms(affinity=(Affinity("zone", ("workflow", "w")),), labels=(WEB,))
+    own = PlacementSpec(affinity=(Affinity("zone", ("workflow", "w")),), labels=(WEB,))
     first = nodes(talk, cpu=5000, terms=own)
     assert len(first) == 1
     assert refused(talk, cpu=5000, terms=own)[0] == "NO_CAPACITY", (
@@ -130,14 +135,14 @@ def test_the_first_of_its_own_kind_may_stand_anywhere(talk):
 
 def test_who_waits_for_a_neighbour_starts_when_it_comes_and_when_the_other_goes(talk):
     rows(talk, "a", "b")
-    near = Terms(affinity=(Affinity("zone", WEB),))
+    near = PlacementSpec(affinity=(Affinity("zone", WEB),))
     waiting = talk.ask(2000, allocate("a", cpu=1000, wait_ms=90_000, terms=near))
-    talk.ask(2001, allocate("b", cpu=1000, terms=Terms(labels=(WEB,))))
+    talk.ask(2001, allocate("b", cpu=1000, terms=PlacementSpec(labels=(WEB,))))
     assert [g.allocation_id for g in talk.happened(Granted)] == [
         waiting.subject + 1,
         waiting.subject,
     ]
-    away = Terms(affinity=(Affinity("", WEB, anti=True), Affinity("zone", WEB, anti=True)))
+    away = PlacementSpec(affinity=(Affinity("", WEB, anti=True), Affinity("zone", WEB, anti=True)))
     in_a = (Constraint("zone", commands.IN, ("a",)),)
     flees = talk.ask(2002, allocate("c", cpu=1000, wait_ms=90_000, constraints=in_a, terms=away))
     live = talk.world.live[waiting.subject + 1].grant
@@ -157,7 +162,7 @@ def zones_of(went):
 )
 def test_twelve_members_over_two_domains_of_ten(talk, layout, counts):
     rows(talk, "a", "a", "b", "b", cpu=5000)
-    terms = Terms(gang_layout=layout, gang_key="zone")
+    terms = PlacementSpec(gang_layout=layout, gang_key="zone")
     zone = {"n1": "a", "n2": "a", "n3": "b", "n4": "b"}
     went = nodes(talk, cpu=1000, count=12, gang=True, terms=terms)
     assert zones_of([zone[node_id] for node_id in went]) == counts
@@ -166,28 +171,28 @@ def test_twelve_members_over_two_domains_of_ten(talk, layout, counts):
 def test_a_packed_gang_takes_the_tightest_domain_that_holds_it(talk):
     rows(talk, "a", "a", "b", "b", "b", cpu=4000)
     talk.ask(1000, allocate("b", cpu=1000, constraints=(Constraint("zone", commands.IN, ("a",)),)))
-    terms = Terms(gang_layout=GANG_PACK, gang_key="zone")
+    terms = PlacementSpec(gang_layout=GANG_PACK, gang_key="zone")
     assert {*nodes(talk, cpu=1000, count=7, gang=True, terms=terms)} == {"n1", "n2"}
 
 
 def test_a_strictly_packed_gang_takes_one_domain_or_none(talk):
     rows(talk, "a", "b", cpu=4000)
-    strict = Terms(gang_layout=GANG_STRICT_PACK)
+    strict = PlacementSpec(gang_layout=GANG_STRICT_PACK)
     assert refused(talk, cpu=1000, count=5, gang=True, terms=strict) == ("NO_CAPACITY", "count")
     assert zones_of(nodes(talk, cpu=1000, count=4, gang=True, terms=strict)) == [4]
 
 
 def test_a_strictly_spread_gang_stands_on_as_many_domains_as_it_has_members(talk):
     rows(talk, "a", "b", "b", cpu=4000)
-    strict = Terms(gang_layout=GANG_STRICT_SPREAD)
+    strict = PlacementSpec(gang_layout=GANG_STRICT_SPREAD)
     assert sorted(nodes(talk, cpu=1000, count=3, gang=True, terms=strict)) == ["n1", "n2", "n3"]
-    by_zone = Terms(gang_layout=GANG_STRICT_SPREAD, gang_key="zone")
+    by_zone = PlacementSpec(gang_layout=GANG_STRICT_SPREAD, gang_key="zone")
     assert refused(talk, cpu=1000, count=3, gang=True, terms=by_zone)[0] == "NO_CAPACITY"
 
 
 def test_an_elastic_gang_starts_with_what_fits_and_not_below_its_least(talk):
     rows(talk, "a", cpu=5000)
-    elastic = Terms(gang_min=3)
+    elastic = PlacementSpec(gang_min=3)
     assert len(nodes(talk, cpu=1000, count=9, gang=True, terms=elastic)) == 5
     waiting = talk.ask(
         2000, allocate("a", cpu=1000, count=9, gang=True, wait_ms=9000, terms=elastic)
@@ -205,20 +210,20 @@ def test_an_elastic_gang_starts_with_what_fits_and_not_below_its_least(talk):
 def test_a_quota_reduces_an_elastic_gang_as_room_does(talk):
     rows(talk, "a", cpu=90_000)
     talk.ask(1000, quota("a", cpu=7500))
-    assert len(nodes(talk, cpu=1000, count=50, gang=True, terms=Terms(gang_min=2))) == 7
+    assert len(nodes(talk, cpu=1000, count=50, gang=True, terms=PlacementSpec(gang_min=2))) == 7
 
 
 def test_a_gang_larger_than_the_fleet_is_refused_at_once(talk):
     rows(talk, "a", "b", cpu=2000)
     ask = {"cpu": 1000, "count": 5, "gang": True, "wait_ms": 9000}
     assert refused(talk, **ask) == ("UNSATISFIABLE", "count")
-    assert refused(talk, **ask, terms=Terms(gang_min=5)) == ("UNSATISFIABLE", "count")
+    assert refused(talk, **ask, terms=PlacementSpec(gang_min=5)) == ("UNSATISFIABLE", "count")
 
 
 # -- alternatives ------------------------------------------------------------------------------------
 
 
-TWO_T4 = Terms(alternatives=(Alternative((("cpu", 500), ("gpu", 2000)), ("T4",)),))
+TWO_T4 = PlacementSpec(alternatives=(Alternative((("cpu", 500), ("gpu", 2000)), ("T4",)),))
 
 
 def test_an_alternative_is_taken_when_the_first_demand_cannot_start(talk):
@@ -254,9 +259,11 @@ def test_only_when_no_alternative_could_ever_be_served_is_it_refused_for_good(ta
 
 def test_an_explanation_names_the_rule_that_nodes_fell_to_and_proves_it(talk):
     rows(talk, "a", "b")
-    assert nodes(talk, cpu=1000, terms=Terms(labels=(WEB,))) == ["n1"]
+    assert nodes(talk, cpu=1000, terms=PlacementSpec(labels=(WEB,))) == ["n1"]
     talk.ask(1000, commands.Cordon("n2"))
-    away = allocate("a", cpu=1000, terms=Terms(affinity=(Affinity("zone", WEB, anti=True),)))
+    away = allocate(
+        "a", cpu=1000, terms=PlacementSpec(affinity=(Affinity("zone", WEB, anti=True),))
+    )
     told = explain(talk.state, away)
     assert dict(told.filtered) == {
         "state": 1,
@@ -269,7 +276,7 @@ def test_an_explanation_names_the_rule_that_nodes_fell_to_and_proves_it(talk):
         ("NODE_STATE", ""),
         ("ANTI_AFFINITY", "zone"),
     ]
-    proof = certify(talk.state, as_queued(talk.state, away, Origin()))
+    proof = find_blocker_sets(talk.state, to_queued(talk.state, away, Origin()))
     assert [[(b.code, b.subject) for b in each] for each in proof.sets] == [
         [("NODE_STATE", ""), ("ANTI_AFFINITY", "zone")]
     ]
@@ -278,39 +285,41 @@ def test_an_explanation_names_the_rule_that_nodes_fell_to_and_proves_it(talk):
 @pytest.mark.parametrize(
     "terms",
     [
-        Terms(labels=(WEB,), spread=(Spread("zone", WEB),)),
-        Terms(affinity=(Affinity("zone", WEB),)),
+        PlacementSpec(labels=(WEB,), spread=(Spread("zone", WEB),)),
+        PlacementSpec(affinity=(Affinity("zone", WEB),)),
     ],
     ids=["spread", "near"],
 )
 def test_an_attribute_that_no_node_has_is_named_and_to_be_given(talk, terms):
     talk.ask(1000, node("n1", cpu=4000))
-    assert talk.ask(1000, allocate("b", cpu=1000, terms=Terms(labels=(WEB,)))).token
+    assert talk.ask(1000, allocate("b", cpu=1000, terms=PlacementSpec(labels=(WEB,)))).token
     request = allocate("a", cpu=1000, terms=terms)
     told = explain(talk.state, request)
     assert [(b.code, b.subject) for b in told.blockers] == [("NO_ATTRIBUTE", "zone")]
     assert (told.verdict, told.never) == (NEVER_FITS, Rejection("NO_CAPACITY", "terms", "zone"))
-    proof = certify(talk.state, as_queued(talk.state, request, Origin()))
+    proof = find_blocker_sets(talk.state, to_queued(talk.state, request, Origin()))
     assert [[b.code for b in each] for each in proof.sets] == [["NO_ATTRIBUTE"]]
     assert proof.changes == (Change("ATTRIBUTE", "zone", "", 1),)
-    rejection = as_told(talk.state, Asked(request, Origin()), talk.ask(1000, request).rejection)
+    rejection = add_rejection_details(
+        talk.state, CommandEnvelope(request, Origin()), talk.ask(1000, request).rejection
+    )
     assert (rejection.code, rejection.field, rejection.subject) == ("NO_CAPACITY", "terms", "zone")
-    assert "wait" not in remedy_of(rejection, may_wait=True)
+    assert "wait" not in suggest_remedy(rejection, may_wait=True)
     talk.ask(1000, node("n1", cpu=4000, attributes=(("zone", "a"),)))
     assert talk.ask(1000, request).token
 
 
 def test_who_must_be_near_to_nobody_is_helped_by_no_change_of_the_fleet(talk):
     rows(talk, "a")
-    request = allocate("a", cpu=1000, terms=Terms(affinity=(Affinity("zone", WEB),)))
-    proof = certify(talk.state, as_queued(talk.state, request, Origin()))
+    request = allocate("a", cpu=1000, terms=PlacementSpec(affinity=(Affinity("zone", WEB),)))
+    proof = find_blocker_sets(talk.state, to_queued(talk.state, request, Origin()))
     assert [[b.code for b in each] for each in proof.sets] == [["AFFINITY"]]
     assert proof.changes == ()
 
 
 def test_taints_and_pools_are_filters_of_their_own(talk):
     talk.ask(1000, node("n1", cpu=1000, taints=(("x", ""),)))
-    told = explain(talk.state, allocate("a", cpu=500, terms=Terms(pool="p")))
+    told = explain(talk.state, allocate("a", cpu=500, terms=PlacementSpec(pool="p")))
     assert told.verdict == NEVER_FITS
     assert [(b.code, b.subject) for b in told.blockers] == [("POOL", "p"), ("TAINT", "")]
     told = explain(talk.state, allocate("a", cpu=500))
@@ -319,16 +328,18 @@ def test_taints_and_pools_are_filters_of_their_own(talk):
 
 def test_a_strict_gang_is_told_how_many_of_it_would_fit(talk):
     rows(talk, "a", "b", cpu=4000)
-    gang = allocate("a", cpu=1000, count=6, gang=True, terms=Terms(gang_layout=GANG_STRICT_PACK))
-    proof = certify(talk.state, as_queued(talk.state, gang, Origin()))
-    assert [(b.subject, b.asked, b.available) for each in proof.sets for b in each] == [
+    gang = allocate(
+        "a", cpu=1000, count=6, gang=True, terms=PlacementSpec(gang_layout=GANG_STRICT_PACK)
+    )
+    proof = find_blocker_sets(talk.state, to_queued(talk.state, gang, Origin()))
+    assert [(b.subject, b.requested, b.available) for each in proof.sets for b in each] == [
         ("count", 6, 4)
     ]
 
 
 def test_members_of_a_gang_keep_away_from_each_other_too(talk):
     rows(talk, "a", "a", "b")
-    alone = Terms(labels=(WEB,), affinity=(Affinity("zone", WEB, anti=True),))
+    alone = PlacementSpec(labels=(WEB,), affinity=(Affinity("zone", WEB, anti=True),))
     assert sorted(nodes(talk, cpu=1000, count=2, gang=True, terms=alone)) == ["n1", "n3"]
     talk.ask(2000, commands.Release(1, 1, "a"), commands.Release(2, 2, "a"))
     assert refused(talk, cpu=1000, count=3, gang=True, terms=alone)[0] == "NO_CAPACITY"
@@ -337,7 +348,7 @@ def test_members_of_a_gang_keep_away_from_each_other_too(talk):
 def test_who_keeps_away_does_not_keep_others_away(talk):
     """Anti-affinity binds the one that asks for it, when it is placed: unlike in Kubernetes it is not symmetric."""
     rows(talk, "a")
-    lone = Terms(affinity=(Affinity("zone", WEB, anti=True),))
+    lone = PlacementSpec(affinity=(Affinity("zone", WEB, anti=True),))
     assert nodes(talk, cpu=1000, terms=lone) == ["n1"]
-    assert nodes(talk, cpu=1000, terms=Terms(labels=(WEB,))) == ["n1"]
+    assert nodes(talk, cpu=1000, terms=PlacementSpec(labels=(WEB,))) == ["n1"]
     assert refused(talk, cpu=1000, terms=lone)[0] == "NO_CAPACITY"

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from raftalloc.core.invariants import check
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Asked, Command, Entry
+from raftalloc.core.model.commands import Command, CommandEnvelope, Entry
 from raftalloc.core.model.events import Granted, WeightsSet
 from raftalloc.core.model.quantities import AMOUNT_MAX
 from raftalloc.core.state.matrix import WEIGHT_UNIT
@@ -76,7 +76,7 @@ def test_scores_are_exact_at_every_size(before, after):
     again = [node(f"n{row}", **capacity) for row, capacity in enumerate(after)]
     blocks: list[list[Command]] = [[*first], [*fill], [*again]]
     for index, block in enumerate(blocks, 1):
-        apply(state, Entry(1000, "r1", tuple(map(Asked, block))), index)
+        apply(state, Entry(1000, "r1", tuple(map(CommandEnvelope, block))), index)
         assert check(state) == []
     assert (state.fleet.matrix.score >= 0).all()
 

@@ -6,26 +6,26 @@ from itertools import combinations
 
 import pytest
 
-from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import (
     HIGH,
     LOW,
     MEDIUM,
     Allocate,
-    Asked,
     Command,
+    CommandEnvelope,
     Entry,
     Origin,
     RegisterNode,
     SetQueue,
 )
-from raftalloc.core.placement.demand import Ask
+from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import choose_devices
-from raftalloc.core.placement.free_capacity import Room
-from raftalloc.core.preemption.priority import find
-from raftalloc.core.preemption.victims import EXACT_MAX, Search
-from raftalloc.core.scheduler.feasibility import ask_of
+from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.preemption.priority import find_plan
+from raftalloc.core.preemption.victims import EXACT_MAX, VictimSearch
+from raftalloc.core.scheduler.feasibility import compile_request
 from raftalloc.core.state.root import State
 from tests.core.support.choices import Dice, SeededDice
 
@@ -41,24 +41,24 @@ def crowded(dice: Dice) -> State:
     state = State.genesis()
     nodes = []
     for at in range(NODES):
-        gpus = dice.pick([0, 2, 4])
+        gpus = dice.choice([0, 2, 4])
         capacity = (("cpu", 8000), ("gpu", 1000 * gpus), ("memory", 8192))
         kept = tuple(pair for pair in capacity if pair[1])
         nodes.append(RegisterNode(f"n{at}", False, kept, ("T4",) * gpus, static=True))
-    apply(state, Entry(1, "test", tuple(map(Asked, nodes))), 1)
-    for at in range(dice.pick([20, 60, 150])):
-        demand = {"cpu": dice.pick([200, 500, 1000, 2000])}
-        if dice.pick((False, True)):
-            demand["memory"] = dice.pick([128, 512, 1024])
-        if dice.pick((False, True)):
-            demand["gpu"] = dice.pick([300, 500, 1000])
-        small = asks(dice.pick([LOW, MEDIUM]), **demand)
-        apply(state, Entry(1 + at // 4, "test", (Asked(small),)), state.index + 1)
+    apply(state, Entry(1, "test", tuple(map(CommandEnvelope, nodes))), 1)
+    for at in range(dice.choice([20, 60, 150])):
+        demand = {"cpu": dice.choice([200, 500, 1000, 2000])}
+        if dice.choice((False, True)):
+            demand["memory"] = dice.choice([128, 512, 1024])
+        if dice.choice((False, True)):
+            demand["gpu"] = dice.choice([300, 500, 1000])
+        small = asks(dice.choice([LOW, MEDIUM]), **demand)
+        apply(state, Entry(1 + at // 4, "test", (CommandEnvelope(small),)), state.index + 1)
     return state
 
 
 def by_node(state: State) -> dict[int, list[int]]:
-    leases = state.leases
+    leases = state.allocations
     rows: dict[int, list[int]] = {}
     for row in leases.rows.values():
         rows.setdefault(leases.get(row, "node"), []).append(row)
@@ -73,27 +73,27 @@ def by_node(state: State) -> dict[int, list[int]]:
     return dict(sorted(rows.items()))
 
 
-def fits(state: State, ask: Ask, node: int, victims: tuple[int, ...]) -> bool:
+def fits(state: State, ask: Demand, node: int, victims: tuple[int, ...]) -> bool:
     free, devices = state.fleet.matrix.free[node].copy(), state.fleet.device_free[node].copy()
     for row in victims:
-        for kind, amount, _ in state.leases.parts(row):
+        for kind, amount, _ in state.allocations.parts(row):
             free[kind] += amount
-        for device in state.leases.devices(row):
-            devices[device] += state.leases.get(row, "device_amount")
+        for device in state.allocations.devices(row):
+            devices[device] += state.allocations.get(row, "device_amount")
     enough = all(free[column] >= amount for column, amount in ask.node_parts)
     models = state.fleet.model_mask(ask.models)[node]
     return enough and (not ask.gpu or choose_devices(devices, models, ask.gpu) is not None)
 
 
 def cost(state: State, node: int, victims: tuple[int, ...]) -> tuple[int, ...]:
-    priorities = [state.leases.get(row, "priority") for row in victims]
+    priorities = [state.allocations.get(row, "priority") for row in victims]
     highest = max(priorities)
-    of_highest = [row for row in victims if state.leases.get(row, "priority") == highest]
-    latest = min(state.leases.get(row, "granted_ms") for row in of_highest)
+    of_highest = [row for row in victims if state.allocations.get(row, "priority") == highest]
+    latest = min(state.allocations.get(row, "granted_ms") for row in of_highest)
     return highest, len(victims), sum(priorities), -latest, state.fleet.serials[node]
 
 
-def least(state: State, ask: Ask, node: int, rows: list[int]) -> tuple[int, ...] | None:
+def least(state: State, ask: Demand, node: int, rows: list[int]) -> tuple[int, ...] | None:
     if not fits(state, ask, node, tuple(rows)):
         return None
     if len(rows) <= EXACT_MAX:
@@ -119,40 +119,40 @@ def test_the_sets_that_are_found_are_those_of_plain_loops(seed: int):
     dice = SeededDice(seed)
     state = crowded(dice)
     for _ in range(4):
-        demand = {"cpu": dice.pick([500, 2000, 5000, 7000])}
-        if dice.pick((False, True)):
-            demand["gpu"] = dice.pick([400, 1000, 2000])
-        if dice.pick((False, True)):
-            demand["memory"] = dice.pick([1024, 4096])
-        queued = as_queued(state, asks(HIGH, **demand), Origin("local"))
-        ask, offered = ask_of(state, queued), by_node(state)
-        assert isinstance(ask, Ask)
+        demand = {"cpu": dice.choice([500, 2000, 5000, 7000])}
+        if dice.choice((False, True)):
+            demand["gpu"] = dice.choice([400, 1000, 2000])
+        if dice.choice((False, True)):
+            demand["memory"] = dice.choice([1024, 4096])
+        queued = to_queued(state, asks(HIGH, **demand), Origin("local"))
+        ask, offered = compile_request(state, queued), by_node(state)
+        assert isinstance(ask, Demand)
         found = {node: least(state, ask, node, rows) for node, rows in offered.items()}
         for node, victims in found.items():
-            alone = Search(state, Room(state), ask).best({node: offered[node]})
+            alone = VictimSearch(state, FreeCapacity(state), ask).best({node: offered[node]})
             assert (alone and alone.victims) == victims
         costs = {node: cost(state, node, v) for node, v in found.items() if v is not None}
-        best = Search(state, Room(state), ask).best(offered)
+        best = VictimSearch(state, FreeCapacity(state), ask).best(offered)
         assert (best and best.cost) == min(costs.values(), default=None)
 
 
 def test_for_each_further_member_of_a_gang_one_node_is_searched_again(monkeypatch):
-    searches: list[Search] = []
-    begin = Search.__init__
+    searches: list[VictimSearch] = []
+    begin = VictimSearch.__init__
 
     def counted(search, *given):
         begin(search, *given)
         searches.append(search)
 
-    monkeypatch.setattr(Search, "__init__", counted)
+    monkeypatch.setattr(VictimSearch, "__init__", counted)
     state = State.genesis()
     commands: list[Command] = [SetQueue(per_hour=0)]
     commands += [RegisterNode(f"n{at}", False, (("cpu", 8000),), static=True) for at in range(30)]
     commands += [asks(LOW, cpu=1000)] * 240
-    apply(state, Entry(1, "test", tuple(map(Asked, commands))), 1)
+    apply(state, Entry(1, "test", tuple(map(CommandEnvelope, commands))), 1)
     apply(state, Entry(3_600_000, "test", ()), 2)
     gang = Allocate("a", "t", "", HIGH, (("cpu", 3000),), count=8, gang=True)
-    plan = find(state, as_queued(state, gang, Origin("local")))
+    plan = find_plan(state, to_queued(state, gang, Origin("local")))
     assert plan is not None
     assert len(plan.victims) == 8 * 3
     assert [search.searched for search in searches] == [30 + 7]

@@ -11,13 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftalloc.core.codec.entries import decode_entry
-from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Allocate, Constraint, Origin
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
-from raftalloc.core.model.records import DONE, GRANTED, Blocker, Certificate, Change
-from raftalloc.core.query.blockers import certify
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
+from raftalloc.core.model.records import DONE, GRANTED, Blocker, BlockerSets, Change
+from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.state.root import State
 from tests.core.oracle.blockers import verify
 from tests.core.oracle.quota_remedies import raised
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 EAST = (Constraint("zone", commands.IN, ("east",)),)
 
 
-def proof(state: State, request: Allocate) -> Certificate:
-    return certify(state, as_queued(state, request, Origin()))
+def proof(state: State, request: Allocate) -> BlockerSets:
+    return find_blocker_sets(state, to_queued(state, request, Origin()))
 
 
 @pytest.fixture
@@ -47,8 +47,8 @@ def talk() -> Talk:
 
 def test_what_fits_needs_no_proof(talk: Talk):
     request = allocate("a", cpu=1000)
-    assert proof(talk.state, request) == Certificate((), ())
-    assert verify(talk.state, request, Certificate((), ())) == []
+    assert proof(talk.state, request) == BlockerSets((), ())
+    assert verify(talk.state, request, BlockerSets((), ())) == []
 
 
 def test_the_fewest_filters_that_every_node_falls_to_and_what_is_short_on_the_nearest(talk: Talk):
@@ -90,14 +90,14 @@ def test_every_quota_and_provider_is_a_set_of_its_own(talk: Talk):
 
 def allowed(talk: Talk) -> Allocate:
     """A request that several rules of several nodes forbid; of `team` both a limit and what it may borrow."""
-    org = Allowance(nominal=(("cpu", 1000),), borrowing=(("cpu", 500),))
-    team = Allowance(
+    org = QuotaSpec(nominal=(("cpu", 1000),), borrowing=(("cpu", 500),))
+    team = QuotaSpec(
         borrowing=(("cpu", 300),), agent_limits=(("cpu", 1200),), agent_allocations_max=0
     )
     tree = (
         QuotaNode("org", "root", allowance=org),
         QuotaNode("team", "org", limits=(("cpu", 1100),), allowance=team),
-        QuotaNode("a", "team", allowance=Allowance(allocations_max=0)),
+        QuotaNode("a", "team", allowance=QuotaSpec(allocations_max=0)),
     )
     assert talk.ask(1002, commands.ApplyQuotas(tree)).status == DONE
     return allocate("a", cpu=2000)
@@ -126,7 +126,7 @@ def test_who_raises_just_what_is_proposed_has_it_started(talk: Talk):
 
 
 def test_root_borrows_from_nobody_and_has_its_own_raised(talk: Talk):
-    closed = QuotaNode("root", "", allowance=Allowance(nominal=(("cpu", 9500),)))
+    closed = QuotaNode("root", "", allowance=QuotaSpec(nominal=(("cpu", 9500),)))
     assert talk.ask(1002, commands.ApplyQuotas((closed,))).status == DONE
     request = allocate("a", cpu=2000)
     (change,) = proof(talk.state, request).changes
@@ -275,7 +275,7 @@ def test_the_verifier_believes_every_certificate(
     state = State.genesis()
     for index, entry in enumerate(entries[: max(1, len(entries) * share // 100)], 1):
         apply(state, decode_entry(entry), index)
-    if state.reservations.any_booked():
+    if state.reservations.any_upcoming():
         return  # a proof in time is tested above
     amounts = (("api_quota", calls), ("cpu", cpu), ("memory", memory))
     demand = tuple((kind, amount) for kind, amount in amounts if amount)
@@ -289,17 +289,17 @@ def test_the_verifier_believes_every_certificate(
 @pytest.mark.parametrize(
     "lie",
     [
-        Certificate((), ()),
-        Certificate(((Blocker("NO_CAPACITY", "", "cpu", 3000, 2000),),), ()),
-        Certificate(
+        BlockerSets((), ()),
+        BlockerSets(((Blocker("NO_CAPACITY", "", "cpu", 3000, 2000),),), ()),
+        BlockerSets(
             ((Blocker("NODE_STATE", "", "", 1, 2), Blocker("NO_CAPACITY", "", "cpu", 3000, 2000)),),
             (Change("FREE", "large", "cpu", 999),),
         ),
-        Certificate(
+        BlockerSets(
             ((Blocker("NODE_STATE", "", "", 1, 2), Blocker("NO_CAPACITY", "", "cpu", 3000, 2000)),),
             (Change("FREE", "large", "cpu", 1001),),
         ),
-        Certificate(
+        BlockerSets(
             (
                 (
                     Blocker("NODE_STATE", "", "", 1, 2),
@@ -310,5 +310,5 @@ def test_the_verifier_believes_every_certificate(
         ),
     ],
 )
-def test_the_verifier_believes_no_lie(talk: Talk, lie: Certificate):
+def test_the_verifier_believes_no_lie(talk: Talk, lie: BlockerSets):
     assert verify(talk.state, allocate("a", cpu=3000), lie)

@@ -8,7 +8,7 @@ from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Constraint
 from raftalloc.core.model.quantities import AMOUNT_MAX
 from raftalloc.core.model.records import FITS_NOW, MUST_WAIT, NEVER_FITS, Blocker
-from raftalloc.core.query.explain import explain, explain_waiting
+from raftalloc.core.query.explain import explain, explain_pending
 from tests.core.support.commands import Talk, allocate, node, provider, quota, reserve, there
 
 EAST = (Constraint("zone", commands.IN, ("east",)),)
@@ -109,16 +109,16 @@ def test_numbers_stay_within_int64(talk):
     talk.ask(1001, quota("a", cpu=AMOUNT_MAX))
     told = explain(talk.state, allocate("a", cpu=AMOUNT_MAX, count=10_000, gang=True))
     assert told.verdict == NEVER_FITS
-    assert all(max(b.asked, b.available) < 1 << 63 for b in told.blockers)
+    assert all(max(b.requested, b.available) < 1 << 63 for b in told.blockers)
 
 
 def test_what_waits_has_a_position_and_what_does_not_has_no_explanation(talk):
     talk.ask(1001, allocate("a", cpu=3000, wait_ms=9000, priority=commands.LOW))
     talk.ask(1001, allocate("b", cpu=3000, wait_ms=9000, priority=commands.HIGH))
-    assert there(explain_waiting(talk.state, 2)).position == 2
-    assert there(explain_waiting(talk.state, 3)).position == 1
-    assert explain_waiting(talk.state, 1) is None
-    assert explain_waiting(talk.state, 99) is None
+    assert there(explain_pending(talk.state, 2)).position == 2
+    assert there(explain_pending(talk.state, 3)).position == 1
+    assert explain_pending(talk.state, 1) is None
+    assert explain_pending(talk.state, 99) is None
 
 
 def test_a_draw_is_explained_by_its_window_alone(talk):

@@ -8,7 +8,7 @@ from raftalloc.core.model import commands, rejections
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.records import FITS_NOW, Blocker, Change
 from raftalloc.core.model.rejections import Rejection
-from raftalloc.core.query.explain_migration import MoveExplained, explain_move
+from raftalloc.core.query.explain_migration import MigrationExplanation, explain_move
 from tests.core.oracle.blockers import Move, verify
 from tests.core.support.commands import (
     Talk,
@@ -35,7 +35,7 @@ def talk() -> Talk:
     return talk
 
 
-def explained(talk: Talk, to: str = "") -> MoveExplained:
+def explained(talk: Talk, to: str = "") -> MigrationExplanation:
     return there(explain_move(talk.state, 2, "first", to))
 
 
@@ -47,11 +47,11 @@ def test_where_nothing_else_has_room_the_node_that_is_left_is_named(talk: Talk):
     assert code_of(talk.ask(1003, commands.Migrate(2))) == rejections.NO_CAPACITY
     found = explained(talk)
     assert found.explanation.verdict != FITS_NOW
-    assert found.certificate.sets == (
+    assert found.blocker_sets.sets == (
         (Blocker("ELSEWHERE", "first", "", 1, 2), Blocker("NO_CAPACITY", "", "cpu", 3000, 2000)),
     )
-    assert found.certificate.changes == (Change("FREE", "full", "cpu", 1000),)
-    assert verify(talk.state, asked(), found.certificate, Move("first")) == []
+    assert found.blocker_sets.changes == (Change("FREE", "full", "cpu", 1000),)
+    assert verify(talk.state, asked(), found.blocker_sets, Move("first")) == []
     assert dict(found.explanation.filtered)["elsewhere"] == 1
 
 
@@ -64,9 +64,9 @@ def test_the_least_change_lets_it_move(talk: Talk):
 
 def test_a_node_that_is_named_alone_counts(talk: Talk):
     found = explained(talk, "small")
-    assert verify(talk.state, asked(), found.certificate, Move("first", "small")) == []
-    assert found.certificate.changes == (Change("GROW", "small", "cpu", 1000),)
-    codes = sorted(each.code for blockers in found.certificate.sets for each in blockers)
+    assert verify(talk.state, asked(), found.blocker_sets, Move("first", "small")) == []
+    assert found.blocker_sets.changes == (Change("GROW", "small", "cpu", 1000),)
+    codes = sorted(each.code for blockers in found.blocker_sets.sets for each in blockers)
     assert codes == ["ELSEWHERE", "NO_CAPACITY"]
 
 
@@ -74,11 +74,11 @@ def test_a_quota_that_has_no_room_for_both_is_proven(talk: Talk):
     talk.ask(1003, node("full", cpu=20_000, memory=8192), quota("a", cpu=5000))
     assert code_of(talk.ask(1004, commands.Migrate(2))) == rejections.QUOTA_EXCEEDED
     found = explained(talk)
-    assert found.certificate.sets == (
+    assert found.blocker_sets.sets == (
         (Blocker("QUOTA_EXCEEDED", "a", "cpu", 3000, 2000, rule="limit"),),
     )
-    assert found.certificate.changes == (Change("RAISE_QUOTA", "a", "cpu", 1000, rule="limit"),)
-    assert verify(talk.state, asked(), found.certificate, Move("first")) == []
+    assert found.blocker_sets.changes == (Change("RAISE_QUOTA", "a", "cpu", 1000, rule="limit"),)
+    assert verify(talk.state, asked(), found.blocker_sets, Move("first")) == []
 
 
 @pytest.mark.parametrize(
@@ -94,8 +94,8 @@ def test_a_node_that_rules_it_out_is_the_one_reason(talk: Talk, to, code, change
     refused = talk.ask(1004, commands.Migrate(2, to)).rejection
     assert isinstance(refused, Rejection)
     found = explained(talk, to)
-    assert found.certificate.sets == ((Blocker(code, refused.subject, "", 1, 0),),)
-    assert found.certificate.changes == changes
+    assert found.blocker_sets.sets == ((Blocker(code, refused.subject, "", 1, 0),),)
+    assert found.blocker_sets.changes == changes
 
 
 def test_an_allocation_that_cannot_be_moved_is_the_one_reason():
@@ -106,5 +106,5 @@ def test_an_allocation_that_cannot_be_moved_is_the_one_reason():
     refused = talk.ask(1002, commands.Migrate(2)).rejection
     assert isinstance(refused, Rejection)
     found = there(explain_move(talk.state, 2, "n1"))
-    assert found.certificate.sets == ((Blocker(refused.code, "2", "", 1, 0),),)
+    assert found.blocker_sets.sets == ((Blocker(refused.code, "2", "", 1, 0),),)
     assert explain_move(talk.state, 99, "n1") is None

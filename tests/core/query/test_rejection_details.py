@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.core.model.commands import (
-    Asked,
     Cancel,
     CancelReservation,
     Command,
+    CommandEnvelope,
     Origin,
     Release,
     Renew,
 )
-from raftalloc.core.model.rejections import describe, remedy_of
-from raftalloc.core.query.rejection_details import as_told
+from raftalloc.core.model.rejections import describe, suggest_remedy
+from raftalloc.core.query.rejection_details import add_rejection_details
 from tests.core.support.commands import Talk, allocate, node, reserve, there
 
 ALICE, BOB = Origin("alice"), Origin("bob")
@@ -37,14 +37,14 @@ def test_who_asks_for_what_another_principal_holds_is_told_whose_it_is(
     refused = there(talk.ask(1000, command, origin=BOB).rejection)
     assert refused.code == "WRONG_OWNER"
     assert "alice" not in describe(refused), "the log has it as ever"
-    told = as_told(talk.state, Asked(command, BOB), refused)
+    told = add_rejection_details(talk.state, CommandEnvelope(command, BOB), refused)
     assert (told.code, told.field, told.subject) == ("WRONG_OWNER", "principal", "alice")
     assert "alice" in describe(told)
-    assert "certificate" in remedy_of(told)
+    assert "certificate" in suggest_remedy(told)
 
 
 def test_of_ones_own_it_is_the_agent_that_is_another(talk: Talk):
     command = Renew(1, 1, "b")
     refused = there(talk.ask(1000, command, origin=ALICE).rejection)
-    assert as_told(talk.state, Asked(command, ALICE), refused) == refused
+    assert add_rejection_details(talk.state, CommandEnvelope(command, ALICE), refused) == refused
     assert (refused.code, refused.field) == ("WRONG_OWNER", "agent_id")

@@ -68,28 +68,28 @@ def test_what_ran_on_providers_alone_is_on_no_node(talk):
 
 
 def test_waiting_requests_come_by_id_with_their_place_in_the_queue(talk):
-    found = views.waiting_requests(talk.state)
+    found = views.pending_requests(talk.state)
     assert [(w.request_id, w.position) for w in found] == [
         (11, 2), (12, 3), (13, 4), (14, 5), (15, 6), (16, 1),
     ]  # fmt: skip
-    page = views.waiting_requests(talk.state, after=12, limit=2)
+    page = views.pending_requests(talk.state, after=12, limit=2)
     assert [w.request_id for w in page] == [13, 14]
-    assert [w.request_id for w in views.waiting_requests(talk.state, agent_id="agent_1")] == [
+    assert [w.request_id for w in views.pending_requests(talk.state, agent_id="agent_1")] == [
         12,
         14,
         16,
     ]
-    assert views.waiting_requests(talk.state, workflow_id="x") == []
+    assert views.pending_requests(talk.state, workflow_id="x") == []
 
 
 def test_what_is_not_there_is_none(talk):
     state = talk.state
     assert views.allocation(state, 11) is None
-    assert views.waiting(state, 1) is None
+    assert views.pending_request(state, 1) is None
     assert views.node(state, "n9") is None
     assert views.quota(state, "x") is None
     assert views.reservation(state, 1) is None
-    assert views.ended(state, 1) is None
+    assert views.tombstone(state, 1) is None
 
 
 def test_nodes_come_by_registration_behind_the_one_named(talk):
@@ -137,9 +137,9 @@ def test_reservations_by_id_and_workflow():
 
 def test_ended_ids_are_remembered_with_their_reason(talk):
     talk.ask(1002, commands.Release(1, 1, "agent_0"))
-    assert views.ended(talk.state, 1) == EndedRecord(1, "RELEASED", 1002)
+    assert views.tombstone(talk.state, 1) == EndedRecord(1, "RELEASED", 1002)
     talk.ask(1003, commands.Cancel(12, "agent_1"))
-    assert views.ended(talk.state, 12) == EndedRecord(12, "CANCELLED", 1003)
+    assert views.tombstone(talk.state, 12) == EndedRecord(12, "CANCELLED", 1003)
 
 
 def test_utilization_counts_rows_that_are_ready_as_available(talk):

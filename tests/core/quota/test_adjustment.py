@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftalloc.client.model.adjustments import adjustment_of
+from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.core.codec import entries
 from raftalloc.core.machine import next_due_ms
 from raftalloc.core.model.adjustments import (
@@ -12,15 +12,15 @@ from raftalloc.core.model.adjustments import (
     Adjustment,
     AdjustmentEnded,
     QuotaAdjusted,
-    adjusted,
+    apply_adjustments,
 )
 from raftalloc.core.model.commands import ApplyQuotas, Cancel, DeleteQuota, Release, SetQuota, Tick
 from raftalloc.core.model.events import QuotaSet
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import Quota
 from raftalloc.core.query import views
-from raftalloc.core.query.explain import explain_waiting
+from raftalloc.core.query.explain import explain_pending
 from raftalloc.core.quota import adjustment
 from raftalloc.server.convert import quotas
 from tests.core.support.adjustment_walk import adjust
@@ -34,12 +34,12 @@ BUSY = "waits>5s: limit+50%, for=20s"
 
 def rules(**texts: str) -> tuple[Adjustment, ...]:
     """As people write them."""
-    messages = [adjustment_of(name, text, field=name) for name, text in texts.items()]
-    return quotas.adjustments("adjustments", messages)
+    messages = [parse_adjustment(name, text, field=name) for name, text in texts.items()]
+    return quotas.parse_adjustments("adjustments", messages)
 
 
 def team(limits: Vector = CPU, *, parent: str = "root", **texts: str) -> ApplyQuotas:
-    allowance = Allowance(
+    allowance = QuotaSpec(
         nominal=(("cpu", 2000), ("gpu", 0)), borrowing=(("cpu", 8000),), adjustments=rules(**texts)
     )
     return ApplyQuotas((QuotaNode("team", parent, limits, allowance=allowance),))
@@ -84,10 +84,10 @@ def test_who_asks_why_a_request_waits_hears_of_the_rule(talk):
     talk.ask(0, team(busy="waits>5s: limit+100%, for=20s", idle="fleet<1%: limit-50%"))
     talk.ask(0, allocate("team", cpu=4000))
     waits = let_wait(talk, 1000), let_wait(talk, 2000)
-    ((quota, rule),) = there(explain_waiting(talk.state, waits[0])).rules
+    ((quota, rule),) = there(explain_pending(talk.state, waits[0])).rules
     assert (quota, rule.name, rule.steps, rule.due_ms) == ("team", "busy", 0, 6000)
     talk.ask(6000, Tick())
-    ((_, rule),) = there(explain_waiting(talk.state, waits[1])).rules
+    ((_, rule),) = there(explain_pending(talk.state, waits[1])).rules
     assert (rule.steps, rule.until_ms, rule.due_ms) == (1, 26_000, 26_000)
 
 
@@ -95,9 +95,9 @@ def test_nothing_is_due_where_another_condition_does_not_hold(talk):
     talk.ask(0, team(busy="waits>5s, fleet<40%: limit+50%, for=20s"))
     held = talk.ask(0, allocate("team", cpu=4000))
     waits = let_wait(talk, 0)
-    assert adjustment.next_ms(talk.state) == 0
+    assert adjustment.next_due_ms(talk.state) == 0
     talk.ask(9000, Release(held.subject, held.token, "team"))
-    assert talk.state.waiting_count() == 0, "it started"
+    assert talk.state.pending_count() == 0, "it started"
     assert talk.happened(QuotaAdjusted) == []
     talk.ask(9000, Cancel(waits, "team"))
 
@@ -140,14 +140,14 @@ def test_it_changes_what_holds_and_nothing_that_was_set(talk, change):
     talk.ask(1000, team(rule=f"fleet<100%: {change}, for=10s, cooldown=1h"))
     quota, lending = of_team(talk), talk.state.quotas.lending
     row, cpu = talk.state.quotas.row("team"), talk.state.kinds.column("cpu")
-    assert (dict(quota.limits_now), quota.weight_now) == (limits, weight)
+    assert (dict(quota.effective_limits), quota.effective_weight) == (limits, weight)
     assert (lending.nominal[row, cpu], lending.borrowing[row, cpu]) == (nominal, borrowing)
     assert (quota.limits, quota.weight) == (before.limits, before.weight)
     talk.ask(11_000, Tick())
     (ended,) = talk.happened(AdjustmentEnded)
     assert ended.before != ended.after
     after = of_team(talk)
-    assert (after.limits_now, after.weight_now) == (before.limits, before.weight)
+    assert (after.effective_limits, after.effective_weight) == (before.limits, before.weight)
     assert (lending.nominal[row, cpu], lending.borrowing[row, cpu]) == (2000, 8000)
 
 
@@ -168,7 +168,7 @@ def test_it_takes_steps_while_it_is_needed_up_to_its_bound_and_gives_all_of_them
     talk.ask(60_000, Cancel(waits, "team"))
     assert next_due_ms(talk.state) == 115_000, "a minute after it was last needed"
     talk.ask(115_000, Tick())
-    assert of_team(talk).limits_now == CPU
+    assert of_team(talk).effective_limits == CPU
 
 
 def test_it_takes_so_many_steps_and_then_lasts(talk, monkeypatch):
@@ -177,33 +177,35 @@ def test_it_takes_so_many_steps_and_then_lasts(talk, monkeypatch):
     for at_ms, steps, limit in ((10_001, 2, 6000), (20_001, 2, 6000), (30_001, 2, 6000)):
         talk.ask(at_ms, Tick())
         assert [event.steps for event in talk.happened(QuotaAdjusted)] == [steps]
-        assert dict(of_team(talk).limits_now) == {"cpu": limit}
+        assert dict(of_team(talk).effective_limits) == {"cpu": limit}
 
 
 def test_what_an_administrator_sets_meanwhile_is_what_it_comes_back_to(talk):
     talk.ask(1, team(rule="fleet<100%: limit+50%, for=10s, cooldown=1h"))
     talk.ask(1000, SetQuota("team", "root", (("cpu", 8000),), 3000))
-    assert dict(of_team(talk).limits_now) == {"cpu": 12_000}
+    assert dict(of_team(talk).effective_limits) == {"cpu": 12_000}
     talk.ask(1000, SetQuota("team", "root", (("cpu", 8000), ("memory", 1024))))
-    assert dict(of_team(talk).limits_now) == {"cpu": 12_000, "memory": 1536}
+    assert dict(of_team(talk).effective_limits) == {"cpu": 12_000, "memory": 1536}
     assert talk.happened(QuotaSet)[0].weight == 3000
     talk.ask(10_001, Tick())
-    assert dict(of_team(talk).limits_now) == {"cpu": 8000, "memory": 1024}
+    assert dict(of_team(talk).effective_limits) == {"cpu": 8000, "memory": 1024}
 
 
 def test_a_rule_that_is_changed_or_removed_takes_back_what_it_did(talk):
     text = "fleet<100%: limit+50%"
     talk.ask(1, team(rule=text, other="fleet<100%: limit.cpu+1"))
-    assert dict(of_team(talk).limits_now) == {"cpu": 7000}
+    assert dict(of_team(talk).effective_limits) == {"cpu": 7000}
     talk.ask(1000, team(other="fleet<100%: limit.cpu+1"))
     (ended,) = talk.happened(AdjustmentEnded)
     assert (ended.rule, ended.reason, ended.after) == ("rule", REPLACED, (("cpu", 5000),))
-    assert dict(of_team(talk).limits_now) == {"cpu": 5000}, "the other goes on"
+    assert dict(of_team(talk).effective_limits) == {"cpu": 5000}, "the other goes on"
     talk.ask(2000, team(other="fleet<100%: limit.cpu+2"))
-    assert dict(of_team(talk).limits_now) == {"cpu": 6000}, "it begins anew"
+    assert dict(of_team(talk).effective_limits) == {"cpu": 6000}, "it begins anew"
     talk.ask(3000, team())
-    assert of_team(talk).limits_now == CPU
-    assert entries.decode_state(entries.encode_state(talk.state)).quotas.adjustments.forces == {}
+    assert of_team(talk).effective_limits == CPU
+    assert (
+        entries.decode_state(entries.encode_state(talk.state)).quotas.adjustments.activations == {}
+    )
 
 
 def test_a_quota_moves_and_goes_with_its_rules(talk):
@@ -236,7 +238,7 @@ def test_it_ends_with_its_time(talk):
     talk.ask(1000, team(rule="fleet<100%: limit+50%, until=1970-01-01T00:00:30Z, cooldown=10s"))
     assert talk.happened(QuotaAdjusted)[0].until_ms == 30_000
     talk.ask(30_000, Tick())
-    assert of_team(talk).limits_now == CPU
+    assert of_team(talk).effective_limits == CPU
     assert next_due_ms(talk.state) == 0
 
 
@@ -244,18 +246,20 @@ def test_there_are_so_many_and_no_more(talk, monkeypatch):
     monkeypatch.setattr("raftalloc.core.decide.quotas.RULES_MAX", 2)
     text = "waits>5s: limit+50%"
     assert talk.ask(0, team(a=text, b=text)).rejection is None
-    other = QuotaNode("other", "root", CPU, allowance=Allowance(adjustments=rules(c=text)))
+    other = QuotaNode("other", "root", CPU, allowance=QuotaSpec(adjustments=rules(c=text)))
     assert code_of(talk.ask(0, ApplyQuotas((other,)))) == "LIMIT_REACHED"
     assert talk.ask(0, ApplyQuotas((other,), (("team", -1),))).rejection is None
 
 
 def test_shares_are_rounded_towards_nothing_and_amounts_stay_in_bounds():
     (up, down) = rules(up="fleet<1%: limit+33.3%", down="fleet<1%: limit-33.3%")
-    assert adjusted({"cpu": 10}, [(up, 1)]) == {"cpu": 13}
-    assert adjusted({"cpu": 10}, [(down, 1)]) == {"cpu": 7}
-    assert adjusted({"cpu": 10}, [(down, 9)]) == {"cpu": 0}
-    assert adjusted({"cpu": 10}, [(up, 100)], 40) == {"cpu": 40}
-    assert adjusted({"cpu": 50}, [(up, 100)], 40) == {"cpu": 50}, "what was set above it stays"
+    assert apply_adjustments({"cpu": 10}, [(up, 1)]) == {"cpu": 13}
+    assert apply_adjustments({"cpu": 10}, [(down, 1)]) == {"cpu": 7}
+    assert apply_adjustments({"cpu": 10}, [(down, 9)]) == {"cpu": 0}
+    assert apply_adjustments({"cpu": 10}, [(up, 100)], 40) == {"cpu": 40}
+    assert apply_adjustments({"cpu": 50}, [(up, 100)], 40) == {"cpu": 50}, (
+        "what was set above it stays"
+    )
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -267,6 +271,6 @@ def test_whatever_is_asked_they_fire_alike_on_every_replica(seed):
         adjust(walk, dice)
         for _ in range(4):
             walk.step(dice)
-            in_force += bool(walk.rig.state.quotas.adjustments.as_set)
+            in_force += bool(walk.rig.state.quotas.adjustments.configured)
     walk.flush()
     assert in_force > 10

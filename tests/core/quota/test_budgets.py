@@ -17,8 +17,8 @@ from raftalloc.core.model.events import (
     Preempting,
     Spared,
 )
-from raftalloc.core.model.periods import ALL, DAY, MONTH, ROLLING, WEEK
-from raftalloc.core.model.quota_spec import PREEMPT, Allowance, Budget, QuotaNode
+from raftalloc.core.model.periods import DAY, EXHAUSTED, MONTH, ROLLING, WEEK
+from raftalloc.core.model.quota_spec import PREEMPT, Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.records import GRANTED, QUEUED
 from raftalloc.core.preemption import over_budget
 from raftalloc.core.state.budgets import Account
@@ -36,11 +36,11 @@ moments = st.integers(0, 4_102_444_800_000)  # until 2100
 
 @given(moments, st.sampled_from((DAY, WEEK, MONTH)))
 def test_a_period_ends_where_the_calendar_has_it(at_ms, period):
-    end_ms = periods.end_after(period, 0, at_ms)
+    end_ms = periods.period_end_ms(period, 0, at_ms)
     assert at_ms < end_ms
     assert start_of(period, end_ms) == end_ms
     assert start_of(period, end_ms - 1) == start_of(period, at_ms)
-    assert end_ms - start_of(period, at_ms) <= periods.longest_ms(period, 0)
+    assert end_ms - start_of(period, at_ms) <= periods.max_period_ms(period, 0)
 
 
 @given(
@@ -50,7 +50,7 @@ def test_a_period_ends_where_the_calendar_has_it(at_ms, period):
 def test_of_a_rolling_period_no_span_of_its_length_is_left_out(uses, length_ms):
     """What counts is at least what was used in the last length_ms, and no more than in a step and a period more."""
     budget = Budget("cpu", 1 << 40, ROLLING, length_ms, warnings=())
-    account = Account(budget, 0, periods.end_after(ROLLING, length_ms, 0), 0)
+    account = Account(budget, 0, periods.period_end_ms(ROLLING, length_ms, 0), 0)
     history, now_ms = [], 0
     for wait_ms, rate in uses:
         history.append((now_ms, account.rate))
@@ -67,11 +67,11 @@ def test_of_a_rolling_period_no_span_of_its_length_is_left_out(uses, length_ms):
             for span_ms in (length_ms, length_ms + 2 * periods.step_ms(length_ms))
         ]
         assert spans[0] <= account.spent_at(now_ms) <= spans[1]
-        account.use(rate, now_ms)
+        account.set_rate(rate, now_ms)
 
 
 def budgets(name: str, *wanted: Budget, parent: str = "root", soft: bool = False) -> ApplyQuotas:
-    return ApplyQuotas((QuotaNode(name, parent, allowance=Allowance(soft=soft, budgets=wanted)),))
+    return ApplyQuotas((QuotaNode(name, parent, allowance=QuotaSpec(soft=soft, budgets=wanted)),))
 
 
 @pytest.fixture
@@ -107,7 +107,7 @@ def test_several_thresholds_at_once_are_told_by_the_highest(talk):
     talk.ask(0, allocate("a", cpu=4000))
     talk.ask(0, budgets("team", Budget("cpu", CPU_HOUR, DAY)))
     talk.ask(HOUR, Tick())
-    assert told(talk) == [(ALL, 4 * CPU_HOUR)]
+    assert told(talk) == [(EXHAUSTED, 4 * CPU_HOUR)]
 
 
 def test_who_runs_on_ends_after_the_grace(talk):
@@ -170,7 +170,7 @@ def test_a_shorter_run_passes_one_that_is_too_long_for_what_is_left(talk):
 def test_a_budget_that_changes_keeps_what_is_spent(talk):
     talk.ask(0, allocate("a", cpu=5000))
     talk.ask(HOUR, budgets("team", Budget("cpu", 5 * CPU_HOUR, DAY)))
-    assert told(talk) == [(ALL, 5 * CPU_HOUR)]
+    assert told(talk) == [(EXHAUSTED, 5 * CPU_HOUR)]
     talk.ask(
         HOUR, budgets("team", Budget("cpu", 20 * CPU_HOUR, DAY), Budget("cpu", CPU_HOUR, WEEK))
     )
@@ -182,13 +182,13 @@ def test_a_soft_node_only_tells(talk):
     talk.ask(0, budgets("team", Budget("cpu", CPU_HOUR, DAY, at_zero=PREEMPT), soft=True))
     talk.ask(0, allocate("a", cpu=1000))
     talk.ask(HOUR, allocate("a", cpu=1000))
-    assert told(talk) == [(ALL, CPU_HOUR)]
+    assert told(talk) == [(EXHAUSTED, CPU_HOUR)]
     assert talk.happened(Granted)
     assert not talk.happened(Preempting)
 
 
 def test_many_are_told_to_end_a_part_at_a_time(talk, monkeypatch):
-    monkeypatch.setattr(over_budget, "CUT_MAX", 2)
+    monkeypatch.setattr(over_budget, "VICTIMS_MAX", 2)
     talk.rig.judged = False  # the audit would have them all at once
     talk.ask(0, *[allocate("a", cpu=2000)] * 5)
     cut = []
@@ -208,5 +208,5 @@ def test_a_walk_among_budgets(seed):
         walk.reserve, walk.draw, walk.queue, walk.lead, walk.fleet, walk.same_again, walk.burst,
     )  # fmt: skip
     for _ in range(120):
-        dice.pick(actions)(dice)
+        dice.choice(actions)(dice)
     walk.flush()

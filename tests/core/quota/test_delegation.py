@@ -18,8 +18,8 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.events import DelegationEnded
 from raftalloc.core.model.periods import DAY
-from raftalloc.core.model.placement_spec import Terms
-from raftalloc.core.model.quota_spec import Allowance, Budget, QuotaNode
+from raftalloc.core.model.placement_spec import PlacementSpec
+from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
 from raftalloc.core.model.rejections import describe
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import Talk, allocate, code_of, node
@@ -33,7 +33,7 @@ CPU_HOUR = 3_600_000
 def talk() -> Talk:
     """A team with ten core-hours a day, and two agent types below it."""
     talk = Talk()
-    budget = Allowance(budgets=(Budget("cpu", 10 * CPU_HOUR, DAY),))
+    budget = QuotaSpec(budgets=(Budget("cpu", 10 * CPU_HOUR, DAY),))
     team = QuotaNode("team", "root", allowance=budget)
     talk.ask(0, node("n1", cpu=64_000))
     talk.ask(0, ApplyQuotas((team, QuotaNode("boss", "team"), QuotaNode("child", "team"))))
@@ -45,7 +45,9 @@ def hand_on(token: str, hours: int, parent: str = "", agent: str = "boss") -> De
 
 
 def by(token: str, cores: int, hours: int, agent: str = "child") -> commands.Allocate:
-    return allocate(agent, cpu=cores * 1000, duration_ms=hours * HOUR, terms=Terms(budget=token))
+    return allocate(
+        agent, cpu=cores * 1000, duration_ms=hours * HOUR, terms=PlacementSpec(budget=token)
+    )
 
 
 def left(talk: Talk, token: str) -> int:
@@ -149,14 +151,14 @@ def test_a_walk_in_which_budgets_are_handed_on(seed):
     """The second allocator knows from the grants alone what is left of each part."""
     walk, dice = Walk(), SeededDice(seed)
     walk.begin(dice)
-    plenty = Allowance(budgets=(Budget("cpu", CPU_HOUR, DAY),))
+    plenty = QuotaSpec(budgets=(Budget("cpu", CPU_HOUR, DAY),))
     walk.ask(dice, ApplyQuotas(tuple(QuotaNode(name, "root", allowance=plenty) for name in TYPES)))
     actions = (
         *[walk.hand_on] * 6, *[walk.hold] * 3, walk.allocate, walk.burst, walk.budgets, walk.pause,
         walk.until_due, walk.lead,
     )  # fmt: skip
     for _ in range(90):
-        dice.pick(actions)(dice)
+        dice.choice(actions)(dice)
     walk.flush()
     assert walk.world.handed
     assert walk.world.taken
@@ -167,24 +169,24 @@ def test_whatever_is_asked_in_whatever_order_nobody_overspends(talk, seed):
     """`invariants` adds up every delegation after each entry, on replicas that applied, folded and were restored."""
     dice, now_ms, tokens = SeededDice(seed), 0, [""]
     for step in range(150):
-        live = talk.state.leases.rows
-        what = dice.pick(
+        live = talk.state.allocations.rows
+        what = dice.choice(
             ("hand", "ask", "ask", "ask", "wait", "release", "renew", "back", "restore")
         )
-        now_ms += dice.pick((0, 0, 1, HOUR // 3, HOUR))
-        token, agent = dice.pick(tokens), dice.pick(("boss", "child"))
+        now_ms += dice.choice((0, 0, 1, HOUR // 3, HOUR))
+        token, agent = dice.choice(tokens), dice.choice(("boss", "child"))
         if what == "hand":
             tokens.append(f"t{step}")
-            talk.ask(now_ms, hand_on(tokens[-1], dice.pick((1, 2, 4)), token, agent))
+            talk.ask(now_ms, hand_on(tokens[-1], dice.choice((1, 2, 4)), token, agent))
         elif what in ("ask", "wait") or not live:
-            talk.ask(now_ms, by(token, dice.pick((1, 2, 3)), dice.pick((1, 2, 5)), agent))
+            talk.ask(now_ms, by(token, dice.choice((1, 2, 3)), dice.choice((1, 2, 5)), agent))
         elif what == "back":
-            talk.ask(now_ms, ReturnBudget(dice.pick([*talk.state.delegations.by_id, 0])))
+            talk.ask(now_ms, ReturnBudget(dice.choice([*talk.state.delegations.by_id, 0])))
         elif what == "restore":
             talk.rig.restore()
         else:
-            ident = dice.pick(sorted(live))
-            row = talk.state.leases.row(ident)
-            whose = talk.state.names.text(talk.state.leases.get(row, "agent"))
-            held = ident, talk.state.leases.get(row, "token"), whose
+            ident = dice.choice(sorted(live))
+            row = talk.state.allocations.row(ident)
+            whose = talk.state.strings.text(talk.state.allocations.get(row, "agent"))
+            held = ident, talk.state.allocations.get(row, "token"), whose
             talk.ask(now_ms, Release(*held) if what == "release" else Renew(*held, HOUR // 2))

@@ -10,23 +10,23 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftalloc.core.codec.entries import decode_entry
-from raftalloc.core.decide.allocations import as_queued
+from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import Allocate, Origin
 from raftalloc.core.model.events import Granted, Preempting, Promised
-from raftalloc.core.model.placement_spec import Alternative, Terms
-from raftalloc.core.model.records import FITS_NOW, Blocker, Certificate, Change
+from raftalloc.core.model.placement_spec import Alternative, PlacementSpec
+from raftalloc.core.model.records import FITS_NOW, Blocker, BlockerSets, Change
 from raftalloc.core.query import explain
-from raftalloc.core.query.blockers import certify
+from raftalloc.core.query.blockers import find_blocker_sets
 from raftalloc.core.state.root import State
 from tests.core.oracle.blockers import verify
 from tests.core.support.commands import Talk, allocate, node, provider, quota, vector
 from tests.service.support.past_states import walked
 
 
-def else_(*amounts: dict[str, int]) -> Terms:
-    return Terms(alternatives=tuple(Alternative(vector(each)) for each in amounts))
+def else_(*amounts: dict[str, int]) -> PlacementSpec:
+    return PlacementSpec(alternatives=tuple(Alternative(vector(each)) for each in amounts))
 
 
 @pytest.fixture
@@ -36,8 +36,8 @@ def talk() -> Talk:
     return made
 
 
-def proof(state: State, request: Allocate) -> Certificate:
-    return certify(state, as_queued(state, request, Origin()))
+def proof(state: State, request: Allocate) -> BlockerSets:
+    return find_blocker_sets(state, to_queued(state, request, Origin()))
 
 
 def options_of(request: Allocate) -> list[Allocate]:
@@ -47,14 +47,14 @@ def options_of(request: Allocate) -> list[Allocate]:
     return [plain, *others]
 
 
-def check_proof(state: State, request: Allocate) -> Certificate:
+def check_proof(state: State, request: Allocate) -> BlockerSets:
     """Each is proved by itself, by a proof that the verifier believes; the least change is the least."""
     found = proof(state, request)
     proofs = [proof(state, option) for option in options_of(request)]
     for option, one in zip(options_of(request), proofs, strict=True):
         assert verify(state, option, one) == []
     if not all(one.sets for one in proofs):
-        assert found == Certificate((), ())
+        assert found == BlockerSets((), ())
         return found
     assert {blocker.alternative for each in found.sets for blocker in each} == {*range(len(proofs))}
     for number, one in enumerate(proofs):
@@ -93,7 +93,7 @@ def test_a_proof_tells_what_blocks_each_and_the_least_that_lets_one_start(talk: 
 def test_of_an_alternative_that_fits_there_is_nothing_to_prove(talk: Talk):
     talk.ask(1_000, node("n1", cpu=4000, memory=4096))
     request = allocate("a", cpu=9000, terms=else_({"cpu": 8000}, {"memory": 1024}))
-    assert check_proof(talk.state, request) == Certificate((), ())
+    assert check_proof(talk.state, request) == BlockerSets((), ())
     told = explain.explain(talk.state, request)
     assert (told.verdict, told.chosen, told.alternative) == (FITS_NOW, "n1", 2)
 
@@ -131,7 +131,7 @@ def test_the_verifier_believes_the_proof_of_each(
     state = State.genesis()
     for index, entry in enumerate(entries[: max(1, len(entries) * share // 100)], 1):
         apply(state, decode_entry(entry), index)
-    if state.reservations.any_booked() or state.promises.by_id:
+    if state.reservations.any_upcoming() or state.planned_starts.by_id:
         return  # what is ahead in time is no matter for this verifier
     request = Allocate("a", agent_type, "", 2, vector(amounts[0]), terms=else_(*amounts[1:]))
     check_proof(state, request)

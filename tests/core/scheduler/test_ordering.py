@@ -7,7 +7,7 @@ import pytest
 from raftalloc.core.fairshare import drf
 from raftalloc.core.machine import next_due_ms
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import LEAVE, SetQueue
+from raftalloc.core.model.commands import UNCHANGED, SetQueue
 from raftalloc.core.model.events import Aged, Granted, QueueSet
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.query import views
@@ -62,15 +62,15 @@ def test_a_request_is_overdue_after_the_stated_time_and_never_sooner(talk):
 def test_a_held_window_counts_into_the_share_of_its_type(talk):
     talk.ask(1000, SetQueue(order=commands.FAIR_SHARE), node("n2", cpu=1000))
     talk.ask(1000, reserve("r", cpu=1000, start_ms=1000, duration_ms=5000))
-    assert shares.millionths(drf.share_of(talk.state, "r")) == 500_000
+    assert shares.to_millionths(drf.quota_share(talk.state, "r")) == 500_000
     talk.ask(6000, commands.Tick())
-    assert drf.share_of(talk.state, "r") == shares.NOTHING
+    assert drf.quota_share(talk.state, "r") == shares.ZERO_SHARE
 
 
 def test_a_kind_that_the_fleet_has_lost_counts_as_taken_whole(talk):
     talk.ask(1001, provider("p", api_quota=1000), allocate("a", api_quota=1))
     talk.ask(1002, commands.Drain("p"), provider("p", db_connections=5))
-    assert drf.share_of(talk.state, "a") == (1000, 1000)
+    assert drf.quota_share(talk.state, "a") == (1000, 1000)
 
 
 def test_a_weight_changes_the_order_at_once_and_stays_until_it_is_named_again(talk):
@@ -90,7 +90,7 @@ def test_what_the_configuration_starts_with_counts_once(talk):
     assert talk.happened(QueueSet) == [QueueSet(commands.FIFO, 5)]
     talk.ask(1002, SetQueue(initial=True, order=commands.PRIORITY))
     assert talk.happened(QueueSet) == []
-    talk.ask(1003, SetQueue(order=LEAVE, ageing_ms=7))
+    talk.ask(1003, SetQueue(order=UNCHANGED, ageing_ms=7))
     assert talk.happened(QueueSet) == [QueueSet(commands.FIFO, 7)]
 
 
@@ -107,5 +107,5 @@ def test_a_queue_is_shown_by_page_in_its_order(talk):
     for name in ("a", "b", "c"):
         talk.ask(1001, allocate(name, cpu=1000, wait_ms=9000))
     assert [row.request.position for row in views.queue(talk.state, after=1, limit=1)] == [2]
-    assert [row.standing for row in views.queue(talk.state)] == [2, 2, 2]
+    assert [row.priority_class for row in views.queue(talk.state)] == [2, 2, 2]
     assert talk.ask(1002, node("n9", cpu=9000), allocate("d", cpu=1)).status == GRANTED

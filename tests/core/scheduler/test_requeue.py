@@ -8,7 +8,7 @@ import pytest
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import CRITICAL, LOW
-from raftalloc.core.model.placement_spec import Terms
+from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.query import views
 from raftalloc.core.state import queue
 from tests.core.support.commands import Talk, allocate, node, there
@@ -28,7 +28,7 @@ def talk(*, order: int, **settings: Any) -> Talk:
 
 def places(made: Talk) -> dict[str, int]:
     """Who waits, and where."""
-    return {w.agent_id: w.position for w in views.waiting_requests(made.rig.state)}
+    return {w.agent_id: w.position for w in views.pending_requests(made.rig.state)}
 
 
 @pytest.mark.parametrize("order", commands.ORDERS)
@@ -58,7 +58,7 @@ def test_it_asks_as_it_was_first_asked_and_begins_to_age_anew():
     made.rig.judged = False  # the audit knows no terms
     asked = allocate(
         "batch", cpu=3000, priority=LOW, wait_ms=70_000, duration_ms=50_000, lease_ttl_ms=9_000,
-        requeue=True, constraints=(), terms=Terms(labels=(("app", "x"),)), count=2,
+        requeue=True, constraints=(), terms=PlacementSpec(labels=(("app", "x"),)), count=2,
     )  # fmt: skip
     made.ask(2_000, asked)
     made.ask(3_000, allocate("urgent", cpu=4000, priority=CRITICAL, wait_ms=60_000))
@@ -69,7 +69,7 @@ def test_it_asks_as_it_was_first_asked_and_begins_to_age_anew():
     assert again.deadline_ms == 3_000 + GRACE_MS + 70_000
     waiting = made.rig.state.queue.requests[again.request_id]
     assert (waiting.level, waiting.queued_ms) == (0, 3_000 + GRACE_MS)
-    assert there(views.waiting(made.rig.state, again.request_id)).again_of == again.again_of
+    assert there(views.pending_request(made.rig.state, again.request_id)).again_of == again.again_of
 
 
 def test_who_does_not_say_so_does_not_wait_again():
@@ -81,7 +81,7 @@ def test_who_does_not_say_so_does_not_wait_again():
 
 
 def test_where_too_many_wait_a_victim_just_ends(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(queue, "WAITING_MAX", 1)
+    monkeypatch.setattr(queue, "PENDING_MAX", 1)
     made = talk(order=commands.PRIORITY)
     made.ask(2_000, allocate("batch", cpu=4000, priority=LOW, wait_ms=70_000, requeue=True))
     made.ask(3_000, allocate("urgent", cpu=4000, priority=CRITICAL, wait_ms=60_000))

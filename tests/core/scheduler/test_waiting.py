@@ -57,7 +57,7 @@ def test_who_lacks_a_provider_alone_is_looked_for_in_vain_on_nodes(talk):
     talk.ask(1000, node("n1", cpu=8000), provider("p", api_quota=3000))
     talk.ask(1000, allocate("a", api_quota=1000, count=3))
     talk.ask(61_000, allocate("b", cpu=1000, api_quota=100, wait_ms=100_000))
-    assert talk.ask(61_000, commands.SetQueue(reclaim=commands.FAIR)).status == DONE
+    assert talk.ask(61_000, commands.SetQueue(reclaim=commands.RECLAIM_FAIR)).status == DONE
     talk.ask(61_001, commands.Release(1, 1, "a"))
     assert [g.allocation_id for g in talk.happened(Granted)] == [4]
 
@@ -138,10 +138,10 @@ def test_a_row_below_zero_in_one_kind_helps_who_asks_for_another(talk):
 def test_a_full_queue_refuses_nothing_that_was_granted(talk, monkeypatch):
     talk.ask(1000, node("n1", cpu=2000))
     talk.ask(1000, allocate("w", cpu=2000, count=2, gang=False, wait_ms=90_000, priority=1))
-    monkeypatch.setattr(queue, "WAITING_MAX", 1)
+    monkeypatch.setattr(queue, "PENDING_MAX", 1)
     talk.ask(1001, commands.Release(1, 1, "w"), commands.Cancel(1, "w"))
     talk.ask(1002, commands.Tick())
-    monkeypatch.setattr(queue, "WAITING_MAX", 0)
+    monkeypatch.setattr(queue, "PENDING_MAX", 0)
     holds = talk.ask(1003, commands.RegisterNode("n2", provider=False, capacity=(("cpu", 1000),)))
     assert holds.status == DONE
     granted = talk.ask(1004, allocate("a", cpu=1000, count=5, wait_ms=90_000))

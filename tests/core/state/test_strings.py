@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftalloc.core.state import strings
-from raftalloc.core.state.strings import PATIENCE, Names
+from raftalloc.core.state.strings import SWEEP_INTERVAL, StringPool
 
 TEXTS = st.sampled_from(["", "a", "b", "c", "d"])
 
@@ -17,7 +17,7 @@ TEXTS = st.sampled_from(["", "a", "b", "c", "d"])
 def _all_may_go():
     """Here a few texts are many."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(strings, "KEPT", 0)
+        patched.setattr(strings, "SWEEP_MIN_SIZE", 0)
         yield
 
 
@@ -25,7 +25,7 @@ class Steps:
     """Names, and what they are to say."""
 
     def __init__(self) -> None:
-        self.names = Names()
+        self.names = StringPool()
         self.held = {"": 1}
 
     def take(self, text: str) -> int:
@@ -57,23 +57,23 @@ class Steps:
 def test_a_text_is_there_as_long_as_somebody_refers_to_it(entries):
     steps = Steps()
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(strings, "PATIENCE", 3)
+        patched.setattr(strings, "SWEEP_INTERVAL", 3)
         for entry in entries:
             for step in entry:
                 steps.change(step)
                 steps.agree()
             steps.names.sweep()
             steps.agree()
-            again = Names(*steps.names.parts())
-            assert again.parts() == steps.names.parts()
-            assert again.acquire("new") == Names(*steps.names.parts()).acquire("new")
+            again = StringPool(*steps.names.to_snapshot())
+            assert again.to_snapshot() == steps.names.to_snapshot()
+            assert again.acquire("new") == StringPool(*steps.names.to_snapshot()).acquire("new")
 
 
 @given(st.lists(st.lists(st.tuples(st.booleans(), TEXTS), max_size=12), max_size=12))
 def test_many_changes_at_once_are_the_same_as_one_by_one(entries):
-    alone, together = Steps(), Names()
+    alone, together = Steps(), StringPool()
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(strings, "PATIENCE", 3)
+        patched.setattr(strings, "SWEEP_INTERVAL", 3)
         for entry in entries:
             done = [(alone.change(step), step[1]) for step in entry]
             changes = [(change, text) for change, text in done if change]
@@ -83,14 +83,14 @@ def test_many_changes_at_once_are_the_same_as_one_by_one(entries):
             assert numbers.tolist() == list(taken.values())
             back = [number for (number, by), _ in changes if by < 0]
             together.release_all(np.array(back, np.int64))
-            assert together.parts() == alone.names.parts()
+            assert together.to_snapshot() == alone.names.to_snapshot()
             alone.names.sweep()
             together.sweep()
-            assert together.parts() == alone.names.parts()
+            assert together.to_snapshot() == alone.names.to_snapshot()
 
 
 def test_a_text_that_comes_again_soon_keeps_its_number():
-    names = Names()
+    names = StringPool()
     a = names.acquire("a")
     names.release(a)
     names.sweep()
@@ -99,9 +99,9 @@ def test_a_text_that_comes_again_soon_keeps_its_number():
 
 
 def test_numbers_that_nobody_refers_to_are_used_again_the_latest_freed_first():
-    names = Names()
+    names = StringPool()
     kept = names.acquire("kept")
-    gone = [names.acquire(f"a{at}") for at in range(2 * PATIENCE)]
+    gone = [names.acquire(f"a{at}") for at in range(2 * SWEEP_INTERVAL)]
     for number in gone:
         names.release(number)
     names.sweep()
@@ -112,13 +112,13 @@ def test_numbers_that_nobody_refers_to_are_used_again_the_latest_freed_first():
 
 
 def test_as_long_as_there_are_few_all_keep_their_numbers(monkeypatch):
-    monkeypatch.setattr(strings, "KEPT", PATIENCE + 1)
-    names_ = Names()
-    gone = [names_.acquire(f"a{at}") for at in range(PATIENCE)]
+    monkeypatch.setattr(strings, "SWEEP_MIN_SIZE", SWEEP_INTERVAL + 1)
+    names_ = StringPool()
+    gone = [names_.acquire(f"a{at}") for at in range(SWEEP_INTERVAL)]
     for number in gone:
         names_.release(number)
     names_.sweep()
-    assert [names_.acquire(f"a{at}") for at in range(PATIENCE)] == gone
+    assert [names_.acquire(f"a{at}") for at in range(SWEEP_INTERVAL)] == gone
     names_.acquire("one more")
     for number in gone:
         names_.release(number)
@@ -128,17 +128,17 @@ def test_as_long_as_there_are_few_all_keep_their_numbers(monkeypatch):
 
 def test_what_nobody_refers_to_is_never_much():
     """However many come and go: of each pass only a part is looked at."""
-    names = Names()
+    names = StringPool()
     live = [names.acquire(f"live{at}") for at in range(20_000)]
     for at in range(100_000):
         names.release(names.acquire(f"gone{at}"))
         if at % 500 == 0:
             names.sweep()
-    assert len(names.parts()[0]) < 3 * len(live)
+    assert len(names.to_snapshot()[0]) < 3 * len(live)
 
 
 def test_the_empty_text_has_number_0_for_ever():
-    names = Names()
+    names = StringPool()
     assert names.acquire("") == 0
     names.release(0)
     names.release(0)
@@ -147,7 +147,7 @@ def test_the_empty_text_has_number_0_for_ever():
 
 
 def test_releasing_more_often_than_acquiring_is_a_bug():
-    names = Names()
+    names = StringPool()
     number = names.acquire("a")
     names.release(number)
     with pytest.raises(AssertionError, match="released more often than acquired"):

@@ -16,8 +16,8 @@ KEPT = 5
 @given(st.lists(st.lists(st.sampled_from("abc"), max_size=2 * KEPT + 2), max_size=8))
 def test_the_latest_are_remembered_however_they_came(runs):
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(tombstones, "ENDED_MAX", KEPT)
-        ring, ended = tombstones.Endings(), list[EndedRecord]()
+        patched.setattr(tombstones, "TOMBSTONES_MAX", KEPT)
+        ring, ended = tombstones.Tombstones(), list[EndedRecord]()
         for at_ms, reasons in enumerate(runs):
             ids = range(len(ended) + 1, len(ended) + 1 + len(reasons))
             if len(reasons) == 1:
@@ -25,6 +25,8 @@ def test_the_latest_are_remembered_however_they_came(runs):
                 ring.add(ended[-1])
             else:
                 ended += [EndedRecord(*each, at_ms) for each in zip(ids, reasons, strict=True)]
-                ring.add_run(np.array(ids), np.array(list(map(ring.reason, reasons))), at_ms)
+                ring.add_batch(
+                    np.array(ids), np.array(list(map(ring.intern_reason, reasons))), at_ms
+                )
             assert ring.columns().records() == ended[-KEPT:]
             assert list(filter(None, map(ring.get, range(len(ended) + 2)))) == ended[-KEPT:]

@@ -11,11 +11,16 @@ from hypothesis import strategies as st
 from raftalloc.core.fairshare import hierarchy
 from raftalloc.core.machine import next_due_ms
 from raftalloc.core.model import commands
-from raftalloc.core.model.calendars import DAILY, DAY_MS, MONTHLY, WEEKLY, next_start
+from raftalloc.core.model.calendars import DAILY, DAY_MS, MONTHLY, WEEKLY, next_period_start
 from raftalloc.core.model.commands import SetQueue
 from raftalloc.core.model.events import PastReset, QueueSet
 from raftalloc.core.query import views
-from raftalloc.core.state.usage_history import HALF_LIFE_MS, LOOK_MS, ONE, power_of_two
+from raftalloc.core.state.usage_history import (
+    DEFAULT_HALF_LIFE_MS,
+    FIXED_ONE,
+    SAMPLE_INTERVAL_MS,
+    power_of_two,
+)
 from tests.core.support.commands import Talk, allocate, node, quota, there
 
 HOUR = 3_600_000
@@ -28,7 +33,7 @@ def talk_with(**settings: Any) -> Talk:
 
 
 def average(talk: Talk, name: str) -> int:
-    return hierarchy.used_until_now(talk.state, talk.state.quotas.row(name)).get(0, 0)
+    return hierarchy.average_usage(talk.state, talk.state.quotas.row(name)).get(0, 0)
 
 
 def test_half_of_it_after_a_half_life_and_half_of_that_after_another():
@@ -61,7 +66,7 @@ def test_another_half_life_goes_on_with_the_averages_and_none_forgets_them():
     assert average(talk, "a") == 250_000
     talk.ask(3 * HOUR, SetQueue(half_life_ms=0))
     assert there(views.quota(talk.state, "a")).past == ()
-    assert not talk.state.quotas.past.gaps
+    assert not talk.state.quotas.history.offsets
 
 
 def test_what_is_held_as_it_begins_counts_from_then_on():
@@ -106,7 +111,9 @@ def test_a_half_life_and_a_reset_put_each_other_off():
 
 def test_fair_tree_begins_with_a_week_unless_something_else_is_said():
     order = commands.FAIR_TREE
-    assert talk_with(order=order).happened(QueueSet) == [QueueSet(order, half_life_ms=HALF_LIFE_MS)]
+    assert talk_with(order=order).happened(QueueSet) == [
+        QueueSet(order, half_life_ms=DEFAULT_HALF_LIFE_MS)
+    ]
     assert talk_with(order=order, reset=MONTHLY).happened(QueueSet) == [
         QueueSet(order, reset=MONTHLY)
     ]
@@ -128,7 +135,7 @@ def test_after_256_half_lives_it_goes_on_as_before():
     talk = talk_with(half_life_ms=1000)
     talk.ask(0, allocate("a", cpu=1_000_000))
     talk.ask(300_000, commands.Release(1, 1, "a"))
-    past = talk.state.quotas.past
+    past = talk.state.quotas.history
     assert past.since_ms == 300_000
     talk.ask(301_000, commands.Tick())
     assert average(talk, "a") == 499_999  # rounded down once
@@ -136,12 +143,12 @@ def test_after_256_half_lives_it_goes_on_as_before():
 
 def test_the_order_stands_for_five_minutes_but_for_grants():
     talk = talk_with(order=commands.FAIR_TREE, half_life_ms=HOUR)
-    past = talk.state.quotas.past
+    past = talk.state.quotas.history
     seen = []
-    for at_ms in (LOOK_MS, 2 * LOOK_MS - 1, 2 * LOOK_MS):
+    for at_ms in (SAMPLE_INTERVAL_MS, 2 * SAMPLE_INTERVAL_MS - 1, 2 * SAMPLE_INTERVAL_MS):
         talk.ask(at_ms, commands.Tick())
-        seen.append(past.looks_ms())
-    assert seen == [2 * LOOK_MS, 2 * LOOK_MS, 3 * LOOK_MS]
+        seen.append(past.next_sample_ms())
+    assert seen == [2 * SAMPLE_INTERVAL_MS, 2 * SAMPLE_INTERVAL_MS, 3 * SAMPLE_INTERVAL_MS]
 
 
 @given(st.integers(0, 10**12), st.integers(1, 4 * 10**11))
@@ -150,12 +157,14 @@ def test_weights_rise_and_are_right_to_the_last_parts(part, whole):
     assert found < power_of_two(part % (50 * whole) + 1, whole)
     doublings, rest = divmod(part % (50 * whole), whole)
     exact = 2 ** (rest / whole)
-    assert abs(Fraction(found, ONE << doublings) - Fraction(exact)) < Fraction(1, 10**14)
+    assert abs(Fraction(found, FIXED_ONE << doublings) - Fraction(exact)) < Fraction(1, 10**14)
 
 
 def test_days_weeks_and_months_begin_as_in_the_calendar():
     at_ms = 1_798_243_200_000  # Saturday, 2026-12-26
-    days = [(next_start(period, at_ms) - at_ms) // DAY_MS for period in (DAILY, WEEKLY, MONTHLY)]
+    days = [
+        (next_period_start(period, at_ms) - at_ms) // DAY_MS for period in (DAILY, WEEKLY, MONTHLY)
+    ]
     assert days == [1, 2, 6]
     leap = 1_835_308_800_000 + 5  # Monday, 2028-02-28
-    assert next_start(MONTHLY, leap) - leap + 5 == 2 * DAY_MS
+    assert next_period_start(MONTHLY, leap) - leap + 5 == 2 * DAY_MS

@@ -17,7 +17,7 @@ def busy_walk(seed: int, crowds: int, crowd: Callable[[Walk, Dice], None]) -> Wa
     between = (walk.fleet, walk.limit, walk.pause, walk.until_due, walk.again, walk.hold)
     for _ in range(crowds):
         crowd(walk, dice)
-        if dice.pick((True, False)):
-            dice.pick(between)(dice)
+        if dice.choice((True, False)):
+            dice.choice(between)(dice)
     walk.flush()
     return walk

@@ -14,7 +14,7 @@ T = TypeVar("T")
 class Dice(Protocol):
     """What a walk asks for."""
 
-    def pick(self, choices: Sequence[T]) -> T:
+    def choice(self, choices: Sequence[T]) -> T:
         """One of them."""
 
 
@@ -24,7 +24,7 @@ class DrawnDice:
     def __init__(self, data: Any) -> None:
         self._data = data
 
-    def pick(self, choices: Sequence[T]) -> T:
+    def choice(self, choices: Sequence[T]) -> T:
         place: int = self._data.draw(st.integers(0, len(choices) - 1))
         return choices[place]
 
@@ -36,7 +36,7 @@ class SeededDice:
         self._seed = seed
         self._rolls = 0
 
-    def pick(self, choices: Sequence[T]) -> T:
+    def choice(self, choices: Sequence[T]) -> T:
         self._rolls += 1
         roll = blake2b(b"%d %d" % (self._seed, self._rolls), digest_size=8).digest()
         return choices[int.from_bytes(roll, "big") % len(choices)]

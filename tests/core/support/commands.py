@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
-from raftalloc.core.machine import Applied
+from raftalloc.core.machine import ApplyResult
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Asked, Command, Origin
+from raftalloc.core.model.commands import Command, CommandEnvelope, Origin
 from raftalloc.core.model.events import Event
-from raftalloc.core.model.quantities import Vector, base_of, is_kind
+from raftalloc.core.model.quantities import Vector, base_kind, is_valid_kind
 from raftalloc.core.model.records import REJECTED, Outcome
 from tests.core.support.rig import Rig
 
@@ -22,7 +22,9 @@ def vector(amounts: dict[str, int]) -> Vector:
 
 def split(settings: dict[str, Any]) -> tuple[Vector, dict[str, Any]]:
     """What is called like a kind, and the rest."""
-    kinds = {k: v for k, v in settings.items() if is_kind(k.replace("__", ".")) and base_of(k)}
+    kinds = {
+        k: v for k, v in settings.items() if is_valid_kind(k.replace("__", ".")) and base_kind(k)
+    }
     return vector(kinds), {k: v for k, v in settings.items() if k not in kinds}
 
 
@@ -77,17 +79,22 @@ class Talk:
 
     def __init__(self) -> None:
         self.rig = Rig()
-        self.applied = Applied((), ())
+        self.applied = ApplyResult((), ())
 
-    def ask(self, at_ms: int, *asked: Command | Asked, origin: Origin = Origin()) -> Outcome:
+    def ask(
+        self, at_ms: int, *asked: Command | CommandEnvelope, origin: Origin = Origin()
+    ) -> Outcome:
         """One entry; answers the last outcome."""
-        block = [one if isinstance(one, Asked) else Asked(one, origin) for one in asked]
+        block = [
+            one if isinstance(one, CommandEnvelope) else CommandEnvelope(one, origin)
+            for one in asked
+        ]
         self.applied = self.rig.enter(at_ms, block)
         return self.applied.outcomes[-1]
 
     def happened(self, *kinds: type[Event]) -> list[Any]:
         """Events of the last entry, of these types."""
-        return [h.event for h in self.applied.happened if isinstance(h.event, kinds)]
+        return [h.event for h in self.applied.events if isinstance(h.event, kinds)]
 
     @property
     def state(self):

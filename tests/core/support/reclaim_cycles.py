@@ -17,9 +17,16 @@ from dataclasses import dataclass, field
 
 from raftalloc.core.machine import apply
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Allocate, ApplyQuotas, Asked, Command, Entry, SetQueue
+from raftalloc.core.model.commands import (
+    Allocate,
+    ApplyQuotas,
+    Command,
+    CommandEnvelope,
+    Entry,
+    SetQueue,
+)
 from raftalloc.core.model.events import Event, Granted, Preempting, Queued
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.state.root import State
 from tests.core.support.choices import Dice, SeededDice
 from tests.core.support.commands import node, vector
@@ -45,9 +52,9 @@ class Course:
     def ask(self, *asked: Command) -> int:
         """One entry; how much started or was told to end."""
         self.now_ms += 1
-        entry = Entry(self.now_ms, "test", tuple(map(Asked, asked)))
+        entry = Entry(self.now_ms, "test", tuple(map(CommandEnvelope, asked)))
         applied = apply(self.state, entry, self.state.index + 1)
-        return sum(self._note(happened.event) for happened in applied.happened)
+        return sum(self._note(happened.event) for happened in applied.events)
 
     def _note(self, event: Event) -> bool:
         first = self.first_asked
@@ -66,9 +73,9 @@ class Course:
         dice = SeededDice(self.seed)
         self.ask(*_group(dice))
         names = [name for name in self.state.quotas.names if len(name) == 1]
-        for _ in range(dice.pick(range(3, 8))):
+        for _ in range(dice.choice(range(3, 8))):
             self.requests += 1
-            self.ask(_request(dice, dice.pick(names)))
+            self.ask(_request(dice, dice.choice(names)))
         rested = 0
         for _ in range(ROUNDS):
             self.now_ms += LOOKS
@@ -87,24 +94,25 @@ class Course:
 def _group(dice: Dice) -> list[Command]:
     """How it is served, a tree of quotas, and a node that has what they own, or a little more."""
     own = {
-        name: (dice.pick(range(5)), dice.pick(range(5))) for name in "abcd"[: dice.pick((2, 3, 4))]
+        name: (dice.choice(range(5)), dice.choice(range(5)))
+        for name in "abcd"[: dice.choice((2, 3, 4))]
     }
-    closed = dice.pick((True, True, False))
-    tree = [QuotaNode("root", "", allowance=Allowance(vector({"cpu": 0, "memory": 0})))] * closed
-    has_team = dice.pick((True, False))
+    closed = dice.choice((True, True, False))
+    tree = [QuotaNode("root", "", allowance=QuotaSpec(vector({"cpu": 0, "memory": 0})))] * closed
+    has_team = dice.choice((True, False))
     if has_team:
-        tree.append(_quota(dice, "team", "root", dice.pick(range(4)), 0))
+        tree.append(_quota(dice, "team", "root", dice.choice(range(4)), 0))
     for name, (cpu, memory) in own.items():
-        parent = "team" if has_team and dice.pick((True, False)) else "root"
+        parent = "team" if has_team and dice.choice((True, False)) else "root"
         tree.append(_quota(dice, name, parent, cpu, memory))
-    spare = dice.pick((0, 0, 1, 3))
+    spare = dice.choice((0, 0, 1, 3))
     cpu, memory = (max(1, sum(each)) for each in zip(*own.values(), strict=True))
     served = SetQueue(
-        order=dice.pick(commands.ORDERS),
+        order=dice.choice(commands.ORDERS),
         ageing_ms=0,
-        backfill=dice.pick(commands.BACKFILLS),
-        preemption=dice.pick(commands.PREEMPTIONS),
-        reclaim=dice.pick((commands.OWN, *[commands.FAIR] * 3)),
+        backfill=dice.choice(commands.BACKFILLS),
+        preemption=dice.choice(commands.PREEMPTIONS),
+        reclaim=dice.choice((commands.RECLAIM_NOMINAL, *[commands.RECLAIM_FAIR] * 3)),
         grace_ms=0,
         min_run_ms=0,
         per_hour=0,
@@ -114,16 +122,16 @@ def _group(dice: Dice) -> list[Command]:
 
 
 def _quota(dice: Dice, name: str, parent: str, cpu: int, memory: int) -> QuotaNode:
-    weight = dice.pick((1000, 1000, 1000, 2000, 500, 0))
+    weight = dice.choice((1000, 1000, 1000, 2000, 500, 0))
     own = vector({"cpu": cpu * CORE, "memory": memory * GB})
-    return QuotaNode(name, parent, weight=weight, allowance=Allowance(own))
+    return QuotaNode(name, parent, weight=weight, allowance=QuotaSpec(own))
 
 
 def _request(dice: Dice, name: str) -> Allocate:
-    demand = {"cpu": dice.pick(range(1, 7)) * CORE}
-    if dice.pick((True, False, False)):
-        demand["memory"] = dice.pick(range(1, 5)) * GB
-    priority = dice.pick((2, 2, 2, 1, 3))
+    demand = {"cpu": dice.choice(range(1, 7)) * CORE}
+    if dice.choice((True, False, False)):
+        demand["memory"] = dice.choice(range(1, 5)) * GB
+    priority = dice.choice((2, 2, 2, 1, 3))
     return Allocate(name, name, "w", priority, vector(demand), wait_ms=10**12, requeue=True)
 
 

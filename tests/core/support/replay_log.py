@@ -1,4 +1,4 @@
-"""Applies a log of entries from a file and tells the chain and the digest: `python -m tests.core.support.replay_log FILE`.
+"""Apply a log file and print the chain and digest: `python -m tests.core.support.replay_log FILE`.
 
 FILE is a msgpack list of packed entries. For the test that other processes decide the same.
 """
@@ -26,7 +26,7 @@ def replay(entries: list[bytes]) -> tuple[str, str]:
     state, chain = State.genesis(), CHAIN_START
     for index, packed in enumerate(entries, 1):
         applied = apply(state, decode_entry(packed), index)
-        chain = next_chain(chain, index, packed, encode_events(applied.happened))
+        chain = next_chain(chain, index, packed, encode_events(applied.events))
     return chain.hex(), content_digest(state)
 
 

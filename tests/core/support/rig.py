@@ -13,13 +13,13 @@ from contextlib import contextmanager
 from itertools import islice
 
 from raftalloc.core.codec import entries
-from raftalloc.core.encoding.blocks import Asks
-from raftalloc.core.encoding.results import Answers, Outcomes
+from raftalloc.core.encoding.blocks import CommandColumns
+from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
 from raftalloc.core.fastpath import kernel, runner
 from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.invariants import check
-from raftalloc.core.machine import Applied, apply, fold, next_due_ms
-from raftalloc.core.model.commands import Asked, Entry
+from raftalloc.core.machine import ApplyResult, apply, fold, next_due_ms
+from raftalloc.core.model.commands import CommandEnvelope, Entry
 from raftalloc.core.query import views
 from raftalloc.core.state.root import State
 from tests.core.oracle.audit import Audit
@@ -29,7 +29,7 @@ WRITING_STEPS = 250
 
 
 @contextmanager
-def in_batches(loop: kernel.Run | None = kernel.run) -> Iterator[None]:
+def in_batches(loop: kernel.KernelFunction | None = kernel.run) -> Iterator[None]:
     """Whatever is plain is decided as columns, by the loop as it is before it is compiled; with None, nothing is."""
     before = KERNEL.run, runner.RUN_MIN
     KERNEL.run, runner.RUN_MIN = loop, 1  # type: ignore[misc]
@@ -58,7 +58,9 @@ class Rig:
         """Of the state as it is now, which costs more than most entries do."""
         self._reborn = entries.decode_state(self._data)
 
-    def enter(self, at_ms: int, asked: Sequence[Asked], *, follower_folds: bool = False) -> Applied:
+    def enter(
+        self, at_ms: int, asked: Sequence[CommandEnvelope], *, follower_folds: bool = False
+    ) -> ApplyResult:
         """One entry, by every way."""
         entry = Entry(at_ms, "r1", tuple(asked))
         self.log.append(entry)
@@ -69,8 +71,8 @@ class Rig:
         applied = _written_meanwhile(
             self.state, before, lambda: apply(self.state, entry, self.index)
         )
-        events = entries.encode_events(applied.happened)
-        assert entries.decode_events(events) == applied.happened
+        events = entries.encode_events(applied.events)
+        assert entries.decode_events(events) == applied.events
         self._data = entries.encode_state(self.state)
         self._same_in_batches(entry, applied, before, events)
         self._all_agree(entry, applied, follower_folds=follower_folds)
@@ -88,14 +90,14 @@ class Rig:
         """From here on `restored` is what a snapshot of now gives."""
         self.restored = entries.decode_state(self._data)
 
-    def _all_agree(self, entry: Entry, applied: Applied, *, follower_folds: bool) -> None:
-        fold(self.folded, applied.happened, index=self.index, at_ms=entry.at_ms)
+    def _all_agree(self, entry: Entry, applied: ApplyResult, *, follower_folds: bool) -> None:
+        fold(self.folded, applied.events, index=self.index, at_ms=entry.at_ms)
         assert apply(self._reborn, entry, self.index) == applied, (
             "a state from bytes decides otherwise"
         )
         assert apply(self.restored, entry, self.index) == applied, "a restored state strays"
         if follower_folds:
-            fold(self.follower, applied.happened, index=self.index, at_ms=entry.at_ms)
+            fold(self.follower, applied.events, index=self.index, at_ms=entry.at_ms)
         else:
             assert apply(self.follower, entry, self.index) == applied, "a folded state strays"
         others = {"folded": self.folded, "reborn": self._reborn, "restored": self.restored}
@@ -106,21 +108,21 @@ class Rig:
         assert check(self._reborn) == []
 
     def _same_in_batches(
-        self, entry: Entry, applied: Applied, before: bytes, events: bytes
+        self, entry: Entry, applied: ApplyResult, before: bytes, events: bytes
     ) -> None:
         """A replica that decides runs of plain commands as columns gives the same bytes as one that has no compiler."""
         with in_batches():
-            asked = Asks.of(entry.asked) if entry.asked else ()
+            asked = CommandColumns.from_envelopes(entry.envelopes) if entry.envelopes else ()
             together = Entry(entry.at_ms, entry.proposer, asked)
             found = _written_meanwhile(
                 self.batched, before, lambda: apply(self.batched, together, self.index)
             )
-        assert entries.encode_events(found.happened) == events, "a batch does something else"
+        assert entries.encode_events(found.events) == events, "a batch does something else"
         assert found == applied
         assert entries.encode_state(self.batched) == self._data
         assert check(self.batched) == []
         if isinstance(found.outcomes, Outcomes):
-            runs = [part for part in found.outcomes.parts if isinstance(part, Answers)]
+            runs = [part for part in found.outcomes.parts if isinstance(part, OutcomeColumns)]
             self.together += sum(len(run.status) for run in runs)
 
     def _block(self, at_ms: int, entry: bytes, events: bytes) -> None:
@@ -133,7 +135,7 @@ class Rig:
         state, world = self.state, self.audit.world
         assert state.now_ms == world.now_ms
         assert state.live_count() == len(world.live)
-        assert state.waiting_count() == len(world.waiting)
+        assert state.pending_count() == len(world.waiting)
         for row_id in world.rows:
             self._row_agrees(row_id)
         for name in world.quotas:
@@ -149,13 +151,13 @@ class Rig:
             assert allocation.suppliers == live.grant.suppliers
             assert allocation.devices == live.grant.devices
             assert (allocation.expires_ms, allocation.ends_ms) == (live.expires_ms, live.ends_ms)
-        waiting = views.waiting_requests(state, limit=len(world.waiting) + 1)
+        waiting = views.pending_requests(state, limit=len(world.waiting) + 1)
         assert [w.request_id for w in waiting] == sorted(world.waiting)
         ranks = {i: world.rank(w, world.level_now(w)) for i, w in world.waiting.items()}
         order = sorted(ranks.values())
         for each in waiting:
             assert order[each.position - 1] == ranks[each.request_id]
-            assert views.waiting(state, each.request_id) == each
+            assert views.pending_request(state, each.request_id) == each
         self._windows_agree()
         self._due_agrees()
 
@@ -167,7 +169,7 @@ class Rig:
         report = world.reports.get(row_id)
         shown = node.measured, node.measured_until_ms
         assert shown == ((report.event.shares, report.event.until_ms) if report else ((), 0))
-        kept = self.state.fleet.measures.by_row.get(self.state.fleet.row(row_id))
+        kept = self.state.fleet.load_reports.by_row.get(self.state.fleet.row(row_id))
         assert dict(kept.beyond if kept else ()) == (report.beyond if report else {})
         used = dict(node.used)
         held = dict(node.held)
@@ -200,14 +202,16 @@ class Rig:
         assert not earliest or 0 < due <= earliest
 
 
-def _written_meanwhile(state: State, before: bytes, change: Callable[[], Applied]) -> Applied:
+def _written_meanwhile(
+    state: State, before: bytes, change: Callable[[], ApplyResult]
+) -> ApplyResult:
     """Change a state while it is being written down: what is written is what it was."""
-    writing = entries.Writing(state)
+    writing = entries.SnapshotWriter(state)
     steps = iter(writing)
     for _ in islice(steps, state.index * 37 % WRITING_STEPS):
         pass
     applied = change()
     for _ in steps:
         pass
-    assert b"".join(writing.pieces) == before, "a change shows in what is written of before"
+    assert b"".join(writing.chunks) == before, "a change shows in what is written of before"
     return applied

@@ -16,8 +16,8 @@ from raftalloc.core.model.adjustments import (
     Reason,
 )
 from raftalloc.core.model.commands import (
-    Asked,
     Command,
+    CommandEnvelope,
     Constraint,
     DelegateBudget,
     Entry,
@@ -32,7 +32,7 @@ from raftalloc.core.model.events import (
     BudgetRenewed,
     DelegationEnded,
     Event,
-    Happened,
+    EventRecord,
     NodeMeasured,
 )
 from raftalloc.core.model.periods import ROLLING
@@ -40,21 +40,21 @@ from raftalloc.core.model.placement_spec import (
     GANG_SPREAD,
     Affinity,
     Alternative,
+    PlacementSpec,
     Spread,
-    Terms,
     Toleration,
-    Typical,
+    TypicalDemand,
 )
 from raftalloc.core.model.quota_spec import (
     PREEMPT,
-    Allowance,
     Budget,
     QuotaBurst,
     QuotaNode,
     QuotaOverrun,
     QuotaPassed,
+    QuotaSpec,
 )
-from raftalloc.core.model.saved_request import Again, Wish
+from raftalloc.core.model.saved_request import RequeueSpec, SavedRequest
 from raftalloc.core.state.delegations import EXPIRED
 from raftalloc.core.state.root import State
 from tests.core.support.commands import allocate, node, provider, quota, reserve
@@ -67,7 +67,7 @@ CONSTRAINTS = (
 DEMAND = (("cpu", 1500), ("disk.nvme", 1024), ("gpu", 2000))
 SUPPLIERS = ("n1", "n1", "n1")
 DEVICES = (("0", 1000), ("63", 1000))
-TERMS = Terms(
+TERMS = PlacementSpec(
     pool="audits", scorers=(("fgd", 2), ("best_fit", 1)), tolerations=(Toleration("gpu", ("yes",)), Toleration()),
     labels=(("app", "audit"),), spread=(Spread("zone", ("app", "audit"), 2, soft=True),),
     affinity=(Affinity("rack", ("app", "wést"), anti=True), Affinity("", ("agent", "a"), soft=True)),
@@ -88,7 +88,7 @@ ADJUSTMENT = Adjustment(
     (("cpu", 3000),),
     1_900_000_000_000,
 )
-ALLOWANCE = Allowance(
+ALLOWANCE = QuotaSpec(
     nominal=(("cpu", 9000),), borrowing=(("cpu", 0), ("memory", 1)), lending=(("cpu", 3),), agent_limits=(("gpu", 1),),
     allocations_max=7, agent_allocations_max=0, soft=True, refuse_unknown=True,
     budgets=(Budget("gpu", 360_000_000, ROLLING, 18_000_000, PREEMPT, (500,)), Budget("cpu", 1)),
@@ -137,7 +137,7 @@ COMMANDS: tuple[Command, ...] = (
     commands.SetQueue(
         initial=True, order=commands.FAIR_SHARE, ageing_ms=90_000, backfill=commands.EASY, depth=7,
         preemption=commands.LOWER_PRIORITY, grace_ms=5_000, min_run_ms=9_000, per_hour=3,
-        half_life_ms=3_600_000, reset=1, past_weight=500, reclaim=commands.FAIR,
+        half_life_ms=3_600_000, reset=1, past_weight=500, reclaim=commands.RECLAIM_FAIR,
     ),
 )  # fmt: skip
 
@@ -171,8 +171,8 @@ EVENTS: tuple[Event, ...] = (
     events.Granted(
         7, 6, "agent_7", "agent", "audit", "local", 4, DEMAND, "n1", SUPPLIERS, DEVICES, 12, 1_800_000_005_000,
         1_800_000_060_000, 5_000, 9, 250, protected=True, labels=(("app", "audit"), ("tier", "wést")), alternative=1,
-        again=Again(9_000, DEMAND, ("T4",), CONSTRAINTS, commands.WORST_FIT, 60_000, TERMS),
-        wish=Wish(("A100",), CONSTRAINTS, commands.FGD, TERMS), replaces=5,
+        again=RequeueSpec(9_000, DEMAND, ("T4",), CONSTRAINTS, commands.WORST_FIT, 60_000, TERMS),
+        wish=SavedRequest(("A100",), CONSTRAINTS, commands.FGD, TERMS), replaces=5,
     ),
     events.Renewed(7, 1_800_000_010_000, 1_800_000_060_000),
     events.Ended(7, events.LEASE_EXPIRED, "agent_7", "audit", "n1"),
@@ -198,7 +198,7 @@ EVENTS: tuple[Event, ...] = (
     events.QueueSet(
         order=commands.FIFO, ageing_ms=90_000, backfill=commands.EASY, depth=7,
         preemption=commands.LOWER_PRIORITY, grace_ms=5_000, min_run_ms=9_000, per_hour=3,
-        half_life_ms=3_600_000, reset=1, past_weight=500, reclaim=commands.FAIR,
+        half_life_ms=3_600_000, reset=1, past_weight=500, reclaim=commands.RECLAIM_FAIR,
     ),
     events.Aged(7, 2),
     events.EntrySkipped("00112233445566778899aabbccddeeff"),
@@ -215,7 +215,7 @@ EVENTS: tuple[Event, ...] = (
     events.Spared(8, "agent_7", "audit", "n1"),
     DrainTried("n1", 1_800_000_060_000, 60_000),
     NodeMeasured("n1", (("cpu", 700), ("memory", 1000)), (("cpu", 4000),), 1_800_000_000_000),
-    events.WorkloadSet(7, (Typical(DEMAND, 4), Typical((("cpu", 1),), 3)), declared=True),
+    events.WorkloadSet(7, (TypicalDemand(DEMAND, 4), TypicalDemand((("cpu", 1),), 3)), declared=True),
     events.Unpromised(7, 1_800_000_015_000),
     events.PastReset(2),
     BudgetReached("team", "gpu", ROLLING, 18_000_000, 500, 360_000_000, 180_000_001, 999, 1_800_000_000_000),
@@ -230,13 +230,13 @@ EVENTS: tuple[Event, ...] = (
 def entry() -> Entry:
     """An entry with every command, each asked in another way."""
     origins = (Origin("local", 10, 4), Origin("other", key="00ff"), Origin())
-    asked = tuple(Asked(one, origins[place % 3]) for place, one in enumerate(COMMANDS))
+    asked = tuple(CommandEnvelope(one, origins[place % 3]) for place, one in enumerate(COMMANDS))
     return Entry(1_700_000_000_000, "r1", asked)
 
 
-def happened() -> tuple[Happened, ...]:
+def happened() -> tuple[EventRecord, ...]:
     """A block with every event."""
-    return tuple(Happened(event, place - 1) for place, event in enumerate(EVENTS))
+    return tuple(EventRecord(event, place - 1) for place, event in enumerate(EVENTS))
 
 
 def block() -> Block:
@@ -250,14 +250,16 @@ def state() -> State:
     """A state with something in every table: live, waiting, booked, open, answered, ended, free rows."""
     made = State.genesis()
     key, stale = Origin(key="ab" * 16), Origin(key="cd" * 16)
-    log: list[tuple[int, list[Command | Asked]]] = [
+    log: list[tuple[int, list[Command | CommandEnvelope]]] = [
         (1_000, [node("n1", ("A100", "T4"), cpu=8000, memory=8192, attributes=(("zone", "east"),))]),
         (1_000, [node("gone", cpu=1000), node("n2", cpu=4000, disk__nvme=2048, static=True)]),
         (1_000, [provider("openai", api_quota__openai=60_000), quota("team", cpu=9000)]),
-        (1_000, [quota("auditor", "team", cpu=6000, gpu=2000), Asked(allocate(cpu=1), stale)]),
+        (1_000, [quota("auditor", "team", cpu=6000, gpu=2000), CommandEnvelope(allocate(cpu=1), stale)]),
         (700_000, [commands.Tick(), commands.OpenSession(), commands.RemoveNode("gone", force=True)]),
-        (700_100, [Asked(allocate("auditor", cpu=2000, gpu=500, api_quota__openai=1000), Origin("local", 2, 1))]),
-        (700_200, [Asked(allocate("policy", cpu=500, count=2, lease_ttl_ms=60_000, duration_ms=600_000), key)]),
+        (700_100, [CommandEnvelope(allocate("auditor", cpu=2000, gpu=500, api_quota__openai=1000),
+                                   Origin("local", 2, 1))]),
+        (700_200, [CommandEnvelope(allocate("policy", cpu=500, count=2, lease_ttl_ms=60_000, duration_ms=600_000),
+                                   key)]),
         (700_300, [reserve("auditor", cpu=1000, gpu=1000, start_ms=700_400, duration_ms=100_000)]),
         (700_300, [reserve("risk", disk__nvme=1024, start_ms=800_000, duration_ms=1_000)]),
         (700_400, [allocate("auditor", cpu=400, reservation_id=6)]),
@@ -268,7 +270,9 @@ def state() -> State:
         (700_700, [commands.TakeLead("r2", 50), commands.Cordon("n1"), commands.SetQueue(ageing_ms=100)]),
     ]  # fmt: skip
     for index, (at_ms, asked) in enumerate(log, 1):
-        block_of = [one if isinstance(one, Asked) else Asked(one) for one in asked]
+        block_of = [
+            one if isinstance(one, CommandEnvelope) else CommandEnvelope(one) for one in asked
+        ]
         apply(made, Entry(at_ms, "r1", tuple(block_of)), index)
     return made
 
@@ -278,11 +282,15 @@ def adjusted_state() -> State:
     rule = Adjustment(
         "busy", (Condition(FLEET, 700, below=True),), LIMIT, 250, True, lasts_ms=600_000
     )
-    team = QuotaNode("team", "root", (("cpu", 4000),), allowance=Allowance(adjustments=(rule,)))
+    team = QuotaNode("team", "root", (("cpu", 4000),), allowance=QuotaSpec(adjustments=(rule,)))
     made = State.genesis()
     apply(
         made,
-        Entry(1_000, "r1", (Asked(node("n1", cpu=8000)), Asked(commands.ApplyQuotas((team,))))),
+        Entry(
+            1_000,
+            "r1",
+            (CommandEnvelope(node("n1", cpu=8000)), CommandEnvelope(commands.ApplyQuotas((team,)))),
+        ),
         1,
     )
     return made

@@ -11,8 +11,8 @@ from typing import Any
 
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import (
-    Asked,
     Command,
+    CommandEnvelope,
     Constraint,
     DelegateBudget,
     MeasureNode,
@@ -20,9 +20,16 @@ from raftalloc.core.model.commands import (
     ReturnBudget,
 )
 from raftalloc.core.model.periods import DAY, MONTH, WEEK
-from raftalloc.core.model.placement_spec import Terms
+from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.model.quota_spec import NO_COUNT, PREEMPT, REFUSE, Allowance, Budget, QuotaNode
+from raftalloc.core.model.quota_spec import (
+    NO_COUNT_LIMIT,
+    PREEMPT,
+    REFUSE,
+    Budget,
+    QuotaNode,
+    QuotaSpec,
+)
 from raftalloc.core.quota import adjustment
 from tests.core.oracle.reference import World
 from tests.core.support.choices import Dice
@@ -54,8 +61,8 @@ class Walk:
     def __init__(self, *, judged: bool = True) -> None:
         self.rig = Rig(judged=judged)
         self.now_ms = START_MS
-        self.batch: list[Asked] = []
-        self.done: list[Asked] = []
+        self.batch: list[CommandEnvelope] = []
+        self.done: list[CommandEnvelope] = []
         self.sequences: dict[int, int] = {}
 
     @property
@@ -67,8 +74,8 @@ class Walk:
     def ask(self, dice: Dice, command: Command, origin: Origin | None = None) -> None:
         """Put a command into the open batch, which then mostly becomes an entry."""
         self._put(command, origin or self.origin(dice))
-        if not dice.pick(ONE_IN_FOUR):
-            self.flush(follower_folds=dice.pick(ONE_IN_TWO))
+        if not dice.choice(ONE_IN_FOUR):
+            self.flush(follower_folds=dice.choice(ONE_IN_TWO))
 
     def flush(self, *, follower_folds: bool = False) -> None:
         """Make an entry of what was asked."""
@@ -77,10 +84,10 @@ class Walk:
 
     def origin(self, dice: Dice) -> Origin:
         """Mostly without a name; else in a session, or by a key."""
-        principal = "other" if dice.pick(ONE_IN_EIGHT) else "local"
-        named = dice.pick(("", "", "", "session", "key"))
+        principal = "other" if dice.choice(ONE_IN_EIGHT) else "local"
+        named = dice.choice(("", "", "", "session", "key"))
         if named == "session" and self.world.sessions:
-            session = dice.pick(sorted(self.world.sessions))
+            session = dice.choice(sorted(self.world.sessions))
             self.sequences[session] = self.sequences.get(session, 0) + 1
             return Origin(self.world.sessions[session], session, self.sequences[session])
         if named == "key":
@@ -90,9 +97,11 @@ class Walk:
     def begin(self, dice: Dice) -> None:
         """A fleet to start with."""
         for node_id in NODES[:3]:
-            self.batch.append(Asked(self._node(dice, node_id)))
+            self.batch.append(CommandEnvelope(self._node(dice, node_id)))
         capacity = vector({"api_quota": 3000, "api_quota__openai": 1000, "db_connections": 1000})
-        self.batch.append(Asked(commands.RegisterNode("p0", provider=True, capacity=capacity)))
+        self.batch.append(
+            CommandEnvelope(commands.RegisterNode("p0", provider=True, capacity=capacity))
+        )
         self.flush()
 
     # -- requests ----------------------------------------------------------------------------------
@@ -102,35 +111,35 @@ class Walk:
 
     def burst(self, dice: Dice) -> None:
         """Several at once, most of which will wait long."""
-        for _ in range(dice.pick((2, 3, 5))):
+        for _ in range(dice.choice((2, 3, 5))):
             command = self.allocate_command(
-                dice, wait_ms=dice.pick((0, 600_000, 600_000)), duration_ms=0, constraints=()
+                dice, wait_ms=dice.choice((0, 600_000, 600_000)), duration_ms=0, constraints=()
             )
-            self.batch.append(Asked(command))
+            self.batch.append(CommandEnvelope(command))
         self.flush()
 
     def rush(self, dice: Dice) -> None:
         """Many that ask for nothing special, and many that give back; rarely not as it should be."""
         live = sorted(self.world.live)
-        for _ in range(dice.pick((3, 9, 20))):
+        for _ in range(dice.choice((3, 9, 20))):
             origin = self.origin(dice)
-            if dice.pick(ONE_IN_TWO) and live:
-                grant = self.world.live[dice.pick(live)].grant
-                token = grant.token + (1 if dice.pick(ONE_IN_EIGHT) else 0)
+            if dice.choice(ONE_IN_TWO) and live:
+                grant = self.world.live[dice.choice(live)].grant
+                token = grant.token + (1 if dice.choice(ONE_IN_EIGHT) else 0)
                 release = commands.Release(grant.allocation_id, token, grant.agent_id)
                 self._put(release, origin)
                 continue
             demand = tuple(part for part in self._demand(dice) if part[0] != "gpu")
             command = self.allocate_command(
                 dice, demand=demand or vector({"cpu": 1}), gpu_models=(), constraints=(), count=1,
-                gang=False, policy=commands.BEST_FIT, protected=False, requeue=dice.pick(ONE_IN_EIGHT),
+                gang=False, policy=commands.BEST_FIT, protected=False, requeue=dice.choice(ONE_IN_EIGHT),
                 wait_ms=0,
             )  # fmt: skip
             self._put(command, origin)
         self.flush()
 
     def _put(self, command: Command, origin: Origin) -> None:
-        self.batch.append(Asked(command, origin))
+        self.batch.append(CommandEnvelope(command, origin))
         if origin.session or origin.key:
             self.done.append(self.batch[-1])
 
@@ -138,11 +147,11 @@ class Walk:
         """Another of the shape of one that waits, mostly of another length: the two stand in one line."""
         if not self.world.waiting:
             return self.burst(dice)
-        queued = self.world.waiting[dice.pick(sorted(self.world.waiting))].queued
+        queued = self.world.waiting[dice.choice(sorted(self.world.waiting))].queued
         names = commands.Allocate.__dataclass_fields__
         same = {name: getattr(queued, name) for name in names if hasattr(queued, name)}
-        same["wait_ms"] = dice.pick(WAITS)
-        same["duration_ms"] = dice.pick((queued.duration_ms, 0, 100, 1000, 5000))
+        same["wait_ms"] = dice.choice(WAITS)
+        same["duration_ms"] = dice.choice((queued.duration_ms, 0, 100, 1000, 5000))
         return self.ask(dice, commands.Allocate(**same))
 
     def allocate_command(self, dice: Dice, **fixed: Any) -> commands.Allocate:
@@ -150,41 +159,43 @@ class Walk:
         has_gpu = any(kind == "gpu" for kind, _ in demand)
         models = ((), (), ("A100",), ("T4", "A100"), ("H100",))
         settings = {
-            "workflow_id": dice.pick(("", "w")),
-            "priority": dice.pick(commands.PRIORITIES),
-            "gpu_models": dice.pick(models) if has_gpu else (),
+            "workflow_id": dice.choice(("", "w")),
+            "priority": dice.choice(commands.PRIORITIES),
+            "gpu_models": dice.choice(models) if has_gpu else (),
             "constraints": self._constraints(dice),
-            "count": dice.pick((1, 1, 1, 2, 3)),
-            "gang": dice.pick(ONE_IN_TWO),
-            "duration_ms": dice.pick((0, 0, 500, 1000, 3000, 10_000, 50_000)),
-            "lease_ttl_ms": dice.pick((0, 0, 100, 1000, 5000)),
-            "wait_ms": dice.pick(WAITS),
-            "policy": dice.pick(commands.POLICIES),
-            "protected": dice.pick(ONE_IN_EIGHT),
-            "requeue": dice.pick(ONE_IN_TWO),
+            "count": dice.choice((1, 1, 1, 2, 3)),
+            "gang": dice.choice(ONE_IN_TWO),
+            "duration_ms": dice.choice((0, 0, 500, 1000, 3000, 10_000, 50_000)),
+            "lease_ttl_ms": dice.choice((0, 0, 100, 1000, 5000)),
+            "wait_ms": dice.choice(WAITS),
+            "policy": dice.choice(commands.POLICIES),
+            "protected": dice.choice(ONE_IN_EIGHT),
+            "requeue": dice.choice(ONE_IN_TWO),
         }
-        agent, agent_type = dice.pick(AGENTS), dice.pick(TYPES)
+        agent, agent_type = dice.choice(AGENTS), dice.choice(TYPES)
         return commands.Allocate(agent, agent_type, demand=demand, **{**settings, **fixed})
 
     def _demand(self, dice: Dice) -> Vector:
         amounts: dict[str, int] = {}
-        sort = dice.pick(("cpu", "cpu", "gpu", "mixed", "calls", "all"))
+        sort = dice.choice(("cpu", "cpu", "gpu", "mixed", "calls", "all"))
         if sort in ("cpu", "mixed", "all"):
-            amounts["cpu"] = dice.pick(CPU)
+            amounts["cpu"] = dice.choice(CPU)
         if sort in ("mixed", "all"):
-            amounts["memory"] = dice.pick(MEMORY)
+            amounts["memory"] = dice.choice(MEMORY)
         if sort in ("gpu", "all"):
-            amounts["gpu"] = dice.pick(GPU)
+            amounts["gpu"] = dice.choice(GPU)
         if sort in ("calls", "all"):
-            amounts[dice.pick(("api_quota", "api_quota", "api_quota__openai"))] = dice.pick(CALLS)
+            amounts[dice.choice(("api_quota", "api_quota", "api_quota__openai"))] = dice.choice(
+                CALLS
+            )
         if sort == "all":
-            amounts[dice.pick(("disk__nvme", "db_connections"))] = dice.pick(CALLS)
+            amounts[dice.choice(("disk__nvme", "db_connections"))] = dice.choice(CALLS)
         return vector(amounts)
 
     def _constraints(self, dice: Dice) -> tuple[Constraint, ...]:
-        if not dice.pick(ONE_IN_EIGHT):
+        if not dice.choice(ONE_IN_EIGHT):
             return ()
-        return dice.pick(
+        return dice.choice(
             (
                 (Constraint("zone", commands.IN, ("east",)),),
                 (Constraint("zone", commands.NOT_IN, ("east", "north")),),
@@ -198,50 +209,50 @@ class Walk:
 
     def hold(self, dice: Dice) -> None:
         """Release, renew, cancel; now and then not as it should be."""
-        what = dice.pick(("release", "release", "renew", "renew", "resize", "migrate", "cancel"))
+        what = dice.choice(("release", "release", "renew", "renew", "resize", "migrate", "cancel"))
         if what == "cancel" or not self.world.live:
             return self._cancel(dice)
-        grant = self.world.live[dice.pick(sorted(self.world.live))].grant
+        grant = self.world.live[dice.choice(sorted(self.world.live))].grant
         ident, token, agent, principal = (
             grant.allocation_id, grant.token, grant.agent_id, grant.principal
         )  # fmt: skip
-        if dice.pick(ONE_IN_EIGHT):
-            wrong = dice.pick(("token", "agent", "principal", "ended", "none"))
+        if dice.choice(ONE_IN_EIGHT):
+            wrong = dice.choice(("token", "agent", "principal", "ended", "none"))
             token += wrong == "token"
             agent = "nobody" if wrong == "agent" else agent
             principal = "stranger" if wrong == "principal" else principal
             ident = 99_999 if wrong == "none" else ident
             if wrong == "ended" and self.world.ended:
-                ident = dice.pick(sorted(self.world.ended))
+                ident = dice.choice(sorted(self.world.ended))
         origin = Origin(principal) if principal != "local" else None
         if what == "release":
             return self.ask(dice, commands.Release(ident, token, agent), origin)
         if what == "migrate":
-            to = dice.pick(("", "", *sorted(self.world.rows), "nowhere"))
-            return self.ask(dice, commands.Migrate(ident, to, dice.pick((0, 500, 5000))), origin)
+            to = dice.choice(("", "", *sorted(self.world.rows), "nowhere"))
+            return self.ask(dice, commands.Migrate(ident, to, dice.choice((0, 500, 5000))), origin)
         if what == "resize":
             demand = self._other_demand(dice, grant.demand)
             return self.ask(dice, commands.Resize(ident, token, agent, demand), origin)
-        extension = dice.pick((0, 0, 500, 5000, 100_000))
+        extension = dice.choice((0, 0, 500, 5000, 100_000))
         return self.ask(dice, commands.Renew(ident, token, agent, extension), origin)
 
     def _other_demand(self, dice: Dice, demand: Vector) -> Vector:
         """More or less of the same; rarely something else."""
-        if dice.pick(ONE_IN_EIGHT):
+        if dice.choice(ONE_IN_EIGHT):
             return self._demand(dice)
         amounts = dict(demand)
-        kind = dice.pick(sorted(amounts))
-        amounts[kind] = dice.pick({"cpu": CPU, "memory": MEMORY, "gpu": GPU}.get(kind, CALLS))
+        kind = dice.choice(sorted(amounts))
+        amounts[kind] = dice.choice({"cpu": CPU, "memory": MEMORY, "gpu": GPU}.get(kind, CALLS))
         return tuple(sorted(amounts.items()))
 
     def _cancel(self, dice: Dice) -> None:
         waiting = self.world.waiting
         known = sorted(waiting) or [1]
-        ident = dice.pick(known)
+        ident = dice.choice(known)
         agent = waiting[ident].queued.agent_id if ident in waiting else "a_0"
         principal = waiting[ident].queued.principal if ident in waiting else "local"
-        if dice.pick(ONE_IN_EIGHT):
-            ident += dice.pick((1, 1000))
+        if dice.choice(ONE_IN_EIGHT):
+            ident += dice.choice((1, 1000))
         self.ask(dice, commands.Cancel(ident, agent), Origin(principal))
 
     # -- reservations ------------------------------------------------------------------------------
@@ -249,14 +260,14 @@ class Walk:
     def reserve(self, dice: Dice) -> None:
         demand = self._demand(dice)
         command = commands.Reserve(
-            agent_id=dice.pick(AGENTS),
-            agent_type=dice.pick(TYPES),
+            agent_id=dice.choice(AGENTS),
+            agent_type=dice.choice(TYPES),
             workflow_id="w",
             priority=commands.HIGH,
             demand=demand,
-            start_ms=self.now_ms + dice.pick((-1, 0, 0, 500, 1000, 2000, 5000, 20_000)),
-            duration_ms=dice.pick((1, 4000, 20_000, 60_000)),
-            gpu_models=dice.pick(((), ("A100",))) if dict(demand).get("gpu") else (),
+            start_ms=self.now_ms + dice.choice((-1, 0, 0, 500, 1000, 2000, 5000, 20_000)),
+            duration_ms=dice.choice((1, 4000, 20_000, 60_000)),
+            gpu_models=dice.choice(((), ("A100",))) if dict(demand).get("gpu") else (),
             constraints=self._constraints(dice),
         )
         self.ask(dice, command)
@@ -267,23 +278,25 @@ class Walk:
         if not windows:
             return self.reserve(dice)
         still_open = [ident for ident, window in windows.items() if window.open]
-        ident = dice.pick(still_open if still_open and not dice.pick(ONE_IN_FOUR) else [*windows])
+        ident = dice.choice(
+            still_open if still_open and not dice.choice(ONE_IN_FOUR) else [*windows]
+        )
         made = windows[ident].made
-        if dice.pick(ONE_IN_EIGHT):
+        if dice.choice(ONE_IN_EIGHT):
             return self.ask(dice, commands.CancelReservation(ident), Origin(made.principal))
-        demand = dice.pick((made.demand, made.demand[:1]))
-        if dice.pick(ONE_IN_TWO):
+        demand = dice.choice((made.demand, made.demand[:1]))
+        if dice.choice(ONE_IN_TWO):
             demand = tuple((k, max(a // 2, 1)) if k != "gpu" else (k, a) for k, a in demand)
         command = self.allocate_command(dice, demand=demand, reservation_id=ident, gpu_models=())
-        principal = "stranger" if dice.pick(ONE_IN_EIGHT) else made.principal
+        principal = "stranger" if dice.choice(ONE_IN_EIGHT) else made.principal
         return self.ask(dice, command, Origin(principal))
 
     # -- the fleet and its quotas ------------------------------------------------------------------
 
     def fleet(self, dice: Dice) -> None:
-        node_id = dice.pick((*NODES, *NODES, *PROVIDERS))
+        node_id = dice.choice((*NODES, *NODES, *PROVIDERS))
         provider = node_id in PROVIDERS
-        deadline_ms = self.now_ms + dice.pick((-5, 500, 3000)) if dice.pick(ONE_IN_TWO) else 0
+        deadline_ms = self.now_ms + dice.choice((-5, 500, 3000)) if dice.choice(ONE_IN_TWO) else 0
         register = self._provider(dice, node_id) if provider else self._node(dice, node_id)
         choices: tuple[Command, ...] = (
             register,
@@ -294,33 +307,36 @@ class Walk:
             commands.Uncordon(node_id),
             commands.MarkLost(node_id),
             commands.MarkReturned(node_id),
-            commands.Drain(node_id, deadline_ms, moves=dice.pick((False, True))),
+            commands.Drain(node_id, deadline_ms, moves=dice.choice((False, True))),
             commands.RemoveNode(node_id),
             commands.RemoveNode(node_id, force=True),
         )
-        self.ask(dice, dice.pick(choices))
+        self.ask(dice, dice.choice(choices))
 
     def measure(self, dice: Dice) -> None:
         """A node reports what it is busy with; now and then one that is none."""
-        node_id = dice.pick((*NODES, *NODES, *NODES, *PROVIDERS))
-        shares = {kind: dice.pick((0, 1, 300, 500, 999, 1000)) for kind in ("cpu", "memory")}
-        if dice.pick(ONE_IN_FOUR):
-            shares = {dice.pick(("gpu", "disk__nvme", "cpu")): dice.pick((0, 700))}
-        shares = {} if dice.pick(ONE_IN_EIGHT) else shares
-        self.ask(dice, MeasureNode(node_id, vector(shares), dice.pick((0, 400, 3000, 60_000))))
+        node_id = dice.choice((*NODES, *NODES, *NODES, *PROVIDERS))
+        shares = {kind: dice.choice((0, 1, 300, 500, 999, 1000)) for kind in ("cpu", "memory")}
+        if dice.choice(ONE_IN_FOUR):
+            shares = {dice.choice(("gpu", "disk__nvme", "cpu")): dice.choice((0, 700))}
+        shares = {} if dice.choice(ONE_IN_EIGHT) else shares
+        self.ask(dice, MeasureNode(node_id, vector(shares), dice.choice((0, 400, 3000, 60_000))))
 
     def _node(self, dice: Dice, node_id: str) -> commands.RegisterNode:
         """A node with devices; rarely with more of them than a fleet that never had so many has room for."""
-        devices = tuple(dice.pick(MODELS) for _ in range(dice.pick((0, 1, 2, 3, 4, 12))))
-        amounts = {"cpu": dice.pick((2000, 4000, 8000, 8000)), "memory": dice.pick((2048, 4096))}
-        if dice.pick(ONE_IN_FOUR):
-            amounts["disk__nvme"] = dice.pick((1024, 2048))
+        devices = tuple(dice.choice(MODELS) for _ in range(dice.choice((0, 1, 2, 3, 4, 12))))
+        amounts = {
+            "cpu": dice.choice((2000, 4000, 8000, 8000)),
+            "memory": dice.choice((2048, 4096)),
+        }
+        if dice.choice(ONE_IN_FOUR):
+            amounts["disk__nvme"] = dice.choice((1024, 2048))
         if devices:
             amounts["gpu"] = 1000 * len(devices)
-        attributes = {"zone": dice.pick(("east", "west"))}
-        if dice.pick(ONE_IN_TWO):
-            attributes["rank"] = dice.pick(("0", "2", "many", "-7"))
-        if dice.pick(ONE_IN_FOUR):
+        attributes = {"zone": dice.choice(("east", "west"))}
+        if dice.choice(ONE_IN_TWO):
+            attributes["rank"] = dice.choice(("0", "2", "many", "-7"))
+        if dice.choice(ONE_IN_FOUR):
             attributes["spot"] = "yes"
         return commands.RegisterNode(
             node_id,
@@ -328,114 +344,121 @@ class Walk:
             capacity=vector(amounts),
             devices=devices,
             attributes=tuple(sorted(attributes.items())),
-            static=dice.pick(ONE_IN_TWO),
+            static=dice.choice(ONE_IN_TWO),
         )
 
     def _provider(self, dice: Dice, node_id: str) -> commands.RegisterNode:
-        amounts = {"api_quota": dice.pick((500, 1000, 3000))}
-        if dice.pick(ONE_IN_TWO):
-            amounts[dice.pick(("api_quota__openai", "db_connections"))] = dice.pick((500, 2000))
+        amounts = {"api_quota": dice.choice((500, 1000, 3000))}
+        if dice.choice(ONE_IN_TWO):
+            amounts[dice.choice(("api_quota__openai", "db_connections"))] = dice.choice((500, 2000))
         return commands.RegisterNode(node_id, provider=True, capacity=vector(amounts))
 
     def quotas(self, dice: Dice) -> None:
-        name = dice.pick(QUOTAS)
-        if dice.pick(ONE_IN_FOUR):
+        name = dice.choice(QUOTAS)
+        if dice.choice(ONE_IN_FOUR):
             return self.ask(dice, commands.DeleteQuota(name))
-        limits = {"cpu": dice.pick(LIMITS)} if dice.pick((True, True, False)) else {}
-        if dice.pick(ONE_IN_FOUR):
-            limits[dice.pick(("gpu", "api_quota", "memory", "cache__l2"))] = dice.pick(LIMITS)
-        parent = dice.pick(("", "", *QUOTAS))
-        weight = dice.pick((0, 0, 500, 1000, 3000))
+        limits = {"cpu": dice.choice(LIMITS)} if dice.choice((True, True, False)) else {}
+        if dice.choice(ONE_IN_FOUR):
+            limits[dice.choice(("gpu", "api_quota", "memory", "cache__l2"))] = dice.choice(LIMITS)
+        parent = dice.choice(("", "", *QUOTAS))
+        weight = dice.choice((0, 0, 500, 1000, 3000))
         return self.ask(dice, commands.SetQuota(name, parent, vector(limits), weight))
 
     def limit(self, dice: Dice) -> None:
         """A plain limit of a quota that is there, or comes to be."""
-        limits = vector({dice.pick(("cpu", "memory", "api_quota")): dice.pick(LIMITS)})
-        self.ask(dice, commands.SetQuota(dice.pick(QUOTAS), "", limits))
+        limits = vector({dice.choice(("cpu", "memory", "api_quota")): dice.choice(LIMITS)})
+        self.ask(dice, commands.SetQuota(dice.choice(QUOTAS), "", limits))
 
     def allowances(self, dice: Dice) -> None:
         """Rules beyond limits, of one or two nodes at once."""
-        names = dict.fromkeys(dice.pick((*QUOTAS, "root", "default")) for _ in range(2))
+        names = dict.fromkeys(dice.choice((*QUOTAS, "root", "default")) for _ in range(2))
         nodes = [self._allowance(dice, name) for name in names]
-        deleted = ((dice.pick(QUOTAS), -1),) if dice.pick(ONE_IN_EIGHT) else ()
-        initial = dice.pick(ONE_IN_EIGHT)
+        deleted = ((dice.choice(QUOTAS), -1),) if dice.choice(ONE_IN_EIGHT) else ()
+        initial = dice.choice(ONE_IN_EIGHT)
         return self.ask(dice, commands.ApplyQuotas(tuple(nodes), deleted, initial))
 
     def _allowance(self, dice: Dice, name: str) -> QuotaNode:
-        kind = dice.pick(("cpu", "cpu", "cpu", "api_quota", "gpu"))
+        kind = dice.choice(("cpu", "cpu", "cpu", "api_quota", "gpu"))
         some = (None, None, None, *LIMITS, 0)
-        given = [dice.pick(some) for _ in range(5)]
+        given = [dice.choice(some) for _ in range(5)]
         vectors = [vector({} if each is None else {kind: each}) for each in given]
         limits, nominal, borrowing, lending, agents = vectors
-        most, each = (dice.pick((NO_COUNT, NO_COUNT, NO_COUNT, 0, 2, 5)) for _ in range(2))
-        agents = agents if dice.pick(ONE_IN_FOUR) else ()
-        soft = dice.pick(ONE_IN_FOUR)
-        budgets = (self._budget(dice, kind),) if dice.pick(ONE_IN_FOUR) else ()
-        allowance = Allowance(
+        most, each = (
+            dice.choice((NO_COUNT_LIMIT, NO_COUNT_LIMIT, NO_COUNT_LIMIT, 0, 2, 5)) for _ in range(2)
+        )
+        agents = agents if dice.choice(ONE_IN_FOUR) else ()
+        soft = dice.choice(ONE_IN_FOUR)
+        budgets = (self._budget(dice, kind),) if dice.choice(ONE_IN_FOUR) else ()
+        allowance = QuotaSpec(
             nominal, borrowing, lending, agents, most, each, soft, budgets=budgets
         )
-        parent = "" if name == "root" else dice.pick(("", *QUOTAS))
-        weight = dice.pick((-1, -1, 0, 500, 3000))
-        version = 0 if dice.pick(ONE_IN_EIGHT) else -1
+        parent = "" if name == "root" else dice.choice(("", *QUOTAS))
+        weight = dice.choice((-1, -1, 0, 500, 3000))
+        version = 0 if dice.choice(ONE_IN_EIGHT) else -1
         return QuotaNode(name, parent, limits, weight, allowance, version)
 
     def budgets(self, dice: Dice) -> None:
         """Budgets alone: nothing else keeps their node from spending them."""
-        kinds = dict.fromkeys(dice.pick(("cpu", "cpu", "gpu", "api_quota")) for _ in range(2))
+        kinds = dict.fromkeys(dice.choice(("cpu", "cpu", "gpu", "api_quota")) for _ in range(2))
         budgets = tuple(self._budget(dice, kind) for kind in kinds)
-        name, most = dice.pick(QUOTAS), dice.pick((NO_COUNT, NO_COUNT, NO_COUNT, 1))
-        parent = "" if name == "root" else dice.pick(("", "", *QUOTAS))
-        allowance = Allowance(agent_allocations_max=most, budgets=budgets)
+        name, most = (
+            dice.choice(QUOTAS),
+            dice.choice((NO_COUNT_LIMIT, NO_COUNT_LIMIT, NO_COUNT_LIMIT, 1)),
+        )
+        parent = "" if name == "root" else dice.choice(("", "", *QUOTAS))
+        allowance = QuotaSpec(agent_allocations_max=most, budgets=budgets)
         self.ask(dice, commands.ApplyQuotas((QuotaNode(name, parent, allowance=allowance),)))
 
     def hand_on(self, dice: Dice) -> None:
         """Hand on a part of a budget, or of a part; spend under a token; end one."""
         still = [one.made for one in self.world.handed.values() if not one.over][-3:]
         tokens = [made.digest for made in still]
-        what = dice.pick(("hand on", "hand on", "spend", "spend", "spend", "end"))
+        what = dice.choice(("hand on", "hand on", "spend", "spend", "spend", "end"))
         if what == "end" and tokens:
-            return self.ask(dice, ReturnBudget(dice.pick(sorted(self.world.handed))))
+            return self.ask(dice, ReturnBudget(dice.choice(sorted(self.world.handed))))
         if what == "hand on" or not tokens:
             amounts = vector(
-                {dice.pick(("cpu", "cpu", "api_quota")): dice.pick((1, 500, 5000, 40_000))}
+                {dice.choice(("cpu", "cpu", "api_quota")): dice.choice((1, 500, 5000, 40_000))}
             )
-            parent = dice.pick(("", "", *tokens))
-            token, ttl_ms = f"token{len(self.world.handed)}", dice.pick((500, 20_000, 90_000_000))
-            whose = dice.pick(AGENTS), dice.pick(TYPES)
+            parent = dice.choice(("", "", *tokens))
+            token, ttl_ms = f"token{len(self.world.handed)}", dice.choice((500, 20_000, 90_000_000))
+            whose = dice.choice(AGENTS), dice.choice(TYPES)
             return self.ask(dice, DelegateBudget(token, *whose, amounts, ttl_ms, parent))
-        made, duration_ms = dice.pick(still), dice.pick((500, 1000, 3000, 10_000))
-        terms = Terms(budget="nobody's" if dice.pick(ONE_IN_EIGHT) else made.digest)
+        made, duration_ms = dice.choice(still), dice.choice((500, 1000, 3000, 10_000))
+        terms = PlacementSpec(budget="nobody's" if dice.choice(ONE_IN_EIGHT) else made.digest)
         command = self.allocate_command(dice, terms=terms, duration_ms=duration_ms)
-        if made.quota in TYPES and not dice.pick(ONE_IN_EIGHT):
+        if made.quota in TYPES and not dice.choice(ONE_IN_EIGHT):
             command = replace(command, agent_type=made.quota)
         return self.ask(dice, command)
 
     def _budget(self, dice: Dice, kind: str) -> Budget:
         return Budget(
             kind,
-            dice.pick((1, 500, 5000, 50_000, 500_000, 100_000_000)),
-            dice.pick((DAY, DAY, WEEK, MONTH)),
-            at_zero=dice.pick((REFUSE, PREEMPT)),
-            warnings=dice.pick(((), (500,), (800, 950))),
+            dice.choice((1, 500, 5000, 50_000, 500_000, 100_000_000)),
+            dice.choice((DAY, DAY, WEEK, MONTH)),
+            at_zero=dice.choice((REFUSE, PREEMPT)),
+            warnings=dice.choice(((), (500,), (800, 950))),
         )
 
     def queue(self, dice: Dice) -> None:
         """Serve the queue otherwise."""
-        leave = commands.LEAVE
+        leave = commands.UNCHANGED
         command = commands.SetQueue(
-            initial=dice.pick(ONE_IN_FOUR),
-            order=dice.pick((leave, *commands.ORDERS)),
-            ageing_ms=dice.pick((leave, 0, 300, 2000, 30_000)),
-            backfill=dice.pick((leave, *commands.BACKFILLS)),
-            depth=dice.pick((leave, 1, 2, 16)),
-            preemption=dice.pick((leave, commands.NO_PREEMPTION, *[commands.LOWER_PRIORITY] * 2)),
-            grace_ms=dice.pick((leave, 0, 100, 3000)),
-            min_run_ms=dice.pick((leave, 0, 0, 500)),
-            per_hour=dice.pick((leave, 0, 2)),
-            half_life_ms=dice.pick((leave, leave, 0, 100, 600_000)),
-            reset=dice.pick((leave, leave, leave, 1)),
-            past_weight=dice.pick((leave, leave, 0, 1500)),
-            reclaim=dice.pick((leave, commands.NO_RECLAIM, commands.OWN, *[commands.FAIR] * 2)),
+            initial=dice.choice(ONE_IN_FOUR),
+            order=dice.choice((leave, *commands.ORDERS)),
+            ageing_ms=dice.choice((leave, 0, 300, 2000, 30_000)),
+            backfill=dice.choice((leave, *commands.BACKFILLS)),
+            depth=dice.choice((leave, 1, 2, 16)),
+            preemption=dice.choice((leave, commands.NO_PREEMPTION, *[commands.LOWER_PRIORITY] * 2)),
+            grace_ms=dice.choice((leave, 0, 100, 3000)),
+            min_run_ms=dice.choice((leave, 0, 0, 500)),
+            per_hour=dice.choice((leave, 0, 2)),
+            half_life_ms=dice.choice((leave, leave, 0, 100, 600_000)),
+            reset=dice.choice((leave, leave, leave, 1)),
+            past_weight=dice.choice((leave, leave, 0, 1500)),
+            reclaim=dice.choice(
+                (leave, commands.NO_RECLAIM, commands.RECLAIM_NOMINAL, *[commands.RECLAIM_FAIR] * 2)
+            ),
         )
         self.ask(dice, command)
 
@@ -446,22 +469,22 @@ class Walk:
         if len(self.world.sessions) < 2:
             return self.ask(dice, commands.OpenSession())
         if not self.done:
-            return self.ask(dice, commands.SwitchRules(dice.pick((0, 1, 1))))
-        asked = dice.pick(self.done[-6:])
-        command = commands.Tick() if dice.pick(ONE_IN_EIGHT) else asked.command
+            return self.ask(dice, commands.SwitchRules(dice.choice((0, 1, 1))))
+        asked = dice.choice(self.done[-6:])
+        command = commands.Tick() if dice.choice(ONE_IN_EIGHT) else asked.command
         return self.ask(dice, command, asked.origin)
 
     def lead(self, dice: Dice) -> None:
         """A new leader after a gap, or a replica that starts again from its snapshot."""
-        if dice.pick(ONE_IN_TWO):
+        if dice.choice(ONE_IN_TWO):
             return self.rig.restore()
-        gap_ms = dice.pick((0, 300, 5000))
+        gap_ms = dice.choice((0, 300, 5000))
         self.now_ms += gap_ms
-        self.batch.insert(0, Asked(commands.TakeLead("r2", gap_ms)))
+        self.batch.insert(0, CommandEnvelope(commands.TakeLead("r2", gap_ms)))
         return self.flush()
 
     def pause(self, dice: Dice) -> None:
-        self.now_ms += dice.pick(STEPS)
+        self.now_ms += dice.choice(STEPS)
         self.ask(dice, commands.Tick(), Origin())
 
     def until_due(self, dice: Dice) -> None:
@@ -474,17 +497,17 @@ class Walk:
         times += [tried.retry_ms for tried in world.drains.values()]
         budgets = self.rig.state.budgets.deadlines.first()
         times += [budgets[0]] if budgets else []
-        times.append(adjustment.next_ms(self.rig.state))
+        times.append(adjustment.next_due_ms(self.rig.state))
         ahead = sorted({t for t in times if t > self.now_ms})
-        if dice.pick(ONE_IN_EIGHT):
-            self.now_ms += dice.pick((60_000, 640_000, 90_000_000))
+        if dice.choice(ONE_IN_EIGHT):
+            self.now_ms += dice.choice((60_000, 640_000, 90_000_000))
         elif ahead:
-            self.now_ms = dice.pick(ahead[:3])
+            self.now_ms = dice.choice(ahead[:3])
         self.ask(dice, commands.Tick(), Origin())
 
     def step(self, dice: Dice) -> None:
         """One action, the common ones more often."""
-        dice.pick(
+        dice.choice(
             (
                 *[self.allocate] * 4, *[self.burst] * 3, *[self.rush] * 2, *[self.same_again] * 2, *[self.hold] * 4,
                 *[self.reserve] * 2, *[self.draw] * 3, *[self.fleet] * 3, self.measure, *[self.quotas] * 2, self.queue,

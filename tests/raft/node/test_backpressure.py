@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raftalloc.raft.node.interfaces import Beside
+from raftalloc.raft.node.interfaces import NodeHooks
 from tests.raft.support.replicas import CLOCK, TIMING, Group
 from tests.waiting import until
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftalloc.raft.syncobj import Replica
     from tests.conftest import Run
 
-FEW = replace(TIMING, owed_entries=10)
+FEW = replace(TIMING, unapplied_entries_max=10)
 
 
 async def write(leader: Replica, count: int) -> None:
@@ -25,7 +25,7 @@ async def write(leader: Replica, count: int) -> None:
 
 def stick(replica: Replica) -> None:
     """Its store takes nothing."""
-    replica.beside = Beside(may_apply=lambda _index: False)
+    replica.hooks = NodeHooks(may_apply=lambda _index: False)
 
 
 def test_who_may_not_apply_takes_no_more_than_it_may_owe_and_goes_on_when_it_may(
@@ -46,7 +46,7 @@ def test_who_may_not_apply_takes_no_more_than_it_may_owe_and_goes_on_when_it_may
         await CLOCK.sleep(1.0)
         assert leader.is_leader
         assert follower.leader_id == leader.replica_id, "it hears and is heard all the while"
-        follower.beside = Beside()
+        follower.hooks = NodeHooks()
         await group.agree()
         assert len(group.applied[slow]) == 300
         await group.stop()
@@ -63,7 +63,7 @@ def test_a_leader_sends_nothing_but_heartbeats_to_who_has_no_room(tmp_path: Path
         slow = next(name for name in group.ids if name != leader.replica_id)
         stick(group.replicas[slow])
         await write(leader, 50)
-        await until(lambda: any(flight.is_full for flight in leader._log._flights.values()))
+        await until(lambda: any(flight.is_full for flight in leader._core._inflights.values()))
         sent: list[int] = []
         network: Any = group.network
         send = network.send
@@ -78,7 +78,7 @@ def test_a_leader_sends_nothing_but_heartbeats_to_who_has_no_room(tmp_path: Path
         await until(lambda: len(sent) > 3)
         assert not any(sent)
         network.send = send
-        group.replicas[slow].beside = Beside()
+        group.replicas[slow].hooks = NodeHooks()
         assert len(await group.agree()) == 100
         await group.stop()
 
@@ -100,7 +100,7 @@ def test_where_two_of_three_are_stuck_nothing_is_lost_and_all_goes_on_when_they_
         await until(lambda: any(group.replicas[name].role == "leader" for name in others))
         assert not any(group.replicas[name].is_leader for name in others), "it has not applied"
         for name in others:
-            group.replicas[name].beside = Beside()
+            group.replicas[name].hooks = NodeHooks()
         new = await group.leader(others)
         await new.propose(b"after")
         assert len(await group.agree(others)) == 6

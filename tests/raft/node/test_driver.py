@@ -85,8 +85,8 @@ def test_kicks_of_one_turn_are_one_tick():
     ticks: list[bool] = []
     driver = driver_of(clock, ticks)
     driver.start()
-    driver.kick()
-    driver.kick()
+    driver.schedule_tick()
+    driver.schedule_tick()
     clock.turn()
     assert len(ticks) == 1
 
@@ -96,13 +96,13 @@ def test_what_cannot_wait_is_a_tick_at_once_unless_one_is_coming():
     ticks: list[bool] = []
     driver = driver_of(clock, ticks)
     driver.start()
-    driver.turn_now()
+    driver.tick_now()
     assert not ticks, "what was asked for until the loop's next turn is one tick"
     clock.turn()
-    driver.turn_now()
+    driver.tick_now()
     assert len(ticks) == 2
     driver.stop()
-    driver.turn_now()
+    driver.tick_now()
     assert len(ticks) == 2
 
 
@@ -139,7 +139,7 @@ def test_what_is_put_off_by_every_message_does_not_move_the_timer_each_time():
     driver.start()
     for _ in range(100):
         clock.pass_time(0.01)
-        driver.kick()
+        driver.schedule_tick()
     clock.turn()
     assert len(ticks) == 101, "one for each message, and none beside"
     assert not [timer for _, _, timer in clock.later if timer.cancelled]
@@ -157,7 +157,7 @@ def test_what_is_due_sooner_moves_the_timer():
     driver = Driver(clock, alone=False, tick=tick, on_error=print)
     driver.start()
     clock.pass_time(0.02)
-    driver.kick()
+    driver.schedule_tick()
     clock.pass_time(0.015)
     assert len(ticks) == 3
 
@@ -169,12 +169,12 @@ def test_after_a_stall_the_sockets_are_heard_before_anyone_is_judged():
     driver.start()
     clock.turn()
     clock.now += TICK_SECONDS + STALL_SECONDS * 1.1
-    driver.kick()
+    driver.schedule_tick()
     clock.turn()
     assert ticks == [False], "the tick is put off by one turn"
     clock.turn()
     assert ticks == [False, True]
-    driver.kick()
+    driver.schedule_tick()
     clock.turn()
     assert ticks == [False, True, False]
 
@@ -186,7 +186,7 @@ def test_a_lone_replica_has_nobody_to_hear():
     driver.start()
     clock.turn()
     clock.now += STALL_SECONDS * 2
-    driver.kick()
+    driver.schedule_tick()
     clock.turn()
     assert len(ticks) == 2
 
@@ -203,7 +203,7 @@ def test_what_a_tick_raises_is_told_once_and_ends_the_ticking():
     driver = Driver(clock, alone=False, tick=tick, on_error=errors.append)
     driver.start()
     clock.turn()
-    driver.kick()
+    driver.schedule_tick()
     clock.turn()
     assert len(ticks) == 1
     assert [str(error) for error in errors] == ["a bug"]

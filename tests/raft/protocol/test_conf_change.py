@@ -15,9 +15,9 @@ from raftalloc.errors import (
     OutcomeUnknown,
     Rejected,
 )
-from raftalloc.ports import Seat
+from raftalloc.ports import RaftMember
 from raftalloc.raft import membership
-from raftalloc.raft.protocol.conf_change import Seating
+from raftalloc.raft.protocol.conf_change import ConfChangeMixin
 from tests.raft.support.replicas import CLOCK, Group
 from tests.waiting import until
 
@@ -29,17 +29,17 @@ if TYPE_CHECKING:
     from tests.conftest import Run
 
 SEATS = tuple(
-    Seat(name, f"127.0.0.1:{number}", "", "", is_voter=True, incarnation=name.encode() * 16)
+    RaftMember(name, f"127.0.0.1:{number}", "", "", is_voter=True, incarnation=name.encode() * 16)
     for number, name in enumerate("abc", 1)
 )
 
 
-def newcomer(name: str, raft: str = "") -> Seat:
-    return Seat(name, raft, "", "", is_voter=False, incarnation=b"")
+def newcomer(name: str, raft: str = "") -> RaftMember:
+    return RaftMember(name, raft, "", "", is_voter=False, incarnation=b"")
 
 
 def voters(replica: Replica) -> list[str]:
-    return sorted(membership.voters_of(replica.members))
+    return sorted(membership.voter_ids(replica.members))
 
 
 async def patiently(act: Callable[[], Awaitable[int]]) -> None:
@@ -65,13 +65,13 @@ def test_a_replica_that_is_added_learns_first_and_then_votes(tmp_path: Path, run
         group.join("d")
         await group.start("d")
         await leader.add_member(newcomer("d"))
-        assert membership.seat_of(leader.members, "d") is not None
+        assert membership.find_member(leader.members, "d") is not None
         assert voters(leader) == ["a", "b", "c"], "it has not caught up yet"
         await until(lambda: voters(leader) == ["a", "b", "c", "d"])
         await leader.propose(b"with four")
         assert len(await group.agree()) == 51
-        assert leader.others == tuple(name for name in "abcd" if name != leader.replica_id)
-        assert await leader.transfer("d") == "d"
+        assert leader.peer_ids == tuple(name for name in "abcd" if name != leader.replica_id)
+        assert await leader.transfer_leadership("d") == "d"
         await (await group.leader()).propose(b"led by the new one")
         await group.agree()
         await group.stop()
@@ -95,14 +95,14 @@ def test_a_change_that_may_yet_be_undone_is_not_said_to_be_so(tmp_path: Path, ru
         await leader.propose(b"x")
         group.network.isolate(leader.replica_id)
         adding = asyncio.ensure_future(leader.add_member(newcomer("d")))
-        await until(lambda: membership.seat_of(leader.members, "d") is not None)
-        assert membership.seat_of(leader.decided_members, "d") is None
+        await until(lambda: membership.find_member(leader.members, "d") is not None)
+        assert membership.find_member(leader.committed_members, "d") is None
         with pytest.raises(OutcomeUnknown):
             await adding
         group.network.heal()
         await (await group.leader()).add_member(newcomer("e"))
-        await until(lambda: membership.seat_of(leader.decided_members, "e") is not None)
-        assert [seat.replica_id for seat in leader.decided_members] == ["a", "b", "c", "e"]
+        await until(lambda: membership.find_member(leader.committed_members, "e") is not None)
+        assert [seat.replica_id for seat in leader.committed_members] == ["a", "b", "c", "e"]
         await group.stop()
 
     run(story())
@@ -139,8 +139,8 @@ def test_a_leader_that_is_replaced_leads_on_and_gets_its_vote_again(tmp_path: Pa
         await leader.propose(b"before")
         term = leader.term
         await leader.replace_member(leader.replica_id)
-        await until(lambda: membership.voters_of(leader.decided_members) == set(group.ids))
-        seat = membership.seat_of(leader.members, leader.replica_id)
+        await until(lambda: membership.voter_ids(leader.committed_members) == set(group.ids))
+        seat = membership.find_member(leader.members, leader.replica_id)
         assert seat is not None
         assert seat.incarnation, "the vote is this data directory's"
         assert leader.term == term
@@ -190,19 +190,19 @@ def test_who_is_removed_hears_of_it_also_where_it_was_away_or_only_learned(
         there, away, _ = [name for name in group.ids if name != leader.replica_id]
         await patiently(lambda: leader.remove_member(there))
         await until(lambda: group.replicas[there].is_removed)
-        assert not group.replicas[there].has_seat
+        assert not group.replicas[there].is_member
         await group.stop(away)
         await patiently(lambda: leader.remove_member(away))
         await group.start(away)
         await until(lambda: group.replicas[away].is_removed)
         await patiently(lambda: leader.add_member(newcomer(away)))
         await until(lambda: away in voters(leader))
-        assert group.replicas[away].has_seat
+        assert group.replicas[away].is_member
         assert not group.replicas[away].is_removed
-        monkeypatch.setattr(Seating, "_keeps_up", lambda _log, _node: False)
+        monkeypatch.setattr(ConfChangeMixin, "_has_caught_up", lambda _log, _node: False)
         learner = group.replicas[there]
         await patiently(lambda: leader.add_member(newcomer(there)))
-        await until(lambda: learner.has_seat and there not in voters(learner))
+        await until(lambda: learner.is_member and there not in voters(learner))
         await patiently(lambda: leader.remove_member(there))
         await until(lambda: learner.is_removed)
         assert [name for name, each in group.replicas.items() if each.is_removed] == [there]
@@ -222,8 +222,8 @@ def test_who_lost_its_disk_counts_for_nothing_until_it_is_replaced(tmp_path: Pat
         await group.stop(lost)
         shutil.rmtree(tmp_path / lost)
         await group.start(lost)
-        await until(lambda: leader.strangers == {lost})
-        assert [group.replicas[name].has_seat for name in (lost, other)] == [False, True]
+        await until(lambda: leader.mismatched_members == {lost})
+        assert [group.replicas[name].is_member for name in (lost, other)] == [False, True]
         await group.stop(other)
         unheard = asyncio.create_task(leader.propose(b"on one disk only"))
         await asyncio.wait([unheard], timeout=1.5)
@@ -237,9 +237,9 @@ def test_who_lost_its_disk_counts_for_nothing_until_it_is_replaced(tmp_path: Pat
         await leader.propose(b"whole again")
         log = await group.agree()
         assert log[0][1] == b"kept"
-        assert group.replicas[lost].has_seat
-        assert leader.strangers == frozenset()
-        seat = membership.seat_of(leader.members, lost)
+        assert group.replicas[lost].is_member
+        assert leader.mismatched_members == frozenset()
+        seat = membership.find_member(leader.members, lost)
         assert seat is not None
         assert seat.incarnation
         await group.stop()
@@ -327,17 +327,17 @@ def test_a_configuration_is_what_was_put_in_and_may_be_longer_one_day():
 
 
 def test_changes_differ_by_one_vote():
-    more = membership.added(SEATS, newcomer("d", "127.0.0.1:9"))
-    assert membership.voters_of(more) == membership.voters_of(SEATS)
-    assert membership.voters_of(membership.promoted(more, "d", b"x")) == set("abcd")
-    assert membership.voters_of(membership.removed(SEATS, "b")) == set("ac")
-    again = membership.replaced(SEATS, "b")
-    assert membership.voters_of(again) == set("ac")
+    more = membership.add_learner(SEATS, newcomer("d", "127.0.0.1:9"))
+    assert membership.voter_ids(more) == membership.voter_ids(SEATS)
+    assert membership.voter_ids(membership.promote_learner(more, "d", b"x")) == set("abcd")
+    assert membership.voter_ids(membership.remove_member(SEATS, "b")) == set("ac")
+    again = membership.replace_member(SEATS, "b")
+    assert membership.voter_ids(again) == set("ac")
     assert [seat.replica_id for seat in again] == ["a", "b", "c"]
     assert again[1].incarnation == b""
     with pytest.raises(InvalidRequest, match=r"127.0.0.1:2 is already an address of b"):
-        membership.added(SEATS, newcomer("d", "127.0.0.1:2"))
-    seven = tuple(Seat(str(n), "", "", "", is_voter=True, incarnation=b"") for n in range(7))
+        membership.add_learner(SEATS, newcomer("d", "127.0.0.1:2"))
+    seven = tuple(RaftMember(str(n), "", "", "", is_voter=True, incarnation=b"") for n in range(7))
     with pytest.raises(Rejected) as refused:
-        membership.added(seven, newcomer("d"))
+        membership.add_learner(seven, newcomer("d"))
     assert refused.value.code == membership.TOO_MANY_REPLICAS

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.errors import OutcomeUnknown, ReplicaFailed, Unavailable
-from raftalloc.raft.node.member import fail_each
+from raftalloc.raft.node.member import fail_futures
 from tests.raft.support.replicas import CLOCK, Group
 from tests.simulation.disk import SimulatedDisk
 from tests.waiting import until
@@ -55,14 +55,14 @@ class Frail(Group):
             replica.driver.stop()
             self.network.leave(replica_id)
             self.disks[replica_id].cut_power()
-            fail_each(replica._pending, OutcomeUnknown("the process is gone"))
+            fail_futures(replica._pending, OutcomeUnknown("the process is gone"))
 
     def others(self, replica: Replica) -> list[str]:
         return [name for name in self.ids if name != replica.replica_id]
 
 
 def journal_of(replica: Replica) -> Journal:
-    log: Any = replica._log
+    log: Any = replica._core
     journal: Journal = log._SyncObj__raftLog
     return journal
 

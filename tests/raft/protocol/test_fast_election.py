@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.raft.config import Timing
-from raftalloc.raft.protocol.fast_election import SHARE
+from raftalloc.raft.protocol.fast_election import TIMEOUT_FRACTION
 from tests.raft.support.replicas import CLOCK, Group
 from tests.simulation.bench import B, Bench, C
 
@@ -35,26 +35,26 @@ def deadline_in(follower: Bench) -> float:
 def test_a_lost_leader_brings_the_election_forward():
     follower = followed()
     assert deadline_in(follower) == pytest.approx(TIMEOUT)
-    follower.link_lost(B)
-    assert deadline_in(follower) == pytest.approx(SHARE * TIMEOUT)
-    follower.time += SHARE * TIMEOUT * 1.01
-    follower.ask_before_standing()
+    follower.on_connection_lost(B)
+    assert deadline_in(follower) == pytest.approx(TIMEOUT_FRACTION * TIMEOUT)
+    follower.time += TIMEOUT_FRACTION * TIMEOUT * 1.01
+    follower.maybe_start_pre_vote()
     assert [message["type"] for _, message in follower.sent] == ["pre_vote"] * 2
 
 
 def test_another_link_changes_nothing():
     follower = followed()
-    follower.link_lost(C)
+    follower.on_connection_lost(C)
     assert deadline_in(follower) == pytest.approx(TIMEOUT)
     leader = Bench([0, 1])
     leader.lead()
-    leader.link_lost(B)
+    leader.on_connection_lost(B)
     assert deadline_in(leader) == pytest.approx(1.0)
 
 
 def test_a_leader_that_is_heard_again_stays():
     follower = followed()
-    follower.link_lost(B)
+    follower.on_connection_lost(B)
     follower.append(B, 1, 2, [], commit=2)
     assert deadline_in(follower) == pytest.approx(TIMEOUT)
 
@@ -64,20 +64,22 @@ def test_whoever_lost_the_leader_supports_another_and_lets_it_go_first():
     asked = {"type": "pre_vote", "term": 2, "last_log_index": 2, "last_log_term": 1}
     follower.handle(C, asked)
     assert follower.sent.pop()[1]["granted"] is False, "it hears the leader"
-    follower.link_lost(B)
-    follower.time += SHARE * TIMEOUT * 0.9
+    follower.on_connection_lost(B)
+    follower.time += TIMEOUT_FRACTION * TIMEOUT * 0.9
     follower.handle(C, asked)
     assert follower.sent.pop()[1]["granted"] is True
-    assert deadline_in(follower) == pytest.approx(SHARE * TIMEOUT), "put off, not given up"
+    assert deadline_in(follower) == pytest.approx(TIMEOUT_FRACTION * TIMEOUT), (
+        "put off, not given up"
+    )
 
 
 def test_who_asks_with_a_shorter_log_is_not_let_past():
     follower = followed()
-    follower.link_lost(B)
-    follower.time += SHARE * TIMEOUT * 0.9
+    follower.on_connection_lost(B)
+    follower.time += TIMEOUT_FRACTION * TIMEOUT * 0.9
     follower.handle(C, {"type": "pre_vote", "term": 2, "last_log_index": 1, "last_log_term": 0})
     assert follower.sent.pop()[1]["granted"] is False
-    assert deadline_in(follower) == pytest.approx(SHARE * TIMEOUT * 0.1)
+    assert deadline_in(follower) == pytest.approx(TIMEOUT_FRACTION * TIMEOUT * 0.1)
 
 
 def test_a_cut_link_between_two_of_three_deposes_nobody(tmp_path: Path, run: Run):

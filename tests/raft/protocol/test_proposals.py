@@ -26,15 +26,15 @@ class Log(MemoryLog):
         return first
 
 
-class Bench(proposals.Proposing, Handled):
+class Bench(proposals.ProposalsMixin, Handled):
     def __init__(self) -> None:
         super().__init__([0, 1])
         self._SyncObj__raftLog: Any = Log(self._SyncObj__raftLog)
         self._SyncObj__commandsWaitingCommit = {}
         self.refused: list[Any] = []
 
-    def refuse(self, answers: Any) -> None:
-        self.refused += answers
+    def reject_proposals(self, callbacks: Any) -> None:
+        self.refused += callbacks
 
 
 def nobody(result: object, error: Exception | None) -> None:
@@ -46,19 +46,19 @@ def test_all_that_came_since_the_last_tick_goes_in_one_sending():
     leader.lead()
     rounds = leader._round
     for command in (b"x", b"y", b"z"):
-        assert leader.put_in_line(command, nobody)
-    leader.take_commands()
+        assert leader.enqueue_proposal(command, nobody)
+    leader.flush_proposals()
     assert leader._SyncObj__raftLog[2:] == [(b"x", 3, 1), (b"y", 4, 1), (b"z", 5, 1)]
     assert leader._SyncObj__commandsWaitingCommit == {index: [(1, nobody)] for index in (3, 4, 5)}
     assert leader._round == rounds + 1
-    leader.take_commands()
+    leader.flush_proposals()
     assert leader._round == rounds + 1, "nothing came, nothing is sent"
 
 
 def test_whoever_does_not_lead_refuses_all_of_it():
     follower = Bench()
-    follower.put_in_line(b"x", nobody)
-    follower.take_commands()
+    follower.enqueue_proposal(b"x", nobody)
+    follower.flush_proposals()
     assert follower.refused == [nobody]
     assert len(follower._SyncObj__raftLog) == 2
 

@@ -23,5 +23,5 @@ def test_a_leader_commits_what_a_majority_has_up_to_an_entry_of_its_own_term(
     leader.lead()
     for follower, match in zip((B, C, D, E), matches, strict=True):
         leader.answer(follower, 3, match + 1, success=True)
-    leader._commit()
+    leader._advance_commit()
     assert leader._SyncObj__raftCommitIndex == commit

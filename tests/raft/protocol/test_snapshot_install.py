@@ -8,10 +8,10 @@ import hashlib
 from typing import TYPE_CHECKING
 
 from raftalloc.raft.protocol.snapshot_install import (
-    AHEAD_CHUNKS_MAX,
-    NAME,
-    Incoming,
-    remove_leftovers,
+    OUT_OF_ORDER_CHUNKS_MAX,
+    SPOOL_FILE,
+    SnapshotSpool,
+    remove_stale_spool,
 )
 from tests.raft.protocol.test_snapshots import SHORT, three, write
 from tests.raft.support.logs import disk_of
@@ -26,12 +26,12 @@ if TYPE_CHECKING:
 
 CHUNK = 1000
 CONTENT = bytes(range(256)) * 100
-PLACE = f"raft/{NAME}"
+PLACE = f"raft/{SPOOL_FILE}"
 
 
 def arriving(
     disk: SimulatedDisk, content: bytes = CONTENT
-) -> tuple[Incoming, list[OSError | None]]:
+) -> tuple[SnapshotSpool, list[OSError | None]]:
     told: list[OSError | None] = []
     first = {
         "index": 9,
@@ -39,7 +39,9 @@ def arriving(
         "size": len(content),
         "digest": hashlib.blake2b(content, digest_size=32).digest(),
     }
-    incoming = Incoming(disk, "raft", first, written=lambda _incoming, error: told.append(error))
+    incoming = SnapshotSpool(
+        disk, "raft", first, on_written=lambda _incoming, error: told.append(error)
+    )
     return incoming, told
 
 
@@ -47,9 +49,9 @@ def chunks() -> list[tuple[int, bytes]]:
     return [(at, CONTENT[at : at + CHUNK]) for at in range(0, len(CONTENT), CHUNK)]
 
 
-def read_back(disk: SimulatedDisk, incoming: Incoming) -> bytes | None:
+def read_back(disk: SimulatedDisk, incoming: SnapshotSpool) -> bytes | None:
     async def story() -> bytes | None:
-        reading = asyncio.ensure_future(incoming.content())
+        reading = asyncio.ensure_future(incoming.read_verified())
         while not reading.done():
             await asyncio.sleep(0)
             disk.run_one()
@@ -63,16 +65,16 @@ def test_chunks_go_to_the_disk_as_they_come_in_whatever_order_and_twice():
     incoming, told = arriving(disk)
     rows = chunks()
     for one, other in zip(rows[::2], rows[1::2], strict=True):
-        assert incoming.take(*other)
-        assert incoming.take(*one)
-        assert not incoming.take(*one), "it is there already"
+        assert incoming.add_chunk(*other)
+        assert incoming.add_chunk(*one)
+        assert not incoming.add_chunk(*one), "it is there already"
         disk.run_one()
         assert incoming.bytes_in_memory == 0
         assert incoming.written == other[0] + len(other[1])
     assert set(told) == {None}
-    assert incoming.is_right
+    assert incoming.is_verified
     assert read_back(disk, incoming) == CONTENT
-    incoming.drop()
+    incoming.discard()
     disk.drain()
     assert not disk.list("raft")
 
@@ -81,12 +83,12 @@ def test_what_overtakes_too_many_others_is_not_kept():
     disk = disk_of()
     incoming, _ = arriving(disk)
     first, *rest = chunks()
-    taken = [incoming.take(*row) for row in rest]
-    assert taken.count(True) == AHEAD_CHUNKS_MAX
-    assert incoming.bytes_in_memory == AHEAD_CHUNKS_MAX * CHUNK
-    assert incoming.take(*first)
+    taken = [incoming.add_chunk(*row) for row in rest]
+    assert taken.count(True) == OUT_OF_ORDER_CHUNKS_MAX
+    assert incoming.bytes_in_memory == OUT_OF_ORDER_CHUNKS_MAX * CHUNK
+    assert incoming.add_chunk(*first)
     disk.drain()
-    assert incoming.written == (1 + AHEAD_CHUNKS_MAX) * CHUNK
+    assert incoming.written == (1 + OUT_OF_ORDER_CHUNKS_MAX) * CHUNK
     assert incoming.bytes_in_memory == 0
 
 
@@ -94,7 +96,7 @@ def test_what_waits_for_a_slow_disk_is_not_confirmed_and_written_in_one_go():
     disk = disk_of()
     incoming, told = arriving(disk)
     for row in chunks()[:4]:
-        incoming.take(*row)
+        incoming.add_chunk(*row)
     assert incoming.written == 0, "the leader waits: its window is full"
     assert disk.run_one()
     assert incoming.written == CHUNK
@@ -108,9 +110,9 @@ def test_a_bit_that_turns_over_on_the_way_or_on_the_disk_is_noticed():
         disk = disk_of()
         incoming, _ = arriving(disk)
         for row in chunks():
-            incoming.take(*row)
+            incoming.add_chunk(*row)
         disk.drain()
-        assert incoming.is_right
+        assert incoming.is_verified
         disk.files[PLACE].content[at] ^= 1
         assert read_back(disk, incoming) is None
         damaged, _ = arriving(disk)
@@ -121,26 +123,26 @@ def test_a_bit_that_turns_over_on_the_way_or_on_the_disk_is_noticed():
                 if 0 <= here < len(data)
                 else data
             )
-            damaged.take(offset, flipped)
-        assert not damaged.is_right
+            damaged.add_chunk(offset, flipped)
+        assert not damaged.is_verified
     longer, _ = arriving(disk_of(), CONTENT[:-1])
     for row in chunks():
-        longer.take(*row)
-    assert not longer.is_right
+        longer.add_chunk(*row)
+    assert not longer.is_verified
 
 
 def test_a_full_disk_is_said_and_a_snapshot_that_is_dropped_says_nothing_more():
     disk = disk_of()
     disk.fail("create", errno.ENOSPC)
     incoming, told = arriving(disk)
-    incoming.take(*chunks()[0])
+    incoming.add_chunk(*chunks()[0])
     disk.drain()
     assert [error.errno for error in told if error is not None] == [errno.ENOSPC]
     assert incoming.written == 0
     disk.mend()
     other, told = arriving(disk)
-    other.take(*chunks()[0])
-    other.drop()
+    other.add_chunk(*chunks()[0])
+    other.discard()
     disk.drain()
     assert told == []
     assert not disk.list("raft")
@@ -149,11 +151,11 @@ def test_a_full_disk_is_said_and_a_snapshot_that_is_dropped_says_nothing_more():
 def test_what_a_killed_run_left_is_removed():
     disk = disk_of()
     incoming, _ = arriving(disk)
-    incoming.take(*chunks()[0])
+    incoming.add_chunk(*chunks()[0])
     disk.drain()
     disk.kill()
-    assert disk.list("raft") == [NAME]
-    remove_leftovers(disk, "raft")
+    assert disk.list("raft") == [SPOOL_FILE]
+    remove_stale_spool(disk, "raft")
     assert not disk.list("raft")
 
 
@@ -165,7 +167,7 @@ def test_a_replica_takes_a_snapshot_by_way_of_its_disk_and_leaves_nothing_behind
         await group.start(timing=SHORT)
         await group.leader()
         await group.stop("c")
-        aside = tmp_path / "c" / NAME
+        aside = tmp_path / "c" / SPOOL_FILE
         aside.write_bytes(b"of a run before")
         leader = await group.leader()
         await write(leader, 100, 12_000)

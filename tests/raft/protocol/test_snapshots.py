@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.ports import Image
-from raftalloc.raft.protocol.snapshot_send import Parcel
+from raftalloc.ports import RaftSnapshot
+from raftalloc.raft.protocol.snapshot_send import EncodedSnapshot
 from tests.raft.support.replicas import CLOCK, TIMING, Group
 from tests.waiting import until
 
@@ -28,7 +28,7 @@ async def write(leader: Replica, count: int, size: int = 3) -> None:
 
 
 def journal_of(replica: Replica) -> Any:
-    return replica._log._journal  # type: ignore[union-attr]
+    return replica._core._journal  # type: ignore[union-attr]
 
 
 def three(tmp_path: Path) -> Group:
@@ -156,8 +156,8 @@ def test_what_was_killed_between_snapshot_and_log_is_finished_at_the_start(
         assert its.durable is not None
         term = journal_of(leader).term_at(its.index)
         image = replace(its.durable, term=term)
-        await machine.keep(image)
-        machine.adopt(image)
+        await machine.persist_snapshot(image)
+        machine.restore_snapshot(image)
         await group.start("c", timing=SHORT)
         journal = journal_of(group.replicas["c"])
         assert (journal.first_index, journal.term_at(image.index)) == (image.index + 1, term)
@@ -169,10 +169,10 @@ def test_what_was_killed_between_snapshot_and_log_is_finished_at_the_start(
 
 
 def test_a_parcel_is_what_was_put_in_and_damage_is_seen():
-    image = Image(7, 3, b"members", b"manifest", b"state")
-    parcel = Parcel.of(image)
-    assert parcel.image() == image
+    image = RaftSnapshot(7, 3, b"members", b"manifest", b"state")
+    parcel = EncodedSnapshot.encode(image)
+    assert parcel.decode() == image
     with pytest.raises(ValueError, match="begins at"):
-        replace(parcel, content=parcel.content[:12]).image()
+        replace(parcel, content=parcel.content[:12]).decode()
     with pytest.raises(ValueError, match="of 3 bytes"):
-        replace(parcel, content=b"abc").image()
+        replace(parcel, content=b"abc").decode()

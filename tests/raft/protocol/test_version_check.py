@@ -31,9 +31,9 @@ RELIED_ON = (
 
 
 def test_what_we_override_call_or_read_has_not_changed():
-    changed = version_check.changed(RELIED_ON)
+    changed = version_check.find_changed_methods(RELIED_ON)
     assert changed == [], (
-        f"read these again, then bring FINGERPRINTS up to date: {version_check.fingerprints(RELIED_ON)}"
+        f"read these again, then bring FINGERPRINTS up to date: {version_check.compute_fingerprints(RELIED_ON)}"
     )
 
 
@@ -52,4 +52,4 @@ def test_a_changed_method_is_named():
 
     other.__qualname__ = SyncObj._onTick.__qualname__
     methods = tuple(other if method is SyncObj._onTick else method for method in RELIED_ON)
-    assert version_check.changed(methods) == [SyncObj._onTick.__qualname__]
+    assert version_check.find_changed_methods(methods) == [SyncObj._onTick.__qualname__]

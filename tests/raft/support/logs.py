@@ -6,7 +6,7 @@ import random  # noqa: TID251 - seeded, for the faults of the disk
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftalloc.raft.wal.journal import Journal
-from raftalloc.raft.wal.segments import Identity, name_of
+from raftalloc.raft.wal.segments import Identity, segment_name
 from tests.simulation.disk import SimulatedDisk
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def append(journal: Journal, *commands: bytes, term: int = 1) -> None:
 
 
 def path_of(sequence: int) -> str:
-    return f"{DIRECTORY}/{name_of(sequence)}"
+    return f"{DIRECTORY}/{segment_name(sequence)}"
 
 
 def segments_of(disk: SimulatedDisk) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from raftalloc.ports import Image
+from raftalloc.ports import RaftSnapshot
 from raftalloc.raft.config import Timing
 from raftalloc.raft.syncobj import Replica
 from raftalloc.raft.transport.memory import LocalNetwork
@@ -29,15 +29,15 @@ class ListMachine:
 
     def __init__(self) -> None:
         self.applied: list[tuple[int, bytes]] = []
-        self.durable: Image | None = None
-        self.kept: Image | None = None
+        self.durable: RaftSnapshot | None = None
+        self.kept: RaftSnapshot | None = None
         self.adopted: list[int] = []
 
     @property
     def index(self) -> int:
         return self.applied[-1][0] if self.applied else 0
 
-    def installed(self) -> Image | None:
+    def installed_snapshot(self) -> RaftSnapshot | None:
         return self.kept
 
     def begin(self, first_index: int) -> int:
@@ -46,24 +46,24 @@ class ListMachine:
     def take(self) -> int:
         """A snapshot of now; answers its index."""
         state = b"\n".join(b"%d %s" % item for item in self.applied)
-        self.durable = Image(self.index, 0, b"", b"manifest", state)
+        self.durable = RaftSnapshot(self.index, 0, b"", b"manifest", state)
         return self.index
 
-    async def image(self, at_least: int) -> Image | None:
+    async def latest_snapshot(self, min_index: int) -> RaftSnapshot | None:
         found = self.durable
-        return found if found is not None and found.index >= at_least else None
+        return found if found is not None and found.index >= min_index else None
 
-    def vouches(self, index: int) -> bool:
+    def can_send_snapshot(self, index: int) -> bool:
         return True
 
-    async def keep(self, image: Image) -> None:
+    async def persist_snapshot(self, snapshot: RaftSnapshot) -> None:
         await CLOCK.sleep(0.001)
-        self.kept = self.durable = image
+        self.kept = self.durable = snapshot
 
-    def adopt(self, image: Image) -> None:
-        lines = (line.split(b" ", 1) for line in image.state.split(b"\n"))
+    def restore_snapshot(self, snapshot: RaftSnapshot) -> None:
+        lines = (line.split(b" ", 1) for line in snapshot.state.split(b"\n"))
         self.applied[:] = [(int(index), entry) for index, entry in lines]
-        self.adopted.append(image.index)
+        self.adopted.append(snapshot.index)
 
 
 class Group:
@@ -131,8 +131,8 @@ class Group:
             rng=SystemRng(),
             apply=apply,
             on_fatal=lambda error: self.fatal.append((replica_id, error)),
-            stamp=lambda _term: 4711,
-            hear=self.heard[replica_id].append,
+            get_cluster_time=lambda _term: 4711,
+            on_cluster_time=self.heard[replica_id].append,
             timing=timing,
             machine=self.machines.get(replica_id),
             security=self.contexts(replica_id),

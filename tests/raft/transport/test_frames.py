@@ -29,8 +29,8 @@ def entries_of(terms: list[int], size: int = 3) -> list[tuple[bytes, int, int]]:
     return [(bytes([n % 256]) * size, 5 + n, term) for n, term in enumerate(terms)]
 
 
-def assembler(head: int = frames.HEAD_BYTES_MAX, body: int = 1 << 26) -> Assembler:
-    return Assembler(head_bytes_max=head, body_bytes_max=body)
+def assembler(head: int = frames.HEADER_BYTES_MAX, body: int = 1 << 26) -> Assembler:
+    return Assembler(header_bytes_max=head, body_bytes_max=body)
 
 
 def arrived(data: bytes, pieces: int = 1 << 30) -> list[dict]:
@@ -52,21 +52,21 @@ def reason_of(head: object, body: bytes = b"") -> str:
 @pytest.mark.parametrize("terms", [[], [2], [2, 2, 2], [2, 3, 3, 7]])
 def test_what_was_sent_arrives(terms: list[int]):
     message = {**APPEND, "entries": entries_of(terms)}
-    assert arrived(b"".join(Encoder().frames(message))) == [message]
+    assert arrived(b"".join(Encoder().encode_message(message))) == [message]
 
 
 @given(st.integers(1, 40), st.lists(st.integers(0, 900), max_size=5))
 def test_frames_may_come_in_pieces_of_any_size(pieces: int, sizes: list[int]):
     sent = [{**APPEND, "entries": entries_of([7], size + 1)} for size in sizes] + [VOTE]
     encoder = Encoder()
-    data = b"".join(frame for message in sent for frame in encoder.frames(message))
+    data = b"".join(frame for message in sent for frame in encoder.encode_message(message))
     assert arrived(data, pieces) == sent
 
 
 def test_more_entries_than_go_into_a_frame_go_into_several_that_follow_one_another():
     entries = entries_of([2] * 10_000 + [3] * 5, 2)
     entries += [(b"x" * (3 << 20), 10_010, 3), (b"y", 10_011, 4)]
-    parts = arrived(b"".join(Encoder().frames({**APPEND, "entries": entries})))
+    parts = arrived(b"".join(Encoder().encode_message({**APPEND, "entries": entries})))
     assert [len(part["entries"]) for part in parts] == [10_000, 5, 1, 1]
     assert [entry for part in parts for entry in part["entries"]] == entries
     for before, part in pairwise(parts):
@@ -76,22 +76,24 @@ def test_more_entries_than_go_into_a_frame_go_into_several_that_follow_one_anoth
 
 def test_the_same_message_to_another_member_is_not_put_into_bytes_again():
     encoder, entries = Encoder(), entries_of([2, 2])
-    first = encoder.frames({**APPEND, "entries": list(entries)})
-    assert encoder.frames({**APPEND, "entries": list(entries)}) is first
-    assert encoder.frames({**APPEND, "entries": entries[:1]}) is not first
-    assert encoder.frames({**APPEND, "commit_index": 4, "entries": list(entries)}) is not first
+    first = encoder.encode_message({**APPEND, "entries": list(entries)})
+    assert encoder.encode_message({**APPEND, "entries": list(entries)}) is first
+    assert encoder.encode_message({**APPEND, "entries": entries[:1]}) is not first
+    assert (
+        encoder.encode_message({**APPEND, "commit_index": 4, "entries": list(entries)}) is not first
+    )
 
 
 def test_a_message_that_is_not_in_the_table_cannot_be_sent():
     with pytest.raises(AssertionError, match="'chatter': not in messages"):
-        Encoder().frames({"type": "chatter"})
+        Encoder().encode_message({"type": "chatter"})
     with pytest.raises(AssertionError, match=r"\['colour'\] of 'request_vote'"):
-        Encoder().frames({**VOTE, "colour": "blue"})
+        Encoder().encode_message({**VOTE, "colour": "blue"})
 
 
 def test_a_length_above_the_limit_is_refused_before_anything_of_it_is_kept():
     receiver = assembler(body=100)
-    for lengths in ((1, 101), (frames.HEAD_BYTES_MAX + 1, 0), (2**32 - 1, 2**32 - 1)):
+    for lengths in ((1, 101), (frames.HEADER_BYTES_MAX + 1, 0), (2**32 - 1, 2**32 - 1)):
         with pytest.raises(BadMessage) as caught:
             list(receiver.feed(struct.pack(">II", *lengths) + b"x"))
         assert caught.value.reason == "too_large"
@@ -99,7 +101,7 @@ def test_a_length_above_the_limit_is_refused_before_anything_of_it_is_kept():
 
 def test_limits_can_be_widened_once_it_is_known_who_speaks():
     receiver = assembler(head=10, body=0)
-    receiver.allow(head_bytes_max=100, body_bytes_max=100)
+    receiver.set_limits(header_bytes_max=100, body_bytes_max=100)
     assert list(receiver.feed(struct.pack(">II", 11, 1) + b"h" * 11 + b"b")) == [(b"h" * 11, b"b")]
 
 
@@ -169,7 +171,7 @@ def test_any_bytes_are_a_message_or_bad(head: bytes, body: bytes):
         kind = decode(head, body)["type"]
     except BadMessage as bad:
         kind = bad.reason
-    assert kind in (*messages.KINDS, "malformed", "unknown_kind", "bad_field")
+    assert kind in (*messages.SCHEMAS, "malformed", "unknown_kind", "bad_field")
 
 
 def test_fields_of_a_newer_version_are_let_pass():

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftalloc.ports import Seat
+from raftalloc.ports import RaftMember
 from raftalloc.raft import membership
-from raftalloc.raft.transport.accept_limits import ASKS, GUESTS_MAX, Guests
+from raftalloc.raft.transport.accept_limits import ELECTION_TYPES, NON_MEMBERS_MAX, NonMemberPeers
 from raftalloc.system import SystemClock
 from tests.certificates import Authority
 from tests.raft.support.replicas import CLOCK, Group
@@ -31,14 +31,14 @@ def test_a_member_that_was_away_is_led_by_one_that_it_does_not_know(
         leader = await group.leader()
         await leader.propose(b"kept")
         await group.agree()
-        await leader.transfer("a") if leader.replica_id != "a" else None
+        await leader.transfer_leadership("a") if leader.replica_id != "a" else None
         leader = await group.leader()
         await group.stop("c")
         group.join("d", ports[3])
         await group.start("d")
-        seat = Seat("d", f"127.0.0.1:{ports[3]}", "", "", is_voter=False, incarnation=b"")
+        seat = RaftMember("d", f"127.0.0.1:{ports[3]}", "", "", is_voter=False, incarnation=b"")
         await leader.add_member(seat)
-        await until(lambda: membership.voters_of(leader.members) == set("abcd"))
+        await until(lambda: membership.voter_ids(leader.members) == set("abcd"))
         await leader.propose(b"with four")
         await leader.remove_member("b")
         await leader.propose(b"of a and d")
@@ -69,10 +69,10 @@ def test_of_a_guest_only_what_raft_needs_is_heard_and_it_becomes_a_member_on_its
     async def story() -> None:
         ports = dict(zip("ab", free_ports(2), strict=True))
         a, b = End(authority, "a", ports, "b"), End(authority, "b", ports, "")
-        b.wire.guest = lambda replica_id: node(replica_id, 0)
+        b.wire.make_non_member = lambda replica_id: node(replica_id, 0)
         a.open()
         b.open()
-        await until(lambda: a.wire.links == ("b",) and b.wire.links == ("a",))
+        await until(lambda: a.wire.connected_peers == ("b",) and b.wire.connected_peers == ("a",))
         assert b.links == [], "the engine does not hear that it is there"
         ask = {"type": "pre_vote", "term": 1, "last_log_index": 1, "last_log_term": 1}
         for message in (
@@ -103,14 +103,14 @@ def test_of_a_guest_only_what_raft_needs_is_heard_and_it_becomes_a_member_on_its
 
 
 def test_there_are_a_few_guests_at_most():
-    guests = Guests(SystemClock(), lambda replica_id: replica_id)
-    for number in range(GUESTS_MAX):
-        assert guests.admits(f"g{number}")
-        guests.enter(f"g{number}")
-    assert not guests.admits("one more")
-    assert guests.admits("g0"), "who is here may come again"
-    guests.leave("g0")
-    assert guests.admits("one more")
-    assert guests.hears("g0", "append_entries") is None
-    assert guests.hears("g1", "append_entries") == "g1"
-    assert all(guests.hears("g1", kind) == "g1" for kind in ASKS)
+    guests = NonMemberPeers(SystemClock(), lambda replica_id: replica_id)
+    for number in range(NON_MEMBERS_MAX):
+        assert guests.can_connect(f"g{number}")
+        guests.add(f"g{number}")
+    assert not guests.can_connect("one more")
+    assert guests.can_connect("g0"), "who is here may come again"
+    guests.remove("g0")
+    assert guests.can_connect("one more")
+    assert guests.admit_message("g0", "append_entries") is None
+    assert guests.admit_message("g1", "append_entries") == "g1"
+    assert all(guests.admit_message("g1", kind) == "g1" for kind in ELECTION_TYPES)

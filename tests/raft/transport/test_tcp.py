@@ -18,7 +18,7 @@ from tests.waiting import until
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftalloc.raft.transport.tcp import Wire
+    from raftalloc.raft.transport.tcp import TcpTransport
     from tests.conftest import Ports, Run
 
 
@@ -32,8 +32,8 @@ async def posing_as_c(group: Group) -> Stranger:
     return member
 
 
-def wire_of(replica: Replica) -> Wire:
-    wire: Wire = replica._log._gate._transport  # type: ignore[union-attr]  # the replica is running
+def wire_of(replica: Replica) -> TcpTransport:
+    wire: TcpTransport = replica._core._gate._transport  # type: ignore[union-attr]  # the replica is running
     return wire
 
 
@@ -60,7 +60,7 @@ def test_garbage_of_a_member_is_dropped_and_counted_and_its_link_stays(
         for _ in range(3):
             await member.say(frame(head))
         await until(lambda: group.counted["a", "dropped", reason] == 3)
-        assert "c" in wire_of(group.replicas["a"]).links
+        assert "c" in wire_of(group.replicas["a"]).connected_peers
         await leader.propose(b"still here")
         await member.leave()
         await group.stop()
@@ -81,7 +81,7 @@ def test_a_member_with_a_huge_length_loses_its_link(
         await member.say(lengths)
         await member.hear()
         assert group.counted["a", "lost", "too_large"] == 1
-        assert "c" not in wire_of(group.replicas["a"]).links
+        assert "c" not in wire_of(group.replicas["a"]).connected_peers
         await leader.propose(b"still here")
         await member.leave()
         await group.stop()
@@ -130,7 +130,7 @@ def test_a_member_that_does_not_read_loses_its_link_and_takes_no_memory(
         )
         writer.write(hello(to=leader.replica_id))
         writer.transport.pause_reading()  # type: ignore[attr-defined]  # of a socket, which can
-        await until(lambda: "c" in wire_of(leader).links)
+        await until(lambda: "c" in wire_of(leader).connected_peers)
         wire = wire_of(leader)
         heartbeat = {"type": "append_entries", "term": leader.term, "commit_index": 0}
         heartbeat |= {"prevLogIdx": 1, "prevLogTerm": 0}
@@ -150,7 +150,7 @@ def test_a_member_that_does_not_read_loses_its_link_and_takes_no_memory(
 def test_a_silent_member_loses_its_link(
     tmp_path: Path, run: Run, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(connection, "DEAD_SECONDS", 1.0)
+    monkeypatch.setattr(connection, "IDLE_TIMEOUT_SECONDS", 1.0)
 
     async def story() -> None:
         group = Group(tmp_path, 3, free_ports(3))
@@ -168,14 +168,16 @@ def test_a_silent_member_loses_its_link(
 def test_members_who_have_nothing_to_say_keep_their_link(
     tmp_path: Path, run: Run, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(connection, "DEAD_SECONDS", 1.0)
+    monkeypatch.setattr(connection, "IDLE_TIMEOUT_SECONDS", 1.0)
     monkeypatch.setattr(connection, "PING_SECONDS", 0.3)
 
     async def story() -> None:
         group = Group(tmp_path, 3, free_ports(3))
         await group.start()
         await group.leader()
-        await until(lambda: all(len(wire_of(r).links) == 2 for r in group.replicas.values()))
+        await until(
+            lambda: all(len(wire_of(r).connected_peers) == 2 for r in group.replicas.values())
+        )
         await CLOCK.sleep(2.0)
         assert not any(kind == "lost" for _, kind, _ in group.counted), group.counted
         await group.stop()
@@ -190,12 +192,12 @@ def test_a_member_that_comes_back_is_reached_again_soon(
         group = Group(tmp_path, 3, free_ports(3))
         await group.start()
         await group.leader()
-        await until(lambda: len(wire_of(group.replicas["a"]).links) == 2)
+        await until(lambda: len(wire_of(group.replicas["a"]).connected_peers) == 2)
         await group.stop("c")
-        await until(lambda: wire_of(group.replicas["a"]).links == ("b",))
+        await until(lambda: wire_of(group.replicas["a"]).connected_peers == ("b",))
         await group.start("c")
         began = CLOCK.monotonic()
-        await until(lambda: len(wire_of(group.replicas["c"]).links) == 2)
+        await until(lambda: len(wire_of(group.replicas["c"]).connected_peers) == 2)
         assert CLOCK.monotonic() - began < 3.0
         await group.stop()
 
@@ -214,7 +216,7 @@ def test_a_replica_with_another_ca_does_not_join_and_both_sides_say_so(
         await others.start("c")
         await until(lambda: group.counted["a", "refused", "other_ca"] > 0)
         await until(lambda: others.counted["c", "refused", "refused_by_peer"] > 0)
-        assert wire_of(others.replicas["c"]).links == ()
+        assert wire_of(others.replicas["c"]).connected_peers == ()
         await leader.propose(b"without it")
         await others.stop()
         await group.stop()
@@ -285,9 +287,11 @@ def test_files_that_are_half_written_do_no_harm(tmp_path: Path, run: Run, free_p
         await (await group.leader()).propose(b"old")
         whole = authority.bundle.read_bytes()
         authority.bundle.write_bytes(whole[: len(whole) // 2])
-        link_of_b = wire_of(group.replicas["a"])._live["b"]
-        link_of_b.end("closed", "by the test")
-        await until(lambda: wire_of(group.replicas["a"])._live.get("b") not in (None, link_of_b))
+        link_of_b = wire_of(group.replicas["a"])._established["b"]
+        link_of_b.close("closed", "by the test")
+        await until(
+            lambda: wire_of(group.replicas["a"])._established.get("b") not in (None, link_of_b)
+        )
         authority.bundle.write_bytes(whole)
         await (await group.leader()).propose(b"new")
         await group.stop()

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.raft.transport import tcp
-from raftalloc.raft.transport.tcp import Wire
+from raftalloc.raft.transport.tcp import TcpTransport
 from raftalloc.security.contexts import TlsContexts
 from raftalloc.system import SystemClock, SystemNet, SystemRng
 from tests.certificates import Authority
@@ -32,7 +32,7 @@ class End:
         self.links: list[str] = []
         self.counted: Counter[tuple[str, str]] = Counter()
         self.errors: list[Exception] = []
-        self.wire = Wire(
+        self.wire = TcpTransport(
             cluster_id="g",
             replica_id=name,
             address=("127.0.0.1", ports[name]),
@@ -83,7 +83,7 @@ def test_members_come_move_and_go(tmp_path: Path, run: Run, free_ports: Ports):
         b.open()
         b.wire.send(node("a", 0), PING)
         a.wire.addNode(node("b", ports["b"]))
-        await until(lambda: a.wire.links == ("b",) and b.wire.links == ("a",))
+        await until(lambda: a.wire.connected_peers == ("b",) and b.wire.connected_peers == ("a",))
         assert a.wire.send(node("b", 0), PING)
         assert b.wire.send(node("a", 0), PING)
         await until(lambda: a.heard == [("b", 1)] and b.heard == [("a", 1)])
@@ -94,16 +94,18 @@ def test_members_come_move_and_go(tmp_path: Path, run: Run, free_ports: Ports):
         moved = End(authority, "b", {**ports, "b": ports["z"]}, "a")
         moved.open()
         a.wire.addNode(node("b", ports["z"]))
-        await until(lambda: moved.wire.links == ("a",) and a.wire.links == ("b",))
+        await until(
+            lambda: moved.wire.connected_peers == ("a",) and a.wire.connected_peers == ("b",)
+        )
         assert a.links[0] == "+b"
         assert a.links[-1] == "+b"
         a.wire.dropNode(node("b", 0))
-        assert a.wire.links == ()
+        assert a.wire.connected_peers == ()
         assert a.links[-1] == "-b"
         assert not a.wire.send(node("b", 0), PING)
         await until(lambda: moved.links[-1] == "-a")
         await CLOCK.sleep(0.5)
-        assert a.wire.links == (), "nobody dials who is no member"
+        assert a.wire.connected_peers == (), "nobody dials who is no member"
         a.wire.destroy()
         moved.wire.destroy()
 
@@ -120,7 +122,7 @@ def test_the_larger_id_that_is_no_member_any_more_is_refused(
         a, b = End(authority, "a", ports, "b"), End(authority, "b", ports, "")
         with opened(a, b):
             await until(lambda: b.counted["refused", "not_a_member"] >= 2)
-            assert a.wire.links == ()
+            assert a.wire.connected_peers == ()
             assert not a.wire.send(node("b", 0), PING)
 
     run(story())
@@ -141,7 +143,7 @@ def test_a_member_that_is_down_is_tried_again_and_again_but_not_without_a_pause(
         b = End(authority, "b", ports, "a")
         b.open()
         began = CLOCK.monotonic()
-        await until(lambda: b.wire.links == ("a",))
+        await until(lambda: b.wire.connected_peers == ("a",))
         assert CLOCK.monotonic() - began < tcp.REDIAL_SECONDS_MAX + 1.0
         a.wire.destroy()
         b.wire.destroy()
@@ -158,7 +160,9 @@ def test_where_the_smaller_id_cannot_get_through_the_larger_dials(
         ports = dict(zip("abx", free_ports(3), strict=True))
         a, b = End(authority, "a", {**ports, "b": ports["x"]}, "b"), End(authority, "b", ports, "a")
         with opened(a, b):
-            await until(lambda: a.wire.links == ("b",) and b.wire.links == ("a",))
+            await until(
+                lambda: a.wire.connected_peers == ("b",) and b.wire.connected_peers == ("a",)
+            )
             assert a.wire.send(node("b", 0), PING)
             await until(lambda: b.heard == [("a", 1)])
 
@@ -174,7 +178,7 @@ def test_what_the_engine_raises_is_told_and_ends_the_link(
         ports = dict(zip("ab", free_ports(2), strict=True))
         a, b = End(authority, "a", ports, "b"), End(authority, "b", ports, "a")
         with opened(a, b):
-            await until(lambda: a.wire.links and b.wire.links)
+            await until(lambda: a.wire.connected_peers and b.wire.connected_peers)
             for term in (1, 666, 2):
                 a.wire.send(node("b", 0), {**PING, "term": term})
             await until(lambda: b.errors)
@@ -192,7 +196,7 @@ def test_nobody_is_called_back_after_the_end(tmp_path: Path, run: Run, free_port
         a, b = End(authority, "a", ports, "b"), End(authority, "b", ports, "a")
         a.open()
         b.open()
-        await until(lambda: a.wire.links and b.wire.links)
+        await until(lambda: a.wire.connected_peers and b.wire.connected_peers)
         b.wire.destroy()
         assert b.links == ["+a"]
         await until(lambda: a.links == ["+b", "-b"])

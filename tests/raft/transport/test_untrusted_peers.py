@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.raft.transport import connection
-from raftalloc.security.certificates import make_ca
+from raftalloc.security.certificates import create_ca
 from raftalloc.security.names import CLIENT, REPLICA, Identity
 from tests.certificates import now_s
 from tests.raft.support.replicas import CLOCK, Group
@@ -64,7 +64,7 @@ def files_of(group: Group, who: str) -> TlsFiles | None:
         case "nobody":
             return None
         case "other CA":
-            ca = make_ca("tests", now_s=now_s(), days=1)
+            ca = create_ca("tests", now_s=now_s(), days=1)
             return authority.files(Identity("tests", REPLICA, "c"), "forged", ca=ca)
         case "expired":
             was = now_s() - 10 * 86_400

@@ -14,7 +14,7 @@ from raftalloc.errors import DataDirectoryError, ReplicaFailed
 from raftalloc.raft.wal.disk import SystemLogDisk
 from raftalloc.raft.wal.journal import Journal
 from raftalloc.raft.wal.log_state import Impossible
-from raftalloc.raft.wal.segments import Identity, name_of
+from raftalloc.raft.wal.segments import Identity, segment_name
 from tests.raft.support.logs import (
     OURS,
     SEGMENT_BYTES,
@@ -95,7 +95,7 @@ def test_compaction_drops_whole_segments_and_keeps_term_and_vote():
     journal.flush()
     left = segments_of(disk)
     assert 1 < len(left) < had / 4
-    assert left[-1] != name_of(1)
+    assert left[-1] != segment_name(1)
     journal = again(journal, disk)
     assert (journal.first_index, journal.last_index) == (351, 400)
     assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (3, "c")
@@ -130,7 +130,7 @@ def test_truncation_below_a_dropped_segment_is_read_through():
         journal.flush()
     journal.deleteEntriesTo(200)
     journal = again(journal, disk)
-    assert name_of(1) not in segments_of(disk)
+    assert segment_name(1) not in segments_of(disk)
     assert (journal.first_index, journal.last_index) == (201, 340)
 
 
@@ -150,11 +150,11 @@ def test_one_write_and_one_sync_cover_all_that_gathered():
     assert (journal.durable_index, journal.durable_vote) == (1, (0, None))
     assert disk.run_one()
     assert told == [51]
-    assert journal.durable_mark < journal.mark
+    assert journal.durable_sequence < journal.change_sequence
     assert disk.run_one(), "what gathered meanwhile follows by itself"
     assert told == [51, 121]
     assert journal.durable_vote == (9, "a")
-    assert journal.durable_mark == journal.mark
+    assert journal.durable_sequence == journal.change_sequence
     assert (disk.counts["write"], disk.counts["sync"]) == (2, 2)
     assert not disk.run_one()
 
@@ -185,7 +185,7 @@ def test_after_an_error_of_the_disk_nothing_more_is_called_durable(kind: str, co
     append(journal, *[b"x" * 40] * 20)
     journal.sync()
     assert disk.run_one()
-    durable, mark = journal.durable_index, journal.durable_mark
+    durable, mark = journal.durable_index, journal.durable_sequence
     told.clear()
     disk.fail(kind, code)
     for _ in range(20):
@@ -194,7 +194,7 @@ def test_after_an_error_of_the_disk_nothing_more_is_called_durable(kind: str, co
         disk.run_one()
         if fatal:
             break
-        durable, mark = journal.durable_index, journal.durable_mark
+        durable, mark = journal.durable_index, journal.durable_sequence
         told.clear()
     assert isinstance(fatal[0], ReplicaFailed)
     assert os.strerror(code) in str(fatal[0])
@@ -203,7 +203,12 @@ def test_after_an_error_of_the_disk_nothing_more_is_called_durable(kind: str, co
     journal.sync()
     assert not disk.run_one(), "a failed sync is never tried again"
     journal.close()
-    assert (journal.durable_index, journal.durable_mark, told, len(fatal)) == (durable, mark, [], 1)
+    assert (journal.durable_index, journal.durable_sequence, told, len(fatal)) == (
+        durable,
+        mark,
+        [],
+        1,
+    )
     opened = open_journal(disk)
     assert opened.last_index >= durable
 
@@ -285,9 +290,9 @@ def test_entries_that_do_not_follow_are_a_bug_and_are_not_written():
     with pytest.raises(Impossible, match="of term 0 follows"):
         journal.extend([b"b", b"c"], 0)
     with pytest.raises(Impossible, match="entry 4 of term 1 follows 2 of term 1"):
-        journal.take([(b"b", 2, 1), (b"c", 4, 1)])
+        journal.append_entries([(b"b", 2, 1), (b"c", 4, 1)])
     with pytest.raises(Impossible, match="entry 3 of term 1 follows 2 of term 2"):
-        journal.take([(b"b", 2, 2), (b"c", 3, 1)])
+        journal.append_entries([(b"b", 2, 2), (b"c", 3, 1)])
     assert journal.last_index == 1
     assert again(journal, disk).last_index == 1
 
@@ -300,9 +305,9 @@ def test_what_is_appended_at_once_is_what_is_appended_one_by_one():
     assert first.extend([b"b", b"c", b"d"], 4) == 2
     for index, command in enumerate((b"b", b"c", b"d"), 2):
         second.add(command, index, 4)
-    third.take([(b"b", 2, 4), (b"c", 3, 4), (b"d", 4, 4)])
+    third.append_entries([(b"b", 2, 4), (b"c", 3, 4), (b"d", 4, 4)])
     assert first[:] == second[:] == third[:]
-    assert first.mark == second.mark == third.mark
+    assert first.change_sequence == second.change_sequence == third.change_sequence
     for journal in journals:
         journal.close()
     assert all(open_journal(disk)[:] == second[:] for disk in disks)

@@ -107,7 +107,7 @@ def test_a_write_cut_short_anyhow_is_cut_off_and_written_over(size: int):
     disk = filled(3, size)
     found = read_log(disk, DIRECTORY, OURS)
     assert found is not None
-    begin, end = found.last_at, found.end
+    begin, end = found.last_batch_offset, found.end
     cuts = [begin, *range(begin // SECTOR * SECTOR + SECTOR, end, SECTOR), end]
     last = len(found.segments)
     whole = bytes(content_of(disk, last))

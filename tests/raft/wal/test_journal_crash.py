@@ -58,20 +58,20 @@ class Story:
     def _open(self) -> None:
         self.journal = open_journal(self.disk)
         self.term = max(self.term, self.journal.getCurrentTerm())
-        self.history = {self.journal.mark: said(self.journal)}
+        self.history = {self.journal.change_sequence: said(self.journal)}
 
     def step(self, name: str, argument: Any) -> None:
         try:
             getattr(self, "do_" + name.replace(" ", "_"))(argument)
         except Killed:
             self._crash(power=self._crash_cuts)
-        self.history[self.journal.mark] = said(self.journal)
+        self.history[self.journal.change_sequence] = said(self.journal)
 
     def do_append(self, sizes: list[int]) -> None:
         for size in sizes:
             self.number += 1
             append(self.journal, b"%d " % self.number + b"x" * size, term=self.term)
-            self.history[self.journal.mark] = said(self.journal)
+            self.history[self.journal.change_sequence] = said(self.journal)
 
     def do_truncate(self, share: float) -> None:
         self.term += 1
@@ -98,7 +98,7 @@ class Story:
 
     def do_flush(self, _: int) -> None:
         self.journal.flush()
-        assert self.journal.durable_mark == self.journal.mark
+        assert self.journal.durable_sequence == self.journal.change_sequence
 
     def do_restart(self, _: int) -> None:
         before = said(self.journal)
@@ -126,8 +126,8 @@ class Story:
         self._crash(power=power, reopen_operations=self.disk.kill_after)
 
     def _crash(self, *, power: bool, reopen_operations: int | None = None) -> None:
-        durable = self.journal.durable_mark
-        last = self.journal.mark
+        durable = self.journal.durable_sequence
+        last = self.journal.change_sequence
         crash = self.disk.cut_power if power else self.disk.kill
         crash()
         if reopen_operations is not None:

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from raftalloc.client.model.adjustments import adjustment_of
+from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.core.model.commands import ApplyQuotas, SetQuota, Tick
-from raftalloc.core.model.quota_spec import ANY_VERSION, Allowance, QuotaNode
+from raftalloc.core.model.quota_spec import ANY_VERSION, QuotaNode, QuotaSpec
 from raftalloc.errors import Rejected
-from raftalloc.replay.counterfactual.quota_trial import Trial
-from raftalloc.replay.counterfactual.runner import Change, evaluate
+from raftalloc.replay.counterfactual.quota_trial import QuotaTrial
+from raftalloc.replay.counterfactual.runner import Overrides, evaluate
 from tests.replay.counterfactual.test_runner import START_MS, Lived, fleet, request
 
 if TYPE_CHECKING:
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
 
 
 def tried(run: Run, lived: Lived, text: str) -> dict[str, Any]:
-    trial = Trial.of("a", adjustment_of("busy", text, field="rule"))
-    return run(evaluate(lived, Change(trial=trial)))
+    trial = QuotaTrial.from_proto("a", parse_adjustment("busy", text, field="rule"))
+    return run(evaluate(lived, Overrides(trial=trial)))
 
 
 def team(cpu: int, version: int = ANY_VERSION) -> ApplyQuotas:
-    allowance = Allowance(allocations_max=99)
+    allowance = QuotaSpec(allocations_max=99)
     return ApplyQuotas((QuotaNode("a", "root", (("cpu", cpu * 1000),), 1000, allowance, version),))
 
 

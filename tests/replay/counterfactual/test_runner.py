@@ -22,9 +22,9 @@ from raftalloc.core.model.commands import (
     PRIORITY,
     WORST_FIT,
     Allocate,
-    Asked,
     Cancel,
     Command,
+    CommandEnvelope,
     Entry,
     OpenSession,
     Origin,
@@ -34,17 +34,17 @@ from raftalloc.core.model.commands import (
     SetQueue,
     Tick,
 )
-from raftalloc.core.model.events import EntrySkipped, Happened
-from raftalloc.core.model.placement_spec import Terms
+from raftalloc.core.model.events import EntrySkipped, EventRecord
+from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.model.records import GRANTED
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.counterfactual.matching import Following
-from raftalloc.replay.counterfactual.runner import Change, OtherRun, evaluate
-from raftalloc.replay.counterfactual.source import DirectoryHistory, GroupHistory, Start
+from raftalloc.replay.counterfactual.matching import BaselineIndex
+from raftalloc.replay.counterfactual.runner import CounterfactualRun, Overrides, evaluate
+from raftalloc.replay.counterfactual.source import ClusterSource, DirectorySource, StartingPoint
 from raftalloc.server.wiring import components
 from raftalloc.service.fsm.retention import Retention
-from raftalloc.storage.snapshots import Snapshots
+from raftalloc.storage.snapshots import SnapshotStore
 from raftalloc.system import SystemDisk
 from tests.server.support.calls import allocate_request, ask, opened, register
 from tests.service.support.past_states import walked
@@ -67,28 +67,30 @@ class Lived:
         self.chain = entries.CHAIN_START
         self.log: list[entries.Block] = []
 
-    def enter(self, entry: bytes) -> machine.Applied:
+    def enter(self, entry: bytes) -> machine.ApplyResult:
         decoded = entries.decode_entry(entry)
         applied = machine.apply(self.state, decoded, self.state.index + 1)
-        events = entries.encode_events(applied.happened)
+        events = entries.encode_events(applied.events)
         index = self.state.index
         self.chain = entries.next_chain(self.chain, index, entry, events)
         self.log.append(entries.Block(index, decoded.at_ms, entry, events, self.chain))
         return applied
 
-    def ask(self, at_s: float, *commands: Command, origin: Origin = Origin()) -> machine.Applied:
-        asked = tuple(Asked(command, origin) for command in commands)
+    def ask(
+        self, at_s: float, *commands: Command, origin: Origin = Origin()
+    ) -> machine.ApplyResult:
+        asked = tuple(CommandEnvelope(command, origin) for command in commands)
         at_ms = START_MS + round(at_s * 1000)
         return self.enter(entries.encode_entry(Entry(at_ms, "r1", asked)))
 
-    async def start(self, index: int, time_ms: int) -> Start:
+    async def start(self, index: int, time_ms: int) -> StartingPoint:
         state, chain = State.genesis(), entries.CHAIN_START
         for block in self.log:
             if (index and block.index <= index) or (time_ms and block.at_ms <= time_ms):
                 events = entries.decode_events(block.events)
                 machine.fold(state, events, index=block.index, at_ms=block.at_ms)
                 chain = block.chain
-        return Start(state, chain)
+        return StartingPoint(state, chain)
 
     async def blocks(self, after_index: int) -> AsyncIterator[entries.Block]:
         for block in self.log:
@@ -118,7 +120,7 @@ def of_walk(seed: int) -> Lived:
     return lived
 
 
-def release_of(applied: machine.Applied, row: int = 0) -> Release:
+def release_of(applied: machine.ApplyResult, row: int = 0) -> Release:
     outcome = applied.outcomes[row]
     assert outcome.status == GRANTED
     return Release(outcome.subject, outcome.token, "a")
@@ -127,7 +129,7 @@ def release_of(applied: machine.Applied, row: int = 0) -> Release:
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_the_same_settings_give_the_same_log_to_the_last_byte(run: Run, seed: int):
     lived = of_walk(seed)
-    report = run(evaluate(lived, Change()))
+    report = run(evaluate(lived, Overrides()))
     assert report["same"]
     assert report["diverged_at"] == 0
     assert report["chain"] == lived.chain.hex()
@@ -142,21 +144,21 @@ def test_the_settings_named_as_they_were_give_the_same_log_too(run: Run):
         applied = lived.ask(2 + number, request(cpu=3, duration_ms=4_000))
         if applied.outcomes[0].status == GRANTED and number % 2:
             lived.ask(2.5 + number, release_of(applied))
-    report = run(evaluate(lived, Change(BEST_FIT, SetQueue(order=PRIORITY, ageing_ms=0))))
+    report = run(evaluate(lived, Overrides(BEST_FIT, SetQueue(order=PRIORITY, ageing_ms=0))))
     assert report["same"]
-    assert not run(evaluate(lived, Change(policy=FIRST_FIT)))["same"]
+    assert not run(evaluate(lived, Overrides(policy=FIRST_FIT)))["same"]
 
 
 def test_an_entry_that_was_skipped_is_passed_over_again(run: Run):
     lived = of_walk(1)
-    happened = (Happened(EntrySkipped("00" * 16), -1),)
+    happened = (EventRecord(EntrySkipped("00" * 16), -1),)
     index, at_ms = lived.state.index + 1, lived.state.now_ms
     machine.fold(lived.state, happened, index=index, at_ms=at_ms)
     events = entries.encode_events(happened)
     lived.chain = entries.next_chain(lived.chain, index, b"cannot be read", events)
     lived.log.append(entries.Block(index, at_ms, b"cannot be read", events, lived.chain))
     lived.ask((at_ms - START_MS) / 1000 + 1, request())
-    report = run(evaluate(lived, Change()))
+    report = run(evaluate(lived, Overrides()))
     assert report["same"]
     assert report["chain"] == lived.chain.hex()
 
@@ -165,34 +167,34 @@ def test_an_entry_that_was_skipped_is_passed_over_again(run: Run):
 def test_it_may_begin_anywhere(run: Run, share: float):
     lived = of_walk(2)
     index = int(len(lived.log) * share)
-    report = run(evaluate(lived, Change(), index=index))
+    report = run(evaluate(lived, Overrides(), index=index))
     assert report["same"]
     assert report["from_index"] == index + 1
     with pytest.raises(InvalidRequest):
-        run(evaluate(lived, Change(), index=len(lived.log)))
+        run(evaluate(lived, Overrides(), index=len(lived.log)))
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3, 4])
 @pytest.mark.parametrize(
     "change",
     [
-        Change(policy=WORST_FIT),
-        Change(queue=SetQueue(order=FIFO, backfill=GREEDY)),
-        Change(FIRST_FIT, SetQueue(order=PRIORITY, ageing_ms=0, preemption=LOWER_PRIORITY)),
+        Overrides(policy=WORST_FIT),
+        Overrides(queue=SetQueue(order=FIFO, backfill=GREEDY)),
+        Overrides(FIRST_FIT, SetQueue(order=PRIORITY, ageing_ms=0, preemption=LOWER_PRIORITY)),
     ],
 )
-def test_whatever_was_asked_the_other_run_keeps_every_law(run: Run, seed: int, change: Change):
+def test_whatever_was_asked_the_other_run_keeps_every_law(run: Run, seed: int, change: Overrides):
     lived = of_walk(seed)
-    following = Following()
+    following = BaselineIndex()
     for block in lived.log:
-        following.take(block)
-    other = OtherRun(State.genesis(), entries.CHAIN_START, change, following)
+        following.add_block(block)
+    other = CounterfactualRun(State.genesis(), entries.CHAIN_START, change, following)
     for block in lived.log:
-        other.take(block, entries.decode_events(block.events))
+        other.add_block(block, entries.decode_events(block.events))
         assert check(other.state) == []
     other.finish(lived.state.now_ms)
     assert other.state.now_ms <= lived.state.now_ms
-    assert run(evaluate(lived, change))["lived"] == run(evaluate(lived, Change()))["lived"]
+    assert run(evaluate(lived, change))["lived"] == run(evaluate(lived, Overrides()))["lived"]
 
 
 def scene(order: int) -> Lived:
@@ -204,9 +206,9 @@ def scene(order: int) -> Lived:
     lived.ask(2, request(priority=LOW))
     lived.ask(3, request(priority=CRITICAL))
     second = lived.ask(11, release_of(held))
-    grants = [item.event for item in second.happened if type(item.event).__name__ == "Granted"]
+    grants = [item.event for item in second.events if type(item.event).__name__ == "Granted"]
     third = lived.ask(21, Release(grants[0].allocation_id, grants[0].token, "a"))  # type: ignore[union-attr]  # a grant
-    grants = [item.event for item in third.happened if type(item.event).__name__ == "Granted"]
+    grants = [item.event for item in third.events if type(item.event).__name__ == "Granted"]
     lived.ask(31, Release(grants[0].allocation_id, grants[0].token, "a"))  # type: ignore[union-attr]  # a grant
     lived.ask(40, *fleet(4))
     return lived
@@ -217,7 +219,7 @@ def test_another_order_moves_waits_and_what_follows_moves_with_the_grants(run: R
     by_arrival, by_priority = scene(FIFO), scene(PRIORITY)
     expected = {FIFO: {"LOW": 9.0, "CRITICAL": 18.0}, PRIORITY: {"LOW": 19.0, "CRITICAL": 8.0}}
     for lived, was, other in ((by_arrival, FIFO, PRIORITY), (by_priority, PRIORITY, FIFO)):
-        report: dict[str, Any] = run(evaluate(lived, Change(queue=SetQueue(order=other))))
+        report: dict[str, Any] = run(evaluate(lived, Overrides(queue=SetQueue(order=other))))
         for side, order in (("lived", was), ("other", other)):
             waits = {name: each["mean"] for name, each in report[side]["waits_s"].items()}
             assert waits == {**expected[order], "MEDIUM": 0.0}, (side, order)
@@ -239,13 +241,13 @@ def test_a_holder_that_starts_earlier_gives_back_earlier_and_renews_in_time(run:
     lived.ask(1, request("s", 2, policy=WORST_FIT, duration_ms=20_000))
     lived.ask(2, request("l", 8, policy=WORST_FIT, lease_ttl_ms=6_000))
     lived.ask(21, *fleet(8, 8))
-    (grant,) = [live for live in range(1, 9) if lived.state.leases.row(live) >= 0]
+    (grant,) = [live for live in range(1, 9) if lived.state.allocations.row(live) >= 0]
     token = lived.state.token
     for at_s in (25, 30):
         lived.ask(at_s, Renew(grant, token, "l"))
     lived.ask(31, Release(grant, token, "l"))
     lived.ask(60, *fleet(8, 8))
-    report: dict[str, Any] = run(evaluate(lived, Change(policy=BEST_FIT)))
+    report: dict[str, Any] = run(evaluate(lived, Overrides(policy=BEST_FIT)))
     assert report["lived"]["waits_s"]["MEDIUM"]["p99"] == 19.0
     assert report["other"]["waits_s"]["MEDIUM"]["p99"] == 0.0
     for side in ("lived", "other"):
@@ -266,14 +268,14 @@ def victims(*, preemption: int) -> Lived:
     else:
         lived.ask(7, Tick())
         lived.ask(17, Tick())
-        (live,) = lived.state.leases.rows
+        (live,) = lived.state.allocations.rows
         lived.ask(37, Release(live, lived.state.token, "a"))
     lived.ask(90, *fleet(4))
     return lived
 
 
 def test_a_victim_that_waits_again_works_as_long_as_it_did_once_it_has_started_again(run: Run):
-    change = Change(queue=SetQueue(preemption=LOWER_PRIORITY, grace_ms=2_000, min_run_ms=0))
+    change = Overrides(queue=SetQueue(preemption=LOWER_PRIORITY, grace_ms=2_000, min_run_ms=0))
     report: dict[str, Any] = run(evaluate(victims(preemption=NO_PREEMPTION), change))
     assert report["lived"]["ended"] == {"RELEASED": 1, "DURATION_ENDED": 1}
     assert report["other"]["ended"] == {"PREEMPTED": 1, "RELEASED": 1, "DURATION_ENDED": 1}
@@ -283,7 +285,7 @@ def test_a_victim_that_waits_again_works_as_long_as_it_did_once_it_has_started_a
 
 
 def test_where_nobody_is_preempted_what_was_done_with_a_victim_is_done_with_the_holder(run: Run):
-    change = Change(queue=SetQueue(preemption=NO_PREEMPTION))
+    change = Overrides(queue=SetQueue(preemption=NO_PREEMPTION))
     report: dict[str, Any] = run(evaluate(victims(preemption=LOWER_PRIORITY), change))
     assert report["lived"]["ended"] == {"PREEMPTED": 1, "RELEASED": 1, "DURATION_ENDED": 1}
     assert report["other"]["ended"] == {"RELEASED": 1, "DURATION_ENDED": 1}
@@ -301,7 +303,7 @@ def test_a_retry_is_no_second_request_and_what_was_refused_is_not_done(run: Run)
     lived.ask(5, Release(wrong.subject, wrong.token, "a"))
     lived.ask(6, Release(wrong.subject, wrong.token, "a"))  # refused: it has ended
     lived.ask(9, *fleet(4, 4))
-    report: dict[str, Any] = run(evaluate(lived, Change(policy=WORST_FIT)))
+    report: dict[str, Any] = run(evaluate(lived, Overrides(policy=WORST_FIT)))
     assert report["arrivals"] == 1
     assert report["other"]["granted"] == report["lived"]["granted"] == 1
     assert report["other"]["ended"] == {"RELEASED": 1}
@@ -315,7 +317,7 @@ def test_requests_are_cancelled_by_what_they_were_and_not_by_their_number(run: R
     waits = lived.ask(2, request("gone", 4, policy=FIRST_FIT)).outcomes[0]
     lived.ask(3, request("stays", 4, policy=FIRST_FIT))
     lived.ask(4, Cancel(waits.subject, "gone"))
-    report: dict[str, Any] = run(evaluate(lived, Change(policy=WORST_FIT)))
+    report: dict[str, Any] = run(evaluate(lived, Overrides(policy=WORST_FIT)))
     assert report["diverged_at"] == 2
     assert report["other"]["withdrawn"] == report["lived"]["withdrawn"] == {"CANCELLED": 1}
     assert report["other"]["waiting"] == 1
@@ -324,12 +326,14 @@ def test_requests_are_cancelled_by_what_they_were_and_not_by_their_number(run: R
 def test_a_policy_stands_in_for_the_scorers_that_a_request_brought(run: Run):
     lived = Lived()
     lived.ask(0, *fleet(8, 4))
-    lived.ask(1, request("a", 2, terms=Terms(scorers=(("worst_fit", 1),))))
+    lived.ask(1, request("a", 2, terms=PlacementSpec(scorers=(("worst_fit", 1),))))
     lived.ask(2, request("b", 2))
     lived.ask(9, *fleet(8, 4))
-    other = OtherRun(State.genesis(), entries.CHAIN_START, Change(BEST_FIT), Following())
+    other = CounterfactualRun(
+        State.genesis(), entries.CHAIN_START, Overrides(BEST_FIT), BaselineIndex()
+    )
     for block in lived.log:
-        other.take(block, entries.decode_events(block.events))
+        other.add_block(block, entries.decode_events(block.events))
     assert list(lived.state.fleet.allocations) == [1, 1]
     assert list(other.state.fleet.allocations) == [0, 2]
 
@@ -351,16 +355,16 @@ def test_a_directory_and_the_group_that_lived_in_it_give_the_same_report(run: Ru
                     ),
                 )
             client = Client(transport=transport)
-            whole = await evaluate(GroupHistory(client), Change(queue=SetQueue(order=FIFO)))
-            part = await evaluate(GroupHistory(client), Change(), index=6)
+            whole = await evaluate(ClusterSource(client), Overrides(queue=SetQueue(order=FIFO)))
+            part = await evaluate(ClusterSource(client), Overrides(), index=6)
             return whole, part, 6
 
     async def left(index: int) -> tuple[dict[str, Any], dict[str, Any]]:
-        history = DirectoryHistory(str(tmp_path / "data"))
+        history = DirectorySource(str(tmp_path / "data"))
         try:
             return (
-                await evaluate(history, Change(queue=SetQueue(order=FIFO))),
-                await evaluate(history, Change(), index=index),
+                await evaluate(history, Overrides(queue=SetQueue(order=FIFO))),
+                await evaluate(history, Overrides(), index=index),
             )
         finally:
             await history.close()
@@ -389,9 +393,9 @@ def test_of_a_log_whose_beginning_is_gone_all_that_is_left_is_evaluated(
             await register(transport, cpu=4_000)
             for _ in range(60):
                 await ask(transport, "Allocator/Allocate", allocate_request())
-            history = GroupHistory(Client(transport=transport))
-            report = await evaluate(history, Change())
-        return report, Snapshots(SystemDisk(), f"{tmp_path}/data/events/snapshots").indices()
+            history = ClusterSource(Client(transport=transport))
+            report = await evaluate(history, Overrides())
+        return report, SnapshotStore(SystemDisk(), f"{tmp_path}/data/events/snapshots").indices()
 
     report, snapshots = run(lived())
     assert report["same"]
@@ -401,4 +405,4 @@ def test_of_a_log_whose_beginning_is_gone_all_that_is_left_is_evaluated(
 
 def test_a_directory_without_events_is_refused(tmp_path: Path):
     with pytest.raises(InvalidRequest):
-        DirectoryHistory(str(tmp_path))
+        DirectorySource(str(tmp_path))

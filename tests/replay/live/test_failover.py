@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from raftalloc.cli.local_cluster import LocalGroup
+from raftalloc.cli.local_cluster import LocalCluster
 
 ROWS = 240
 SECONDS = 8
@@ -24,7 +24,7 @@ def test_a_replay_goes_on_when_the_leader_is_killed_and_says_so(run, tmp_path, t
     path = trace_file(*rows)
 
     async def story():
-        async with LocalGroup.create(tmp_path / "group", replicas=3, any_ports=True) as group:
+        async with LocalCluster.create(tmp_path / "group", replicas=3, any_ports=True) as group:
             group.start()
             leader = await group.wait_leader()
             arguments = ["replay", path, "--nodes", "uniform:20,cpu=8,memory=8", "--json"]

@@ -12,10 +12,10 @@ from raftalloc.core.model.commands import BEST_FIT, HIGH, LOW, MEDIUM
 from raftalloc.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftalloc.replay.live import runner as group_module
 from raftalloc.replay.live.connection import Connection
-from raftalloc.replay.live.pacing import message_of
-from raftalloc.replay.live.runner import GroupReplay, fitting_speed
-from raftalloc.replay.live.verify import Audit
-from raftalloc.replay.report import report_of
+from raftalloc.replay.live.pacing import build_request
+from raftalloc.replay.live.runner import ClusterReplay, default_speed
+from raftalloc.replay.live.verify import GrantVerifier
+from raftalloc.replay.report import build_report
 from raftalloc.replay.traces.fleet import read_fleet
 from raftalloc.replay.traces.tasks import Task
 from raftalloc.replay.traces.workload import Submission, make_workload
@@ -65,9 +65,9 @@ async def connected(directory, *, faults_every=0):
 
 async def replayed(group, tasks, *, fleet="uniform:2,cpu=4", speed=1000.0, stop=None, **options):
     workload = make_workload(tasks, policy=BEST_FIT, members_max=1000, gangs=False)
-    run = GroupReplay(group, read_fleet(fleet), workload, speed=speed, **options)
+    run = ClusterReplay(group, read_fleet(fleet), workload, speed=speed, **options)
     finished = await run.run(lambda *_: None, stop or asyncio.Event())
-    return report_of(run.audit.tally, run.facts(policy="best_fit", finished=finished))
+    return build_report(run.verifier.tally, run.run_info(policy="best_fit", finished=finished))
 
 
 async def left_behind(group):
@@ -127,7 +127,7 @@ def test_lost_calls_and_lost_answers_are_repeated_and_nothing_is_done_twice(run,
 
 
 def test_what_still_waits_is_taken_back_at_the_end(run, tmp_path, monkeypatch):
-    monkeypatch.setattr(group_module, "DRAIN_S", 0.1)
+    monkeypatch.setattr(group_module, "DRAIN_TIMEOUT_S", 0.1)
 
     async def story():
         async with connected(tmp_path) as group:
@@ -205,7 +205,7 @@ def test_a_node_that_was_there_is_used_as_it_is_and_what_ran_there_is_taken_back
 def test_what_others_have_stays_even_under_the_names_of_the_trace(
     run, tmp_path, monkeypatch, faults_every
 ):
-    monkeypatch.setattr(group_module, "DRAIN_S", 0.1)
+    monkeypatch.setattr(group_module, "DRAIN_TIMEOUT_S", 0.1)
 
     async def story():
         async with connected(tmp_path, faults_every=faults_every) as group:
@@ -290,10 +290,10 @@ def granted_event(allocation_id, request_id, agent_id="ann", replaces=0):
 
 def test_a_grant_that_the_log_does_not_have_is_lost(run):
     async def story():
-        audit = Audit(["ann"])
+        audit = GrantVerifier(["ann"])
         submission = Submission(0, make_workload([task(count=3)], policy=1).submissions[0].command)
-        audit.answered(submission, granted_response(10, 0, 2))
-        audit.take([granted_event(10, 10)], 5)
+        audit.record_response(submission, granted_response(10, 0, 2))
+        audit.record_events([granted_event(10, 10)], 5)
         return audit.lost, audit.duplicated, audit.unacknowledged
 
     assert run(story()) == (1, 0, 0)
@@ -301,9 +301,9 @@ def test_a_grant_that_the_log_does_not_have_is_lost(run):
 
 def test_grants_twice_and_grants_nobody_told_us_of_are_seen(run):
     async def story():
-        audit = Audit(["ann"])
+        audit = GrantVerifier(["ann"])
         events = [granted_event(10, 10), granted_event(10, 10), granted_event(11, 10)]
-        audit.take([*events, granted_event(90, 90, "eve")], 5)
+        audit.record_events([*events, granted_event(90, 90, "eve")], 5)
         return audit.lost, audit.duplicated, audit.unacknowledged, audit.tally.placed
 
     assert run(story()) == (0, 1, 2, 3)
@@ -311,13 +311,13 @@ def test_grants_twice_and_grants_nobody_told_us_of_are_seen(run):
 
 def test_only_what_an_answer_named_is_ours_wherever_it_has_migrated(run):
     async def story():
-        audit = Audit(["ann"])
+        audit = GrantVerifier(["ann"])
         submission = Submission(0, make_workload([task(count=3)], policy=1).submissions[0].command)
-        audit.answered(submission, granted_response(10, 0))
+        audit.record_response(submission, granted_response(10, 0))
         events = [granted_event(12, 10), granted_event(20, 20)]
         events += [granted_event(30, 30, replaces=12), granted_event(40, 40, replaces=30)]
-        audit.take([*events, granted_event(50, 50, replaces=20)], 5)
-        return [request_id for request_id in (10, 20, 30, 40, 50) if audit.asked(request_id)]
+        audit.record_events([*events, granted_event(50, 50, replaces=20)], 5)
+        return [request_id for request_id in (10, 20, 30, 40, 50) if audit.owns_request(request_id)]
 
     assert run(story()) == [10, 30, 40]
 
@@ -325,12 +325,12 @@ def test_only_what_an_answer_named_is_ours_wherever_it_has_migrated(run):
 def test_durations_are_divided_by_the_speed_and_never_become_endless():
     workload = make_workload([task(duration_ms=60_000), task(duration_ms=1)], policy=BEST_FIT)
     minute, instant = (submission.command for submission in workload.submissions)
-    assert message_of(minute, 60.0).duration_ms == 1000
-    assert message_of(instant, 60.0).duration_ms == 1
-    assert message_of(minute, 60.0).wait_ms == minute.wait_ms
+    assert build_request(minute, 60.0).duration_ms == 1000
+    assert build_request(instant, 60.0).duration_ms == 1
+    assert build_request(minute, 60.0).wait_ms == minute.wait_ms
 
 
 def test_a_trace_fits_ten_minutes_and_is_never_slowed_down():
     day = make_workload([task(), task(submit_ms=86_400_000)], policy=BEST_FIT)
     minute = make_workload([task(), task(submit_ms=60_000)], policy=BEST_FIT)
-    assert (fitting_speed(day), fitting_speed(minute)) == (144.0, 1.0)
+    assert (default_speed(day), default_speed(minute)) == (144.0, 1.0)

@@ -11,9 +11,9 @@ from raftalloc.core.model.commands import (
     POLICIES,
     SetQueue,
 )
-from raftalloc.replay.offline.comparison import Variant, changed, row_of, variants
-from raftalloc.replay.offline.runner import EmbeddedReplay
-from raftalloc.replay.report import report_of
+from raftalloc.replay.offline.comparison import Variant, build_row, describe_difference, variants
+from raftalloc.replay.offline.runner import OfflineReplay
+from raftalloc.replay.report import build_report
 from raftalloc.replay.traces.workload import make_workload
 from tests.replay.offline.test_runner import ONE_CORE, task
 
@@ -32,14 +32,14 @@ def test_preemption_is_not_tried_where_all_have_one_priority():
 
 
 def replayed(tasks, variant):
-    run = EmbeddedReplay(
+    run = OfflineReplay(
         ONE_CORE,
         make_workload(tasks, policy=variant.policy),
-        queue=variant.queue(),
+        queue=variant.queue_command(),
         keep_blocks=True,
     )
     assert run.run(lambda *_: None, lambda: False)
-    return report_of(run.tally, run.facts(policy="best_fit", finished=True))
+    return build_report(run.tally, run.run_info(policy="best_fit", finished=True))
 
 
 URGENT = [
@@ -51,7 +51,7 @@ URGENT = [
 def test_a_victim_begins_again_and_what_it_had_held_is_wasted():
     """Told at 100 s with 30 s of grace; the urgent one runs from 130 to 140 s."""
     report = replayed(URGENT, Variant(preemption=LOWER_PRIORITY))
-    row = row_of(Variant(preemption=LOWER_PRIORITY), report)
+    row = build_row(Variant(preemption=LOWER_PRIORITY), report)
     assert report["violations"] == []
     assert report["waits_s"]["HIGH"]["p50"] == 30
     assert (report["placed"], report["preempted"], report["restarted"]) == (3, 1, 1)
@@ -63,14 +63,14 @@ def test_a_victim_begins_again_and_what_it_had_held_is_wasted():
 
 def test_without_preemption_nothing_is_wasted():
     report = replayed(URGENT, Variant())
-    assert row_of(Variant(), report)["wasted_minutes"] == {}
+    assert build_row(Variant(), report)["wasted_minutes"] == {}
     assert report["waits_s"]["HIGH"]["p50"] == 900
 
 
 def test_a_row_is_named_by_what_it_does_otherwise():
     base = Variant().settings()
-    assert changed(base, base) == "best_fit, priority_with_fairshare, conservative"
-    assert changed(Variant(backfill=2).settings(), base) == "backfill easy"
+    assert describe_difference(base, base) == "best_fit, priority_with_fairshare, conservative"
+    assert describe_difference(Variant(backfill=2).settings(), base) == "backfill easy"
 
 
 def test_the_queue_is_served_as_is_said():
@@ -88,4 +88,4 @@ def test_the_queue_is_served_as_is_said():
 
 
 def test_the_command_leaves_the_other_settings():
-    assert Variant().queue() == SetQueue(order=4, backfill=3, preemption=1)
+    assert Variant().queue_command() == SetQueue(order=4, backfill=3, preemption=1)

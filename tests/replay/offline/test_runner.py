@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.core.model.commands import BEST_FIT, FIRST_FIT, LOW, WORST_FIT
-from raftalloc.replay.offline.runner import EmbeddedReplay
-from raftalloc.replay.report import report_of
+from raftalloc.replay.offline.runner import OfflineReplay
+from raftalloc.replay.report import build_report
 from raftalloc.replay.traces.fleet import NodeSpec, read_fleet
 from raftalloc.replay.traces.tasks import Task, read_trace
 from raftalloc.replay.traces.workload import make_workload
@@ -30,11 +30,11 @@ def task(job_id="j", *, submit_s=0, duration_s=10, count=1, cpu=1000, **changed)
 
 def replayed(tasks, fleet=ONE_CORE, *, gangs=False, policy=BEST_FIT, steps_max=None):
     workload = make_workload(tasks, policy=policy, gangs=gangs)
-    run = EmbeddedReplay(fleet, workload, keep_blocks=True)
+    run = OfflineReplay(fleet, workload, keep_blocks=True)
     steps: list[tuple[int, int]] = []
     stop = (lambda: len(steps) >= steps_max) if steps_max else (lambda: False)
     finished = run.run(lambda submitted, at_ms: steps.append((submitted, at_ms)), stop)
-    report = report_of(run.tally, run.facts(policy="best_fit", finished=finished))
+    report = build_report(run.tally, run.run_info(policy="best_fit", finished=finished))
     assert report["violations"] == []
     assert report["lost"] == 0
     return report
@@ -127,7 +127,7 @@ def test_told_to_stop_it_reports_what_was_done():
 
 
 def test_a_block_that_was_changed_does_not_verify():
-    run = EmbeddedReplay(ONE_CORE, make_workload([task()], policy=BEST_FIT), keep_blocks=True)
+    run = OfflineReplay(ONE_CORE, make_workload([task()], policy=BEST_FIT), keep_blocks=True)
     run.run(lambda *_: None, lambda: False)
     assert run.verify() == []
     del run.blocks[1]
@@ -137,7 +137,7 @@ def test_a_block_that_was_changed_does_not_verify():
 def test_progress_is_told_in_the_time_of_the_trace():
     workload = make_workload([task(submit_s=5), task(submit_s=65)], policy=BEST_FIT)
     told = []
-    EmbeddedReplay(ONE_CORE, workload).run(lambda *step: told.append(step), lambda: False)
+    OfflineReplay(ONE_CORE, workload).run(lambda *step: told.append(step), lambda: False)
     assert told == [(1, 0), (1, 10_000), (2, 60_000)]
 
 

@@ -4,7 +4,12 @@ import pytest
 
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.traces.fleet import NodeSpec
-from raftalloc.replay.traces.sampling import at_load, every, in_time, load_of
+from raftalloc.replay.traces.sampling import (
+    offered_load,
+    sample_every,
+    scale_to_load,
+    sort_by_submit_time,
+)
 from tests.replay.offline.test_runner import task
 
 TWO_CORES = [NodeSpec("n1", (("cpu", 1000),)), NodeSpec("n2", (("cpu", 1000),))]
@@ -17,19 +22,19 @@ TASKS = [
 
 
 def test_a_sample_has_the_first_and_every_nth_after_it():
-    assert every("abcdefg", 3) == ["a", "d", "g"]
-    assert every("abc", 1) == ["a", "b", "c"]
+    assert sample_every("abcdefg", 3) == ["a", "d", "g"]
+    assert sample_every("abc", 1) == ["a", "b", "c"]
 
 
 def test_tasks_are_sampled_in_order_of_time():
     tasks = [task("late", submit_s=9), task("early", submit_s=1), task("too", submit_s=9)]
-    assert [each.job_id for each in in_time(tasks)] == ["early", "late", "too"]
+    assert [each.job_id for each in sort_by_submit_time(tasks)] == ["early", "late", "too"]
 
 
 def test_the_load_is_what_is_asked_for_in_the_mean_until_the_last_submission():
-    assert load_of(TASKS, TWO_CORES) == pytest.approx(50 / 200)
+    assert offered_load(TASKS, TWO_CORES) == pytest.approx(50 / 200)
     endless = [task("a", submit_s=0, duration_ms=0), TASKS[-1]]
-    assert load_of(endless, TWO_CORES) == pytest.approx(100 / 200)
+    assert offered_load(endless, TWO_CORES) == pytest.approx(100 / 200)
 
 
 def test_the_load_is_that_of_the_scarcest_kind():
@@ -38,18 +43,18 @@ def test_the_load_is_that_of_the_scarcest_kind():
         task("a", submit_s=0, duration_s=50, demand=(("cpu", 1000), ("memory", 80))),
         TASKS[-1],
     ]
-    assert load_of(tasks, fleet) == pytest.approx(0.4)
+    assert offered_load(tasks, fleet) == pytest.approx(0.4)
 
 
 def test_one_moment_has_no_load():
-    assert load_of(TASKS[:1], TWO_CORES) == 0
-    assert load_of([], TWO_CORES) == 0
+    assert offered_load(TASKS[:1], TWO_CORES) == 0
+    assert offered_load([], TWO_CORES) == 0
 
 
 @pytest.mark.parametrize("percent", [5, 25, 50, 100])
 def test_submissions_come_closer_together_until_the_load_is_as_asked(percent):
-    moved = at_load(TASKS, TWO_CORES, percent)
-    assert load_of(moved, TWO_CORES) * 100 == pytest.approx(percent, rel=0.01)
+    moved = scale_to_load(TASKS, TWO_CORES, percent)
+    assert offered_load(moved, TWO_CORES) * 100 == pytest.approx(percent, rel=0.01)
     assert [each.duration_ms for each in moved] == [each.duration_ms for each in TASKS]
     times = [each.submit_ms for each in moved]
     assert times == sorted(times)
@@ -58,4 +63,4 @@ def test_submissions_come_closer_together_until_the_load_is_as_asked(percent):
 
 def test_a_load_beyond_all_tasks_at_once_is_refused():
     with pytest.raises(InvalidRequest, match="all at once"):
-        at_load(TASKS, TWO_CORES, 200)
+        scale_to_load(TASKS, TWO_CORES, 200)

@@ -4,7 +4,7 @@ import pytest
 
 from raftalloc.core.model.commands import CRITICAL, HIGH, LOW, MEDIUM
 from raftalloc.errors import InvalidRequest
-from raftalloc.replay.traces.tasks import NOBODY, Task, read_trace
+from raftalloc.replay.traces.tasks import DEFAULT_USER, Task, read_trace
 
 GOOD = "j1,10.5,3.0004,ann,9,class3,4,1500,2048,1,460,T4|P100,FINISH"
 
@@ -53,7 +53,7 @@ def test_only_five_columns_are_required_and_others_may_be_there(trace_file):
         "x,7,2,1000,1024,j1", header="note,submit_time_s,duration_s,cpu_milli,memory_mib,job_id"
     )
     [task] = read_trace(path)
-    assert (task.job_id, task.user, task.count, task.priority) == ("j1", NOBODY, 1, MEDIUM)
+    assert (task.job_id, task.user, task.count, task.priority) == ("j1", DEFAULT_USER, 1, MEDIUM)
     assert task.demand == (("cpu", 1000), ("memory", 1024))
 
 

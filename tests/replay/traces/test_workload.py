@@ -48,7 +48,7 @@ def test_tasks_that_take_nothing_are_skipped_and_counted():
 
 def test_a_trace_of_nothing_is_an_empty_workload():
     workload = make_workload([], policy=BEST_FIT)
-    assert (workload.span_ms, list(workload.blocks(commands_max=5, members_max=5))) == (0, [])
+    assert (workload.span_ms, list(workload.batches(commands_max=5, members_max=5))) == (0, [])
 
 
 def test_blocks_hold_one_time_and_no_more_than_their_limits():
@@ -56,8 +56,8 @@ def test_blocks_hold_one_time_and_no_more_than_their_limits():
     workload = make_workload(tasks, policy=BEST_FIT)
     by_members = [
         [s.command.count for s in block]
-        for block in workload.blocks(commands_max=10, members_max=8)
+        for block in workload.batches(commands_max=10, members_max=8)
     ]
     assert by_members == [[4, 4], [4], [99], [1]]
-    by_commands = [len(b) for b in workload.blocks(commands_max=3, members_max=10**6)]
+    by_commands = [len(b) for b in workload.batches(commands_max=3, members_max=10**6)]
     assert by_commands == [3, 1, 1]

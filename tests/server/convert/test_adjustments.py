@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.model.adjustments import adjustment_of, told
+from raftalloc.client.model.adjustments import format_adjustment, parse_adjustment
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.convert import quotas
 
@@ -19,7 +19,7 @@ def node(*rules: quotas_pb2.Adjustment, name: str = "team") -> quotas_pb2.ApplyQ
 
 
 def rule(text: str = "waits>5m: limit+20%", **changes: object) -> quotas_pb2.Adjustment:
-    made = adjustment_of("busy", text, field="rule")
+    made = parse_adjustment("busy", text, field="rule")
     made.MergeFrom(Rule(**changes))  # type: ignore[arg-type]  # fields of the message
     return made
 
@@ -31,8 +31,8 @@ def test_what_is_taken_is_told_as_it_was_written():
         "waits>5m: limit+20%",
         "waits>5m: limit+20%, cooldown=1h",
     ):
-        (made,) = quotas.apply_quotas(node(rule(text))).nodes
-        assert told(quotas.allowance(made.allowance).adjustments[0]) == text
+        (made,) = quotas.parse_apply_quotas(node(rule(text))).nodes
+        assert format_adjustment(quotas.quota_spec_to_proto(made.allowance).adjustments[0]) == text
 
 
 def test_what_is_taken_is_shown_the_same_with_its_cooldown():
@@ -44,8 +44,8 @@ def test_what_is_taken_is_shown_the_same_with_its_cooldown():
             10_000,
         ),
     ):
-        (made,) = quotas.apply_quotas(node(rule(text))).nodes
-        (shown,) = quotas.allowance(made.allowance).adjustments
+        (made,) = quotas.parse_apply_quotas(node(rule(text))).nodes
+        (shown,) = quotas.quota_spec_to_proto(made.allowance).adjustments
         assert shown == rule(text, cooldown_ms=cooldown_ms)
 
 
@@ -70,7 +70,7 @@ BAD = {
 def test_it_is_refused_by_its_field(field):
     message, problem = BAD[field]
     with pytest.raises(InvalidRequest) as caught:
-        quotas.apply_quotas(node(message))
+        quotas.parse_apply_quotas(node(message))
     assert caught.value.field == f"nodes[0].allowance.adjustments[0].{field}"
     assert problem in caught.value.problem
 
@@ -78,8 +78,8 @@ def test_it_is_refused_by_its_field(field):
 def test_what_is_not_set_cannot_be_changed_nor_two_rules_have_one_name():
     for text in ("waits>5m: limit.gpu+1", "waits>5m: borrowing_limit+20%"):
         with pytest.raises(InvalidRequest, match="to change"):
-            quotas.apply_quotas(node(rule(text)))
+            quotas.parse_apply_quotas(node(rule(text)))
     with pytest.raises(InvalidRequest, match="stands there twice"):
-        quotas.apply_quotas(node(rule(), rule("waits>1m: limit+1%")))
+        quotas.parse_apply_quotas(node(rule(), rule("waits>1m: limit+1%")))
     with pytest.raises(InvalidRequest, match="has 17 items"):
-        quotas.apply_quotas(node(*[rule()] * 17))
+        quotas.parse_apply_quotas(node(*[rule()] * 17))

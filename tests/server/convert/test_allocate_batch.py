@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from raftalloc.api import unparsed
 from raftalloc.api.v1.allocator_pb2 import AllocateBatchRequest, AllocateBatchResponse
 from raftalloc.api.v1.types_pb2 import Idempotency
-from raftalloc.core.encoding.blocks import Asks
+from raftalloc.core.encoding.blocks import CommandColumns
 from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.errors import Forbidden, InvalidRequest
 from raftalloc.server.auth import Roles
 from raftalloc.server.convert import allocate_batch, batch_response
-from raftalloc.server.convert.request_cache import Forms
+from raftalloc.server.convert.request_cache import RequestCache
 from raftalloc.server.convert.responses import allocate_response
-from raftalloc.server.rpc import parsed
+from raftalloc.server.rpc import parse_message
 from tests.core.support.choices import SeededDice
 from tests.server.convert.test_batch_request import Side, requests
 from tests.server.support.calls import allocate_request
@@ -27,9 +27,9 @@ PLAIN = allocate_request().SerializeToString()
 ATTEMPT = b"\x7a\x04\x08\x01\x10\x02"
 
 
-def read(*each: bytes) -> allocate_batch.Requests:
-    return allocate_batch.read(
-        unparsed.BatchRequest(requests=each), "me", Forms(BEST_FIT), Roles("you")
+def read(*each: bytes) -> allocate_batch.ParsedRequests:
+    return allocate_batch.parse(
+        unparsed.BatchRequest(requests=each), "me", RequestCache(BEST_FIT), Roles("you")
     )
 
 
@@ -49,15 +49,15 @@ def test_answers_are_those_of_single_calls_also_when_asked_again(
         each.idempotency.CopyFrom(Idempotency(session=side.session, sequence=sequence))
     for again in (False, True):
         found = read(*(each.SerializeToString() for each in asking))
-        assert isinstance(found.rows.asked, Asks) == whole
-        asked = Forms(BEST_FIT).batch(asking, "me")
-        assert list(found.rows.asked) == asked
-        _, answer = side.enter(found.rows.asked)
+        assert isinstance(found.rows.envelopes, CommandColumns) == whole
+        asked = RequestCache(BEST_FIT).parse_batch(asking, "me")
+        assert list(found.rows.envelopes) == asked
+        _, answer = side.enter(found.rows.envelopes)
         expected = [
             allocate_response(side.state, each, answer, row) for row, each in enumerate(asked)
         ]
-        told = allocate_batch.answer_of(
-            found, batch_response.answer_of(side.state, found.rows, answer)
+        told = allocate_batch.build_response(
+            found, batch_response.build_response(side.state, found.rows, answer)
         )
         assert unparsed.as_type(AllocateBatchResponse, told) == AllocateBatchResponse(
             responses=expected, index=answer.index
@@ -88,8 +88,10 @@ def outcome(reading: Any) -> Any:
 def test_however_a_request_ends_it_is_read_as_protobuf_reads_it(pieces: list[bytes]):
     sent = [*[PLAIN + ATTEMPT] * 9, PLAIN + b"".join(pieces)]
     data = unparsed.BatchRequest(requests=sent).SerializeToString()
-    assert outcome(lambda: read(*sent).rows.asked) == outcome(
-        lambda: Forms(BEST_FIT).batch(parsed(AllocateBatchRequest, data).requests, "me")
+    assert outcome(lambda: read(*sent).rows.envelopes) == outcome(
+        lambda: RequestCache(BEST_FIT).parse_batch(
+            parse_message(AllocateBatchRequest, data).requests, "me"
+        )
     )
 
 

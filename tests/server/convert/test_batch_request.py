@@ -12,20 +12,20 @@ from hypothesis import strategies as st
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.codec.entries import decode_entry, encode_entry
-from raftalloc.core.encoding.blocks import Asks
-from raftalloc.core.encoding.results import Answers, Outcomes
+from raftalloc.core.encoding.blocks import CommandColumns
+from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
 from raftalloc.core.machine import apply
-from raftalloc.core.model.commands import BEST_FIT, Asked, Entry, OpenSession, Origin
+from raftalloc.core.model.commands import BEST_FIT, CommandEnvelope, Entry, OpenSession, Origin
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.server.auth import Roles
 from raftalloc.server.convert import batch_request
-from raftalloc.server.convert.batch_response import answer_of
-from raftalloc.server.convert.request_cache import Forms
-from raftalloc.server.rpc import parsed
-from raftalloc.service.fsm.engine import spoken_of_all
-from raftalloc.service.leader.proposer import Answer
+from raftalloc.server.convert.batch_response import build_response
+from raftalloc.server.convert.request_cache import RequestCache
+from raftalloc.server.rpc import parse_message
+from raftalloc.service.fsm.engine import affected_ids_by_outcome
+from raftalloc.service.leader.proposer import ProposalResult
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import node
 from tests.core.support.rig import in_batches
@@ -45,30 +45,30 @@ class Side:
         self.state = State.genesis()
         self.index = 0
         self.together = 0
-        opening = Asked(OpenSession(), Origin("me"))
-        nodes = [Asked(node(f"n{at}", cpu=9_000, memory=100)) for at in range(5)]
+        opening = CommandEnvelope(OpenSession(), Origin("me"))
+        nodes = [CommandEnvelope(node(f"n{at}", cpu=9_000, memory=100)) for at in range(5)]
         self.session = self.enter((*nodes, opening))[1].outcomes[-1].subject
 
-    def enter(self, asked: Any) -> tuple[bytes, Answer]:
+    def enter(self, asked: Any) -> tuple[bytes, ProposalResult]:
         self.index += 1
         data = encode_entry(Entry(self.index, "n1", asked))
         entry = decode_entry(data)
         with in_batches() if self.columns else nullcontext():
             outcomes = apply(self.state, entry, self.index).outcomes
         if isinstance(outcomes, Outcomes):
-            runs = [part for part in outcomes.parts if isinstance(part, Answers)]
+            runs = [part for part in outcomes.parts if isinstance(part, OutcomeColumns)]
             self.together += sum(len(run.status) for run in runs)
-        told = Grants.of(self.state, spoken_of_all(entry.asked, outcomes))
-        return data, Answer(outcomes, self.index, self.index, told)
+        told = Grants.capture(self.state, affected_ids_by_outcome(entry.envelopes, outcomes))
+        return data, ProposalResult(outcomes, self.index, self.index, told)
 
     def ask(
         self, request: allocator_pb2.ApplyRequest, monkeypatch: pytest.MonkeyPatch
     ) -> tuple[bytes, allocator_pb2.ApplyResponse]:
-        monkeypatch.setattr(batch_request, "BLOCK_MIN", 1 if self.columns else 1_000_000)
-        rows = batch_request.read(request, "me", Forms(BEST_FIT), Roles())
-        assert isinstance(rows.asked, Asks) or not self.columns
-        data, answer = self.enter(rows.asked)
-        return data, answer_of(self.state, rows, answer)
+        monkeypatch.setattr(batch_request, "COLUMNAR_MIN", 1 if self.columns else 1_000_000)
+        rows = batch_request.parse(request, "me", RequestCache(BEST_FIT), Roles())
+        assert isinstance(rows.envelopes, CommandColumns) or not self.columns
+        data, answer = self.enter(rows.envelopes)
+        return data, build_response(self.state, rows, answer)
 
 
 def requests(
@@ -85,29 +85,29 @@ def requests(
     ]
     told, sequence = allocator_pb2.ApplyResponse(), 0
     while True:
-        few = dice.pick((1, 2, 5))
-        sorts = dice.pick(((0,), (0,), (-1,), (0, -1)))
+        few = dice.choice((1, 2, 5))
+        sorts = dice.choice(((0,), (0,), (-1,), (0, -1)))
         held = list(zip(told.allocation_id, told.fencing_token, strict=True))
         rows = [
-            dice.pick(
+            dice.choice(
                 [
-                    (1 + dice.pick(range(few)), 0, 0),
-                    *[(dice.pick(sorts), *each) for each in held if each[0]],
+                    (1 + dice.choice(range(few)), 0, 0),
+                    *[(dice.choice(sorts), *each) for each in held if each[0]],
                 ]
             )
             for _ in range(ROWS)
         ]
         form, ids, tokens = zip(*rows, strict=True)
-        again = dice.pick((0, 0, 0, ROWS // 2))
+        again = dice.choice((0, 0, 0, ROWS // 2))
         sequence = max(0, sequence - again)
         told = yield allocator_pb2.ApplyRequest(
             forms=forms,
             agents=["a_1", "b"],
             form=form,
-            agent=[dice.pick((0, 0, 1)) if kind <= 0 else 0 for kind in form],
+            agent=[dice.choice((0, 0, 1)) if kind <= 0 else 0 for kind in form],
             allocation_id=ids,
             fencing_token=tokens,
-            brief_renewals=dice.pick((True, False)),
+            brief_renewals=dice.choice((True, False)),
             session=[session] * ROWS,
             sequence=range(sequence + 1, sequence + ROWS + 1),
         )
@@ -158,14 +158,14 @@ UNPACKED_ROW = b"".join(bytes([number << 3, 1]) for number in range(3, 10))
 def read_as(data: bytes, block_min: int) -> Any:
     """Commands and what is wrong with the other rows; or what is wrong with all."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(batch_request, "BLOCK_MIN", block_min)
+        patched.setattr(batch_request, "COLUMNAR_MIN", block_min)
         try:
-            rows = batch_request.read(
-                parsed(unparsed.ApplyRequest, data), "me", Forms(BEST_FIT), Roles()
+            rows = batch_request.parse(
+                parse_message(unparsed.ApplyRequest, data), "me", RequestCache(BEST_FIT), Roles()
             )
         except InvalidRequest as error:
             return str(error)
-    return list(rows.asked), {row: str(error) for row, error in rows.failures.items()}
+    return list(rows.envelopes), {row: str(error) for row, error in rows.failures.items()}
 
 
 @given(st.dictionaries(st.integers(0, len(WELL_FORMED) - 1), st.integers(0, 255), max_size=2))
@@ -180,8 +180,11 @@ def test_columns_may_come_in_any_form_that_protobuf_allows(more: bytes):
     asked, failures = read_as(WELL_FORMED + more, 1)
     assert (asked, failures) == read_as(usual.SerializeToString(), 1)
     assert len(asked) == len(usual.form) > 9
-    assert batch_request.counted(WELL_FORMED + more) == (usual.SerializeToString(), len(asked))
-    assert batch_request.counted(usual.SerializeToString())[1] == len(asked)
+    assert batch_request.normalize_and_count(WELL_FORMED + more) == (
+        usual.SerializeToString(),
+        len(asked),
+    )
+    assert batch_request.normalize_and_count(usual.SerializeToString())[1] == len(asked)
 
 
 @pytest.mark.parametrize(
@@ -191,7 +194,7 @@ def test_columns_may_come_in_any_form_that_protobuf_allows(more: bytes):
 def test_no_object_is_made_of_each_of_very_many_fields(item: bytes, said: str, monkeypatch):
     """That took seconds, and a leader its place."""
     monkeypatch.delattr(unparsed, "UnknownFieldSet")
-    data, _ = batch_request.counted(WELL_FORMED + item * 100_000)
+    data, _ = batch_request.normalize_and_count(WELL_FORMED + item * 100_000)
     assert read_as(data, 1).startswith(said)
 
 
@@ -211,5 +214,6 @@ def test_what_is_unknown_is_found_in_short_and_long_messages(models: int, more: 
         gpu_models=["model"] * models, priority=types_pb2.PRIORITY_LOW, terms={}
     )
     assert (
-        unparsed.first_unknown(type(known).FromString(known.SerializeToString() + more)) == number
+        unparsed.first_unknown_field(type(known).FromString(known.SerializeToString() + more))
+        == number
     )

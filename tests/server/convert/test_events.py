@@ -28,7 +28,7 @@ def test_the_detail_has_every_field_of_whatever_happens():
     walk.flush()
     state, kinds = State.genesis(), set()
     for index, entry in enumerate(walk.rig.log, 1):
-        for item in apply(state, entry, index).happened:
+        for item in apply(state, entry, index).events:
             detail = json.loads(detail_json(item.event))
             assert list(detail) == [each.name for each in fields(item.event)]
             for name, value in plain(item.event).items():

@@ -10,10 +10,10 @@ import pytest
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2, queue_pb2, quotas_pb2, types_pb2
 from raftalloc.core.model.commands import ApplyQuotas
-from raftalloc.core.model.quota_spec import Allowance, QuotaNode
+from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server.convert.events import detail_json
-from raftalloc.server.convert.explain import of_request
+from raftalloc.server.convert.explain import for_request
 from tests.core.support import specimens
 from tests.core.support.commands import Talk, allocate, node
 from tests.server.support.calls import allocate_request, ask, opened, register
@@ -128,28 +128,28 @@ def test_who_was_preempted_is_told_for_whom_and_why_that_could_not_start(run: Ru
     [
         (
             (("cpu", 4000),),
-            Allowance(agent_limits=(("cpu", 2000),)),
+            QuotaSpec(agent_limits=(("cpu", 2000),)),
             "agent",
             "raise what the quota lim allows each agent by 1 of cpu (cores)",
             "quota lim allows each agent 2 of cpu (cores); this one has 0, 3 asked",
         ),
         (
             (),
-            Allowance(allocations_max=1),
+            QuotaSpec(allocations_max=1),
             "allocations",
             "let the quota lim have 1 allocation more at a time",
             "",
         ),
         (
             (),
-            Allowance(agent_allocations_max=1),
+            QuotaSpec(agent_allocations_max=1),
             "agent_allocations",
             "let each agent of the quota lim have 1 allocation more at a time",
             "",
         ),
         (
             (),
-            Allowance(borrowing=(("cpu", 2000),)),
+            QuotaSpec(borrowing=(("cpu", 2000),)),
             "borrowing",
             "let the quota lim borrow 1 of cpu (cores) more",
             "quota lim has 0 of cpu (cores) for all below it, 0 of it used, and nobody lends it more than"
@@ -157,7 +157,7 @@ def test_who_was_preempted_is_told_for_whom_and_why_that_could_not_start(run: Ru
         ),
         (
             (("cpu", 2000),),
-            Allowance(),
+            QuotaSpec(),
             "limit",
             "raise the quota lim by 1 of cpu (cores)",
             "quota lim allows 2 of cpu (cores), 0 used, 3 asked",
@@ -165,7 +165,7 @@ def test_who_was_preempted_is_told_for_whom_and_why_that_could_not_start(run: Ru
     ],
 )
 def test_the_rule_of_a_quota_that_forbids_it_is_the_one_to_change(
-    limits: Vector, allowance: Allowance, rule: str, change: str, never: str
+    limits: Vector, allowance: QuotaSpec, rule: str, change: str, never: str
 ):
     talk = Talk()
     talk.ask(1000, node("n1", cpu=8000))
@@ -173,7 +173,7 @@ def test_the_rule_of_a_quota_that_forbids_it_is_the_one_to_change(
     request = allocate("lim", cpu=3000)
     if not never:
         assert talk.ask(1000, request).token
-    told = of_request(talk.state, request, "local", 1)
+    told = for_request(talk.state, request, "local", 1)
     assert [(each.rule, each.message) for each in told.changes] == [(rule, change)]
     assert [each.rule for each in told.blockers] == [rule]
     assert told.never.message == never

@@ -45,11 +45,11 @@ WORDS = [
 
 def command_of(terms: Terms, **settings) -> commands.Allocate:
     settings = {"agent_id": "a", "resources": {"cpu": 1}, "count": 3, "gang": True, **settings}
-    return requests.allocate(ResourceRequest(terms=terms, **settings).to_message(), 1)
+    return requests.parse_allocate(ResourceRequest(terms=terms, **settings).to_message(), 1)
 
 
 def test_all_terms_arrive_in_the_core():
-    assert command_of(WHOLE).terms == core.Terms(
+    assert command_of(WHOLE).terms == core.PlacementSpec(
         pool="audits",
         scorers=(("best_fit", 1), ("fgd", 2)),
         tolerations=(core.Toleration("gpu", ("yes", "no")), core.Toleration()),
@@ -67,8 +67,8 @@ def test_all_terms_arrive_in_the_core():
 
 
 def test_what_is_typed_is_the_same_message():
-    assert typed.terms_of("audits", WORDS) == WHOLE.to_message()
-    assert typed.terms_of("", []) is None
+    assert typed.parse_terms("audits", WORDS) == WHOLE.to_message()
+    assert typed.parse_terms("", []) is None
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_what_is_typed_is_the_same_message():
 )
 def test_a_word_that_is_no_term_is_refused_with_the_way_to_write_it(word):
     with pytest.raises(InvalidRequest, match="term\\[0\\]") as caught:
-        typed.terms_of("", [word])
+        typed.parse_terms("", [word])
     assert "label:app=web" in caught.value.remedy
 
 
@@ -120,19 +120,19 @@ def test_a_layout_of_a_newer_client_is_refused():
     message = ResourceRequest(agent_id="a", resources={"cpu": 1}, count=2, gang=True).to_message()
     message.terms.gang_layout = types_pb2.Terms.GangLayout.ValueType(9)
     with pytest.raises(InvalidRequest, match="pack, spread"):
-        requests.allocate(message, 1)
+        requests.parse_allocate(message, 1)
 
 
 def test_several_policies_stand_in_where_a_request_leaves_it_open():
-    several = placement.preference_of("spread=1,fgd=2")
+    several = placement.parse_default_policy("spread=1,fgd=2")
     plain = ResourceRequest(agent_id="a_1", resources={"cpu": 1})
-    assert requests.allocate(plain.to_message(), several).terms.scorers == (
+    assert requests.parse_allocate(plain.to_message(), several).terms.scorers == (
         ("fgd", 2),
         ("spread", 1),
     )
     named = replace(plain, policy=Policy.WORST_FIT)
-    command = requests.allocate(named.to_message(), several)
-    assert (command.policy, command.terms) == (commands.WORST_FIT, core.NO_TERMS)
+    command = requests.parse_allocate(named.to_message(), several)
+    assert (command.policy, command.terms) == (commands.WORST_FIT, core.NO_PLACEMENT_SPEC)
     own = replace(plain, terms=Terms(scorers={"balanced": 1}))
-    assert requests.allocate(own.to_message(), several).terms.scorers == (("balanced", 1),)
-    assert placement.preference_of("first_fit") == commands.FIRST_FIT
+    assert requests.parse_allocate(own.to_message(), several).terms.scorers == (("balanced", 1),)
+    assert placement.parse_default_policy("first_fit") == commands.FIRST_FIT

@@ -10,7 +10,7 @@ from raftalloc.core.model.quantities import AMOUNT_MAX, BASE_KINDS, DURATION_MS_
 from raftalloc.errors import InvalidRequest
 from raftalloc.server import validation
 from raftalloc.server.convert import requests
-from raftalloc.server.convert.request_cache import Forms
+from raftalloc.server.convert.request_cache import RequestCache
 
 Constraint = types_pb2.Constraint
 
@@ -27,7 +27,7 @@ def refused(convert_it, message) -> InvalidRequest:
 
 
 def allocate(message: allocator_pb2.AllocateRequest) -> commands.Allocate:
-    return requests.allocate(message, commands.WORST_FIT)
+    return requests.parse_allocate(message, commands.WORST_FIT)
 
 
 def test_a_request_becomes_a_command_with_its_defaults():
@@ -94,7 +94,7 @@ def test_a_request_becomes_a_command_with_all_it_says():
     ],
 )
 def test_the_agent_type_is_the_id_without_its_number(agent_id: str, agent_type: str):
-    assert requests.agent_type_of(agent_id) == agent_type
+    assert requests.infer_agent_type(agent_id) == agent_type
 
 
 IN = Constraint.OPERATOR_IN
@@ -242,14 +242,14 @@ def unknown_field(message):
     ("convert_it", "message"),
     [
         (allocate, request()),
-        (requests.renew, allocator_pb2.RenewRequest()),
-        (requests.release, allocator_pb2.ReleaseRequest()),
-        (requests.cancel, allocator_pb2.CancelRequest()),
-        (requests.reserve, reservations_pb2.ReserveRequest()),
-        (requests.register_node, fleet_pb2.RegisterNodeRequest()),
-        (requests.drain, fleet_pb2.DrainRequest()),
-        (requests.set_quota, quotas_pb2.SetQuotaRequest()),
-        (lambda message: requests.origin("p", message), types_pb2.Idempotency()),
+        (requests.parse_renew, allocator_pb2.RenewRequest()),
+        (requests.parse_release, allocator_pb2.ReleaseRequest()),
+        (requests.parse_cancel, allocator_pb2.CancelRequest()),
+        (requests.parse_reserve, reservations_pb2.ReserveRequest()),
+        (requests.parse_register_node, fleet_pb2.RegisterNodeRequest()),
+        (requests.parse_drain, fleet_pb2.DrainRequest()),
+        (requests.parse_set_quota, quotas_pb2.SetQuotaRequest()),
+        (lambda message: requests.parse_origin("p", message), types_pb2.Idempotency()),
     ],
 )
 def test_a_field_that_this_server_does_not_know_is_refused(convert_it, message):
@@ -260,7 +260,7 @@ def test_a_field_that_this_server_does_not_know_is_refused(convert_it, message):
 
 def test_a_batch_names_the_request_that_is_wrong():
     with pytest.raises(InvalidRequest) as caught:
-        Forms(1).batch([request(), request(resources={"cpu": 0})], "p")
+        RequestCache(1).parse_batch([request(), request(resources={"cpu": 0})], "p")
     assert caught.value.field == "requests[1].resources.cpu"
 
 
@@ -271,18 +271,18 @@ def test_a_batch_has_one_to_ten_thousand_requests_and_members():
         ([request(count=9_999), request(count=2)], "adds up to 10001 members"),
     ):
         with pytest.raises(InvalidRequest, match=problem):
-            Forms(1).batch(batch, "p")
-    assert len(Forms(1).batch([request(count=9_999), request()], "p")) == 2
+            RequestCache(1).parse_batch(batch, "p")
+    assert len(RequestCache(1).parse_batch([request(count=9_999), request()], "p")) == 2
 
 
 def test_an_attempt_is_named_by_a_pair_a_key_or_nothing():
     attempt = types_pb2.Idempotency
-    assert requests.origin("p", attempt()) == commands.Origin("p")
-    assert requests.origin("p", attempt(session=3, sequence=4)) == commands.Origin("p", 3, 4)
-    keyed = requests.origin("p", attempt(key="once"))
+    assert requests.parse_origin("p", attempt()) == commands.Origin("p")
+    assert requests.parse_origin("p", attempt(session=3, sequence=4)) == commands.Origin("p", 3, 4)
+    keyed = requests.parse_origin("p", attempt(key="once"))
     assert (len(keyed.key), keyed.session, keyed.sequence) == (32, 0, 0)
-    assert keyed != requests.origin("p", attempt(key="twice"))
-    assert keyed.key != requests.origin("another", attempt(key="once")).key
+    assert keyed != requests.parse_origin("p", attempt(key="twice"))
+    assert keyed.key != requests.parse_origin("another", attempt(key="once")).key
 
 
 @pytest.mark.parametrize(
@@ -298,45 +298,45 @@ def test_an_attempt_is_named_by_a_pair_a_key_or_nothing():
     ],
 )
 def test_half_an_attempt_is_refused(attempt, field: str):
-    assert refused(lambda each: requests.origin("p", each), attempt).field == field
+    assert refused(lambda each: requests.parse_origin("p", each), attempt).field == field
 
 
 @pytest.mark.parametrize(
     ("convert_it", "message", "field"),
     [
-        (requests.renew, allocator_pb2.RenewRequest(), "allocation_id"),
-        (requests.renew, allocator_pb2.RenewRequest(allocation_id=-1), "allocation_id"),
-        (requests.renew, allocator_pb2.RenewRequest(allocation_id=1), "fencing_token"),
+        (requests.parse_renew, allocator_pb2.RenewRequest(), "allocation_id"),
+        (requests.parse_renew, allocator_pb2.RenewRequest(allocation_id=-1), "allocation_id"),
+        (requests.parse_renew, allocator_pb2.RenewRequest(allocation_id=1), "fencing_token"),
         (
-            requests.renew,
+            requests.parse_renew,
             allocator_pb2.RenewRequest(allocation_id=1, fencing_token=1),
             "agent_id",
         ),
         (
-            requests.renew,
+            requests.parse_renew,
             allocator_pb2.RenewRequest(
                 allocation_id=1, fencing_token=1, agent_id="a", extension_ms=-1
             ),
             "extension_ms",
         ),
-        (requests.release, allocator_pb2.ReleaseRequest(), "allocation_id"),
+        (requests.parse_release, allocator_pb2.ReleaseRequest(), "allocation_id"),
         (
-            requests.release,
+            requests.parse_release,
             allocator_pb2.ReleaseRequest(allocation_id=1, fencing_token=-1),
             "fencing_token",
         ),
-        (requests.cancel, allocator_pb2.CancelRequest(agent_id="a"), "request_id"),
-        (requests.cancel, allocator_pb2.CancelRequest(request_id=1), "agent_id"),
-        (requests.drain, fleet_pb2.DrainRequest(), "node_id"),
-        (requests.drain, fleet_pb2.DrainRequest(node_id="n", deadline_ms=-1), "deadline_ms"),
+        (requests.parse_cancel, allocator_pb2.CancelRequest(agent_id="a"), "request_id"),
+        (requests.parse_cancel, allocator_pb2.CancelRequest(request_id=1), "agent_id"),
+        (requests.parse_drain, fleet_pb2.DrainRequest(), "node_id"),
+        (requests.parse_drain, fleet_pb2.DrainRequest(node_id="n", deadline_ms=-1), "deadline_ms"),
         (
-            requests.drain,
+            requests.parse_drain,
             fleet_pb2.DrainRequest(node_id="n", deadline_ms=1 << 62),
             "deadline_ms",
         ),
-        (requests.set_quota, quotas_pb2.SetQuotaRequest(), "agent_type"),
+        (requests.parse_set_quota, quotas_pb2.SetQuotaRequest(), "agent_type"),
         (
-            requests.set_quota,
+            requests.parse_set_quota,
             quotas_pb2.SetQuotaRequest(agent_type="t", limits={"cpu": -1}),
             "limits.cpu",
         ),
@@ -352,9 +352,9 @@ def reservation(**fields) -> reservations_pb2.ReserveRequest:
 
 
 def test_a_reservation_is_charged_to_the_agents_type_or_the_default_quota():
-    assert requests.reserve(reservation()).agent_type == "default"
-    assert requests.reserve(reservation(agent_id="a_1")).agent_type == "a"
-    assert requests.reserve(reservation(agent_id="a_1", agent_type="t")).agent_type == "t"
+    assert requests.parse_reserve(reservation()).agent_type == "default"
+    assert requests.parse_reserve(reservation(agent_id="a_1")).agent_type == "a"
+    assert requests.parse_reserve(reservation(agent_id="a_1", agent_type="t")).agent_type == "t"
 
 
 @pytest.mark.parametrize(
@@ -369,7 +369,7 @@ def test_a_reservation_is_charged_to_the_agents_type_or_the_default_quota():
     ],
 )
 def test_half_a_reservation_is_refused(fields, field: str):
-    assert refused(requests.reserve, reservation(**fields)).field == field
+    assert refused(requests.parse_reserve, reservation(**fields)).field == field
 
 
 def node(**fields) -> fleet_pb2.RegisterNodeRequest:
@@ -377,17 +377,21 @@ def node(**fields) -> fleet_pb2.RegisterNodeRequest:
 
 
 def test_a_nodes_gpu_capacity_is_what_its_devices_amount_to():
-    command = requests.register_node(node(devices=["A100", "T4"], attributes={"b": "2", "a": ""}))
+    command = requests.parse_register_node(
+        node(devices=["A100", "T4"], attributes={"b": "2", "a": ""})
+    )
     assert command.capacity == (("cpu", 1), ("gpu", 2000))
     assert command.devices == ("A100", "T4")
     assert command.attributes == (("a", ""), ("b", "2"))
-    assert requests.register_node(node(capacity={"gpu": 1000}, devices=["T4"])).capacity == (
+    assert requests.parse_register_node(node(capacity={"gpu": 1000}, devices=["T4"])).capacity == (
         ("gpu", 1000),
     )
 
 
 def test_a_kind_of_capacity_0_is_not_offered():
-    assert requests.register_node(node(capacity={"cpu": 1, "disk": 0})).capacity == (("cpu", 1),)
+    assert requests.parse_register_node(node(capacity={"cpu": 1, "disk": 0})).capacity == (
+        ("cpu", 1),
+    )
 
 
 @pytest.mark.parametrize(
@@ -407,11 +411,13 @@ def test_a_kind_of_capacity_0_is_not_offered():
     ],
 )
 def test_a_node_that_cannot_be_is_refused(fields, field: str):
-    assert refused(requests.register_node, node(**fields)).field == field
+    assert refused(requests.parse_register_node, node(**fields)).field == field
 
 
 def test_a_quota_may_forbid_a_kind_with_0():
-    command = requests.set_quota(quotas_pb2.SetQuotaRequest(agent_type="t", limits={"cpu": 0}))
+    command = requests.parse_set_quota(
+        quotas_pb2.SetQuotaRequest(agent_type="t", limits={"cpu": 0})
+    )
     assert command == commands.SetQuota("t", "", (("cpu", 0),))
 
 
@@ -431,27 +437,27 @@ def test_a_quota_may_forbid_a_kind_with_0():
 def test_a_node_reports_itself_alone_and_no_more_than_all(node_id, shares, field: str):
     good = fleet_pb2.NodeUse(node_id="a", shares={"cpu": 1000, "memory": 0})
     beat = fleet_pb2.HeartbeatRequest(node_ids=["a", "b"], measured=[good])
-    assert requests.measured(beat) == {"a": {"cpu": 1000, "memory": 0}}
+    assert requests.parse_measurements(beat) == {"a": {"cpu": 1000, "memory": 0}}
     beat.measured.add(node_id=node_id, shares=shares)
-    assert refused(requests.measured, beat).field == field
+    assert refused(requests.parse_measurements, beat).field == field
 
 
 def test_a_heartbeat_has_no_more_shares_than_are_looked_at_in_no_time():
     kinds = {f"disk.d{n}": 1 for n in range(11)}
     uses = [fleet_pb2.NodeUse(node_id=f"n{n}", shares=kinds) for n in range(1000)]
     beat = fleet_pb2.HeartbeatRequest(node_ids=[use.node_id for use in uses], measured=uses)
-    assert refused(requests.measured, beat).field == "measured"
+    assert refused(requests.parse_measurements, beat).field == "measured"
     del beat.measured[900:]
-    assert len(requests.measured(beat)) == 900
+    assert len(requests.parse_measurements(beat)) == 900
 
 
 def test_a_heartbeat_has_no_more_reports_than_nodes():
     beat = fleet_pb2.HeartbeatRequest(node_ids=["a"], measured=[fleet_pb2.NodeUse(node_id="a")] * 2)
-    assert refused(requests.measured, beat).field == "measured"
+    assert refused(requests.parse_measurements, beat).field == "measured"
 
 
 def test_a_heartbeat_names_one_to_a_thousand_nodes():
-    assert requests.node_ids(["a", "b"]) == ["a", "b"]
+    assert requests.parse_node_ids(["a", "b"]) == ["a", "b"]
     for values in ([], ["n"] * 1001, [""], ["\x02"]):
         with pytest.raises(InvalidRequest):
-            requests.node_ids(values)
+            requests.parse_node_ids(values)

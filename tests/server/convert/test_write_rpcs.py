@@ -6,7 +6,7 @@ from raftalloc.api.v1 import simulation_pb2
 from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
-from raftalloc.server.convert.whatif import Steps
+from raftalloc.server.convert.whatif import StepConverter
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS
 from raftalloc.server.rpc import SERVICES
 
@@ -34,5 +34,5 @@ def test_what_if_step_has_a_validating_converter(name):
     step = simulation_pb2.WhatIfStep()
     getattr(step, name).MergeFromString(UNKNOWN_FIELD)
     with pytest.raises(InvalidRequest) as raised:
-        Steps(default_policy=BEST_FIT, principal="local").asked(step, State.genesis())
+        StepConverter(default_policy=BEST_FIT, principal="local").to_envelope(step, State.genesis())
     assert raised.value.field == "field 1000"

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.client.batching.columns import allocations_of
+from raftalloc.client.batching.columns import decode_allocations
 from raftalloc.core.columnar import unique
 from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest
@@ -46,30 +46,32 @@ def test_columns_say_what_messages_say(
         monkeypatch.setattr(unique, "_factors", lambda columns: np.zeros(columns, np.int64))
     state = states(seed)
     for wanted in ({}, {"agent_id": "a_0"}, {"page_size": 3}, {"page_after": 5}):
-        one_by_one = allocator.page(state, allocator_pb2.ListRequest(**wanted))
-        in_columns = allocator.page(state, allocator_pb2.ListRequest(**wanted, in_columns=True))
-        assert list(allocations_of(in_columns.columns)) == list(one_by_one.allocations)
+        one_by_one = allocator.list_page(state, allocator_pb2.ListRequest(**wanted))
+        in_columns = allocator.list_page(
+            state, allocator_pb2.ListRequest(**wanted, in_columns=True)
+        )
+        assert list(decode_allocations(in_columns.columns)) == list(one_by_one.allocations)
         assert in_columns.next_page_after == one_by_one.next_page_after
         assert not in_columns.allocations
     ids = [*range(1, state.next_id + 3), 1]
-    found = list(allocations_of(allocator.get_many(state, ids).columns))
+    found = list(decode_allocations(allocator.get_many(state, ids).columns))
     assert found == [alone(state, number) for number in ids]
     assert any(found)
     assert not all(found)
 
 
 def alone(state: State, number: int) -> object:
-    live, waiting = views.allocation(state, number), views.waiting(state, number)
+    live, waiting = views.allocation(state, number), views.pending_request(state, number)
     if live is not None:
-        return responses.allocation(live)
-    return responses.waiting(waiting) if waiting is not None else None
+        return responses.allocation_to_proto(live)
+    return responses.pending_to_proto(waiting) if waiting is not None else None
 
 
 def test_walks_meet_what_columns_cannot_say():
     others = [
         other.allocation
         for seed in range(4)
-        for other in allocator.page(
+        for other in allocator.list_page(
             states(seed), allocator_pb2.ListRequest(in_columns=True)
         ).columns.others
     ]
@@ -86,7 +88,7 @@ def test_many_are_asked_for_by_ids_alone(tmp_path: Path, run: Run):
             ]
             ids = [held[2].id, held[0].id, held[2].id, 99_999]
             answer = await ask(to, "Allocator/Get", allocator_pb2.GetRequest(ids=ids))
-            assert list(allocations_of(answer.columns)) == [held[2], held[0], held[2], None]
+            assert list(decode_allocations(answer.columns)) == [held[2], held[0], held[2], None]
             assert answer.index == held[2].index
             assert len(answer.columns.holdings) == len(answer.columns.principal) == 1, "all alike"
             for wrong, field in (
@@ -101,6 +103,6 @@ def test_many_are_asked_for_by_ids_alone(tmp_path: Path, run: Run):
                 await ask(to, "Allocator/List", allocator_pb2.ListRequest(page_size=1_001))
             request = allocator_pb2.ListRequest(page_size=10_000, in_columns=True)
             listed = await ask(to, "Allocator/List", request)
-            assert list(allocations_of(listed.columns)) == held
+            assert list(decode_allocations(listed.columns)) == held
 
     run(scene())

@@ -87,14 +87,14 @@ def test_every_watcher_hears_what_it_wants_once_also_where_replicas_are_lost(
                         leader = await all_three.leader()
                         all_three.members.remove(leader)
                         await leader.close()
-                    index = await grant(asking, dice.pick(AGENTS))
+                    index = await grant(asking, dice.choice(AGENTS))
                     if turn % 7 == 0:
-                        watchers.append(Watcher(client, agent_id=dice.pick(AGENTS)))
+                        watchers.append(Watcher(client, agent_id=dice.choice(AGENTS)))
                     if turn % 9 == 0:
-                        begins = dice.pick(range(1, index + 3))
-                        watchers.append(Watcher(client, begins, agent_id=dice.pick(AGENTS)))
+                        begins = dice.choice(range(1, index + 3))
+                        watchers.append(Watcher(client, begins, agent_id=dice.choice(AGENTS)))
                     if turn % 10 == 9:
-                        await watchers.pop(dice.pick(range(len(AGENTS)))).stop()
+                        await watchers.pop(dice.choice(range(len(AGENTS)))).stop()
                         watchers.append(Watcher(client, types=["Granted", "Ended"]))
                 await until(lambda: all(each.index > index for each in watchers))
                 assert streams(all_three) == 1

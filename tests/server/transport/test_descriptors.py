@@ -12,8 +12,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.cli.local_cluster import LocalGroup
-from raftalloc.server.transport.grpc_server import CONNECTIONS_MAX, OWN, connections_of
+from raftalloc.cli.local_cluster import LocalCluster
+from raftalloc.server.transport.grpc_server import (
+    CONNECTIONS_MAX,
+    RESERVED_DESCRIPTORS,
+    connection_limit,
+)
 from tests.server.support.calls import allocate_request, ask, register
 from tests.waiting import until
 
@@ -29,9 +33,9 @@ SEGMENTS = 2
 
 
 @contextlib.contextmanager
-def limited(group: LocalGroup) -> Iterator[subprocess.Popen[bytes]]:
+def limited(group: LocalCluster) -> Iterator[subprocess.Popen[bytes]]:
     """The group's only replica, which may have no more than DESCRIPTORS."""
-    group.certify()
+    group.ensure_certificates()
     replica = ("raftalloc.server.start", "--config", group.config.path, "--replica", "n1")
     process = subprocess.Popen(
         ["sh", "-c", f'ulimit -n {DESCRIPTORS}; exec "$@"', "sh", sys.executable, "-m", *replica]
@@ -85,7 +89,7 @@ def is_over(stranger: socket.socket) -> bool:
 @pytest.mark.parametrize("port", ["grpc", "http"])
 def test_strangers_who_say_nothing_stop_no_replica(tmp_path: Path, run: Run, port: str):
     settings = {"raft": {"segment_bytes": 64 << 10}}
-    group = LocalGroup.create(tmp_path, replicas=1, any_ports=True, settings=settings)
+    group = LocalCluster.create(tmp_path, replicas=1, any_ports=True, settings=settings)
     replica = group.config.replicas[0]
     log = tmp_path / "data" / "n1" / "raft"
 
@@ -113,6 +117,6 @@ def test_strangers_who_say_nothing_stop_no_replica(tmp_path: Path, run: Run, por
 
 
 def test_connections_leave_a_replica_what_it_needs():
-    assert connections_of(1 << 20) == CONNECTIONS_MAX
-    assert connections_of(4_096) == 4_096 - OWN
-    assert connections_of(256) == 128
+    assert connection_limit(1 << 20) == CONNECTIONS_MAX
+    assert connection_limit(4_096) == 4_096 - RESERVED_DESCRIPTORS
+    assert connection_limit(256) == 128

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.errors import InvalidRequest, Overloaded
-from raftalloc.server.rpc import SERVICES, Call, Route, Rpc, table
-from raftalloc.server.transport.interceptors import Gate
+from raftalloc.server.rpc import SERVICES, Call, Route, Rpc, build_rpc_table
+from raftalloc.server.transport.interceptors import CallInterceptor
 from raftalloc.system import SystemClock, SystemRng
 from raftalloc.telemetry.metrics import Metrics
 
@@ -27,7 +27,7 @@ class Anything:
 
 
 ANYTHING = {service.name: Anything() for service in SERVICES.values()}
-RPCS = table(ANYTHING)
+RPCS = build_rpc_table(ANYTHING)
 RPC = RPCS["/raftalloc.api.v1.Allocator/Allocate"]
 
 
@@ -36,7 +36,7 @@ class Scene:
 
     def __init__(self, call_seconds_max: float = 5.0) -> None:
         self.metrics = Metrics(replica_id="n1", cluster_id="c", version="1")
-        self.gate = Gate(
+        self.gate = CallInterceptor(
             metrics=self.metrics,
             clock=SystemClock(),
             rng=SystemRng(),
@@ -77,7 +77,7 @@ def test_a_call_that_takes_too_long_is_ended_and_counted(run: Run):
         here = Scene(call_seconds_max=0.02)
         for seconds in (None, 60.0):
             with pytest.raises(TimeoutError):
-                await here.gate.unary(RPC, Call(seconds=seconds), never)
+                await here.gate.unary(RPC, Call(timeout_seconds=seconds), never)
         assert here.answered("DEADLINE_EXCEEDED") == 2
         assert here.count("raftalloc_rpcs_open") == 0
 
@@ -87,7 +87,7 @@ def test_a_call_that_takes_too_long_is_ended_and_counted(run: Run):
 def test_the_callers_own_deadline_holds_where_it_is_shorter(run: Run):
     async def scene() -> None:
         with pytest.raises(TimeoutError):
-            await Scene().gate.unary(RPC, Call(seconds=0.02), never)
+            await Scene().gate.unary(RPC, Call(timeout_seconds=0.02), never)
 
     run(scene())
 
@@ -201,7 +201,7 @@ def test_a_service_without_a_handler_for_each_call_cannot_be_served():
         Watch = WatchMany = Read = ReadBlocks = None
 
     with pytest.raises(AttributeError, match="History"):
-        table({**ANYTHING, "Events": Half()})
+        build_rpc_table({**ANYTHING, "Events": Half()})
 
 
 def test_rpcs_name_their_messages():

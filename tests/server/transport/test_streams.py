@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.server.transport.streams import Room, ordered
+from raftalloc.server.transport.streams import InFlightWindow, map_ordered
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -25,7 +25,7 @@ def test_answers_keep_the_order_of_requests_whichever_is_ready_first(run: Run):
         return number
 
     async def scene() -> list[int]:
-        return [each async for each in ordered(numbers(20), answer, Room(8, 1_000))]
+        return [each async for each in map_ordered(numbers(20), answer, InFlightWindow(8, 1_000))]
 
     assert run(scene()) == list(range(20))
 
@@ -43,7 +43,9 @@ def test_no_more_than_the_limit_are_under_way(run: Run):
         return number
 
     async def scene() -> int:
-        return len([each async for each in ordered(numbers(40), answer, Room(4, 1_000))])
+        return len(
+            [each async for each in map_ordered(numbers(40), answer, InFlightWindow(4, 1_000))]
+        )
 
     assert run(scene()) == 40
     assert most == 4
@@ -62,7 +64,7 @@ def test_requests_of_many_rows_wait_until_there_is_room_for_all_of_them(run: Run
         return rows
 
     async def scene() -> list[int]:
-        rows = ordered(numbers(20), answer, Room(8, 15), lambda number: number)
+        rows = map_ordered(numbers(20), answer, InFlightWindow(8, 15), lambda number: number)
         return [each async for each in rows]
 
     assert run(scene()) == list(range(20))
@@ -77,7 +79,7 @@ def test_a_failure_comes_where_its_answer_would_have_and_ends_the_rest(run: Run)
         return number
 
     async def scene() -> list[int]:
-        answers = ordered(numbers(10), answer, Room(8, 1_000))
+        answers = map_ordered(numbers(10), answer, InFlightWindow(8, 1_000))
         before = [await anext(answers) for _ in range(3)]
         with pytest.raises(ValueError, match="no"):
             await anext(answers)
@@ -95,7 +97,7 @@ def test_a_failure_to_read_requests_is_heard_after_the_answers_before_it(run: Ru
         return number
 
     async def scene() -> list[int]:
-        answers = ordered(broken(), answer, Room(8, 1_000))
+        answers = map_ordered(broken(), answer, InFlightWindow(8, 1_000))
         before = [await anext(answers)]
         with pytest.raises(ConnectionError):
             await anext(answers)
@@ -116,7 +118,7 @@ def test_leaving_early_cancels_what_is_under_way(run: Run):
         return number
 
     async def scene() -> None:
-        answers = ordered(numbers(4), answer, Room(8, 1_000))
+        answers = map_ordered(numbers(4), answer, InFlightWindow(8, 1_000))
         assert await anext(answers) == 0
         await answers.aclose()
 

@@ -106,7 +106,7 @@ class Group:
             return [each for each in self.running.values() if each.sample().is_leader]
 
         await until(lambda: bool(leading()))
-        return LocalTransport(leading()[0].backend)
+        return LocalTransport(leading()[0].dispatcher)
 
     def digests(self) -> set[tuple[int, str, str]]:
         return {each._engine.digests() for each in self.running.values()}
@@ -200,8 +200,8 @@ def test_what_was_not_skipped_by_a_majority_stops_the_replica_again(
             await group.start(one, other)
             await until(lambda: group.fatal.keys() == {other})
             alone = group.running[one]
-            assert alone.health() == ""
-            await until(lambda: "not yet by a majority" in alone.ready())
+            assert alone.unhealthy_reason() == ""
+            await until(lambda: "not yet by a majority" in alone.not_ready_reason())
             assert alone._engine.index < index, (
                 "with the votes of the others it must not go on alone"
             )

@@ -17,8 +17,8 @@ from raftalloc.api.v1 import (
     usage_pb2,
 )
 from raftalloc.errors import Compacted, InvalidRequest, Rejected, ReplicaFailed
-from raftalloc.server.rpc import SERVICES, dated_table
-from raftalloc.server.worker_errors import error_of, refusal_of
+from raftalloc.server.rpc import SERVICES, build_historical_rpc_table
+from raftalloc.server.worker_errors import deserialize_error, serialize_error
 from tests.server.support.calls import allocate_request, ask, opened, register, rejected
 
 if TYPE_CHECKING:
@@ -148,7 +148,9 @@ def test_every_list_may_name_a_moment():
             return name
 
     names = [service.name for service in SERVICES.values()]
-    found = {rpc.name for rpc in dated_table(dict.fromkeys(names, Anything())).values()}
+    found = {
+        rpc.name for rpc in build_historical_rpc_table(dict.fromkeys(names, Anything())).values()
+    }
     assert found == {
         "Admin/ReadState",
         "Allocator/List",
@@ -174,7 +176,7 @@ def test_every_list_may_name_a_moment():
     ],
 )
 def test_what_a_reader_refuses_is_the_same_exception_again(error: Exception):
-    again = error_of(*refusal_of(error))
+    again = deserialize_error(*serialize_error(error))
     if isinstance(error, Rejected | InvalidRequest):
         assert type(again) is type(error)
         assert vars(again) == vars(error)

@@ -20,19 +20,19 @@ from raftalloc.api.v1 import (
     types_pb2,
     usage_pb2,
 )
-from raftalloc.client.model.adjustments import adjustment_of
+from raftalloc.client.model.adjustments import parse_adjustment
 from raftalloc.core.codec.entries import content_digest
 from raftalloc.core.model.commands import BEST_FIT
 from raftalloc.errors import Compacted, InvalidRequest, Rejected
 from raftalloc.server.rpc import Call
-from raftalloc.server.worker.read_only import StillReads
-from raftalloc.service.reads.past_states import At
+from raftalloc.server.worker.read_only import ReadOnlyDispatcher
+from raftalloc.service.reads.past_states import LogPosition
 from raftalloc.service.reads.whatif import ENTRIES_MAX
-from raftalloc.storage.memory import MemoryStore
 from tests.server.support.calls import allocate_request, ask, opened, register
 from tests.service.reads.test_past_states import few, replica_after
 from tests.service.reads.test_whatif import log, state_after
 from tests.service.support.past_states import past_of
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -284,15 +284,15 @@ BAD: list[tuple[list[Any], str]] = [
 @pytest.mark.parametrize(("steps", "field"), BAD, ids=lambda value: str(value)[:40])
 def test_a_bad_step_is_named_and_leaves_the_state_as_it_was(run: Run, steps: list[Any], field: str):
     async def story() -> None:
-        reads = StillReads(default_policy=BEST_FIT)
-        reads.still.state = state_after(log(1))
-        digest = content_digest(reads.still.state)
+        reads = ReadOnlyDispatcher(default_policy=BEST_FIT)
+        reads.view.state = state_after(log(1))
+        digest = content_digest(reads.view.state)
         request = simulation_pb2.WhatIfRequest(steps=steps)
         with pytest.raises(InvalidRequest) as refused:
-            await reads.answer(PATH, request.SerializeToString(), "local", 0)
+            await reads.handle(PATH, request.SerializeToString(), "local", 0)
         assert refused.value.field == field
         assert refused.value.remedy
-        assert content_digest(reads.still.state) == digest
+        assert content_digest(reads.view.state) == digest
 
     run(story())
 
@@ -309,7 +309,7 @@ OWN = quotas_pb2.ApplyQuotasRequest(
 
 def adjusted(agent_type: str) -> simulation_pb2.AdjustQuotaStep:
     """A rule that holds for half a minute, at once."""
-    rule = adjustment_of("grown", "fleet<101%: nominal+20%, for=30s, cooldown=1h", field="rule")
+    rule = parse_adjustment("grown", "fleet<101%: nominal+20%, for=30s, cooldown=1h", field="rule")
     return simulation_pb2.AdjustQuotaStep(agent_type=agent_type, adjustment=rule)
 
 
@@ -344,16 +344,16 @@ def test_every_sort_of_step_can_be_tried_on_any_state(run: Run):
     ]  # fmt: skip
 
     async def story() -> None:
-        reads = StillReads(default_policy=BEST_FIT)
-        reads.still.state = state_after(log(2))
-        digest = content_digest(reads.still.state)
+        reads = ReadOnlyDispatcher(default_policy=BEST_FIT)
+        reads.view.state = state_after(log(2))
+        digest = content_digest(reads.view.state)
         request = simulation_pb2.WhatIfRequest(steps=steps)
-        data = await reads.answer(PATH, request.SerializeToString(), "local", 0)
+        data = await reads.handle(PATH, request.SerializeToString(), "local", 0)
         answer = simulation_pb2.WhatIfResponse.FromString(data)
         assert len(answer.outcomes) == len(steps)
         happened = [event.type for outcome in answer.outcomes for event in outcome.events]
         assert happened.count("QuotaAdjusted") == happened.count("AdjustmentEnded") == 1
-        assert content_digest(reads.still.state) == digest
+        assert content_digest(reads.view.state) == digest
 
     run(story())
     covered = {step.WhichOneof("what") for step in steps}
@@ -367,10 +367,10 @@ def test_what_lets_too_much_happen_is_refused_with_its_step(
     monkeypatch.setattr("raftalloc.service.reads.whatif.ENTRIES_MAX", 3)
 
     async def story() -> None:
-        reads = StillReads(default_policy=BEST_FIT)
+        reads = ReadOnlyDispatcher(default_policy=BEST_FIT)
         request = simulation_pb2.WhatIfRequest(steps=[Step(lose_node="n")] * 9)
         with pytest.raises(InvalidRequest) as refused:
-            await reads.answer(PATH, request.SerializeToString(), "local", 0)
+            await reads.handle(PATH, request.SerializeToString(), "local", 0)
         assert refused.value.field == "steps[3].lose_node"
         assert ENTRIES_MAX > 1000
         assert Call().principal
@@ -472,7 +472,7 @@ def test_a_fork_of_an_index_that_is_gone_says_which_there_is(run: Run):
         request = simulation_pb2.WhatIfRequest(steps=[Step(advance_ms=1)])
         data = request.SerializeToString()
         with pytest.raises(Compacted) as gone:
-            await past.ask(At(3), "read", PATH, data, "local", 0)
+            await past.query(LogPosition(3), "read", PATH, data, "local", 0)
         assert gone.value.lowest_index == lowest
         await past.close()
         await replica.close()

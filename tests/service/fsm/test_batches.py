@@ -6,17 +6,28 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core.encoding.blocks import Asks
-from raftalloc.core.encoding.results import Happenings, count_by, of_types
+from raftalloc.core.encoding.blocks import CommandColumns
+from raftalloc.core.encoding.results import EventColumns, count_by, filter_by_type
 from raftalloc.core.machine import apply
 from raftalloc.core.model.commands import Entry
 from raftalloc.core.model.events import Ended, Granted, Refused
 from raftalloc.core.query import views
 from raftalloc.core.query.allocation_columns import Grants
 from raftalloc.core.state.root import State
-from raftalloc.service.fsm.engine import NOTHING, Decided, spoken_of, spoken_of_all
-from raftalloc.service.fsm.indexing import keys_of
-from raftalloc.service.watch.subscriptions import Audience, Backlog, EventFilter, Listener, pick
+from raftalloc.service.fsm.engine import (
+    NO_GRANTS,
+    AppliedEntry,
+    affected_ids,
+    affected_ids_by_outcome,
+)
+from raftalloc.service.fsm.indexing import build_index_keys
+from raftalloc.service.watch.subscriptions import (
+    EventFilter,
+    StreamBuffer,
+    Subscription,
+    SubscriptionIndex,
+    filter_events,
+)
 from tests.core.support.choices import SeededDice
 from tests.core.support.rig import in_batches
 from tests.core.support.walk import Walk
@@ -25,7 +36,7 @@ from tests.service.support.fakes import FakeClock
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.service.watch.subscriptions import Seen
+    from raftalloc.service.watch.subscriptions import LoggedEvent
 
 
 def _live(state, ids):
@@ -45,20 +56,22 @@ def both():
     alone, together, found = State.genesis(), State.genesis(), []
     for index, entry in enumerate(walk.rig.log, 1):
         with in_batches():
-            asked = Asks.of(entry.asked) if entry.asked else ()
+            asked = CommandColumns.from_envelopes(entry.envelopes) if entry.envelopes else ()
             batched = apply(together, Entry(entry.at_ms, "r1", asked), index)
         one_by_one = apply(alone, entry, index)
-        spoken = [*map(spoken_of, (asked.command for asked in entry.asked), one_by_one.outcomes)]
-        told = Grants.of(together, spoken_of_all(entry.asked, batched.outcomes))
+        spoken = [
+            *map(affected_ids, (asked.command for asked in entry.envelopes), one_by_one.outcomes)
+        ]
+        told = Grants.capture(together, affected_ids_by_outcome(entry.envelopes, batched.outcomes))
         assert [*told] == [tuple(_live(alone, ids)) for ids in spoken]
         found.append((one_by_one, batched))
     return found
 
 
 def test_they_are_found_under_the_same_keys(both):
-    assert any(isinstance(batched.happened, Happenings) for _, batched in both)
+    assert any(isinstance(batched.happened, EventColumns) for _, batched in both)
     for alone, batched in both:
-        assert keys_of(batched.happened) == keys_of(alone.happened)
+        assert build_index_keys(batched.happened) == build_index_keys(alone.happened)
 
 
 def test_they_are_counted_the_same(both):
@@ -66,17 +79,19 @@ def test_they_are_counted_the_same(both):
         for event, name in ((Granted, "agent_type"), (Ended, "reason"), (Refused, "code")):
             assert count_by(batched.happened, event, name) == count_by(alone.happened, event, name)
         wanted = (Refused, Ended)
-        assert [*of_types(batched.happened, *wanted)] == [*of_types(alone.happened, *wanted)]
+        assert [*filter_by_type(batched.happened, *wanted)] == [
+            *filter_by_type(alone.happened, *wanted)
+        ]
 
 
-class Ear(Listener):
+class Ear(Subscription):
     """Keeps all."""
 
     def __init__(self, wanted: EventFilter) -> None:
-        super().__init__(Backlog(FakeClock(), 1), wanted)
-        self.kept: list[Seen] = []
+        super().__init__(StreamBuffer(FakeClock(), 1), wanted)
+        self.kept: list[LoggedEvent] = []
 
-    def hear(self, index: int, events: Sequence[Seen]) -> None:
+    def deliver(self, index: int, events: Sequence[LoggedEvent]) -> None:
         assert events
         assert {seen.index for seen in events} == {index}
         self.kept += events
@@ -99,22 +114,22 @@ def test_each_watcher_hears_what_it_wants_of_either_and_nothing_else(both):
     ]
     for among in (wanted, wanted[:1], wanted[1:3], wanted[-205:-2], wanted[-2:]):
         for part in range(2):
-            audience, ears = Audience(), [Ear(each) for each in among]
+            audience, ears = SubscriptionIndex(), [Ear(each) for each in among]
             for ear in ears:
-                audience.join(ear)
+                audience.add(ear)
             for index, applied in enumerate(both, 1):
                 happened = applied[part].happened
-                audience.tell(Decided(index, 7, "r1", (), happened, (), NOTHING))
+                audience.publish(AppliedEntry(index, 7, "r1", (), happened, (), NO_GRANTS))
             for ear in ears:
                 expected = [
                     seen
                     for index, (alone, _) in enumerate(both, 1)
-                    for seen in pick(index, 7, alone.happened, ear.wanted)
+                    for seen in filter_events(index, 7, alone.happened, ear.event_filter)
                 ]
                 assert ear.kept == expected
-                audience.leave(ear)
+                audience.remove(ear)
             assert not any(
-                audience.find(index, 7, applied[part].happened)
+                audience.find_matches(index, 7, applied[part].happened)
                 for index, applied in enumerate(both, 1)
             )
     assert any(ear.kept for ear in ears)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core.model.commands import Asked, OpenSession, Origin
+from raftalloc.core.model.commands import CommandEnvelope, OpenSession, Origin
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.system import SystemClock
 from tests.service.support.fakes import ask, node
@@ -15,7 +15,7 @@ from tests.service.test_cluster import CLOCK, Group
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raftalloc.service.leader.proposer import Answer
+    from raftalloc.service.leader.proposer import ProposalResult
     from tests.conftest import Run
 
 HOUR_MS = 3_600_000
@@ -38,13 +38,13 @@ def jumpy(path: Path) -> tuple[Group, dict[str, JumpyClock]]:
 
 
 async def session_of(group: Group) -> int:
-    opened = await group.submit(Asked(OpenSession(), Origin(key=f"{1:032x}")))
+    opened = await group.submit(CommandEnvelope(OpenSession(), Origin(key=f"{1:032x}")))
     return opened.outcomes[0].subject
 
 
-async def allocated(group: Group, session: int) -> Answer:
+async def allocated(group: Group, session: int) -> ProposalResult:
     origin = Origin(session=session, sequence=1)
-    return await group.submit(Asked(ask("a", cpu=1, lease_ttl_ms=20_000), origin))
+    return await group.submit(CommandEnvelope(ask("a", cpu=1, lease_ttl_ms=20_000), origin))
 
 
 @pytest.mark.parametrize("jump_ms", [HOUR_MS, -HOUR_MS])
@@ -52,7 +52,7 @@ def test_a_wall_clock_that_jumps_by_an_hour_changes_nothing(tmp_path: Path, run:
     async def story() -> None:
         group, clocks = jumpy(tmp_path)
         await group.start()
-        await group.submit(Asked(node()))
+        await group.submit(CommandEnvelope(node()))
         session = await session_of(group)
         before = await allocated(group, session)
         started = CLOCK.monotonic()
@@ -60,8 +60,8 @@ def test_a_wall_clock_that_jumps_by_an_hour_changes_nothing(tmp_path: Path, run:
         for _ in range(2):
             leader = await group.leader()
             clocks[leader.replica_id].offset_ms += jump_ms
-            await group.submit(Asked(ask("b", cpu=1)))
-            await leader.raft.transfer("")
+            await group.submit(CommandEnvelope(ask("b", cpu=1)))
+            await leader.raft.transfer_leadership("")
         after = await allocated(group, session)
         passed_ms = (CLOCK.monotonic() - started) * 1000
         assert after.outcomes[0].replayed, "neither lease nor session has run out"
@@ -80,7 +80,7 @@ def test_a_whole_group_that_starts_cold_on_wrong_clocks_ends_no_lease_and_forget
     async def story() -> None:
         group, clocks = jumpy(tmp_path)
         await group.start()
-        await group.submit(Asked(node()))
+        await group.submit(CommandEnvelope(node()))
         session = await session_of(group)
         before = await allocated(group, session)
         assert before.outcomes[0].status == GRANTED
@@ -95,7 +95,7 @@ def test_a_whole_group_that_starts_cold_on_wrong_clocks_ends_no_lease_and_forget
         assert left_ms > 15_000, "of 20 s, and the time nobody led, and the grace"
         assert after.at_ms >= before.at_ms, "time does not go back"
         fresh = await group.submit(
-            Asked(ask("c", cpu=1), Origin(session=session, sequence=2)),
+            CommandEnvelope(ask("c", cpu=1), Origin(session=session, sequence=2)),
         )
         assert fresh.outcomes[0].status in (GRANTED, DONE)
         await group.digests()

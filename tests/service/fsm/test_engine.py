@@ -9,8 +9,8 @@ import pytest
 
 from raftalloc.core.model.commands import Renew
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
-from raftalloc.storage.memory import MemoryStore
 from tests.service.support.fakes import Replica, ask, entry_of, node
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -224,7 +224,7 @@ def test_a_store_that_fails_stops_the_replica_and_whoever_waits_for_it(run: Run)
         replica = await Replica(FailingStore()).open()
         fill(replica, [3])
         with pytest.raises(ReplicaFailed, match="the disk is full"):
-            await replica.engine.stored(3)
+            await replica.engine.wait_stored(3)
         assert [str(error) for error in replica.fatal] == ["the disk is full"]
         await replica.close()
 
@@ -249,13 +249,13 @@ def test_deciding_does_not_wait_for_the_store_but_proposing_does(run: Run):
         fill(replica, [3, 4, 5, 6])
         assert replica.engine.index == 6
         assert replica.engine.backlog == 4
-        assert not replica.engine.has_room, "followers apply nothing then"
-        waiting = asyncio.create_task(replica.engine.room())
+        assert not replica.engine.has_capacity, "followers apply nothing then"
+        waiting = asyncio.create_task(replica.engine.wait_for_capacity())
         await asyncio.sleep(0.01)
         assert not waiting.done()
         store.gate.set()
         await waiting
-        await replica.engine.stored(6)
+        await replica.engine.wait_stored(6)
         assert replica.engine.backlog == 0
         await replica.close()
 

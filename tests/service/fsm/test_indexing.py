@@ -7,19 +7,19 @@ from typing import get_args
 
 import numpy as np
 
-from raftalloc.core.encoding.blocks import Rows
-from raftalloc.core.encoding.results import EVENTS, Happenings
+from raftalloc.core.encoding.blocks import MixedRecords
+from raftalloc.core.encoding.results import EVENTS, EventColumns
 from raftalloc.core.model import events
 from raftalloc.core.model.events import (
+    EventRecord,
     Granted,
-    Happened,
     NodeStateChanged,
     Refused,
     Renewed,
     Resized,
 )
-from raftalloc.service.fsm.indexing import about, find_allocation, keys_of
-from raftalloc.storage.memory import MemoryStore
+from raftalloc.service.fsm.indexing import build_index_keys, event_attributes, find_allocation
+from tests.storage.memory_store import MemoryStore
 
 GRANTED = Granted(
     allocation_id=7,
@@ -43,7 +43,7 @@ GRANTED = Granted(
 
 
 def test_an_allocation_is_found_by_its_ids_its_agent_and_its_workflow():
-    assert keys_of([Happened(GRANTED, 0)]) == [
+    assert build_index_keys([EventRecord(GRANTED, 0)]) == [
         "agent/a",
         "allocation/5",
         "allocation/7",
@@ -52,16 +52,16 @@ def test_an_allocation_is_found_by_its_ids_its_agent_and_its_workflow():
 
 
 def test_a_node_is_found_by_its_own_changes_and_not_by_every_grant_on_it():
-    assert keys_of([Happened(NodeStateChanged("n", events.LOST), 0)]) == ["node/n"]
+    assert build_index_keys([EventRecord(NodeStateChanged("n", events.LOST), 0)]) == ["node/n"]
 
 
 def test_each_key_is_there_once():
     second = dataclasses.replace(GRANTED, allocation_id=8)
-    assert keys_of([Happened(GRANTED, 0), Happened(second, 0)]).count("agent/a") == 1
+    assert build_index_keys([EventRecord(GRANTED, 0), EventRecord(second, 0)]).count("agent/a") == 1
 
 
-def granted(allocation_id: int) -> Happened:
-    return Happened(
+def granted(allocation_id: int) -> EventRecord:
+    return EventRecord(
         dataclasses.replace(GRANTED, allocation_id=allocation_id, request_id=allocation_id), 0
     )
 
@@ -75,7 +75,7 @@ async def find_them() -> None:
     store = MemoryStore()
     blocks = [range(500, 1500), range(1000, 1010), range(1010, 1100, 7), range(990, 1040), [1005]]
     for index, numbers in enumerate(blocks, 1):
-        await store.append(index, b"", keys_of([granted(number) for number in numbers]))
+        await store.append(index, b"", build_index_keys([granted(number) for number in numbers]))
     for number in (500, 767, 768, 1005, 1010, 1023, 1024, 1499):
         holding = [index for index, numbers in enumerate(blocks, 1) if number in numbers]
         found = [index for index, _ in await find_allocation(store, number, 1 << 62, 9)]
@@ -85,23 +85,23 @@ async def find_them() -> None:
 
 
 def test_a_batch_of_thousands_has_few_keys():
-    keys = keys_of([granted(number) for number in range(10_000, 12_000)])
+    keys = build_index_keys([granted(number) for number in range(10_000, 12_000)])
     assert len(keys) < 20
 
 
 def test_a_change_of_size_is_found_without_reading_renewals():
     resized = Resized(7, (("cpu", 2),), ("n",), (), agent_id="a", workflow_id="", node_id="n")
-    happened = [Happened(Renewed(7, 1, 2), 0), Happened(resized, 0)]
-    rows = Rows.of(EVENTS, [item.event for item in happened])
+    happened = [EventRecord(Renewed(7, 1, 2), 0), EventRecord(resized, 0)]
+    rows = MixedRecords.from_records(EVENTS, [item.event for item in happened])
     expected = ["agent/a", "allocation/7", "resized/7"]
-    assert keys_of(happened) == expected
-    assert keys_of(Happenings(rows, np.zeros(2, np.int64))) == expected
-    assert keys_of(happened[:1]) == ["allocation/7"]
+    assert build_index_keys(happened) == expected
+    assert build_index_keys(EventColumns(rows, np.zeros(2, np.int64))) == expected
+    assert build_index_keys(happened[:1]) == ["allocation/7"]
 
 
 def test_a_refusal_is_found_by_who_was_refused():
     refused = Refused("NO_CAPACITY", "", "cpu", (), agent_id="a", workflow_id="")
-    assert keys_of([Happened(refused, 0)]) == ["agent/a"]
+    assert build_index_keys([EventRecord(refused, 0)]) == ["agent/a"]
 
 
 def test_every_event_says_what_it_is_about():
@@ -109,7 +109,7 @@ def test_every_event_says_what_it_is_about():
         example = object.__new__(event_type)
         for field in dataclasses.fields(event_type):
             object.__setattr__(example, field.name, 3 if field.type == "int" else "x")
-        found = about(example)
+        found = event_attributes(example)
         assert found.type == event_type.__name__
         has_subject = {"allocation_id", "request_id", "reservation_id", "session"} & {
             field.name for field in dataclasses.fields(event_type)

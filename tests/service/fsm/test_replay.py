@@ -14,15 +14,15 @@ from raftalloc.core.fastpath.kernel import KERNEL
 from raftalloc.core.model.commands import Release, Tick
 from raftalloc.errors import DataDirectoryError
 from raftalloc.service.fsm import replay
-from raftalloc.storage.memory import MemoryStore
 from tests.core.support.rig import in_batches
 from tests.service.support.fakes import Replica, ask, entry_of, node, settle
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from raftalloc.core.model.commands import Entry
-    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.events import EventRecord
     from raftalloc.core.state.root import State
     from tests.conftest import Run
 
@@ -64,15 +64,15 @@ class Watched:
         self.folded: list[int] = []
         apply, fold = machine.apply, machine.fold
 
-        def watched_apply(state: State, entry: Entry, index: int) -> machine.Applied:
+        def watched_apply(state: State, entry: Entry, index: int) -> machine.ApplyResult:
             self.decided.append(index)
             applied = apply(state, entry, index)
             if index != spoilt:
                 return applied
-            return machine.Applied(applied.happened[:-1], applied.outcomes)
+            return machine.ApplyResult(applied.events[:-1], applied.outcomes)
 
         def watched_fold(
-            state: State, happened: Sequence[Happened], *, index: int, at_ms: int
+            state: State, happened: Sequence[EventRecord], *, index: int, at_ms: int
         ) -> None:
             self.folded.append(index)
             fold(state, happened, index=index, at_ms=at_ms)
@@ -152,7 +152,7 @@ def test_the_compiled_loop_is_loaded_when_there_are_many_batches(
         before = await fill(store)
         watched = Watched(monkeypatch)
         loading = Loading(monkeypatch, watched)
-        monkeypatch.setattr(replay, "COMPILED_COMMANDS", MANY + 1)
+        monkeypatch.setattr(replay, "KERNEL_LOAD_COMMANDS", MANY + 1)
         again = await Replica(store).open()
         assert again.engine.digests() == before
         assert loading.after == [1], "not for the first batch"
@@ -184,8 +184,8 @@ def test_a_snapshot_is_written_before_a_restart_would_take_long(
     run: Run, monkeypatch: pytest.MonkeyPatch, together: int, entries: int
 ):
     async def story() -> None:
-        monkeypatch.setattr(replay, "TAIL_COMMANDS", 390)
-        monkeypatch.setattr(replay, "TAIL_SHARE", 1_000)
+        monkeypatch.setattr(replay, "REPLAY_COST_MAX", 390)
+        monkeypatch.setattr(replay, "ALLOCATIONS_PER_COST_UNIT", 1_000)
         store = MemoryStore()
         replica = await Replica(store).open()
         replica.engine.apply(1, entry_of(node(cpu=1000), ask()))
@@ -195,7 +195,7 @@ def test_a_snapshot_is_written_before_a_restart_would_take_long(
             assert not await store.snapshots()
         await replica.close()
         again = await Replica(store).open()
-        again.engine.begin(entries + 1)
+        again.engine.set_log_start(entries + 1)
         again.engine.apply(entries + 1, entry_of(*[ask()] * together))
         await settle()
         assert await store.snapshots() == [entries + 1], "what was folded counts too"
@@ -210,7 +210,7 @@ def test_what_runs_out_together_is_a_batch_to_a_restart(
     run: Run, monkeypatch: pytest.MonkeyPatch, tail: int, snapshots: list[int], decided: list[int]
 ):
     async def story() -> None:
-        monkeypatch.setattr(replay, "TAIL_COMMANDS", tail)
+        monkeypatch.setattr(replay, "REPLAY_COST_MAX", tail)
         store = MemoryStore()
         replica = await Replica(store).open()
         replica.engine.apply(1, entry_of(node(cpu=1000), ask(), at_ms=1_000))

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.service.fsm.retention import Retention
-from raftalloc.storage.memory import MemoryStore
 from tests.service.support.fakes import Replica, ask, entry_of, node
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from tests.conftest import Run
@@ -22,7 +22,7 @@ async def filled(store: MemoryStore, *, snapshots: tuple[int, ...]) -> Replica:
         replica.engine.apply(index, entry_of(command, at_ms=index * 1_000))
         if index in snapshots:
             await replica.engine.snapshot()
-    await replica.engine.stored(100)
+    await replica.engine.wait_stored(100)
     return replica
 
 
@@ -41,7 +41,7 @@ def test_what_is_too_old_goes_but_not_what_a_kept_snapshot_needs(
         store = MemoryStore()
         replica = await filled(store, snapshots=(80, 90, 100))
         before = replica.engine.digests()
-        await Retention(store, age_ms_max=age_ms, bytes_max=0).forget(now_ms=100_000)
+        await Retention(store, age_ms_max=age_ms, bytes_max=0).prune(now_ms=100_000)
         assert await kept(store) == list(range(lowest, 101, 10))
         await replica.close()
         again = await Replica(store).open()
@@ -56,7 +56,7 @@ def test_what_is_too_much_goes_oldest_first(run: Run):
         store = MemoryStore()
         replica = await filled(store, snapshots=(90, 100))
         size = await store.size()
-        await Retention(store, age_ms_max=0, bytes_max=size // 2).forget(now_ms=100_000)
+        await Retention(store, age_ms_max=0, bytes_max=size // 2).prune(now_ms=100_000)
         assert 4 <= len(await kept(store)) <= 6
         assert max(await kept(store)) == 100
         await replica.close()
@@ -68,7 +68,7 @@ def test_the_newest_block_stays_though_a_snapshot_has_it(run: Run):
     async def story() -> None:
         store = MemoryStore()
         replica = await filled(store, snapshots=(100,))
-        await Retention(store, age_ms_max=1, bytes_max=1).forget(now_ms=10**9)
+        await Retention(store, age_ms_max=1, bytes_max=1).prune(now_ms=10**9)
         assert await kept(store) == [100]
         await replica.close()
         await (await Replica(store).open()).close()
@@ -80,7 +80,7 @@ def test_without_a_snapshot_everything_is_kept(run: Run):
     async def story() -> None:
         store = MemoryStore()
         replica = await filled(store, snapshots=())
-        assert await Retention(store, age_ms_max=1, bytes_max=1).forget(now_ms=10**9) == 0
+        assert await Retention(store, age_ms_max=1, bytes_max=1).prune(now_ms=10**9) == 0
         assert len(await kept(store)) == 10
         await replica.close()
 

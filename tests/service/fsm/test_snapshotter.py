@@ -8,21 +8,21 @@ import pytest
 
 from raftalloc.core.codec.entries import content_digest, encode_state
 from raftalloc.errors import ReplicaFailed
-from raftalloc.service.fsm.snapshotter import Pace, Recorder
-from raftalloc.storage.memory import MemoryStore
+from raftalloc.service.fsm.snapshotter import Pacing, Snapshotter
 from tests.service.support.fakes import Replica, ask, entry_of, node, settle
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
-    from raftalloc.service.fsm.snapshotter import Recorded
+    from raftalloc.service.fsm.snapshotter import SerializedState
     from tests.conftest import Run
 
-STEP_BY_STEP = Pace(at_once_rows=0, turn_seconds=0, pause_seconds=0.01)
+STEP_BY_STEP = Pacing(inline_rows_max=0, slice_seconds=0, pause_seconds=0.01)
 
 
-def slow(replica: Replica) -> Recorder:
+def slow(replica: Replica) -> Snapshotter:
     """From now on every state takes many turns."""
-    recorder = Recorder(replica.clock, failed=replica.engine.fail, pace=STEP_BY_STEP)
-    replica.engine._recorder = recorder
+    recorder = Snapshotter(replica.clock, on_error=replica.engine.fail, pace=STEP_BY_STEP)
+    replica.engine._snapshotter = recorder
     return recorder
 
 
@@ -36,13 +36,13 @@ def test_a_state_that_is_written_in_turns_is_that_of_its_index(run: Run):
     async def story() -> None:
         replica = await Replica().open()
         slow(replica)
-        heard: list[Recorded] = []
+        heard: list[SerializedState] = []
         wanted: list[tuple[int, bytes, str]] = []
         fill(replica, 3, 5)
         for index in (8, 9, 10):
             state = replica.engine.state
             wanted.append((state.index, encode_state(state), content_digest(state)))
-            replica.engine.record(heard.append)
+            replica.engine.serialize_state(heard.append)
             await replica.clock.advance(0.5)
             assert len(heard) < len(wanted)
             fill(replica, index, 1)
@@ -58,9 +58,9 @@ def test_who_asks_at_the_same_index_gets_the_same_bytes(run: Run):
         replica = await Replica().open()
         slow(replica)
         fill(replica, 3, 5)
-        heard: list[Recorded] = []
-        replica.engine.record(heard.append)
-        replica.engine.record(heard.append)
+        heard: list[SerializedState] = []
+        replica.engine.serialize_state(heard.append)
+        replica.engine.serialize_state(heard.append)
         await replica.clock.advance(10)
         assert len(heard) == 2
         assert heard[0] is heard[1]
@@ -96,7 +96,7 @@ def test_who_waits_for_a_snapshot_hears_that_the_replica_has_failed(run: Run):
         replica.engine.fail(OSError("the disk is full"))
         with pytest.raises(ReplicaFailed, match="the disk is full"):
             await written
-        assert replica.engine.state.leases.table._stills == []
+        assert replica.engine.state.allocations.table._snapshots == []
         await replica.close()
 
     run(story())

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.core.model.commands import Asked, Origin, TakeLead
+from raftalloc.core.model.commands import CommandEnvelope, Origin, TakeLead
 from raftalloc.core.model.records import GRANTED, REJECTED
 from raftalloc.errors import (
     InvalidRequest,
@@ -29,7 +29,7 @@ def test_the_first_command_of_a_leader_is_take_lead_alone(run: Run):
         replica = await Replica().open()
         await replica.submit(node(), ask())
         assert replica.commands == [["TakeLead"], ["RegisterNode", "Allocate"]]
-        assert replica.submitter.has_lead
+        assert replica.submitter.is_active_leader
         await replica.close()
 
     run(story())
@@ -39,7 +39,12 @@ def test_outcomes_come_in_the_order_of_the_commands_with_their_allocations(run: 
     async def story() -> None:
         replica = await Replica().open()
         answer = await replica.submitter.submit(
-            [Asked(node(cpu=2)), Asked(ask("a")), Asked(ask("b", cpu=9)), Asked(ask("c"))]
+            [
+                CommandEnvelope(node(cpu=2)),
+                CommandEnvelope(ask("a")),
+                CommandEnvelope(ask("b", cpu=9)),
+                CommandEnvelope(ask("c")),
+            ]
         )
         assert [one.status for one in answer.outcomes][1:] == [GRANTED, REJECTED, GRANTED]
         assert [[a.agent_id for a in one] for one in answer.granted] == [[], ["a"], [], ["c"]]
@@ -58,11 +63,11 @@ def test_what_comes_while_an_entry_is_under_way_is_the_next_entry(run: Run):
         await settle()
         others = [asyncio.create_task(replica.submit(ask(f"a{number}"))) for number in range(5)]
         await settle()
-        assert replica.submitter.waiting == 6
+        assert replica.submitter.pending_commands == 6
         replica.consensus.gate.set()
         await asyncio.gather(first, *others)
         assert replica.commands[2:] == [["Allocate"], ["Allocate"] * 5]
-        assert replica.submitter.waiting == 0
+        assert replica.submitter.pending_commands == 0
         await replica.close()
 
     run(story())
@@ -78,7 +83,9 @@ def test_calls_of_one_session_that_came_together_stand_in_the_order_of_their_seq
         came = [(7, 3), (0, 0), (9, 2), (7, 1), (9, 1), (7, 2)]
         calls = [
             asyncio.create_task(
-                replica.submitter.submit([Asked(ask(f"{s}-{q}"), Origin("someone", s, q))])
+                replica.submitter.submit(
+                    [CommandEnvelope(ask(f"{s}-{q}"), Origin("someone", s, q))]
+                )
             )
             for s, q in came
         ]
@@ -182,7 +189,7 @@ def test_what_was_cancelled_before_its_entry_was_made_is_not_proposed(run: Run):
         await settle()
         gone.cancel()
         await settle()
-        assert replica.submitter.waiting == 1
+        assert replica.submitter.pending_commands == 1
         replica.consensus.gate.set()
         await first
         await replica.submit(ask("last"))
@@ -258,12 +265,12 @@ def test_a_leader_that_comes_back_takes_the_lead_again_with_the_gap(run: Run):
         await replica.submit(node())
         now_ms = replica.engine.state.now_ms
         replica.consensus.follow("r2")
-        replica.cluster_clock.hear(now_ms + 1_000)
+        replica.cluster_clock.synchronize(now_ms + 1_000)
         replica.clock.now += 0.4
         replica.consensus.lead()
-        assert not replica.submitter.has_lead
+        assert not replica.submitter.is_active_leader
         await replica.submit(ask())
-        took = replica.decided[2].asked[0].command
+        took = replica.decided[2].commands[0].command
         assert replica.commands[2] == ["TakeLead"]
         assert isinstance(took, TakeLead)
         assert took.gap_ms == 400

@@ -23,7 +23,7 @@ class Ticking(Replica):
         self.ticker = Ticker(
             engine=self.engine,
             consensus=self.consensus,
-            submitter=self.submitter,
+            proposer=self.submitter,
             clock=self.clock,
             cluster_clock=self.cluster_clock,
             replica_id=ME,
@@ -50,7 +50,7 @@ def test_a_leader_takes_the_lead_without_being_asked(run: Run):
         replica = await Ticking().open()
         await replica.clock.advance(0.1)
         assert replica.commands == [["TakeLead"]]
-        assert replica.ticker.has_lead
+        assert replica.ticker.is_active_leader
         await replica.close()
 
     run(story())

@@ -10,15 +10,15 @@ import pytest
 from raftalloc.service.peers.divergence import (
     CHAIN,
     CONTENT,
-    DOUBT_SECONDS,
-    Digests,
-    Judgement,
-    judge,
+    DISPUTE_TIMEOUT_SECONDS,
+    DigestVerdict,
+    DivergenceDetector,
+    compare_digests,
 )
 from raftalloc.service.peers.gossip import GOSSIP_BYTES_MAX, Gossip
-from raftalloc.service.peers.skipped_entries import Skips
-from raftalloc.storage.memory import MemoryStore
+from raftalloc.service.peers.skipped_entries import SkipCoordinator
 from tests.service.support.fakes import Replica, ask, entry_of, node
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -54,14 +54,14 @@ class Watched:
 
     async def open(self) -> Watched:
         await self.replica.open()
-        self.digests = Digests(
+        self.digests = DivergenceDetector(
             engine=self.replica.engine,
             clock=self.clock,  # type: ignore[arg-type]  # it is only asked for the time
-            group_size=lambda: self.size,
+            cluster_size=lambda: self.size,
             on_diverged=self.found.append,
             content_entries=self._content_entries,
         )
-        skips = Skips(clock=self.clock, stopped_at=0)  # type: ignore[arg-type]  # as above
+        skips = SkipCoordinator(clock=self.clock, stopped_at=0)  # type: ignore[arg-type]  # as above
         self.gossip = Gossip(digests=self.digests, skips=skips, version="1")
         return self
 
@@ -72,7 +72,7 @@ class Watched:
 
     def wait(self, seconds: float) -> None:
         self.clock.seconds += seconds
-        self.digests.look()
+        self.digests.resolve_disputes()
 
 
 @pytest.fixture
@@ -98,19 +98,19 @@ def told(run: Run) -> Told:
 @pytest.mark.parametrize(
     ("own", "others", "needed", "judgement"),
     [
-        (A, {}, 2, Judgement.OPEN),
-        (A, {"n2": A}, 2, Judgement.AGREED),
-        (A, {"n2": B}, 2, Judgement.DOUBT),
-        (A, {"n2": B, "n3": B}, 2, Judgement.DIFFERS),
-        (A, {"n2": A, "n3": B}, 2, Judgement.OTHERS_DIFFER),
-        (A, {"n2": B, "n3": C}, 2, Judgement.DOUBT),
-        (A, {"n2": A}, 3, Judgement.OPEN),
-        (A, {"n2": A, "n3": B, "n4": B}, 3, Judgement.DOUBT),
-        (A, {"n2": A, "n3": B, "n4": B, "n5": B}, 3, Judgement.DIFFERS),
+        (A, {}, 2, DigestVerdict.PENDING),
+        (A, {"n2": A}, 2, DigestVerdict.AGREED),
+        (A, {"n2": B}, 2, DigestVerdict.DISPUTED),
+        (A, {"n2": B, "n3": B}, 2, DigestVerdict.DIFFERS),
+        (A, {"n2": A, "n3": B}, 2, DigestVerdict.OTHERS_DIFFER),
+        (A, {"n2": B, "n3": C}, 2, DigestVerdict.DISPUTED),
+        (A, {"n2": A}, 3, DigestVerdict.PENDING),
+        (A, {"n2": A, "n3": B, "n4": B}, 3, DigestVerdict.DISPUTED),
+        (A, {"n2": A, "n3": B, "n4": B, "n5": B}, 3, DigestVerdict.DIFFERS),
     ],
 )
 def test_digests_at_one_index_are_judged_by_their_majority(own, others, needed, judgement):
-    assert judge(own, others, needed) is judgement
+    assert compare_digests(own, others, needed) is judgement
 
 
 def test_replicas_that_applied_the_same_have_the_same_checkpoints_and_agree(told: Told):
@@ -121,10 +121,10 @@ def test_replicas_that_applied_the_same_have_the_same_checkpoints_and_agree(told
         for index in range(1, 31):
             other.apply(index)
             # They need not be at the same index when they speak.
-            other.gossip.hear("n1", one.gossip.say())
-            one.gossip.hear("n2", other.gossip.say())
-        assert {sort for _, sort, _ in one.digests.newest()} == {CHAIN, CONTENT}
-        assert one.digests.newest() == other.digests.newest()
+            other.gossip.receive("n1", one.gossip.build_message())
+            one.gossip.receive("n2", other.gossip.build_message())
+        assert {sort for _, sort, _ in one.digests.recent_digests()} == {CHAIN, CONTENT}
+        assert one.digests.recent_digests() == other.digests.recent_digests()
         assert one.digests.agreed_index == other.digests.agreed_index >= 29
         assert one.found == other.found == []
         assert one.gossip.peers["n2"].version == "1"
@@ -138,17 +138,19 @@ def test_who_decided_otherwise_than_two_others_is_told_so_at_once_and_they_go_on
         for index in range(1, 20):
             for number, member in enumerate(group):
                 member.apply(index, agent="x" if number == 2 and index == 9 else "a")
-        said = [member.gossip.say() for member in group]
+        said = [member.gossip.build_message() for member in group]
         for here, member in enumerate(group):
             for there, data in enumerate(said):
                 if here != there:
-                    member.gossip.hear(f"n{there}", data)
+                    member.gossip.receive(f"n{there}", data)
         assert [len(member.found) for member in group] == [0, 0, 1]
         divergence = group[2].found[0]
         assert divergence.by_majority
         assert divergence.index >= 9
         assert set(divergence.others) == {"n0", "n1"}
-        assert set(group[0].digests.differing) == set(group[1].digests.differing) == {"n2"}
+        assert (
+            set(group[0].digests.diverged_peers) == set(group[1].digests.diverged_peers) == {"n2"}
+        )
 
     told(story)
 
@@ -160,9 +162,9 @@ def test_a_bit_that_no_decision_has_met_shows_in_the_content(told: Told):
             for member in group:
                 member.apply(index)
             if index == 15:
-                group[1].replica.engine.state.leases.set(0, "granted_ms", 7)
+                group[1].replica.engine.state.allocations.set(0, "granted_ms", 7)
         for name, peer in (("n0", group[0]), ("n2", group[2])):
-            group[1].gossip.hear(name, peer.gossip.say())
+            group[1].gossip.receive(name, peer.gossip.build_message())
         assert [found.sort for found in group[1].found] == ["content"]
         assert group[1].found[0].index == 20, "the next checkpoint of the content"
 
@@ -174,9 +176,9 @@ def test_two_that_differ_wait_for_a_third_and_then_both_stop(told: Told):
         one = await make()
         for index in range(1, 10):
             one.apply(index)
-        index, sort, _ = one.digests.newest()[-1]
-        one.digests.hear("n2", index, sort, B)
-        one.wait(DOUBT_SECONDS - 1)
+        index, sort, _ = one.digests.recent_digests()[-1]
+        one.digests.receive("n2", index, sort, B)
+        one.wait(DISPUTE_TIMEOUT_SECONDS - 1)
         assert one.found == []
         one.wait(2)
         assert len(one.found) == 1
@@ -191,13 +193,13 @@ def test_a_third_that_speaks_in_time_ends_the_doubt(told: Told):
         one = await make()
         for index in range(1, 10):
             one.apply(index)
-        index, sort, own = one.digests.newest()[-1]
-        one.digests.hear("n2", index, sort, B)
+        index, sort, own = one.digests.recent_digests()[-1]
+        one.digests.receive("n2", index, sort, B)
         one.wait(1)
-        one.digests.hear("n3", index, sort, own)
-        one.wait(DOUBT_SECONDS * 2)
+        one.digests.receive("n3", index, sort, own)
+        one.wait(DISPUTE_TIMEOUT_SECONDS * 2)
         assert one.found == []
-        assert one.digests.differing == {"n2": (index, sort)}
+        assert one.digests.diverged_peers == {"n2": (index, sort)}
 
     told(story)
 
@@ -207,13 +209,13 @@ def test_one_that_is_known_to_differ_raises_no_doubt_when_the_third_is_away(told
         one = await make()
         for index in range(1, 30):
             one.apply(index)
-        chain = next(each for each in one.digests.newest() if each[1] == CHAIN)
-        content = next(each for each in one.digests.newest() if each[1] == CONTENT)
-        one.digests.hear("n2", content[0], CONTENT, B)
-        one.digests.hear("n2", chain[0], CHAIN, B)
-        one.digests.hear("n3", *chain)
-        assert set(one.digests.differing) == {"n2"}
-        one.wait(DOUBT_SECONDS * 2)
+        chain = next(each for each in one.digests.recent_digests() if each[1] == CHAIN)
+        content = next(each for each in one.digests.recent_digests() if each[1] == CONTENT)
+        one.digests.receive("n2", content[0], CONTENT, B)
+        one.digests.receive("n2", chain[0], CHAIN, B)
+        one.digests.receive("n3", *chain)
+        assert set(one.digests.diverged_peers) == {"n2"}
+        one.wait(DISPUTE_TIMEOUT_SECONDS * 2)
         assert one.found == []
 
     told(story)
@@ -225,13 +227,13 @@ def test_of_five_with_two_silent_ones_the_odd_one_of_three_stops(told: Told):
         for member in (odd, well):
             for index in range(1, 10):
                 member.apply(index)
-        index, sort, own = odd.digests.newest()[-1]
+        index, sort, own = odd.digests.recent_digests()[-1]
         for name in ("n2", "n3"):
-            odd.digests.hear(name, index, sort, B)
-        well.digests.hear("n2", index, sort, own)
-        well.digests.hear("n3", index, sort, C)
-        odd.wait(DOUBT_SECONDS + 1)
-        well.wait(DOUBT_SECONDS + 1)
+            odd.digests.receive(name, index, sort, B)
+        well.digests.receive("n2", index, sort, own)
+        well.digests.receive("n3", index, sort, C)
+        odd.wait(DISPUTE_TIMEOUT_SECONDS + 1)
+        well.wait(DISPUTE_TIMEOUT_SECONDS + 1)
         assert len(odd.found) == 1
         assert well.found == []
 
@@ -243,16 +245,18 @@ def test_a_replica_that_was_made_anew_is_taken_back(told: Told):
         one = await make()
         for index in range(1, 10):
             one.apply(index)
-        index, sort, own = one.digests.newest()[-1]
-        one.digests.hear("n2", index, sort, own)
-        one.digests.hear("n3", index, sort, B)
-        assert set(one.digests.differing) == {"n3"}
+        index, sort, own = one.digests.recent_digests()[-1]
+        one.digests.receive("n2", index, sort, own)
+        one.digests.receive("n3", index, sort, B)
+        assert set(one.digests.diverged_peers) == {"n3"}
         for later in range(10, 20):
             one.apply(later)
-        index, sort, own = next(each for each in one.digests.newest()[::-1] if each[1] == sort)
-        one.digests.hear("n2", index, sort, own)
-        one.digests.hear("n3", index, sort, own)
-        assert one.digests.differing == {}
+        index, sort, own = next(
+            each for each in one.digests.recent_digests()[::-1] if each[1] == sort
+        )
+        one.digests.receive("n2", index, sort, own)
+        one.digests.receive("n3", index, sort, own)
+        assert one.digests.diverged_peers == {}
 
     told(story)
 
@@ -273,7 +277,7 @@ def test_gossip_that_cannot_be_read_is_dropped(told: Told, data: bytes):
         one = await make()
         for index in range(1, 10):
             one.apply(index)
-        one.gossip.hear("n2", data)
+        one.gossip.receive("n2", data)
         assert one.found == []
         assert one.digests.agreed_index == 0
 
@@ -284,8 +288,8 @@ def test_what_is_heard_without_end_is_not_kept_without_end(told: Told):
     async def story(make: Make) -> None:
         one = await make()
         for index in range(1, 5_000):
-            one.digests.hear("n2", 10_000 + index, CHAIN, A)
-        assert len(one.digests._heard) <= 256
+            one.digests.receive("n2", 10_000 + index, CHAIN, A)
+        assert len(one.digests._peer_digests) <= 256
 
     told(story)
 
@@ -303,7 +307,7 @@ def test_checkpoints_that_follow_fast_are_compared_though_all_speak_at_different
                     entry = entry_of(node(f"n{index}"), at_ms=3_000 + index)
                     member.replica.engine.apply(index, entry)
                 if number == 2 and index == 35:
-                    leases = member.replica.engine.state.leases
+                    leases = member.replica.engine.state.allocations
                     row = min(leases.rows.values())
                     leases.set(row, "priority", leases.get(row, "priority") ^ 1)
             # Each says something every eight checkpoints, nobody at the same time.
@@ -311,7 +315,7 @@ def test_checkpoints_that_follow_fast_are_compared_though_all_speak_at_different
             if not rest and speaker < 3:
                 for here, member in enumerate(group):
                     if here != speaker:
-                        member.gossip.hear(f"n{speaker}", group[speaker].gossip.say())
+                        member.gossip.receive(f"n{speaker}", group[speaker].gossip.build_message())
         assert [bool(member.found) for member in group] == [False, False, True]
         assert group[2].found[0].by_majority
         assert group[2].found[0].sort == "content"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.service.peers.skipped_entries import HOLD_SECONDS, SKIPS_MAX, Skips
+from raftalloc.service.peers.skipped_entries import HOLD_SECONDS, SKIPS_MAX, SkipCoordinator
 
 
 class StillClock:
@@ -33,30 +33,30 @@ class Log:
         return index <= 10
 
 
-def made(stopped_at: int = 0) -> tuple[Skips, Log, StillClock]:
+def made(stopped_at: int = 0) -> tuple[SkipCoordinator, Log, StillClock]:
     clock, log = StillClock(), Log()
-    skips = Skips(clock=clock, stopped_at=stopped_at)  # type: ignore[arg-type]  # it asks for no more
+    skips = SkipCoordinator(clock=clock, stopped_at=stopped_at)  # type: ignore[arg-type]  # it asks for no more
     skips.attach(log)
     return skips, log, clock
 
 
 def test_what_one_of_three_skips_is_not_learnt_and_what_two_skip_is():
     skips, log, _ = made()
-    skips.hear("n2", {7: "bug"})
+    skips.receive("n2", {7: "bug"})
     assert log.skips == {}
-    assert skips.skippers(7) == ["n2"]
-    skips.hear("n3", {7: "the bug"})
+    assert skips.peers_skipping(7) == ["n2"]
+    skips.receive("n3", {7: "the bug"})
     assert log.skips == {7: "as n2: bug"}
-    assert skips.known() == log.skips
+    assert skips.local_marks() == log.skips
 
 
 def test_what_a_majority_skips_is_learnt_once_the_entry_is_there():
     skips, log, _ = made()
     for name in ("n2", "n3"):
-        skips.hear(name, {11: "bug"})
+        skips.receive(name, {11: "bug"})
     assert log.skips == {}
     log.learn_skip = lambda index, at_ms, reason: log.skips.update({index: reason}) or True  # type: ignore[method-assign]
-    skips.look()
+    skips.adopt_majority_marks()
     assert 11 in log.skips
 
 
@@ -73,9 +73,9 @@ def test_an_entry_that_stopped_this_replica_waits_for_the_others_word_but_not_fo
 def test_it_waits_no_longer_than_until_a_majority_has_spoken():
     skips, _, _ = made(stopped_at=7)
     assert not skips.may_apply(7)
-    skips.hear("n2", {7: "bug"})
+    skips.receive("n2", {7: "bug"})
     assert not skips.may_apply(7)
-    skips.hear("n3", {7: "bug"})
+    skips.receive("n3", {7: "bug"})
     assert skips.may_apply(7)
 
 
@@ -85,19 +85,19 @@ def test_an_entry_that_is_skipped_here_alone_is_passed_over_only_with_a_majority
     log.skips[7] = "bug"
     assert skips.may_apply(6)
     assert not skips.may_apply(7)
-    skips.hear("n2", {8: "another"})
+    skips.receive("n2", {8: "another"})
     assert not skips.may_apply(7)
-    skips.hear("n2", {7: "bug"})
+    skips.receive("n2", {7: "bug"})
     assert skips.may_apply(7)
 
 
 def test_an_entry_that_a_majority_has_applied_cannot_be_skipped_any_more():
     skips, log, _ = made()
     log.skips[7] = "bug"
-    skips.hear("n2", {}, range(1, 8))
-    skips.hear("n3", {}, range(1, 7))
+    skips.receive("n2", {}, range(1, 8))
+    skips.receive("n3", {}, range(1, 7))
     assert not skips.may_apply(7)
-    skips.hear("n3", {}, range(1, 9))
+    skips.receive("n3", {}, range(1, 9))
     with pytest.raises(
         DataDirectoryError, match=r"n2, n3 have gone beyond it and do not skip it.*replace"
     ):
@@ -108,7 +108,7 @@ def test_who_has_forgotten_an_entry_may_have_skipped_it():
     skips, log, _ = made()
     log.skips[7] = "bug"
     for name in ("n2", "n3"):
-        skips.hear(name, {}, range(8, 20))
+        skips.receive(name, {}, range(8, 20))
     assert not skips.may_apply(7)
 
 
@@ -116,18 +116,18 @@ def test_who_skips_an_entry_has_not_applied_it_wherever_it_is():
     skips, log, _ = made()
     log.members = ("n1", "n2", "n3", "n4", "n5")  # type: ignore[assignment]
     log.skips[7] = "bug"
-    skips.hear("n2", {7: "bug"}, range(1, 10))
-    skips.hear("n3", {}, range(1, 10))
-    skips.hear("n4", {}, range(1, 10))
+    skips.receive("n2", {7: "bug"}, range(1, 10))
+    skips.receive("n3", {}, range(1, 10))
+    skips.receive("n4", {}, range(1, 10))
     assert not skips.may_apply(7)
-    skips.hear("n5", {7: "bug"}, range(1, 10))
+    skips.receive("n5", {7: "bug"}, range(1, 10))
     assert skips.may_apply(7)
 
 
 def test_what_was_passed_over_before_needs_no_word_of_the_others_again():
     skips, log, _ = made()
     log.skips[7] = "bug"
-    skips._decided = lambda: 7
+    skips._applied_index = lambda: 7
     assert skips.may_apply(7)
     log.skips[8] = "bug"
     assert not skips.may_apply(8)
@@ -143,5 +143,5 @@ def test_alone_a_replica_is_its_own_majority():
 def test_what_is_heard_is_bounded():
     skips, _, _ = made()
     for index in range(1000, 1000 + 10 * SKIPS_MAX):
-        skips.hear("n2", {index: "x"})
-    assert len(skips._heard) <= SKIPS_MAX
+        skips.receive("n2", {index: "x"})
+    assert len(skips._peer_marks) <= SKIPS_MAX

@@ -11,13 +11,13 @@ import pytest
 
 from raftalloc.core.codec import entries
 from raftalloc.errors import Compacted, DataDirectoryError, Unavailable
-from raftalloc.ports import Image
-from raftalloc.service.peers.event_repair import Backfill
-from raftalloc.service.peers.snapshot_transfer import Images
-from raftalloc.service.watch.streams import Watches
+from raftalloc.ports import RaftSnapshot
+from raftalloc.service.peers.event_repair import EventRepair
+from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
+from raftalloc.service.watch.streams import WatchHub
 from raftalloc.service.watch.subscriptions import EventFilter
-from raftalloc.storage.memory import MemoryStore
 from tests.service.support.fakes import CLUSTER, FakeClock, Replica, entry_of, node, settle
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -39,10 +39,10 @@ class Wire:
         everybody[name] = self
 
     @property
-    def others(self) -> tuple[str, ...]:
+    def peer_ids(self) -> tuple[str, ...]:
         return tuple(sorted(self._everybody.keys() - {self.name}))
 
-    def tell(self, replica_id: str, message: dict[str, Any]) -> bool:
+    def send_message(self, replica_id: str, message: dict[str, Any]) -> bool:
         self.told.append(message)
         receiver = self._everybody[replica_id].listeners[message["type"]]
         asyncio.get_running_loop().call_soon(receiver, self.name, message)
@@ -73,8 +73,8 @@ def play(run: Run, story: Callable[[], Coroutine[Any, Any, None]]) -> None:
     run(whole())
 
 
-def images_of(replica: Replica) -> Images:
-    return Images(engine=replica.engine, store=replica.store, cluster_id=CLUSTER)
+def images_of(replica: Replica) -> SnapshotTransfer:
+    return SnapshotTransfer(engine=replica.engine, store=replica.store, cluster_id=CLUSTER)
 
 
 async def ahead(count: int, store: MemoryStore | None = None) -> Replica:
@@ -87,26 +87,26 @@ async def ahead(count: int, store: MemoryStore | None = None) -> Replica:
 async def go_on(replica: Replica, first: int, count: int) -> None:
     for index in range(first, first + 2 * count, 2):
         replica.engine.apply(index, entry_of(node(f"n{index}"), at_ms=1_000_000 + index))
-    await replica.engine.stored(replica.engine.index)
+    await replica.engine.wait_stored(replica.engine.index)
 
 
-async def image_of(replica: Replica) -> Image:
-    image = await images_of(replica).image(replica.engine.index)
+async def image_of(replica: Replica) -> RaftSnapshot:
+    image = await images_of(replica).latest_snapshot(replica.engine.index)
     assert image is not None
     return replace(image, term=3, members=b"abc")
 
 
-async def take(replica: Replica, image: Image) -> None:
+async def take(replica: Replica, image: RaftSnapshot) -> None:
     images = images_of(replica)
-    await images.keep(image)
-    images.adopt(image)
+    await images.persist_snapshot(image)
+    images.restore_snapshot(image)
 
 
-def filling(clock: FakeClock, *replicas: Replica) -> list[Backfill]:
+def filling(clock: FakeClock, *replicas: Replica) -> list[EventRepair]:
     """Each of them, begun: they fetch from each other what they lack."""
     everybody: dict[str, Wire] = {}
     sides = [
-        Backfill(engine=each.engine, peers=Wire(f"r{row}", everybody), clock=clock)
+        EventRepair(engine=each.engine, peers=Wire(f"r{row}", everybody), clock=clock)
         for row, each in enumerate(replicas)
     ]
     for side in sides:
@@ -128,7 +128,7 @@ def test_a_state_is_taken_over_and_goes_on_to_the_same_digests(run: Run):
         assert follower.engine.digests() == leader.engine.digests()
         again = await opened(follower.store)
         assert again.engine.digests() == leader.engine.digests()
-        assert again.engine.installed == Image(40, 3, b"abc", b"", b"")
+        assert again.engine.installed_snapshot == RaftSnapshot(40, 3, b"abc", b"", b"")
 
     play(run, story)
 
@@ -138,7 +138,7 @@ def test_what_is_older_than_the_gap_is_not_shown_until_it_is_filled(run: Run):
         leader, follower = await ahead(20), await ahead(3)
         assert await indices(follower) == [2, 4, 6]
         await take(follower, await image_of(leader))
-        watches = Watches(engine=follower.engine, store=follower.engine.history, clock=FakeClock())
+        watches = WatchHub(engine=follower.engine, store=follower.engine.history, clock=FakeClock())
         assert await follower.engine.history.bounds() == (0, 0)
         with pytest.raises(Compacted) as gone:
             await watches.read(4, 10, ANY)
@@ -155,7 +155,7 @@ def test_what_is_older_than_the_gap_is_not_shown_until_it_is_filled(run: Run):
 def test_a_stream_is_ended_when_the_state_is_replaced(run: Run):
     async def story() -> None:
         leader, follower = await ahead(20), await ahead(3)
-        watches = Watches(engine=follower.engine, store=follower.engine.history, clock=FakeClock())
+        watches = WatchHub(engine=follower.engine, store=follower.engine.history, clock=FakeClock())
         async with aclosing(watches.watch(1, ANY)) as stream:
             while (await anext(stream)).events:
                 """Up to now."""
@@ -174,7 +174,9 @@ def test_missing_events_are_fetched_from_another_replica_and_lead_to_the_snapsho
         everybody: dict[str, Wire] = {}
         clock = FakeClock()
         giving, taking = (
-            Backfill(engine=each.engine, peers=Wire(name, everybody), clock=clock, piece_bytes=999)
+            EventRepair(
+                engine=each.engine, peers=Wire(name, everybody), clock=clock, chunk_bytes=999
+            )
             for name, each in (("a", leader), ("b", follower))
         )
         await take(follower, await image_of(leader))
@@ -230,7 +232,7 @@ def test_what_every_replica_has_forgotten_is_given_up_and_the_rest_is_fetched(ru
         sides = filling(clock, leader, follower)
         for _ in range(20):
             await clock.advance(0.5)
-        assert follower.engine.gaps.wanted is None
+        assert follower.engine.gaps.next_to_repair is None
         assert await indices(follower) == list(range(62, 101, 2)), (
             "60 has nothing before it to be checked by"
         )
@@ -253,7 +255,7 @@ def test_what_all_lack_alike_is_given_up_by_all(run: Run):
         for _ in range(20):
             await clock.advance(0.5)
         for each in (one, other):
-            assert each.engine.gaps.wanted is None
+            assert each.engine.gaps.next_to_repair is None
             assert each.engine.gaps.floor == image.index + 1
         for side in sides:
             await side.close()
@@ -265,17 +267,17 @@ def test_a_block_that_was_changed_on_the_way_is_not_kept(run: Run):
     async def story() -> None:
         leader, follower = await ahead(20), await ahead(3)
         await take(follower, await image_of(leader))
-        backfill = Backfill(engine=follower.engine, peers=Wire("b", {}), clock=FakeClock())
+        backfill = EventRepair(engine=follower.engine, peers=Wire("b", {}), clock=FakeClock())
         blocks = await leader.store.read(8, 5)
         other = entries.decode_block(blocks[2][1])
         blocks[2] = (blocks[2][0], entries.encode_block(replace(other, at_ms=1, events=b"")))
-        gap = follower.engine.gaps.wanted
+        gap = follower.engine.gaps.next_to_repair
         assert gap is not None
-        assert await backfill._take(gap, blocks)
-        left = follower.engine.gaps.wanted
+        assert await backfill._store_blocks(gap, blocks)
+        left = follower.engine.gaps.next_to_repair
         assert left is not None
-        assert left.above == 10
-        assert not await backfill._take(left, [(12, b"rubbish")])
+        assert left.after == 10
+        assert not await backfill._store_blocks(left, [(12, b"rubbish")])
 
     play(run, story)
 
@@ -290,14 +292,14 @@ def test_a_kill_while_a_snapshot_is_kept_leaves_the_state_as_it_was(run: Run, sp
         store = follower.store
         assert isinstance(store, MemoryStore)
         await follower.engine.snapshot()
-        await images_of(follower).keep(await image_of(leader))
+        await images_of(follower).persist_snapshot(await image_of(leader))
         del store._snapshots[40]
         if spoiled:
             # It had gone on from there.
             await store.append(42, b"a block behind the gap", [])
         again = await opened(store)
         assert again.engine.digests() == before
-        assert again.engine.installed is None
+        assert again.engine.installed_snapshot is None
         assert again.engine.gaps.floor == (41 if spoiled else 0)
 
     play(run, story)
@@ -307,13 +309,13 @@ def test_a_snapshot_of_another_group_is_refused(run: Run):
     async def story() -> None:
         leader = await opened(cluster_id="another")
         await go_on(leader, 2, 5)
-        image = await Images(engine=leader.engine, store=leader.store, cluster_id="another").image(
-            0
-        )
+        image = await SnapshotTransfer(
+            engine=leader.engine, store=leader.store, cluster_id="another"
+        ).latest_snapshot(0)
         assert image is not None
         follower = await ahead(1)
         with pytest.raises(DataDirectoryError, match="is of cluster 'another'"):
-            await images_of(follower).keep(image)
+            await images_of(follower).persist_snapshot(image)
 
     play(run, story)
 
@@ -327,7 +329,7 @@ def test_the_log_hears_of_a_snapshot_once_it_was_looked_at(run: Run):
         assert heard == [10]
         assert isinstance(replica.store, MemoryStore)
         replica.engine.apply(12, entry_of(node("n12")))
-        await replica.engine.stored(12)
+        await replica.engine.wait_stored(12)
         await replica.store.append(12, replica.store._blocks[10], [])
         with pytest.raises(Exception, match="has stopped"):
             await replica.engine.snapshot()

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftalloc.service.peers.divergence import (
-    AHEAD_SECONDS,
     CHAIN,
+    CHECKPOINT_LEAD_SECONDS,
     CONTENT,
-    PATIENCE_SECONDS,
-    Vouching,
+    VERIFY_TIMEOUT_SECONDS,
+    SnapshotVerifier,
 )
 from tests.service.peers.test_divergence import Watched, told
 from tests.service.support.fakes import entry_of, node
@@ -20,9 +20,11 @@ if TYPE_CHECKING:
 __all__ = ["told"]
 
 
-def vouching_of(member: Watched, *others: str) -> Vouching:
+def vouching_of(member: Watched, *others: str) -> SnapshotVerifier:
     member.digests.voters = lambda: others
-    return Vouching(digests=member.digests, engine=member.replica.engine, clock=member.clock)  # type: ignore[arg-type]  # it is only asked for the time
+    return SnapshotVerifier(
+        detector=member.digests, engine=member.replica.engine, clock=member.clock
+    )  # type: ignore[arg-type]  # it is only asked for the time
 
 
 def go_on(index: int, at_ms: int, *members: Watched) -> None:
@@ -32,13 +34,13 @@ def go_on(index: int, at_ms: int, *members: Watched) -> None:
 
 def tell(sender: Watched, name: str, *receivers: Watched) -> None:
     for receiver in receivers:
-        receiver.gossip.hear(name, sender.gossip.say())
+        receiver.gossip.receive(name, sender.gossip.build_message())
 
 
 def test_alone_nobody_else_need_be_asked(told: Told):
     async def story(make: Make) -> None:
         one = await make(1)
-        assert vouching_of(one).vouches(7)
+        assert vouching_of(one).can_send(7)
 
     told(story)
 
@@ -50,20 +52,20 @@ def test_a_snapshot_is_vouched_for_once_a_majority_has_the_same_behind_it(told: 
         leader, other = await make(3), await make(3)
         vouching = vouching_of(leader, "n2", "n3")
         go_on(1, 1_000_000, leader, other)
-        assert not vouching.vouches(1)
-        wanted = leader.digests.wanted_second
-        assert wanted == 1000 + AHEAD_SECONDS
+        assert not vouching.can_send(1)
+        wanted = leader.digests.requested_second
+        assert wanted == 1000 + CHECKPOINT_LEAD_SECONDS
         assert not vouching.is_tick_due(1_000_000)
         tell(leader, "n1", other)
         assert vouching.is_tick_due(wanted * 1000), "where nothing is asked for, a tick is"
         go_on(2, wanted * 1000, leader, other)
         assert not vouching.is_tick_due(wanted * 1000)
-        assert {(2, CHAIN), (2, CONTENT)} <= {each[:2] for each in other.digests.newest()}
-        assert not vouching.vouches(1), "nobody has spoken yet"
+        assert {(2, CHAIN), (2, CONTENT)} <= {each[:2] for each in other.digests.recent_digests()}
+        assert not vouching.can_send(1), "nobody has spoken yet"
         tell(other, "n2", leader)
-        assert vouching.vouches(1)
-        assert vouching.vouches(2)
-        assert not vouching.vouches(3)
+        assert vouching.can_send(1)
+        assert vouching.can_send(2)
+        assert not vouching.can_send(3)
         assert leader.digests.divergence is None
 
     told(story)
@@ -75,15 +77,15 @@ def test_a_leader_with_a_bit_that_turned_over_gives_nothing_away_and_hears_that_
         vouching = vouching_of(leader, "n2", "n3")
         go_on(1, 1_000_000, leader, *others)
         leader.replica.engine.state.token ^= 1
-        assert not vouching.vouches(1)
+        assert not vouching.can_send(1)
         tell(leader, "n1", *others)
-        go_on(2, 1_000_000 + AHEAD_SECONDS * 1000, leader, *others)
+        go_on(2, 1_000_000 + CHECKPOINT_LEAD_SECONDS * 1000, leader, *others)
         for number, other in enumerate(others, 2):
             tell(other, f"n{number}", leader)
-            assert not vouching.vouches(1)
+            assert not vouching.can_send(1)
         assert [found.sort for found in leader.found] == ["content"]
-        leader.wait(PATIENCE_SECONDS + 1)
-        assert not vouching.vouches(1)
+        leader.wait(VERIFY_TIMEOUT_SECONDS + 1)
+        assert not vouching.can_send(1)
 
     told(story)
 
@@ -94,23 +96,23 @@ def test_where_nobody_speaks_it_goes_on_after_a_while_but_not_in_doubt(told: Tol
         vouching = vouching_of(leader, "n2", "n3")
         go_on(1, 1_000_000, leader, other)
         seconds = 0.0
-        while seconds <= PATIENCE_SECONDS:
-            assert not vouching.vouches(1)
+        while seconds <= VERIFY_TIMEOUT_SECONDS:
+            assert not vouching.can_send(1)
             leader.clock.seconds += 1.0
             seconds += 1.0
-        assert vouching.vouches(1)
+        assert vouching.can_send(1)
         # Somebody says otherwise, and a third has not spoken: nobody can tell who errs.
         doubting = vouching_of(leader, "n2", "n3")
         leader.clock.seconds += 60.0
-        assert not doubting.vouches(1)
+        assert not doubting.can_send(1)
         other.replica.engine.state.token ^= 1
         tell(leader, "n1", other)
-        go_on(2, 1_000_000 + AHEAD_SECONDS * 1000, leader, other)
+        go_on(2, 1_000_000 + CHECKPOINT_LEAD_SECONDS * 1000, leader, other)
         tell(other, "n2", leader)
-        assert leader.digests.is_in_doubt
-        for _ in range(2 * int(PATIENCE_SECONDS)):
+        assert leader.digests.is_disputed
+        for _ in range(2 * int(VERIFY_TIMEOUT_SECONDS)):
             leader.clock.seconds += 1.0
-            assert not doubting.vouches(1)
+            assert not doubting.can_send(1)
 
     told(story)
 
@@ -120,9 +122,9 @@ def test_who_asks_again_after_a_while_waits_anew(told: Told):
         leader = await make(3)
         vouching = vouching_of(leader, "n2", "n3")
         go_on(1, 1_000_000, leader)
-        assert not vouching.vouches(1)
-        leader.clock.seconds += 2 * PATIENCE_SECONDS
-        assert not vouching.vouches(1), "it is another transfer"
+        assert not vouching.can_send(1)
+        leader.clock.seconds += 2 * VERIFY_TIMEOUT_SECONDS
+        assert not vouching.can_send(1), "it is another transfer"
 
     told(story)
 
@@ -132,13 +134,13 @@ def test_learners_vouch_for_nothing(told: Told):
         leader, learner = await make(4), await make(4)
         vouching = vouching_of(leader, "n2", "n3")
         go_on(1, 1_000_000, leader, learner)
-        assert not vouching.vouches(1)
+        assert not vouching.can_send(1)
         tell(leader, "n1", learner)
-        go_on(2, 1_000_000 + AHEAD_SECONDS * 1000, leader, learner)
+        go_on(2, 1_000_000 + CHECKPOINT_LEAD_SECONDS * 1000, leader, learner)
         tell(learner, "n4", leader)
-        assert not vouching.vouches(1)
+        assert not vouching.can_send(1)
         tell(learner, "n3", leader)
-        assert vouching.vouches(1)
+        assert vouching.can_send(1)
 
     told(story)
 
@@ -148,7 +150,7 @@ def test_a_second_that_is_over_or_far_off_is_not_waited_for(told: Told):
         one = await make(3)
         go_on(1, 1_000_000, one)
         for second in (-5, 0, 999, 1000, 10_000, 1 << 60):
-            one.digests.mark(second)
-        assert not one.digests._marks
+            one.digests.schedule_checkpoint(second)
+        assert not one.digests._scheduled_seconds
 
     told(story)

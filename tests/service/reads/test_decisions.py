@@ -22,7 +22,7 @@ from raftalloc.core.model.rejections import (
 )
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
-from raftalloc.service.reads.decisions import DECIDING, decision
+from raftalloc.service.reads.decisions import DECISION_EVENTS, explain_decision
 from tests.service.support.past_states import walked
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def lived(seed: int) -> list[tuple[bytes, entries.Block]]:
     for index, entry in enumerate(walked(seed), 1):
         before = entries.encode_state(state)
         decoded = decode_entry(entry)
-        events = entries.encode_events(machine.apply(state, decoded, index).happened)
+        events = entries.encode_events(machine.apply(state, decoded, index).events)
         chain = entries.next_chain(chain, index, entry, events)
         found.append((before, entries.Block(index, decoded.at_ms, entry, events, chain)))
     return found
@@ -51,7 +51,7 @@ def decisions(seed: int) -> Sequence[tuple[Event, int, bytes, entries.Block]]:
     """Every event that decides about a request, or about a move."""
     found = []
     for before, block in lived(seed):
-        asked = decode_entry(block.entry).asked
+        asked = decode_entry(block.entry).envelopes
         for sequence, item in enumerate(entries.decode_events(block.events)):
             command = asked[item.cause].command if item.cause >= 0 else None
             code = item.event.code if isinstance(item.event, Refused) else ""
@@ -69,12 +69,12 @@ def decisions(seed: int) -> Sequence[tuple[Event, int, bytes, entries.Block]]:
 def test_every_grant_and_every_no_of_a_log_is_explained_as_it_was_decided(seed: int):
     told = 0
     for event, sequence, before, block in decisions(seed):
-        found = decision(entries.decode_state(before), block, sequence)
+        found = explain_decision(entries.decode_state(before), block, sequence)
         told += 1
         if isinstance(event, Granted):
             assert found.explanation.verdict == FITS_NOW
             assert found.explanation.chosen == event.node_id
-            assert found.certificate.sets == ()
+            assert found.blockers.sets == ()
             assert found.runner_up != event.node_id or not event.node_id
             assert found.request.agent_id == event.agent_id
         elif isinstance(event, Migrating):
@@ -84,7 +84,7 @@ def test_every_grant_and_every_no_of_a_log_is_explained_as_it_was_decided(seed: 
             assert found.explanation.verdict != FITS_NOW
             assert found.request.request_id == event.preemptor
         elif isinstance(event, Refused) and event.code in RULED_OUT:
-            (only,) = found.certificate.sets
+            (only,) = found.blockers.sets
             assert [(each.code, each.subject) for each in only] == [(event.code, event.subject)]
             assert found.explanation.verdict != FITS_NOW
         elif not found.request.reservation_id and (
@@ -93,8 +93,8 @@ def test_every_grant_and_every_no_of_a_log_is_explained_as_it_was_decided(seed: 
             assert found.explanation.verdict != FITS_NOW or isinstance(event, Queued)
             if found.explanation.verdict != FITS_NOW:
                 assert found.explanation.blockers
-                assert found.certificate.sets
-                assert found.certificate.changes
+                assert found.blockers.sets
+                assert found.blockers.changes
     assert told > 20
 
 
@@ -102,10 +102,10 @@ def test_what_decides_about_no_request_is_refused():
     for before, block in lived(1):
         happened = entries.decode_events(block.events)
         for sequence, item in enumerate(happened):
-            if isinstance(item.event, DECIDING):
+            if isinstance(item.event, DECISION_EVENTS):
                 continue
             with pytest.raises(InvalidRequest):
-                decision(entries.decode_state(before), block, sequence)
+                explain_decision(entries.decode_state(before), block, sequence)
         with pytest.raises(InvalidRequest) as above:
-            decision(entries.decode_state(before), block, len(happened))
+            explain_decision(entries.decode_state(before), block, len(happened))
         assert above.value.field == "event_sequence"

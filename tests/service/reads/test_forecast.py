@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from raftalloc.core import machine
 from raftalloc.core.codec.entries import content_digest, decode_state, encode_state
 from raftalloc.core.model import commands
-from raftalloc.core.model.commands import Asked, Entry, Tick
+from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
 from raftalloc.core.model.events import Granted, Withdrawn
 from raftalloc.core.state.root import State
 from raftalloc.service.reads import forecast as module
@@ -34,7 +34,7 @@ def state_of(*entries: tuple[int, Sequence[commands.Command]]) -> State:
     """A state after entries at these times after the start."""
     state = State.genesis()
     for index, (at_ms, given_) in enumerate(entries, 1):
-        asked = tuple(Asked(command) for command in given_)
+        asked = tuple(CommandEnvelope(command) for command in given_)
         machine.apply(state, Entry(START_MS + at_ms, "r1", asked), index)
     return state
 
@@ -45,8 +45,10 @@ def what_comes(state: State) -> tuple[dict[int, int], dict[int, int]]:
     left, starts, over = dict.fromkeys(state.queue.requests), {}, {}
     while left and (due_ms := machine.next_due_ms(state)):
         at_ms = max(due_ms, state.now_ms)
-        ticked = machine.apply(state, Entry(at_ms, "r1", (Asked(Tick()),)), state.index + 1)
-        for item in ticked.happened:
+        ticked = machine.apply(
+            state, Entry(at_ms, "r1", (CommandEnvelope(Tick()),)), state.index + 1
+        )
+        for item in ticked.events:
             match item.event:
                 case Granted(request_id=ident) if ident in left:
                     starts[ident] = at_ms
@@ -92,11 +94,11 @@ def test_what_is_foretold_comes_if_nobody_else_asks(
     digest = content_digest(state)
     found = forecast(state)
     starts, over = what_comes(state)
-    assert (found.starts, found.over) == (starts, over)
+    assert (found.starts, found.timeouts) == (starts, over)
     assert content_digest(state) == digest, "foretelling changed the state"
-    assert Forecast.unpacked(found.packed()) == found
+    assert Forecast.unpack(found.pack()) == found
     for ident in state.queue.requests:
-        estimate = found.of(ident)
+        estimate = found.estimate(ident)
         assert estimate.start_ms == starts.get(ident, 0)
         assert bool(estimate.unknown) == (ident not in starts)
 
@@ -113,33 +115,33 @@ def test_leases_are_taken_to_be_renewed_until_the_duration_ends():
 
 def test_where_nothing_is_known_to_end_that_is_said():
     state = state_of((0, [node(cpu=4), ask("a", cpu=4), ask("b", cpu=1, wait_ms=60_000)]))
-    assert forecast(state).of(2).unknown == NOTHING_ENDS
+    assert forecast(state).estimate(2).unknown == NOTHING_ENDS
 
 
 def test_a_wait_that_ends_first_is_said():
     holders = [ask("a", cpu=2, duration_ms=10_000), ask("a", cpu=2, duration_ms=90_000)]
     state = state_of((0, [node(cpu=4), *holders, ask("b", cpu=4, wait_ms=60_000)]))
-    assert forecast(state).of(3).unknown == WAIT_ENDS_FIRST
+    assert forecast(state).estimate(3).unknown == WAIT_ENDS_FIRST
 
 
 def test_a_start_beyond_what_is_looked_at_is_said(monkeypatch: pytest.MonkeyPatch):
     holders = [ask("a", cpu=1, duration_ms=1_000 * (n + 1)) for n in range(8)]
     state = state_of((0, [node(cpu=8), *holders, ask("b", cpu=8, wait_ms=600_000)]))
-    assert forecast(state).of(9).start_ms == START_MS + 8_000
+    assert forecast(state).estimate(9).start_ms == START_MS + 8_000
     monkeypatch.setattr(module, "STEPS_MAX", 5)
-    assert forecast(state).of(9).unknown == TOO_FAR
+    assert forecast(state).estimate(9).unknown == TOO_FAR
 
 
 def test_where_many_lines_wait_fewer_moments_are_looked_at(monkeypatch: pytest.MonkeyPatch):
     holders = [ask("a", cpu=1, duration_ms=1_000 * (n + 1)) for n in range(8)]
     waits = [ask(f"b{n}", cpu=n + 1, wait_ms=600_000, duration_ms=1_000) for n in range(8)]
     state = state_of((0, [node(cpu=8), *holders, *waits]))
-    assert forecast(state).of(16).start_ms
-    monkeypatch.setattr(module, "LINES_MAX", 9)
+    assert forecast(state).estimate(16).start_ms
+    monkeypatch.setattr(module, "BUCKET_VISITS_MAX", 9)
     short = forecast(state)
-    assert short.of(9).start_ms
-    assert short.of(16).unknown == TOO_FAR
-    assert short.is_whole
+    assert short.estimate(9).start_ms
+    assert short.estimate(16).unknown == TOO_FAR
+    assert short.is_complete
 
 
 def test_it_goes_no_further_than_for_who_is_wanted():
@@ -147,8 +149,8 @@ def test_it_goes_no_further_than_for_who_is_wanted():
     waits = [ask(f"b{n}", cpu=n + 1, wait_ms=600_000, duration_ms=1_000) for n in range(8)]
     state = state_of((0, [node(cpu=8), *holders, *waits]))
     whole, part = forecast(state), forecast(state, [10, 77])
-    assert part.of(10) == whole.of(10)
-    assert (part.knows([10]), part.knows([16]), part.is_whole) == (True, False, False)
+    assert part.estimate(10) == whole.estimate(10)
+    assert (part.covers([10]), part.covers([16]), part.is_complete) == (True, False, False)
     assert part.until_ms < whole.until_ms
 
 
@@ -164,4 +166,4 @@ def test_victims_that_are_told_end_and_no_other_is_preempted():
 
 
 def test_of_who_did_not_wait_nothing_is_known():
-    assert forecast(state_of((0, [node()]))).of(77).start_ms == 0
+    assert forecast(state_of((0, [node()]))).estimate(77).start_ms == 0

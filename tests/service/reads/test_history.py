@@ -7,22 +7,22 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raftalloc.core.model.commands import Cancel, Release, Renew, Resize, Tick
-from raftalloc.core.model.records import Allocation, Waiting
+from raftalloc.core.model.records import Allocation, PendingRequestView
 from raftalloc.core.model.rejections import describe
-from raftalloc.core.state.tombstones import Endings
+from raftalloc.core.state.tombstones import Tombstones
 from raftalloc.errors import InvalidRequest
-from raftalloc.service.reads.history import HistoryRow, Past, Queries
-from raftalloc.storage.memory import MemoryStore
+from raftalloc.service.reads.history import FinishedRequest, HistoryQueries, HistoryRow
 from tests.service.support.fakes import Replica, ask, node
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from tests.conftest import Run
 
 
-async def opened() -> tuple[Replica, Queries]:
+async def opened() -> tuple[Replica, HistoryQueries]:
     replica = await Replica().open()
     await replica.submit(node(cpu=4))
-    return replica, Queries(engine=replica.engine, store=replica.store)
+    return replica, HistoryQueries(engine=replica.engine, store=replica.store)
 
 
 async def granted(
@@ -48,14 +48,14 @@ def test_an_id_is_found_while_it_lives_waits_and_after_its_end(run: Run):
         withdrawn = await replica.submit(ask("never", cpu=4, wait_ms=60_000))
         await replica.submit(Cancel(withdrawn.outcomes[0].subject, "never"))
         assert isinstance(await queries.find(live.allocation_id), Allocation)
-        assert isinstance(await queries.find(waiting.outcomes[0].subject), Waiting)
+        assert isinstance(await queries.find(waiting.outcomes[0].subject), PendingRequestView)
         past = await queries.find(over.allocation_id)
-        assert isinstance(past, Past)
+        assert isinstance(past, FinishedRequest)
         assert past.granted is not None
         assert (past.granted.agent_id, past.reason) == ("over", "RELEASED")
         assert past.ended_ms - past.granted_ms == 2_000
         gone = await queries.find(withdrawn.outcomes[0].subject)
-        assert isinstance(gone, Past)
+        assert isinstance(gone, FinishedRequest)
         assert gone.queued is not None
         assert gone.reason == "CANCELLED"
         for unknown in (999, 0, -1):
@@ -69,18 +69,20 @@ def test_of_an_id_whose_events_are_gone_it_is_not_said_that_there_never_was_one(
     async def story() -> None:
         store = MemoryStore()
         replica = await Replica(store).open()
-        queries = Queries(engine=replica.engine, store=store)
+        queries = HistoryQueries(engine=replica.engine, store=store)
         await replica.submit(node(cpu=4))
         over = await granted(replica, "over")
         await release(replica, over)
         later = await granted(replica, "later")
-        assert (await queries.unknown("id", 1)).numbers == ()  # a session: all events are there
+        assert (
+            await queries.reject_unknown_id("id", 1)
+        ).numbers == ()  # a session: all events are there
         await store.prune(later.index)
         assert await queries.find(over.allocation_id) is None
-        gone = await queries.unknown("id", over.allocation_id)
+        gone = await queries.reject_unknown_id("id", over.allocation_id)
         assert gone.numbers == (("lowest_index", later.index),)
         assert f"ended before index {later.index}" in describe(gone)
-        assert (await queries.unknown("id", 999)).numbers == ()
+        assert (await queries.reject_unknown_id("id", 999)).numbers == ()
         await replica.close()
 
     run(story())
@@ -117,7 +119,9 @@ def test_pages_of_history_add_up_and_know_ends_that_are_newer_than_they_are(run:
             one = await granted(replica, "a")
             ids.append(one.allocation_id)
             await release(replica, one)
-        replica.engine.state.leases.ended = Endings()  # as after many others have ended
+        replica.engine.state.allocations.tombstones = (
+            Tombstones()
+        )  # as after many others have ended
         rows: list[HistoryRow] = []
         before = 0
         while True:
@@ -148,7 +152,7 @@ def test_what_ended_is_shown_with_the_values_that_held_last(run: Run):
             await replica.submit(Renew(*holder, extension_ms=30_000))
         await release(replica, one)
         past = await queries.find(one.allocation_id)
-        assert isinstance(past, Past)
+        assert isinstance(past, FinishedRequest)
         assert past.granted is not None
         assert past.granted.demand == (("cpu", 2000),)
         assert past.granted.suppliers == one.suppliers
@@ -172,7 +176,7 @@ def test_history_has_the_last_size_of_what_lives_and_of_what_ended_on_every_page
         await release(replica, over)
         await resize(replica, live, 2)
         if forgotten:
-            replica.engine.state.leases.ended = Endings()
+            replica.engine.state.allocations.tombstones = Tombstones()
         rows: list[HistoryRow] = []
         before = 0
         while not rows or before:

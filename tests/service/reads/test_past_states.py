@@ -9,11 +9,11 @@ import pytest
 
 from raftalloc.core.codec.entries import content_digest, decode_block, decode_state
 from raftalloc.errors import Compacted, DataDirectoryError, InvalidRequest, Overloaded, Unavailable
-from raftalloc.service.reads.past_states import READERS_MAX, WAITING_MAX, At
-from raftalloc.service.reads.rewind import Rewound
-from raftalloc.storage.memory import MemoryStore
+from raftalloc.service.reads.past_states import WAITING_MAX, WORKERS_MAX, LogPosition
+from raftalloc.service.reads.rewind import StateCursor
 from tests.service.support.fakes import Replica, ask, entry_of, node, settle
 from tests.service.support.past_states import MemorySnapshots, past_of, walked
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from tests.conftest import Run
@@ -28,7 +28,7 @@ async def replica_after(
     for number, entry in enumerate(entries, 1):
         replica.engine.apply(number * gap, entry)
         digests[number * gap] = content_digest(replica.engine.state)
-    await replica.engine.stored(replica.engine.index)
+    await replica.engine.wait_stored(replica.engine.index)
     return replica, digests
 
 
@@ -49,8 +49,8 @@ def test_at_every_index_the_state_is_the_one_that_was(run: Run, seed: int, snaps
         before = replica.engine.digests()
         order = sorted(digests, key=lambda index: (index * 37) % 41)
         for index in order:
-            assert (await past.ask(At(index), "digest")).decode() == digests[index]
-        assert (await past.ask(At(), "digest")).decode() == digests[max(digests)]
+            assert (await past.query(LogPosition(index), "digest")).decode() == digests[index]
+        assert (await past.query(LogPosition(), "digest")).decode() == digests[max(digests)]
         assert replica.engine.digests() == before
         await past.close()
         await replica.close()
@@ -64,7 +64,7 @@ def test_between_two_entries_the_state_is_that_of_the_first(run: Run):
         replica, digests = await replica_after(store, few(6), gap=10)
         past, _ = past_of(replica, store)
         for index, expected in ((20, 20), (29, 20), (30, 30), (60, 60)):
-            assert (await past.ask(At(index), "digest")).decode() == digests[expected]
+            assert (await past.query(LogPosition(index), "digest")).decode() == digests[expected]
         for time_ms, expected in (
             (1_000_000, 10),
             (1_000_999, 10),
@@ -72,7 +72,7 @@ def test_between_two_entries_the_state_is_that_of_the_first(run: Run):
             (1_004_999, 50),
             (1_005_000, 60),
         ):
-            answer = await past.ask(At(time_ms=time_ms), "digest")
+            answer = await past.query(LogPosition(time_ms=time_ms), "digest")
             assert answer.decode() == digests[expected], time_ms
         await past.close()
         await replica.close()
@@ -85,9 +85,12 @@ def test_a_moment_that_has_not_come_is_refused(run: Run):
         store = MemoryStore()
         replica, _ = await replica_after(store, few(3))
         past, spawn = past_of(replica, store)
-        for at, field in ((At(4), "at_index"), (At(time_ms=1_002_001), "at_time_ms")):
+        for at, field in (
+            (LogPosition(4), "at_index"),
+            (LogPosition(time_ms=1_002_001), "at_time_ms"),
+        ):
             with pytest.raises(InvalidRequest) as refused:
-                await past.ask(at, "digest")
+                await past.query(at, "digest")
             assert refused.value.field == field
         assert spawn.children == []
         await replica.close()
@@ -102,12 +105,18 @@ def test_what_has_left_the_store_is_compacted_and_the_lowest_index_is_named(run:
         await store.prune(15)
         past, _ = past_of(replica, store)
         lowest = min(each for each in await store.snapshots() if each >= 14)
-        for at in (At(1), At(5), At(13), At(time_ms=1_000_500), At(time_ms=5)):
+        for at in (
+            LogPosition(1),
+            LogPosition(5),
+            LogPosition(13),
+            LogPosition(time_ms=1_000_500),
+            LogPosition(time_ms=5),
+        ):
             with pytest.raises(Compacted) as gone:
-                await past.ask(at, "digest")
+                await past.query(at, "digest")
             assert gone.value.lowest_index == lowest
         for index in range(lowest, 41):
-            assert (await past.ask(At(index), "digest")).decode() == digests[index]
+            assert (await past.query(LogPosition(index), "digest")).decode() == digests[index]
         await past.close()
         await replica.close()
 
@@ -121,12 +130,12 @@ def test_a_hole_behind_a_snapshot_is_never_taken_for_silence(run: Run):
         assert 30 in await store.snapshots()
         await store.prune(36)  # as where blocks are still to be fetched
         past, _ = past_of(replica, store)
-        assert (await past.ask(At(30), "digest")).decode() == digests[30]
+        assert (await past.query(LogPosition(30), "digest")).decode() == digests[30]
         for index in (31, 34, 37, 39):
             with pytest.raises(Compacted) as gone:
-                await past.ask(At(index), "digest")
+                await past.query(LogPosition(index), "digest")
             assert gone.value.lowest_index == 40
-        assert (await past.ask(At(41), "digest")).decode() == digests[41]
+        assert (await past.query(LogPosition(41), "digest")).decode() == digests[41]
         await past.close()
         await replica.close()
 
@@ -141,7 +150,7 @@ def test_damage_in_the_store_is_an_error_and_no_state(run: Run):
         store._indices.remove(5)
         past, _ = past_of(replica, store)
         with pytest.raises(DataDirectoryError, match="nothing leads to the block at index 6"):
-            await past.ask(At(8), "digest")
+            await past.query(LogPosition(8), "digest")
         await past.close()
         await replica.close()
 
@@ -154,7 +163,7 @@ def test_a_reader_goes_on_from_where_it_stands(run: Run):
         replica, _ = await replica_after(store, few(30))
         past, spawn = past_of(replica, store)
         for index in (10, 10, 12, 30):
-            await past.ask(At(index), "digest")
+            await past.query(LogPosition(index), "digest")
         asked = ["rewind", "fold", "digest", "digest", *["rewind", "fold", "digest"] * 2]
         assert spawn.frames == asked
         assert len(spawn.children) == 1
@@ -172,18 +181,19 @@ def test_so_many_work_and_so_many_wait_and_no_more(run: Run):
         past, spawn = past_of(replica, store)
         spawn.silent = True
         calls = [
-            asyncio.create_task(past.ask(At(3), "digest")) for _ in range(READERS_MAX + WAITING_MAX)
+            asyncio.create_task(past.query(LogPosition(3), "digest"))
+            for _ in range(WORKERS_MAX + WAITING_MAX)
         ]
         await settle()
         with pytest.raises(Overloaded):
-            await past.ask(At(3), "digest")
-        assert len(spawn.children) == READERS_MAX
+            await past.query(LogPosition(3), "digest")
+        assert len(spawn.children) == WORKERS_MAX
         spawn.silent = False
         for child in spawn.children:
             await child.kill()
         found = await asyncio.gather(*calls, return_exceptions=True)
-        assert [type(each) for each in found[:READERS_MAX]] == [Unavailable] * READERS_MAX
-        assert found[READERS_MAX:] == [digests[3].encode()] * WAITING_MAX
+        assert [type(each) for each in found[:WORKERS_MAX]] == [Unavailable] * WORKERS_MAX
+        assert found[WORKERS_MAX:] == [digests[3].encode()] * WAITING_MAX
         await past.close()
         await replica.close()
 
@@ -196,14 +206,14 @@ def test_what_takes_too_long_is_ended_and_the_next_is_served(run: Run):
         replica, digests = await replica_after(store, few(5))
         past, spawn = past_of(replica, store, seconds_max=5.0)
         spawn.silent = True
-        call = asyncio.create_task(past.ask(At(3), "digest"))
+        call = asyncio.create_task(past.query(LogPosition(3), "digest"))
         await settle()
         await replica.clock.advance(5.1)
         with pytest.raises(Unavailable, match="longer than 5 s"):
             await call
         assert spawn.children[0].is_dead
         spawn.silent = False
-        assert (await past.ask(At(3), "digest")).decode() == digests[3]
+        assert (await past.query(LogPosition(3), "digest")).decode() == digests[3]
         await past.close()
         await replica.close()
 
@@ -215,12 +225,12 @@ def test_a_caller_that_goes_away_leaves_the_work_to_who_comes_next(run: Run):
         store = MemoryStore()
         replica, _ = await replica_after(store, few(5))
         past, spawn = past_of(replica, store)
-        call = asyncio.create_task(past.ask(At(3), "digest"))
+        call = asyncio.create_task(past.query(LogPosition(3), "digest"))
         await asyncio.sleep(0)
         call.cancel()
         await settle()
         assert spawn.frames == ["rewind", "fold", "digest"]
-        await past.ask(At(3), "digest")
+        await past.query(LogPosition(3), "digest")
         assert spawn.frames[3:] == ["digest"]
         await past.close()
         await replica.close()
@@ -233,14 +243,14 @@ def test_a_reader_that_nobody_asks_is_let_go(run: Run):
         store = MemoryStore()
         replica, _ = await replica_after(store, few(5))
         past, spawn = past_of(replica, store, idle_seconds=10.0)
-        await past.ask(At(3), "digest")
+        await past.query(LogPosition(3), "digest")
         await replica.clock.advance(9.0)
-        await past.ask(At(3), "digest")
+        await past.query(LogPosition(3), "digest")
         await replica.clock.advance(9.0)
         assert not spawn.children[0].is_dead
         await replica.clock.advance(2.0)
         assert spawn.children[0].is_dead
-        await past.ask(At(3), "digest")
+        await past.query(LogPosition(3), "digest")
         assert len(spawn.children) == 2
         await past.close()
         await replica.close()
@@ -277,13 +287,13 @@ def test_a_snapshot_with_one_bit_turned_over_is_refused_wherever_it_is(run: Run)
             damaged[at] ^= 1
             store._snapshots[index] = (bytes(damaged), manifest)
             decoded += is_state(bytes(damaged))
-            rewound = Rewound(MemorySnapshots(store))
+            rewound = StateCursor(MemorySnapshots(store))
             with pytest.raises(DataDirectoryError, match=f"the snapshot at index {index} cannot"):
                 rewound.rewind(index)
             assert rewound.state.index == 0, "nothing is built on it"
         assert decoded, "some of them would have passed for a state"
         store._snapshots[index] = (state, manifest)
-        assert Rewound(MemorySnapshots(store)).rewind(index) == index
+        assert StateCursor(MemorySnapshots(store)).rewind(index) == index
         await replica.close()
 
     run(story())

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raftalloc.core import machine
 from raftalloc.core.codec.entries import content_digest, decode_entry
 from raftalloc.core.invariants import check
-from raftalloc.core.model.commands import Asked, Entry, MarkLost, Tick
+from raftalloc.core.model.commands import CommandEnvelope, Entry, MarkLost, Tick
 from raftalloc.core.model.events import Granted
 from raftalloc.core.state.root import State
 from raftalloc.service.reads import whatif
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.core.model.commands import Command
-    from raftalloc.core.model.events import Happened
+    from raftalloc.core.model.events import EventRecord
 
 START_MS = 1_000_000
 
@@ -39,7 +39,7 @@ def state_after(entries: Sequence[bytes]) -> State:
 def started(*commands: Command, at_ms: int = START_MS) -> State:
     """A state after one entry of these."""
     state = State.genesis()
-    asked = tuple(Asked(command) for command in commands)
+    asked = tuple(CommandEnvelope(command) for command in commands)
     machine.apply(state, Entry(at_ms, "r1", asked), 1)
     return state
 
@@ -59,11 +59,11 @@ def test_a_fork_answers_what_happens_when_the_same_is_then_done(seed: int, share
     for data in entries[forked_at:]:
         entry = decode_entry(data)
         fork.now_ms = max(fork.now_ms, entry.at_ms)
-        for asked in entry.asked:
-            tried = fork.ask(asked)
+        for asked in entry.envelopes:
+            tried = fork.submit(asked)
             done = machine.apply(live, Entry(fork.now_ms, PROPOSER, (asked,)), live.index + 1)
             assert tried.outcome == done.outcomes[0]
-            assert tuple(item for _, _, item in tried.happened) == done.happened
+            assert tuple(item for _, _, item in tried.events) == done.events
     assert content_digest(fork.state) == content_digest(live)
     assert check(fork.state) == []
 
@@ -73,9 +73,9 @@ def test_the_state_it_was_taken_from_is_as_it_was(seed: int):
     entries = log(seed)
     state = state_after(entries)
     digest = content_digest(state)
-    for command in decode_entry(entries[-1]).asked:
+    for command in decode_entry(entries[-1]).envelopes:
         fork = Fork(state)
-        fork.ask(command)
+        fork.submit(command)
         fork.advance(3_600_000)
     assert content_digest(state) == digest
 
@@ -83,9 +83,9 @@ def test_the_state_it_was_taken_from_is_as_it_was(seed: int):
 def test_time_that_passes_lets_everything_happen_at_its_own_time():
     state = started(node(cpu=3), ask("a", duration_ms=10_000), ask("b", duration_ms=4_000))
     fork = Fork(state, now_ms=START_MS + 1_000)
-    queued = fork.ask(Asked(ask("c", cpu=3, wait_ms=60_000, duration_ms=1_000)))
+    queued = fork.submit(CommandEnvelope(ask("c", cpu=3, wait_ms=60_000, duration_ms=1_000)))
     taken = fork.advance(20_000)
-    told = [(type(item.event).__name__, at_ms - START_MS) for _, at_ms, item in taken.happened]
+    told = [(type(item.event).__name__, at_ms - START_MS) for _, at_ms, item in taken.events]
     assert queued.outcome is not None
     assert told == [
         ("Ended", 4_000),
@@ -102,13 +102,13 @@ def test_a_leader_that_ticks_comes_to_the_same():
     state = state_after(log(4))
     fork, live = Fork(state), Fork(state).state
     taken = fork.advance(7_200_000)
-    happened: list[Happened] = []
+    happened: list[EventRecord] = []
     while (due := machine.next_due_ms(live)) and due <= fork.now_ms:
         at_ms = max(due, live.now_ms)
         happened += machine.apply(
-            live, Entry(at_ms, "r1", (Asked(Tick()),)), live.index + 1
-        ).happened
-    assert [item for _, _, item in taken.happened] == happened
+            live, Entry(at_ms, "r1", (CommandEnvelope(Tick()),)), live.index + 1
+        ).events
+    assert [item for _, _, item in taken.events] == happened
 
 
 def test_the_clock_of_a_fork_of_now_is_that_of_the_group_and_never_behind_the_state():
@@ -121,9 +121,9 @@ def test_the_clock_of_a_fork_of_now_is_that_of_the_group_and_never_behind_the_st
 def test_a_lost_node_is_one_step():
     state = started(node("n1"), node("n2"))
     fork = Fork(state)
-    fork.ask(Asked(MarkLost("n1")))
-    granted = fork.ask(Asked(ask("a")))
-    events = [item.event for _, _, item in granted.happened]
+    fork.submit(CommandEnvelope(MarkLost("n1")))
+    granted = fork.submit(CommandEnvelope(ask("a")))
+    events = [item.event for _, _, item in granted.events]
     assert [event.node_id for event in events if isinstance(event, Granted)] == ["n2"]
 
 
@@ -137,6 +137,6 @@ def test_so_much_may_happen_and_no_more(monkeypatch: pytest.MonkeyPatch):
         fork.advance(60_000)
     monkeypatch.setattr(whatif, "EVENTS_MAX", 100)
     fork = Fork(started(node(cpu=1000)))
-    fork.ask(Asked(ask("a", count=400)))
+    fork.submit(CommandEnvelope(ask("a", count=400)))
     with pytest.raises(TooMuch):
-        fork.ask(Asked(ask("a")))
+        fork.submit(CommandEnvelope(ask("a")))

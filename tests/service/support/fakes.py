@@ -6,20 +6,20 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.core.codec.entries import encode_entry
-from raftalloc.core.model.commands import Allocate, Asked, Command, Entry, RegisterNode
+from raftalloc.core.model.commands import Allocate, Command, CommandEnvelope, Entry, RegisterNode
 from raftalloc.errors import NoLeader, NotLeader
 from raftalloc.service.fsm.clock import ClusterClock
 from raftalloc.service.fsm.engine import Engine
-from raftalloc.service.leader.proposer import Submitter
-from raftalloc.storage.memory import MemoryStore
+from raftalloc.service.leader.proposer import Proposer
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from raftalloc.ports import EventStore, Seat
-    from raftalloc.service.fsm.engine import Decided
+    from raftalloc.ports import EventStore, RaftMember
+    from raftalloc.service.fsm.engine import AppliedEntry
     from raftalloc.service.fsm.retention import Retention
-    from raftalloc.service.leader.proposer import Answer
+    from raftalloc.service.leader.proposer import ProposalResult
 
 CLUSTER = "tests"
 ME = "r1"
@@ -102,15 +102,15 @@ class FakeConsensus:
         self.gate = asyncio.Event()
         self.gate.set()
         self.fail_with: Exception | None = None
-        self.has_seat = True
+        self.is_member = True
         self.is_removed = False
-        self.strangers: frozenset[str] = frozenset()
+        self.mismatched_members: frozenset[str] = frozenset()
 
     async def start(self) -> None:
         """Nothing to start."""
 
-    async def add_member(self, seat: Seat) -> int:
-        raise AssertionError(f"{seat} in a group of one")
+    async def add_member(self, member: RaftMember) -> int:
+        raise AssertionError(f"{member} in a group of one")
 
     async def remove_member(self, replica_id: str) -> int:
         raise AssertionError(f"{replica_id} in a group of one")
@@ -122,11 +122,11 @@ class FakeConsensus:
         return {}
 
     @property
-    def members(self) -> tuple[Seat, ...]:
-        return (Seat(ME, "", "", "", is_voter=True, incarnation=b""),)
+    def members(self) -> tuple[RaftMember, ...]:
+        return (RaftMember(ME, "", "", "", is_voter=True, incarnation=b""),)
 
     @property
-    def decided_members(self) -> tuple[Seat, ...]:
+    def committed_members(self) -> tuple[RaftMember, ...]:
         return self.members
 
     async def read_index(self) -> int:
@@ -135,7 +135,7 @@ class FakeConsensus:
     async def stop(self) -> None:
         """Nothing to stop."""
 
-    async def transfer(self, to_replica_id: str) -> str:
+    async def transfer_leadership(self, to_replica_id: str) -> str:
         raise AssertionError("not here")
 
     def compact(self, index: int) -> None:
@@ -179,7 +179,7 @@ class Replica:
         self.store = store or MemoryStore()
         self.clock = clock or FakeClock()
         self.fatal: list[BaseException] = []
-        self.decided: list[Decided] = []
+        self.decided: list[AppliedEntry] = []
         self.engine = Engine(
             store=self.store,
             clock=self.clock,
@@ -192,7 +192,7 @@ class Replica:
         self.engine.subscribe(self.decided.append)
         self.cluster_clock = ClusterClock(self.clock)
         self.consensus = FakeConsensus(self.engine.apply)
-        self.submitter = Submitter(
+        self.submitter = Proposer(
             engine=self.engine,
             consensus=self.consensus,
             clock=self.cluster_clock,
@@ -205,8 +205,8 @@ class Replica:
         self.consensus.applied_index = max(2, self.engine.index)
         return self
 
-    async def submit(self, *commands: Command) -> Answer:
-        return await self.submitter.submit([Asked(command) for command in commands])
+    async def submit(self, *commands: Command) -> ProposalResult:
+        return await self.submitter.submit([CommandEnvelope(command) for command in commands])
 
     async def close(self) -> None:
         await self.submitter.close()
@@ -217,18 +217,20 @@ class Replica:
         return [
             one.command.agent_id
             for item in self.decided[first:]
-            for one in item.asked
+            for one in item.commands
             if isinstance(one.command, Allocate)
         ]
 
     @property
     def commands(self) -> list[list[str]]:
         """The names of the commands of every entry that was decided here."""
-        return [[type(one.command).__name__ for one in item.asked] for item in self.decided]
+        return [[type(one.command).__name__ for one in item.commands] for item in self.decided]
 
 
 def entry_of(*commands: Command, at_ms: int = 1_000_000, proposer: str = ME) -> bytes:
-    return encode_entry(Entry(at_ms, proposer, tuple(Asked(command) for command in commands)))
+    return encode_entry(
+        Entry(at_ms, proposer, tuple(CommandEnvelope(command) for command in commands))
+    )
 
 
 def node(node_id: str = "n1", cpu: int = 64, *, static: bool = True) -> RegisterNode:

@@ -10,7 +10,7 @@ import msgpack
 
 from raftalloc.core.codec.entries import encode_entry
 from raftalloc.core.model.commands import BEST_FIT
-from raftalloc.server.worker.main import Reader
+from raftalloc.server.worker.main import QueryWorker
 from raftalloc.service.reads.past_states import PastStates
 from tests.core.support.choices import SeededDice
 from tests.core.support.walk import Walk
@@ -18,8 +18,8 @@ from tests.core.support.walk import Walk
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.storage.memory import MemoryStore
     from tests.service.support.fakes import Replica
+    from tests.storage.memory_store import MemoryStore
 
 
 class MemorySnapshots:
@@ -42,7 +42,7 @@ class FakeChild:
     pid = 1
 
     def __init__(self, store: MemoryStore, spawn: FakeSpawn) -> None:
-        self._reader = Reader(MemorySnapshots(store), default_policy=BEST_FIT)
+        self._reader = QueryWorker(MemorySnapshots(store), default_policy=BEST_FIT)
         self._spawn = spawn
         self._answers: asyncio.Queue[bytes | None] = asyncio.Queue()
         self.is_dead = False
@@ -54,7 +54,7 @@ class FakeChild:
         self._spawn.frames.append(method)
         if self._spawn.silent:
             return
-        answer = await self._reader.answer(method, arguments)
+        answer = await self._reader.handle(method, arguments)
         await self._answers.put(msgpack.packb(answer))
 
     async def receive(self) -> bytes:
@@ -80,7 +80,7 @@ class FakeSpawn:
         self.frames: list[str] = []
         self.silent = False
 
-    async def child(self, module: str, arguments: Sequence[str]) -> FakeChild:
+    async def start_child(self, module: str, arguments: Sequence[str]) -> FakeChild:
         self.children.append(FakeChild(self._store, self))
         return self.children[-1]
 

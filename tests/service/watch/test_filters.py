@@ -11,7 +11,7 @@ import pytest
 from raftalloc.core.model.commands import Release
 from raftalloc.errors import InvalidRequest
 from raftalloc.service.watch import subscriptions
-from raftalloc.service.watch.subscriptions import Change, EventFilter
+from raftalloc.service.watch.subscriptions import EventFilter, FilterChange
 from tests.core.support.choices import SeededDice
 from tests.service.support.fakes import Replica, ask, node, settle
 from tests.service.watch.test_streams import Reader, SlowStore, watches_of
@@ -20,8 +20,8 @@ from tests.waiting import until
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator
 
-    from raftalloc.service.watch.streams import Seens, Watches
-    from raftalloc.service.watch.subscriptions import Seen
+    from raftalloc.service.watch.streams import WatchBatch, WatchHub
+    from raftalloc.service.watch.subscriptions import LoggedEvent
     from tests.conftest import Run
 
 WANTED = [
@@ -39,27 +39,27 @@ WANTED = [
 class Many:
     """Collects a stream of many filters; `events`: by the number of the filter."""
 
-    def __init__(self, watches: Watches, from_index: int, *wanted: EventFilter) -> None:
-        self.got: list[Seens] = []
-        self.events: dict[int, list[Seen]] = {}
-        self._changes: asyncio.Queue[Change] = asyncio.Queue()
-        stream = watches.watch_many(from_index, Change(wanted), self._changed())
+    def __init__(self, watches: WatchHub, from_index: int, *wanted: EventFilter) -> None:
+        self.got: list[WatchBatch] = []
+        self.events: dict[int, list[LoggedEvent]] = {}
+        self._changes: asyncio.Queue[FilterChange] = asyncio.Queue()
+        stream = watches.watch_many(from_index, FilterChange(wanted), self._changed())
         self.task = asyncio.create_task(self._read(stream))
 
     def change(self, *added: EventFilter, dropped: tuple[int, ...] = ()) -> None:
-        self._changes.put_nowait(Change(added, dropped))
+        self._changes.put_nowait(FilterChange(added, dropped))
 
-    async def _changed(self) -> AsyncIterator[Change]:
+    async def _changed(self) -> AsyncIterator[FilterChange]:
         while True:
             yield await self._changes.get()
 
-    async def _read(self, stream: AsyncGenerator[Seens, None]) -> None:
+    async def _read(self, stream: AsyncGenerator[WatchBatch, None]) -> None:
         async with aclosing(stream) as seens:
             async for each in seens:
                 self.got.append(each)
-                places = [(seen.index, seen.sequence) for seen, _ in each.passed()]
+                places = [(seen.index, seen.sequence) for seen, _ in each.events_with_filters()]
                 assert places == sorted(set(places)), "each once, in order"
-                for seen, numbers in each.passed():
+                for seen, numbers in each.events_with_filters():
                     assert numbers
                     for number in numbers:
                         assert number < each.filters
@@ -76,7 +76,7 @@ def test_each_filter_hears_what_a_stream_of_its_own_does(
     run: Run, seed: int, from_index: int, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("raftalloc.service.watch.streams.PAGE_ENTRIES", 3)
-    monkeypatch.setattr("raftalloc.service.watch.streams.CLOSE_INDICES", 5)
+    monkeypatch.setattr("raftalloc.service.watch.streams.SUBSCRIBE_LAG_MAX", 5)
     monkeypatch.setattr("raftalloc.service.watch.subscriptions.EVENTS_MAX", 2)
     dice = SeededDice(seed)
 
@@ -87,24 +87,24 @@ def test_each_filter_hears_what_a_stream_of_its_own_does(
 
         async def happen(count: int) -> None:
             for _ in range(count):
-                flow = dice.pick(["w1", "w2"])
-                asked: list[Any] = [ask(dice.pick(["a0", "a1", "a2", "a3"]), workflow_id=flow)]
-                if dice.pick([True, False]) and held:
+                flow = dice.choice(["w1", "w2"])
+                asked: list[Any] = [ask(dice.choice(["a0", "a1", "a2", "a3"]), workflow_id=flow)]
+                if dice.choice([True, False]) and held:
                     old = held.pop()
                     asked.append(Release(old.allocation_id, old.token, old.agent_id))
                 held.extend((await replica.submit(*asked)).granted[0])
-                await asyncio.sleep(dice.pick([0, 0, 0.002]))
+                await asyncio.sleep(dice.choice([0, 0, 0.002]))
 
         await replica.submit(node())
         await happen(20)
-        first = [dice.pick(WANTED) for _ in range(4)]
+        first = [dice.choice(WANTED) for _ in range(4)]
         many = Many(watches, from_index, *first)
         own = [Reader(watches, from_index, each) for each in first]
         await happen(10)
         await until(lambda: many.got and all(each.got for each in own))
-        await replica.engine.stored(replica.engine.index)
+        await replica.engine.wait_stored(replica.engine.index)
         for _ in range(4):
-            later = dice.pick(WANTED)
+            later = dice.choice(WANTED)
             many.change(later)
             own.append(Reader(watches, 0, later))
             await until(lambda: many.got[-1].filters == len(own) and own[-1].got)
@@ -126,13 +126,13 @@ def test_a_filter_begins_behind_the_index_of_the_first_answer_that_counts_it(run
     async def story() -> None:
         replica = await Replica().open()
         await replica.submit(node())
-        changes: asyncio.Queue[Change] = asyncio.Queue()
+        changes: asyncio.Queue[FilterChange] = asyncio.Queue()
 
-        async def changed() -> AsyncIterator[Change]:
+        async def changed() -> AsyncIterator[FilterChange]:
             while True:
                 yield await changes.get()
 
-        stream = watches_of(replica).watch_many(0, Change([WANTED[3]]), changed())
+        stream = watches_of(replica).watch_many(0, FilterChange([WANTED[3]]), changed())
         async with aclosing(stream) as seens:
             assert (await anext(seens)).filters == 1
             await replica.submit(ask("a0"))
@@ -140,10 +140,10 @@ def test_a_filter_begins_behind_the_index_of_the_first_answer_that_counts_it(run
             await replica.submit(ask("a0"))
             before = replica.engine.index
             await replica.submit(ask("a1"))  # nobody wants it yet
-            changes.put_nowait(Change([WANTED[4]]))
+            changes.put_nowait(FilterChange([WANTED[4]]))
             await settle()
             told = await anext(seens)
-            assert [seen.index for seen, _ in told.passed()] == [before]
+            assert [seen.index for seen, _ in told.events_with_filters()] == [before]
             assert (told.index, told.filters) == (before + 1, 2)
         await replica.close()
 
@@ -154,14 +154,14 @@ def test_who_finds_nothing_far_back_hears_how_far_the_stream_is(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("raftalloc.service.watch.streams.PAGE_ENTRIES", 3)
-    monkeypatch.setattr("raftalloc.service.watch.streams.CLOSE_INDICES", 5)
+    monkeypatch.setattr("raftalloc.service.watch.streams.SUBSCRIBE_LAG_MAX", 5)
 
     async def story() -> None:
         replica = await Replica().open()
         await replica.submit(node())
         for _ in range(12):
             await replica.submit(ask("a0"))
-        await replica.engine.stored(replica.engine.index)
+        await replica.engine.wait_stored(replica.engine.index)
         many = Many(watches_of(replica, life_seconds=0), 1, EventFilter(agent_id="nobody"))
         await until(lambda: many.got and many.got[-1].index == replica.engine.index)
         assert many.got[0].index < replica.engine.index
@@ -192,13 +192,13 @@ def test_what_is_dropped_is_heard_no_more(run: Run):
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (Change(dropped=[1, 1]), r"dropped\[1\]: 1 is the number of no filter"),
-        (Change(dropped=[7]), r"dropped\[0\]: 7 is the number of no filter"),
-        (Change([EventFilter()] * 2), "added: makes more than 3 filters"),
+        (FilterChange(dropped=[1, 1]), r"dropped\[1\]: 1 is the number of no filter"),
+        (FilterChange(dropped=[7]), r"dropped\[0\]: 7 is the number of no filter"),
+        (FilterChange([EventFilter()] * 2), "added: makes more than 3 filters"),
     ],
 )
 def test_a_change_that_cannot_be_made_ends_the_stream(
-    run: Run, change: Change, why: str, monkeypatch: pytest.MonkeyPatch
+    run: Run, change: FilterChange, why: str, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(subscriptions, "FILTERS_MAX", 3)
 

@@ -11,57 +11,55 @@ import pytest
 from raftalloc.core.model.commands import Release
 from raftalloc.core.model.events import Granted
 from raftalloc.errors import Compacted, Overloaded, ReplicaFailed, Unavailable
-from raftalloc.service.watch.streams import Watches
-from raftalloc.service.watch.subscriptions import Change, EventFilter, Listener
-from raftalloc.storage.memory import MemoryStore
+from raftalloc.service.watch.streams import WatchHub
+from raftalloc.service.watch.subscriptions import EventFilter, FilterChange, Subscription
 from raftalloc.system import SystemClock
 from raftalloc.telemetry.observers import ObserverGuard
 from tests.service.support.fakes import Replica, ask, node, settle
+from tests.storage.memory_store import MemoryStore
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.service.watch.streams import Seens
-    from raftalloc.service.watch.subscriptions import Seen
+    from raftalloc.service.watch.streams import WatchBatch
+    from raftalloc.service.watch.subscriptions import LoggedEvent
     from tests.conftest import Run
 
 ANY = EventFilter()
 
 
-def watches_of(replica: Replica, **options: int) -> Watches:
-    return Watches(engine=replica.engine, store=replica.store, clock=replica.clock, **options)
+def watches_of(replica: Replica, **options: int) -> WatchHub:
+    return WatchHub(engine=replica.engine, store=replica.store, clock=replica.clock, **options)
 
 
 def everything(replica: Replica) -> list[tuple[int, int]]:
     return [
-        (item.index, sequence)
-        for item in replica.decided
-        for sequence, _ in enumerate(item.happened)
+        (item.index, sequence) for item in replica.decided for sequence, _ in enumerate(item.events)
     ]
 
 
-def places(events: Sequence[Seen]) -> list[tuple[int, int]]:
+def places(events: Sequence[LoggedEvent]) -> list[tuple[int, int]]:
     return [(seen.index, seen.sequence) for seen in events]
 
 
-def agents(events: Sequence[Seen]) -> list[str]:
+def agents(events: Sequence[LoggedEvent]) -> list[str]:
     return [seen.event.agent_id for seen in events if isinstance(seen.event, Granted)]
 
 
 class Reader:
     """Collects a stream in a task of its own."""
 
-    def __init__(self, watches: Watches, from_index: int, wanted: EventFilter = ANY) -> None:
-        self.got: list[Seens] = []
+    def __init__(self, watches: WatchHub, from_index: int, wanted: EventFilter = ANY) -> None:
+        self.got: list[WatchBatch] = []
         self._task = asyncio.create_task(self._read(watches, from_index, wanted))
 
-    async def _read(self, watches: Watches, from_index: int, wanted: EventFilter) -> None:
+    async def _read(self, watches: WatchHub, from_index: int, wanted: EventFilter) -> None:
         async with aclosing(watches.watch(from_index, wanted)) as stream:
             async for seens in stream:
                 self.got.append(seens)
 
     @property
-    def events(self) -> list[Seen]:
+    def events(self) -> list[LoggedEvent]:
         return [seen for seens in self.got for seen in seens.events]
 
     async def stop(self) -> None:
@@ -92,7 +90,7 @@ def test_a_stream_from_the_beginning_has_neither_a_gap_nor_a_double(
     run: Run, watchers_start_after: int, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr("raftalloc.service.watch.streams.PAGE_ENTRIES", 3)
-    monkeypatch.setattr("raftalloc.service.watch.streams.CLOSE_INDICES", 5)
+    monkeypatch.setattr("raftalloc.service.watch.streams.SUBSCRIBE_LAG_MAX", 5)
 
     async def story() -> None:
         replica = await Replica(SlowStore()).open()
@@ -105,7 +103,7 @@ def test_a_stream_from_the_beginning_has_neither_a_gap_nor_a_double(
             await replica.submit(ask(f"a{number}"))
             if number % 3 == 0:
                 await asyncio.sleep(0.001)
-        await replica.engine.stored(replica.engine.index)
+        await replica.engine.wait_stored(replica.engine.index)
         for _ in range(500):
             if all(
                 reader.events and reader.events[-1].index == replica.engine.index
@@ -275,9 +273,9 @@ def test_a_stream_whose_filter_lets_nothing_through_still_says_how_far_it_is(run
 def test_where_many_watch_each_hears_at_once_and_then_rests(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr("raftalloc.service.watch.streams.FEW", 1)
+    monkeypatch.setattr("raftalloc.service.watch.streams.UNTHROTTLED_WATCHERS", 1)
     monkeypatch.setattr(
-        "raftalloc.service.watch.streams.MESSAGES_MAX", 2
+        "raftalloc.service.watch.streams.MESSAGES_PER_SECOND_MAX", 2
     )  # one more than FEW: 0.5 s
 
     async def story() -> None:
@@ -310,7 +308,7 @@ def test_an_index_that_has_left_the_store_is_compacted_at_once(run: Run):
         await replica.submit(node())
         for number in range(5):
             await replica.submit(ask(f"a{number}"))
-        await replica.engine.stored(replica.engine.index)
+        await replica.engine.wait_stored(replica.engine.index)
         reader = Reader(watches, 1)
         await settle()
         assert len(reader.events) == len(everything(replica)), "nothing has left it yet"
@@ -373,7 +371,7 @@ def test_the_store_of_an_empty_log_reads_as_an_empty_page(run: Run):
     async def story() -> None:
         replica = Replica()
         await replica.open()
-        watches = Watches(engine=replica.engine, store=replica.store, clock=SystemClock())
+        watches = WatchHub(engine=replica.engine, store=replica.store, clock=SystemClock())
         page = await watches.read(0, 10, ANY)
         assert (page.events, page.next_index, page.head_index) == ((), 1, 0)
         await replica.close()
@@ -382,10 +380,10 @@ def test_the_store_of_an_empty_log_reads_as_an_empty_page(run: Run):
 
 
 def test_partly_delivered_entry_is_withheld_and_ends_the_stream(run, monkeypatch):
-    deliver = Listener.hear
+    deliver = Subscription.deliver
 
     def fail_second_filter(listener, index, events):
-        if listener.wanted.agent_id == "b":
+        if listener.event_filter.agent_id == "b":
             raise RuntimeError("injected")
         deliver(listener, index, events)
 
@@ -393,7 +391,7 @@ def test_partly_delivered_entry_is_withheld_and_ends_the_stream(run, monkeypatch
         replica, errors = await Replica().open(), []
         replica.engine.guard = ObserverGuard(escalate=errors.append)
         await replica.submit(node())
-        filters = Change([EventFilter(agent_id="a"), EventFilter(agent_id="b")])
+        filters = FilterChange([EventFilter(agent_id="a"), EventFilter(agent_id="b")])
         async with aclosing(watches_of(replica).watch_many(0, filters, None)) as stream:
             await anext(stream)
             await replica.submit(ask("a"))
@@ -406,5 +404,5 @@ def test_partly_delivered_entry_is_withheld_and_ends_the_stream(run, monkeypatch
         assert len(errors) == 1
         await replica.close()
 
-    monkeypatch.setattr(Listener, "hear", fail_second_filter)
+    monkeypatch.setattr(Subscription, "deliver", fail_second_filter)
     run(scenario())

@@ -10,15 +10,15 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.cli.commands.demo.workload import LEASE_MS, WAIT_MS, Ending, jobs
+from raftalloc.cli.commands.demo.workload import LEASE_MS, WAIT_MS, Ending, generate_jobs
 from raftalloc.errors import OutcomeUnknown, Rejected, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftalloc.cli.commands.demo.board import Board
-    from raftalloc.cli.commands.demo.oracle import Acknowledged
-    from raftalloc.cli.commands.demo.tally import Tally
+    from raftalloc.cli.commands.demo.board import GrantWatcher
+    from raftalloc.cli.commands.demo.oracle import Acknowledgements
+    from raftalloc.cli.commands.demo.tally import AgentStats
     from raftalloc.cli.commands.demo.workload import Job
     from raftalloc.client.client import Client
 
@@ -28,24 +28,28 @@ QUEUE_SECONDS: Final = WAIT_MS / 1000 + CALL_SECONDS
 PROBE_AGENT: Final = "auditor_00"
 
 
-class Crew:
+class AgentPool:
     """All agents of a run. They share one client, like agents on the same machine."""
 
     def __init__(
-        self, client: Client, board: Board, acknowledged: Acknowledged, tally: Tally
+        self,
+        client: Client,
+        watcher: GrantWatcher,
+        acknowledged: Acknowledgements,
+        stats: AgentStats,
     ) -> None:
         self._client = client
-        self._board = board
-        self._told = acknowledged
-        self._tally = tally
+        self._watcher = watcher
+        self._acknowledged = acknowledged
+        self._stats = stats
         self._probes = 0
 
-    async def work(self, agent_id: str, seed: int, ended: asyncio.Event) -> None:
+    async def run_agent(self, agent_id: str, seed: int, stop: asyncio.Event) -> None:
         """Run one agent's jobs until `stop` is set, finishing the current job."""
-        for job in jobs(agent_id, seed):
-            if ended.is_set():
+        for job in generate_jobs(agent_id, seed):
+            if stop.is_set():
                 return
-            await self._do(job)
+            await self._run_job(job)
 
     async def probe(self) -> None:
         """Allocate and release a small request to test whether the cluster accepts writes."""
@@ -56,78 +60,82 @@ class Crew:
             resources={"cpu": 100},
             lease_ttl_ms=LEASE_MS,
         )
-        answer = await self._ask(request)
-        if answer is not None and answer.WhichOneof("outcome") == "granted":
-            await self._release(self._note_granted(request, answer.granted.allocations), request)
+        response = await self._allocate(request)
+        if response is not None and response.WhichOneof("outcome") == "granted":
+            await self._release(
+                self._record_allocations(request, response.granted.allocations), request
+            )
 
-    async def _do(self, job: Job) -> None:
-        answer = await self._ask(job.request)
-        if answer is None:
+    async def _run_job(self, job: Job) -> None:
+        response = await self._allocate(job.request)
+        if response is None:
             return
-        match answer.WhichOneof("outcome"):
+        match response.WhichOneof("outcome"):
             case "rejected":
-                self._tally.rejected[answer.rejected.code] += 1
+                self._stats.rejected[response.rejected.code] += 1
                 return
             case "queued":
-                held = await self._queue(job, answer.queued)
+                held = await self._wait_for_grants(job, response.queued)
             case _:
-                held = self._note_granted(job.request, answer.granted.allocations)
+                held = self._record_allocations(job.request, response.granted.allocations)
         await asyncio.sleep(job.hold_ms / 1000)
-        await self._part(job, held)
-        if answer.granted.HasField("queued"):
-            await self._cancel(job.request, answer.granted.queued)
+        await self._finish_job(job, held)
+        if response.granted.HasField("queued"):
+            await self._cancel(job.request, response.granted.queued)
 
-    async def _ask(
+    async def _allocate(
         self, request: allocator_pb2.AllocateRequest
     ) -> allocator_pb2.AllocateResponse | None:
         """Submit a request. Return None on timeout; lease expiry cleans up any unseen grant."""
         loop = asyncio.get_running_loop()
-        self._told.asked[request.workflow_id] = request.count or 1
-        asked = loop.time()
+        self._acknowledged.asked[request.workflow_id] = request.count or 1
+        sent_at = loop.time()
         try:
-            answer = await self._client.allocator.allocate(request, timeout=CALL_SECONDS)
+            response = await self._client.allocator.allocate(request, timeout=CALL_SECONDS)
         except (Unavailable, OutcomeUnknown):
-            self._tally.unanswered += 1
+            self._stats.unanswered += 1
             return None
-        self._tally.calls.append((asked, loop.time()))
-        self._tally.by_kind[request.agent_id.rpartition("_")[0]] += 1
-        return answer
+        self._stats.calls.append((sent_at, loop.time()))
+        self._stats.by_agent_type[request.agent_id.rpartition("_")[0]] += 1
+        return response
 
-    def _note_granted(
+    def _record_allocations(
         self,
         request: allocator_pb2.AllocateRequest,
         allocations: Iterable[types_pb2.Allocation],
     ) -> list[tuple[int, int]]:
         held = [(allocation.id, allocation.fencing_token) for allocation in allocations]
-        self._note(request, held)
+        self._record_grants(request, held)
         return held
 
-    def _note(
+    def _record_grants(
         self, request: allocator_pb2.AllocateRequest, held: Iterable[tuple[int, int]]
     ) -> None:
         for allocation_id, token in held:
-            self._told.grants[allocation_id] = (token, request.workflow_id)
-            self._tally.granted += 1
+            self._acknowledged.grants[allocation_id] = (token, request.workflow_id)
+            self._stats.granted += 1
 
-    async def _queue(self, job: Job, queued: allocator_pb2.Queued) -> list[tuple[int, int]]:
+    async def _wait_for_grants(
+        self, job: Job, queued: allocator_pb2.Queued
+    ) -> list[tuple[int, int]]:
         """Wait until a queued request is granted or withdrawn."""
-        self._told.queued[queued.request_id] = job.workflow_id
-        self._tally.queued += 1
-        held = await self._board.granted(
+        self._acknowledged.queued[queued.request_id] = job.workflow_id
+        self._stats.queued += 1
+        held = await self._watcher.wait_for_grants(
             queued.request_id, job.count, queued.waiting_count, QUEUE_SECONDS
         )
-        self._note(job.request, held)
+        self._record_grants(job.request, held)
         if not held:
-            self._tally.withdrawn += 1
+            self._stats.withdrawn += 1
         return held
 
-    async def _part(self, job: Job, held: list[tuple[int, int]]) -> None:
+    async def _finish_job(self, job: Job, held: list[tuple[int, int]]) -> None:
         """Renew, release or abandon the allocations as the job specifies."""
         match job.ending:
             case Ending.ABANDON:
-                self._tally.abandoned += len(held)
+                self._stats.abandoned += len(held)
             case Ending.RUN_OUT:
-                self._tally.ran_out += len(held)
+                self._stats.ran_out += len(held)
             case Ending.RENEW:
                 await self._renew(held, job.request)
                 await self._release(held, job.request)
@@ -143,13 +151,13 @@ class Crew:
             )
             try:
                 await self._client.allocator.renew(renewal, timeout=CALL_SECONDS)
-                self._tally.renewed += 1
+                self._stats.renewed += 1
             except Rejected:
-                self._tally.late += 1
+                self._stats.late += 1
             except (Unavailable, OutcomeUnknown):
-                self._tally.unanswered += 1
+                self._stats.unanswered += 1
 
-        await asyncio.gather(*(one(*each) for each in held))
+        await asyncio.gather(*(one(*grant) for grant in held))
 
     async def _release(
         self, held: list[tuple[int, int]], request: allocator_pb2.AllocateRequest
@@ -160,14 +168,14 @@ class Crew:
             )
             try:
                 await self._client.allocator.release(release, timeout=CALL_SECONDS)
-                self._told.released.add(allocation_id)
-                self._tally.released += 1
+                self._acknowledged.released.add(allocation_id)
+                self._stats.released += 1
             except Rejected:
-                self._tally.late += 1
+                self._stats.late += 1
             except (Unavailable, OutcomeUnknown):
-                self._tally.unanswered += 1
+                self._stats.unanswered += 1
 
-        await asyncio.gather(*(one(*each) for each in held))
+        await asyncio.gather(*(one(*grant) for grant in held))
 
     async def _cancel(
         self, request: allocator_pb2.AllocateRequest, queued: allocator_pb2.Queued
@@ -177,9 +185,9 @@ class Crew:
             request_id=queued.request_id, agent_id=request.agent_id
         )
         try:
-            answer = await self._client.allocator.cancel(cancel, timeout=CALL_SECONDS)
-            self._tally.cancelled += answer.cancelled_count
+            response = await self._client.allocator.cancel(cancel, timeout=CALL_SECONDS)
+            self._stats.cancelled += response.cancelled_count
         except Rejected:
-            self._tally.late += 1
+            self._stats.late += 1
         except (Unavailable, OutcomeUnknown):
-            self._tally.unanswered += 1
+            self._stats.unanswered += 1

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftalloc.client.client import Client
 
 
-class Board:
+class GrantWatcher:
     """Tracks grants and withdrawn requests from the event log."""
 
     def __init__(self) -> None:
@@ -27,10 +27,10 @@ class Board:
         self._changed = asyncio.Condition()
 
     @contextlib.asynccontextmanager
-    async def following(self, client: Client) -> AsyncIterator[None]:
+    async def watch(self, client: Client) -> AsyncIterator[None]:
         """Watch new events for the duration of the context. Watch failures are raised on exit."""
         status = await client.admin.status()
-        task = asyncio.create_task(self._follow(client, status.applied_index + 1))
+        task = asyncio.create_task(self._consume_events(client, status.applied_index + 1))
         try:
             yield
         finally:
@@ -40,7 +40,7 @@ class Board:
                 await task
             assert not broken, "the watch ended unexpectedly"
 
-    async def granted(
+    async def wait_for_grants(
         self, request_id: int, count: int, waiting: int, seconds: float
     ) -> list[tuple[int, int]]:
         """Wait for `waiting` of a request's `count` members and return (id, fencing token) pairs.
@@ -50,7 +50,7 @@ class Board:
         members = range(request_id, request_id + count)
 
         def settled() -> bool:
-            return request_id in self._withdrawn or self._started(members) >= waiting
+            return request_id in self._withdrawn or self._count_granted(members) >= waiting
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds), self._changed:
@@ -61,12 +61,12 @@ class Board:
             if member in self._granted
         ]
 
-    def _started(self, members: range) -> int:
+    def _count_granted(self, members: range) -> int:
         return sum(member in self._granted for member in members)
 
-    async def _follow(self, client: Client, from_index: int) -> None:
-        wanted = events_pb2.EventFilter(types=["Granted", "Withdrawn"])
-        request = events_pb2.WatchRequest(from_index=from_index, filter=wanted)
+    async def _consume_events(self, client: Client, from_index: int) -> None:
+        event_filter = events_pb2.EventFilter(types=["Granted", "Withdrawn"])
+        request = events_pb2.WatchRequest(from_index=from_index, filter=event_filter)
         async with contextlib.aclosing(client.events.watch(request)) as responses:
             async for response in responses:
                 for event in response.events:

@@ -7,16 +7,16 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import admin_pb2, events_pb2, usage_pb2
-from raftalloc.cli.commands.demo.log import Log, Seen, seen
+from raftalloc.cli.commands.demo.log import Log, ParsedEvent, parse_event
 from raftalloc.errors import RaftallocError, Unavailable
 
 if TYPE_CHECKING:
-    from raftalloc.cli.local_cluster import LocalGroup
+    from raftalloc.cli.local_cluster import LocalCluster
 
 READ_THIS_REPLICA: Final = (("raftalloc-read", "any"),)
 PAGE_ENTRIES: Final = 250
 CALL_SECONDS: Final = 30.0
-STILL_SECONDS: Final = 45.0
+CONVERGE_SECONDS: Final = 45.0
 IDLE_SECONDS: Final = 20.0
 _PAUSE_SECONDS: Final = 0.2
 _READ: Final = "/raftalloc.api.v1.Events/Read"
@@ -24,7 +24,7 @@ _UTILIZATION: Final = "/raftalloc.api.v1.Usage/Utilization"
 
 
 @dataclass(frozen=True, slots=True)
-class Digests:
+class ReplicaDigests:
     """Each replica's digests and invariant check result at one index."""
 
     index: int
@@ -37,102 +37,115 @@ class Digests:
         return len(set(self.by_replica.values())) == 1
 
     @property
-    def sound(self) -> str:
+    def invariant_status(self) -> str:
         """The first invariant violation reported by a replica, or `ok`."""
-        complaints = [each for each in self.invariants.values() if each != "ok"]
-        return complaints[0] if complaints else "ok"
+        violations = [status for status in self.invariants.values() if status != "ok"]
+        return violations[0] if violations else "ok"
 
 
-async def wait_idle(group: LocalGroup, leader: str) -> int:
+async def wait_idle(cluster: LocalCluster, leader: str) -> int:
     """Wait up to `IDLE_SECONDS` for allocations and requests to expire; return the number left."""
     loop = asyncio.get_running_loop()
-    give_up = loop.time() + IDLE_SECONDS
+    deadline = loop.time() + IDLE_SECONDS
     while True:
         request = usage_pb2.UtilizationRequest()
-        usage, _ = await group.transport(leader).unary(
+        usage, _ = await cluster.transport(leader).unary(
             _UTILIZATION, request, usage_pb2.UtilizationResponse, timeout=CALL_SECONDS
         )
-        left = usage.active_allocations + usage.waiting_requests
-        if not left or loop.time() > give_up:
-            return left
+        remaining = usage.active_allocations + usage.waiting_requests
+        if not remaining or loop.time() > deadline:
+            return remaining
         await asyncio.sleep(_PAUSE_SECONDS)
 
 
-async def digests(group: LocalGroup) -> Digests:
+async def fetch_digests(cluster: LocalCluster) -> ReplicaDigests:
     """Fetch all replicas' digests at one index. Raises `Unavailable` if they do not converge."""
     loop = asyncio.get_running_loop()
-    give_up = loop.time() + STILL_SECONDS
+    deadline = loop.time() + CONVERGE_SECONDS
     last = "no response"
-    while loop.time() < give_up:
-        statuses = await group.statuses(with_digest=True, seconds=CALL_SECONDS)
-        answers = _all_answered(statuses)
-        if answers and len({each.digest_index for each in answers.values()}) == 1:
-            index = next(iter(answers.values())).digest_index
-            return Digests(
+    while loop.time() < deadline:
+        statuses = await cluster.statuses(with_digest=True, seconds=CALL_SECONDS)
+        responses = _responses_if_complete(statuses)
+        if responses and len({status.digest_index for status in responses.values()}) == 1:
+            index = next(iter(responses.values())).digest_index
+            return ReplicaDigests(
                 index,
-                {name: (each.chain_digest, each.content_digest) for name, each in answers.items()},
-                {name: each.invariants for name, each in answers.items()},
+                {
+                    name: (status.chain_digest, status.content_digest)
+                    for name, status in responses.items()
+                },
+                {name: status.invariants for name, status in responses.items()},
             )
         last = ", ".join(
-            f"{name}: {answer}"
-            if isinstance(answer, RaftallocError)
-            else f"{name} at {answer.digest_index}"
-            for name, answer in statuses.items()
+            f"{name}: {response}"
+            if isinstance(response, RaftallocError)
+            else f"{name} at {response.digest_index}"
+            for name, response in statuses.items()
         )
         await asyncio.sleep(_PAUSE_SECONDS)
     raise Unavailable(
-        f"the replicas did not reach the same index within {STILL_SECONDS:g} s: {last}"
+        f"the replicas did not reach the same index within {CONVERGE_SECONDS:g} s: {last}"
     )
 
 
-def _all_answered(
+def _responses_if_complete(
     statuses: dict[str, admin_pb2.StatusResponse | RaftallocError],
 ) -> dict[str, admin_pb2.StatusResponse]:
-    answers = {
-        name: answer for name, answer in statuses.items() if not isinstance(answer, RaftallocError)
+    responses = {
+        name: response
+        for name, response in statuses.items()
+        if not isinstance(response, RaftallocError)
     }
-    return answers if len(answers) == len(statuses) else {}
+    return responses if len(responses) == len(statuses) else {}
 
 
-async def logs(group: LocalGroup, through_index: int, *replica_ids: str) -> dict[str, Log]:
+async def fetch_logs(
+    cluster: LocalCluster, through_index: int, *replica_ids: str
+) -> dict[str, Log]:
     """Read events through an index directly from the given replicas (default: all)."""
-    shared: dict[tuple[int, int], tuple[str, Seen]] = {}
+    shared: dict[tuple[int, int], tuple[str, ParsedEvent]] = {}
     return {
-        name: await _log(group, name, through_index, shared)
-        for name in replica_ids or group.replica_ids
+        name: await _fetch_log(cluster, name, through_index, shared)
+        for name in replica_ids or cluster.replica_ids
     }
 
 
-async def _log(
-    group: LocalGroup,
+async def _fetch_log(
+    cluster: LocalCluster,
     replica_id: str,
     through_index: int,
-    shared: dict[tuple[int, int], tuple[str, Seen]],
+    shared: dict[tuple[int, int], tuple[str, ParsedEvent]],
 ) -> Log:
     """Read one replica's log, sharing events identical to another replica's to save memory."""
-    found: list[Seen] = []
+    events: list[ParsedEvent] = []
     index = 1
     while index <= through_index:
         request = events_pb2.ReadRequest(from_index=index, page_size=PAGE_ENTRIES)
-        answer, _ = await group.transport(replica_id).unary(
+        response, _ = await cluster.transport(replica_id).unary(
             _READ,
             request,
             events_pb2.ReadResponse,
             timeout=CALL_SECONDS,
             metadata=READ_THIS_REPLICA,
         )
-        found += [_once(event, shared) for event in answer.events if event.index <= through_index]
-        if answer.next_index <= index:
+        events += [
+            _intern_event(event, shared)
+            for event in response.events
+            if event.index <= through_index
+        ]
+        if response.next_index <= index:
             break
-        index = answer.next_index
-    return tuple(found)
+        index = response.next_index
+    return tuple(events)
 
 
-def _once(event: events_pb2.Event, shared: dict[tuple[int, int], tuple[str, Seen]]) -> Seen:
-    place = (event.index, event.sequence)
+def _intern_event(
+    event: events_pb2.Event, shared: dict[tuple[int, int], tuple[str, ParsedEvent]]
+) -> ParsedEvent:
+    position = (event.index, event.sequence)
     raw = f"{event.type} {event.detail_json}"
-    kept = shared.get(place)
-    if kept is None or kept[0] != raw:
-        kept = (raw, seen(event))
-        shared.setdefault(place, kept)
-    return kept[1]
+    cached = shared.get(position)
+    if cached is None or cached[0] != raw:
+        cached = (raw, parse_event(event))
+        shared.setdefault(position, cached)
+    return cached[1]

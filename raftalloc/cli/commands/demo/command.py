@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftalloc.cli import output
-from raftalloc.cli.commands.demo.show import Show, draw_report
-from raftalloc.cli.commands.demo.stage import Plan, Scene, run
-from raftalloc.cli.connection import answering, guarded
-from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalGroup
+from raftalloc.cli.commands.demo.show import ProgressDisplay, draw_report
+from raftalloc.cli.commands.demo.stage import Plan, RunState, run
+from raftalloc.cli.connection import exit_on_error, local_command
+from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalCluster
 from raftalloc.cli.output import Exit
-from raftalloc.cli.signals import until_ended
+from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ Parent = Annotated[
 ]
 
 
-@guarded
+@local_command
 def demo(
     as_json: bool,
     quick: Quick = False,
@@ -69,8 +69,8 @@ def demo(
     Exits with 0 only if no grant was lost, duplicated or over capacity and all replicas agree. The
     data of a failed run is kept.
     """
-    plan = _plan(quick, nodes, agents, seconds, seed)
-    perform(plan, directory, report_to=STDOUT if as_json else "", keep=keep)
+    plan = _build_plan(quick, nodes, agents, seconds, seed)
+    run_demo(plan, directory, report_to=STDOUT if as_json else "", keep=keep)
 
 
 def script(
@@ -87,9 +87,9 @@ def script(
     directory: Parent = Path(DEFAULT_DIRECTORY),
 ) -> None:
     """Run a workload on three replicas, kill the leader, and verify every grant."""
-    with answering(as_json=json_file == STDOUT):
-        plan = _plan(quick, nodes, agents, seconds, seed)
-        perform(plan, directory, report_to=json_file, keep=keep)
+    with exit_on_error(as_json=json_file == STDOUT):
+        plan = _build_plan(quick, nodes, agents, seconds, seed)
+        run_demo(plan, directory, report_to=json_file, keep=keep)
 
 
 def main() -> None:
@@ -99,7 +99,7 @@ def main() -> None:
     app(prog_name="scripts/demo")
 
 
-def perform(plan: Plan, parent: Path, *, report_to: str, keep: bool) -> None:
+def run_demo(plan: Plan, parent: Path, *, report_to: str, keep: bool) -> None:
     """Run the demo and print its report, exiting with a nonzero code on failure."""
     if report_to not in ("", STDOUT) and not Path(report_to).resolve().parent.is_dir():
         raise InvalidRequest(
@@ -109,7 +109,7 @@ def perform(plan: Plan, parent: Path, *, report_to: str, keep: bool) -> None:
     directory = Path(tempfile.mkdtemp(prefix="demo-", dir=parent))
     console = output.console(error=report_to == STDOUT)
     try:
-        report = asyncio.run(_played(plan, directory, console))
+        report = asyncio.run(_run_on_cluster(plan, directory, console))
     except BaseException:
         console.print(f"the demo did not finish; its data and replica logs are kept in {directory}")
         raise
@@ -119,17 +119,19 @@ def perform(plan: Plan, parent: Path, *, report_to: str, keep: bool) -> None:
         raise typer.Exit(int(Exit.INTERRUPTED))
     kept = keep or not report.passed
     if report_to:
-        _write(_text(report, directory if kept else None), report_to)
+        _write(_format_json(report, directory if kept else None), report_to)
     draw_report(report, console)
     if kept:
         console.print(f"the data of this run is kept in {directory}")
     else:
         shutil.rmtree(directory)
     if not report.passed:
-        raise typer.Exit(int(Exit.NO))
+        raise typer.Exit(int(Exit.FAILURE))
 
 
-def _plan(quick: bool, nodes: int, agents: int | None, seconds: float | None, seed: int) -> Plan:
+def _build_plan(
+    quick: bool, nodes: int, agents: int | None, seconds: float | None, seed: int
+) -> Plan:
     return Plan(
         nodes=nodes,
         agents=agents or (QUICK_AGENTS if quick else FULL_AGENTS),
@@ -138,34 +140,34 @@ def _plan(quick: bool, nodes: int, agents: int | None, seconds: float | None, se
     )
 
 
-async def _played(plan: Plan, directory: Path, console: Console) -> Report | None:
+async def _run_on_cluster(plan: Plan, directory: Path, console: Console) -> Report | None:
     """Run on a new local cluster, always stopping it afterwards. Return None on Ctrl-C."""
-    group = LocalGroup.create(directory, cluster_id="demo", any_ports=True)
-    scene = Scene(plan, group)
-    show = Show(scene, console)
-    async with group, show.running():
-        report = await until_ended(run(scene, show.say))
+    cluster = LocalCluster.create(directory, cluster_id="demo", any_ports=True)
+    state = RunState(plan, cluster)
+    display = ProgressDisplay(state, console)
+    async with cluster, display.running():
+        report = await run_until_signal(run(state, display.log_step))
     if report is not None and not report.passed:
-        _keep(report, scene, directory)
+        _save_diagnostics(report, state, directory)
     return report
 
 
-def _keep(report: Report, scene: Scene, directory: Path) -> None:
+def _save_diagnostics(report: Report, state: RunState, directory: Path) -> None:
     """Save a failed run's report and client acknowledgements with its data."""
-    (directory / "report.json").write_text(_text(report, directory), encoding="utf-8")
-    told = asdict(scene.told)
-    told["released"] = sorted(scene.told.released)
-    (directory / "told.json").write_text(json.dumps(told) + "\n", encoding="utf-8")
+    (directory / "report.json").write_text(_format_json(report, directory), encoding="utf-8")
+    acknowledged = asdict(state.acknowledged)
+    acknowledged["released"] = sorted(state.acknowledged.released)
+    (directory / "told.json").write_text(json.dumps(acknowledged) + "\n", encoding="utf-8")
 
 
-def _write(text: str, to: str) -> None:
-    if to == STDOUT:
+def _write(text: str, destination: str) -> None:
+    if destination == STDOUT:
         sys.stdout.write(text)
     else:
-        Path(to).write_text(text, encoding="utf-8")
+        Path(destination).write_text(text, encoding="utf-8")
 
 
-def _text(report: Report, kept: Path | None) -> str:
+def _format_json(report: Report, kept: Path | None) -> str:
     """Format the report as JSON. `kept` is the data directory, if it is retained."""
-    record = {**report.plain(), "kept_in": str(kept) if kept else ""}
+    record = {**report.to_dict(), "kept_in": str(kept) if kept else ""}
     return json.dumps(record, indent=2) + "\n"

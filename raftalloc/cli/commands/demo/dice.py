@@ -13,13 +13,13 @@ _MASK: Final = (1 << 64) - 1
 _GOLDEN: Final = 0x9E3779B97F4A7C15
 
 
-class Dice:
+class SplitMix64:
     """The SplitMix64 generator (Steele, Lea, Flood, OOPSLA 2014)."""
 
     def __init__(self, seed: int) -> None:
         self._state = seed & _MASK
 
-    def roll(self) -> int:
+    def next_uint64(self) -> int:
         """Return an integer in [0, 2**64)."""
         self._state = (self._state + _GOLDEN) & _MASK
         mixed = self._state
@@ -27,14 +27,14 @@ class Dice:
         mixed = ((mixed ^ (mixed >> 27)) * 0x94D049BB133111EB) & _MASK
         return mixed ^ (mixed >> 31)
 
-    def between(self, low: int, high: int) -> int:
+    def randint(self, low: int, high: int) -> int:
         """Return an integer in [low, high]."""
-        return low + self.roll() % (high - low + 1)
+        return low + self.next_uint64() % (high - low + 1)
 
-    def pick(self, items: Sequence[Item]) -> Item:
+    def choice(self, items: Sequence[Item]) -> Item:
         """Return a random item."""
-        return items[self.roll() % len(items)]
+        return items[self.next_uint64() % len(items)]
 
     def percent(self, chance: int) -> bool:
         """Return True with a probability of `chance` percent."""
-        return self.roll() % 100 < chance
+        return self.next_uint64() % 100 < chance

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class ParsedEvent:
     """An API event, with `detail_json` parsed into `detail`."""
 
     index: int
@@ -21,37 +21,37 @@ class Seen:
     type: str
     detail: Mapping[str, object]
 
-    def text(self, name: str) -> str:
+    def get_str(self, name: str) -> str:
         """Return a string field."""
         value = self.detail[name]
         assert isinstance(value, str), f"{self.type}.{name} is {value!r}"
         return value
 
-    def number(self, name: str) -> int:
+    def get_int(self, name: str) -> int:
         """Return an integer field."""
         value = self.detail[name]
         assert isinstance(value, int), f"{self.type}.{name} is {value!r}"
         return value
 
-    def amounts(self, name: str) -> dict[str, int]:
+    def get_amounts(self, name: str) -> dict[str, int]:
         """Return a field of amounts by resource kind or device number, sorted by key."""
         value = self.detail[name]
         assert isinstance(value, dict), f"{self.type}.{name} is {value!r}"
         return {str(key): int(value[key]) for key in sorted(value)}
 
-    def names(self, name: str) -> list[str]:
+    def get_strings(self, name: str) -> list[str]:
         """Return a string list field."""
         value = self.detail[name]
         assert isinstance(value, list), f"{self.type}.{name} is {value!r}"
         return [str(item) for item in value]
 
 
-Log = tuple[Seen, ...]
+Log = tuple[ParsedEvent, ...]
 """All events of one replica, in the order received."""
 
 
 @dataclass(frozen=True, slots=True)
-class Fault:
+class Violation:
     """A failed check. `index` is the log entry involved, or 0 if there is none."""
 
     check: str
@@ -60,6 +60,6 @@ class Fault:
     message: str
 
 
-def seen(event: Event) -> Seen:
+def parse_event(event: Event) -> ParsedEvent:
     """Parse an API event's details."""
-    return Seen(event.index, event.sequence, event.type, json.loads(event.detail_json))
+    return ParsedEvent(event.index, event.sequence, event.type, json.loads(event.detail_json))

@@ -16,19 +16,19 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.commands.demo.ledger import Ledger
-from raftalloc.cli.commands.demo.log import Fault, Log
+from raftalloc.cli.commands.demo.log import Log, Violation
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from raftalloc.cli.commands.demo.log import Seen
+    from raftalloc.cli.commands.demo.log import ParsedEvent
 
 DISAGREEMENTS_MAX: Final = 10
 """Maximum number of differences reported per pair of logs."""
 
 
 @dataclass(slots=True)
-class Acknowledged:
+class Acknowledgements:
     """The requests that clients sent and the acknowledgements they received.
 
     Each job has its own workflow, so duplicate grants are detected independently of idempotency
@@ -51,81 +51,89 @@ class Acknowledged:
         return len(self.grants)
 
 
-def lost(acknowledged: Acknowledged, logs: Mapping[str, Log]) -> list[Fault]:
+def find_lost(acknowledged: Acknowledgements, logs: Mapping[str, Log]) -> list[Violation]:
     """Find acknowledged operations that are missing from any replica's log."""
     return [
-        fault for replica, log in logs.items() for fault in _lost_in(acknowledged, replica, log)
+        violation
+        for replica, log in logs.items()
+        for violation in _find_lost_in_log(acknowledged, replica, log)
     ]
 
 
-def _lost_in(acknowledged: Acknowledged, replica: str, log: Log) -> Iterable[Fault]:
-    tokens = {e.number("allocation_id"): e.number("token") for e in log if e.type == "Granted"}
-    waits = {e.number("request_id") for e in log if e.type == "Queued"}
-    ends = {
-        e.number("allocation_id")
+def _find_lost_in_log(
+    acknowledged: Acknowledgements, replica: str, log: Log
+) -> Iterable[Violation]:
+    tokens = {e.get_int("allocation_id"): e.get_int("token") for e in log if e.type == "Granted"}
+    queued_ids = {e.get_int("request_id") for e in log if e.type == "Queued"}
+    released_ids = {
+        e.get_int("allocation_id")
         for e in log
-        if e.type == "Ended" and e.text("reason") == "RELEASED"
+        if e.type == "Ended" and e.get_str("reason") == "RELEASED"
     }
     for allocation_id, (token, workflow) in acknowledged.grants.items():
         # A retry that arrives after the allocation has ended returns no token.
         if allocation_id not in tokens or token not in (0, tokens[allocation_id]):
-            yield Fault(
+            yield Violation(
                 "lost", replica, 0, f"grant {allocation_id} with token {token} ({workflow})"
             )
     for request_id, workflow in acknowledged.queued.items():
-        if request_id not in waits:
-            yield Fault("lost", replica, 0, f"queued request {request_id} ({workflow})")
+        if request_id not in queued_ids:
+            yield Violation("lost", replica, 0, f"queued request {request_id} ({workflow})")
     for allocation_id in acknowledged.released:
-        if allocation_id not in ends:
-            yield Fault("lost", replica, 0, f"release of {allocation_id}")
+        if allocation_id not in released_ids:
+            yield Violation("lost", replica, 0, f"release of {allocation_id}")
 
 
-def duplicated(acknowledged: Acknowledged, logs: Mapping[str, Log]) -> list[Fault]:
+def find_duplicates(acknowledged: Acknowledgements, logs: Mapping[str, Log]) -> list[Violation]:
     """Find duplicate grants, ids, fencing tokens and command executions."""
     return [
-        fault
+        violation
         for replica, log in logs.items()
-        for fault in _duplicated_in(acknowledged.asked, replica, log)
+        for violation in _find_duplicates_in_log(acknowledged.asked, replica, log)
     ]
 
 
-def _duplicated_in(asked: Mapping[str, int], replica: str, log: Log) -> Iterable[Fault]:
+def _find_duplicates_in_log(
+    requested: Mapping[str, int], replica: str, log: Log
+) -> Iterable[Violation]:
     grants = [event for event in log if event.type == "Granted"]
     workflows: Counter[str] = Counter()
     ids: Counter[int] = Counter()
-    token_before = 0
+    previous_token = 0
     for event in grants:
         workflow, allocation_id, token = (
-            event.text("workflow_id"),
-            event.number("allocation_id"),
-            event.number("token"),
+            event.get_str("workflow_id"),
+            event.get_int("allocation_id"),
+            event.get_int("token"),
         )
         workflows[workflow] += 1
         ids[allocation_id] += 1
-        if workflow in asked and workflows[workflow] == asked[workflow] + 1:
-            message = f"job {workflow} requested {asked[workflow]} allocations but was granted more"
-            yield Fault("duplicated", replica, event.index, message)
+        if workflow in requested and workflows[workflow] == requested[workflow] + 1:
+            message = (
+                f"job {workflow} requested {requested[workflow]} allocations but was granted more"
+            )
+            yield Violation("duplicated", replica, event.index, message)
         if ids[allocation_id] == 2:
-            yield Fault(
+            yield Violation(
                 "duplicated", replica, event.index, f"allocation id {allocation_id} issued twice"
             )
-        if token <= token_before:
-            message = f"fencing token {token} after {token_before}: tokens must strictly increase"
-            yield Fault("duplicated", replica, event.index, message)
-        token_before = max(token, token_before)
-    yield from _answered_twice(replica, log)
+        if token <= previous_token:
+            message = f"fencing token {token} after {previous_token}: tokens must strictly increase"
+            yield Violation("duplicated", replica, event.index, message)
+        previous_token = max(token, previous_token)
+    yield from _find_repeated_commands(replica, log)
 
 
-def _answered_twice(replica: str, log: Log) -> Iterable[Fault]:
+def _find_repeated_commands(replica: str, log: Log) -> Iterable[Violation]:
     attempts: Counter[tuple[int, int, str]] = Counter()
     for event in log:
         if event.type != "Answered":
             continue
-        attempt = (event.number("session"), event.number("sequence"), event.text("key"))
+        attempt = (event.get_int("session"), event.get_int("sequence"), event.get_str("key"))
         attempts[attempt] += 1
         # A free-form key may be reused a day after it expires; a session sequence number never is.
         if attempts[attempt] == 2:
-            yield Fault(
+            yield Violation(
                 "duplicated",
                 replica,
                 event.index,
@@ -133,44 +141,48 @@ def _answered_twice(replica: str, log: Log) -> Iterable[Fault]:
             )
 
 
-def over_capacity(logs: Mapping[str, Log]) -> list[Fault]:
+def find_over_capacity(logs: Mapping[str, Log]) -> list[Violation]:
     """Find grants that exceeded capacity at any point in a log."""
-    faults = []
+    violations = []
     for replica, log in logs.items():
         ledger = Ledger(replica)
         for event in log:
-            ledger.take(event)
-        faults += ledger.faults
-    return faults
+            ledger.apply(event)
+        violations += ledger.violations
+    return violations
 
 
-def disagreements(logs: Mapping[str, Log]) -> list[Fault]:
+def find_disagreements(logs: Mapping[str, Log]) -> list[Violation]:
     """Find differences between the logs, and gaps or misordered events within each."""
-    faults = [fault for replica, log in logs.items() for fault in _out_of_order(replica, log)]
+    violations = [
+        violation for replica, log in logs.items() for violation in _find_out_of_order(replica, log)
+    ]
     replicas = list(logs)
     for replica in replicas[1:]:
-        faults += _differences(replicas[0], logs[replicas[0]], replica, logs[replica])
-    return faults
+        violations += _compare_logs(replicas[0], logs[replicas[0]], replica, logs[replica])
+    return violations
 
 
-def _out_of_order(replica: str, log: Sequence[Seen]) -> Iterable[Fault]:
-    before = (0, -1)
+def _find_out_of_order(replica: str, log: Sequence[ParsedEvent]) -> Iterable[Violation]:
+    previous = (0, -1)
     for event in log:
-        at = (event.index, event.sequence)
-        follows = at == (before[0], before[1] + 1) or (at[0] > before[0] and at[1] == 0)
+        position = (event.index, event.sequence)
+        follows = position == (previous[0], previous[1] + 1) or (
+            position[0] > previous[0] and position[1] == 0
+        )
         if not follows:
-            yield Fault(
+            yield Violation(
                 "disagreement",
                 replica,
                 event.index,
-                f"event {at} is out of sequence after {before}",
+                f"event {position} is out of sequence after {previous}",
             )
-        before = at
+        previous = position
 
 
-def _differences(first: str, ours: Log, replica: str, theirs: Log) -> list[Fault]:
-    faults = [
-        Fault(
+def _compare_logs(first: str, ours: Log, replica: str, theirs: Log) -> list[Violation]:
+    violations = [
+        Violation(
             "disagreement",
             replica,
             a.index,
@@ -181,5 +193,5 @@ def _differences(first: str, ours: Log, replica: str, theirs: Log) -> list[Fault
     ]
     if len(ours) != len(theirs):
         message = f"{len(theirs)} events here, {len(ours)} on {first}"
-        faults.insert(0, Fault("disagreement", replica, 0, message))
-    return faults[:DISAGREEMENTS_MAX]
+        violations.insert(0, Violation("disagreement", replica, 0, message))
+    return violations[:DISAGREEMENTS_MAX]

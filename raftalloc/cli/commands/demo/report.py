@@ -10,22 +10,22 @@ from raftalloc.cli.commands.demo.tally import quantile
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from raftalloc.cli.commands.demo.collect import Digests
-    from raftalloc.cli.commands.demo.log import Fault
-    from raftalloc.cli.commands.demo.tally import Tally
-    from raftalloc.cli.output import Plain
+    from raftalloc.cli.commands.demo.collect import ReplicaDigests
+    from raftalloc.cli.commands.demo.log import Violation
+    from raftalloc.cli.commands.demo.tally import AgentStats
+    from raftalloc.cli.output import JsonValue
 
 
 @dataclass(frozen=True, slots=True)
-class Judgement:
+class CheckResults:
     """The oracle's violations, grouped by check."""
 
-    lost: Sequence[Fault]
-    duplicated: Sequence[Fault]
-    over_capacity: Sequence[Fault]
-    disagreements: Sequence[Fault]
+    lost: Sequence[Violation]
+    duplicated: Sequence[Violation]
+    over_capacity: Sequence[Violation]
+    disagreements: Sequence[Violation]
 
-    def all(self) -> list[Fault]:
+    def all(self) -> list[Violation]:
         """Return the violations of all checks."""
         return [*self.lost, *self.duplicated, *self.over_capacity, *self.disagreements]
 
@@ -66,69 +66,70 @@ class Report:
     def passed(self) -> bool:
         """Whether grants were acknowledged, failover completed and every check passed."""
         clean = self.lost == self.duplicated == self.over_capacity == 0 and not self.faults
-        sound = self.digests_equal and self.invariants == "ok"
-        return clean and sound and self.acknowledged > 0 and self.failover_ms is not None
+        consistent = self.digests_equal and self.invariants == "ok"
+        return clean and consistent and self.acknowledged > 0 and self.failover_ms is not None
 
-    def plain(self) -> dict[str, Plain]:
+    def to_dict(self) -> dict[str, JsonValue]:
         """Return the report as a JSON-serializable dictionary."""
         return {**asdict(self), "passed": self.passed}
 
 
 @dataclass(frozen=True, slots=True)
-class Course:
+class RunSummary:
     """The size and timeline of a run. Times are in seconds on the event loop's clock."""
 
     replicas: int
     nodes: int
     agents: int
-    began: float
-    ended: float
+    started_at: float
+    ended_at: float
     killed_at: float
     killed: str
     new_leader: str
-    left: int
+    remaining: int
 
 
-def report_of(
-    course: Course,
-    tally: Tally,
+def build_report(
+    summary: RunSummary,
+    stats: AgentStats,
     acknowledged: int,
-    found: Digests,
-    judgement: Judgement,
+    digests: ReplicaDigests,
+    checks: CheckResults,
     events: int,
 ) -> Report:
     """Combine the measurements and check results into a report."""
-    latencies = tally.latencies_ms()
-    failover = tally.first_answer_after(course.killed_at)
-    seconds = course.ended - course.began
+    latencies = stats.latencies_ms()
+    failover = stats.time_to_first_response(summary.killed_at)
+    seconds = summary.ended_at - summary.started_at
     return Report(
         acknowledged=acknowledged,
-        lost=_different(judgement.lost),
-        duplicated=_different(judgement.duplicated),
-        over_capacity=_different(judgement.over_capacity),
-        digests_equal=found.equal and not judgement.disagreements,
+        lost=_count_distinct(checks.lost),
+        duplicated=_count_distinct(checks.duplicated),
+        over_capacity=_count_distinct(checks.over_capacity),
+        digests_equal=digests.equal and not checks.disagreements,
         failover_ms=None if failover is None else round(failover * 1000, 1),
-        allocations_per_s=round(tally.granted / seconds, 1),
+        allocations_per_s=round(stats.granted / seconds, 1),
         p50_ms=round(quantile(latencies, 0.5), 2),
         p99_ms=round(quantile(latencies, 0.99), 2),
-        replicas=course.replicas,
-        nodes=course.nodes,
-        agents=course.agents,
-        invariants=found.sound,
-        killed=course.killed,
-        new_leader=course.new_leader,
+        replicas=summary.replicas,
+        nodes=summary.nodes,
+        agents=summary.agents,
+        invariants=digests.invariant_status,
+        killed=summary.killed,
+        new_leader=summary.new_leader,
         load_seconds=round(seconds, 1),
-        index=found.index,
+        index=digests.index,
         events=events,
-        left=course.left,
-        outcomes=tally.counts(),
-        rejected=dict(sorted(tally.rejected.items())),
+        left=summary.remaining,
+        outcomes=stats.counts(),
+        rejected=dict(sorted(stats.rejected.items())),
         faults=[
-            f"{each.check} {each.replica} {each.index}: {each.message}" for each in judgement.all()
+            f"{violation.check} {violation.replica} {violation.index}: {violation.message}"
+            for violation in checks.all()
         ],
     )
 
 
-def _different(faults: Sequence[Fault]) -> int:
+def _count_distinct(violations: Sequence[Violation]) -> int:
     """Count each violation once, however many replicas show it."""
-    return len({(fault.index, fault.message) for fault in faults})
+    return len({(violation.index, violation.message) for violation in violations})

@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
     from raftalloc.cli.commands.demo.report import Report
-    from raftalloc.cli.commands.demo.stage import Scene
+    from raftalloc.cli.commands.demo.stage import RunState
 
 FRAME_SECONDS: Final = 0.25
 LINE_SECONDS: Final = 5.0
 RECENT_CALLS: Final = 2000
 
 
-class Show:
+class ProgressDisplay:
     """Renders a run's state to a console."""
 
-    def __init__(self, scene: Scene, console: Console) -> None:
+    def __init__(self, state: RunState, console: Console) -> None:
         """Create a display. `console` must use stderr if the JSON report goes to stdout."""
-        self._scene = scene
+        self._state = state
         self._console = console
         self._started = 0.0
         self._progress = Progress(
@@ -42,23 +42,25 @@ class Show:
             TextColumn("{task.completed:.0f} of {task.total:.0f}"),
             TimeElapsedColumn(),
         )
-        self._nodes = self._progress.add_task("nodes registered", total=scene.plan.nodes)
+        self._nodes = self._progress.add_task("nodes registered", total=state.plan.nodes)
         self._load = self._progress.add_task(
-            "seconds of load", total=scene.plan.seconds, start=False
+            "seconds of load", total=state.plan.seconds, start=False
         )
 
-    def say(self, words: str) -> None:
+    def log_step(self, message: str) -> None:
         """Record and display a step of the run."""
-        at = asyncio.get_running_loop().time() - self._started if self._started else 0.0
-        self._scene.steps.append((at, words))
+        elapsed = asyncio.get_running_loop().time() - self._started if self._started else 0.0
+        self._state.steps.append((elapsed, message))
         if not self._console.is_terminal:
-            self._console.print(f"{at:6.1f} s  {escape(words)}")
+            self._console.print(f"{elapsed:6.1f} s  {escape(message)}")
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Refresh the display for the duration of the context."""
         self._started = asyncio.get_running_loop().time()
-        task = asyncio.create_task(self._frames() if self._console.is_terminal else self._lines())
+        task = asyncio.create_task(
+            self._refresh_live() if self._console.is_terminal else self._print_progress()
+        )
         try:
             yield
         finally:
@@ -66,50 +68,52 @@ class Show:
             with contextlib.suppress(asyncio.CancelledError):
                 await task
 
-    async def _frames(self) -> None:
-        with Live(self._frame(), console=self._console, auto_refresh=False) as live:
+    async def _refresh_live(self) -> None:
+        with Live(self._render_frame(), console=self._console, auto_refresh=False) as live:
             try:
                 while True:
                     await asyncio.sleep(FRAME_SECONDS)
-                    live.update(self._frame(), refresh=True)
+                    live.update(self._render_frame(), refresh=True)
             finally:
-                live.update(self._frame(), refresh=True)
+                live.update(self._render_frame(), refresh=True)
 
-    async def _lines(self) -> None:
+    async def _print_progress(self) -> None:
         while True:
             await asyncio.sleep(LINE_SECONDS)
-            if self._scene.began and not self._scene.finished:
-                counts = self._scene.tally.counts()
-                words = ", ".join(f"{value} {name}" for name, value in counts.items() if value)
-                self.say(words)
+            if self._state.started_at and not self._state.finished:
+                counts = self._state.stats.counts()
+                message = ", ".join(f"{value} {name}" for name, value in counts.items() if value)
+                self.log_step(message)
 
-    def _frame(self) -> RenderableType:
-        scene = self._scene
-        self._progress.update(self._nodes, completed=min(scene.registered, scene.plan.nodes))
-        if scene.began:
-            worked = min(asyncio.get_running_loop().time() - scene.began, scene.plan.seconds)
+    def _render_frame(self) -> RenderableType:
+        state = self._state
+        self._progress.update(self._nodes, completed=min(state.registered, state.plan.nodes))
+        if state.started_at:
+            load_seconds = min(
+                asyncio.get_running_loop().time() - state.started_at, state.plan.seconds
+            )
             self._progress.start_task(self._load)
-            self._progress.update(self._load, completed=worked)
+            self._progress.update(self._load, completed=load_seconds)
         steps = Table.grid(padding=(0, 2))
-        for at, words in scene.steps:
-            steps.add_row(f"[dim]{at:6.1f} s[/]", escape(words))
-        return Group(steps, self._progress, self._counters())
+        for elapsed, message in state.steps:
+            steps.add_row(f"[dim]{elapsed:6.1f} s[/]", escape(message))
+        return Group(steps, self._progress, self._render_counters())
 
-    def _counters(self) -> RenderableType:
-        tally = self._scene.tally
+    def _render_counters(self) -> RenderableType:
+        stats = self._state.stats
         grid = Table.grid(padding=(0, 3))
-        counts = list(tally.counts().items())
+        counts = list(stats.counts().items())
         for start in range(0, len(counts), 4):
             grid.add_row(*(f"[bold]{value}[/] {name}" for name, value in counts[start : start + 4]))
-        kinds = ", ".join(f"{name} {count}" for name, count in sorted(tally.by_kind.items()))
-        recent = sorted((b - a) * 1000 for a, b in tally.calls[-RECENT_CALLS:])
-        figures = f"recent latency: p50 {quantile(recent, 0.5):.1f} ms, p99 {quantile(recent, 0.99):.1f} ms"
-        running = self._scene.group.running()
+        kinds = ", ".join(f"{name} {count}" for name, count in sorted(stats.by_agent_type.items()))
+        recent = sorted((b - a) * 1000 for a, b in stats.calls[-RECENT_CALLS:])
+        latency = f"recent latency: p50 {quantile(recent, 0.5):.1f} ms, p99 {quantile(recent, 0.99):.1f} ms"
+        running = self._state.cluster.running()
         replicas = "  ".join(
             f"[green]{name} up[/]" if name in running else f"[red]{name} DOWN[/]"
-            for name in self._scene.group.replica_ids
+            for name in self._state.cluster.replica_ids
         )
-        return Panel(Group(replicas, grid, kinds, figures), title="agents", title_align="left")
+        return Panel(Group(replicas, grid, kinds, latency), title="agents", title_align="left")
 
 
 def draw_report(report: Report, console: Console) -> None:
@@ -142,5 +146,5 @@ def draw_report(report: Report, console: Console) -> None:
         grid.add_row(escape(name), f"[{colour}]{escape(value)}[/]")
     title = "[bold green]passed[/]" if report.passed else "[bold red]FAILED[/]"
     console.print(Panel(grid, title=title, title_align="left", expand=False))
-    for fault in report.faults[:20]:
-        console.print(f"[red]{escape(fault)}[/]")
+    for violation in report.faults[:20]:
+        console.print(f"[red]{escape(violation)}[/]")

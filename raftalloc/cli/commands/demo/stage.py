@@ -14,11 +14,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.commands.demo import collect, fleet, oracle
-from raftalloc.cli.commands.demo.agents import Crew
-from raftalloc.cli.commands.demo.board import Board
-from raftalloc.cli.commands.demo.oracle import Acknowledged
-from raftalloc.cli.commands.demo.report import Course, Judgement, Report, report_of
-from raftalloc.cli.commands.demo.tally import Tally
+from raftalloc.cli.commands.demo.agents import AgentPool
+from raftalloc.cli.commands.demo.board import GrantWatcher
+from raftalloc.cli.commands.demo.oracle import Acknowledgements
+from raftalloc.cli.commands.demo.report import CheckResults, Report, RunSummary, build_report
+from raftalloc.cli.commands.demo.tally import AgentStats
 from raftalloc.cli.commands.demo.workload import agent_ids
 from raftalloc.client.client import Client
 
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftalloc.cli.commands.demo.log import Log
-    from raftalloc.cli.local_cluster import LocalGroup
+    from raftalloc.cli.local_cluster import LocalCluster
 
-REGISTER_AT_ONCE: Final = 32
+REGISTER_CONCURRENCY: Final = 32
 PROBE_SECONDS: Final = 0.05
 FINISH_SECONDS: Final = 30.0
 CATCH_UP_SECONDS: Final = 60.0
@@ -55,55 +55,57 @@ class Plan:
 
 
 @dataclass(slots=True)
-class Scene:
+class RunState:
     """The progress of a run, shared with the display.
 
     `started_at` is on the event loop's clock. `steps` holds (elapsed seconds, message) pairs.
     """
 
     plan: Plan
-    group: LocalGroup
-    tally: Tally = field(default_factory=Tally)
-    told: Acknowledged = field(default_factory=Acknowledged)
+    cluster: LocalCluster
+    stats: AgentStats = field(default_factory=AgentStats)
+    acknowledged: Acknowledgements = field(default_factory=Acknowledgements)
     steps: list[tuple[float, str]] = field(default_factory=list)
     registered: int = 0
-    began: float = 0.0
+    started_at: float = 0.0
     killed: str = ""
     finished: bool = False
 
 
-async def run(scene: Scene, say: Callable[[str], None]) -> Report:
+async def run(state: RunState, log_step: Callable[[str], None]) -> Report:
     """Start the cluster, run the demo and return its report.
 
     The caller stops the cluster. Errors that prevent a verdict propagate.
     """
-    plan, group = scene.plan, scene.group
-    say(f"starting {len(group.replica_ids)} replicas")
-    group.start()
-    await group.wait_answering()
-    leader = await group.wait_leader()
-    say(f"{leader} is the leader")
-    async with Client(group.endpoints, tls=group.tls) as client:
-        say(
+    plan, cluster = state.plan, state.cluster
+    log_step(f"starting {len(cluster.replica_ids)} replicas")
+    cluster.start()
+    await cluster.wait_responsive()
+    leader = await cluster.wait_leader()
+    log_step(f"{leader} is the leader")
+    async with Client(cluster.endpoints, tls=cluster.tls) as client:
+        log_step(
             f"registering {plan.nodes} nodes, {len(fleet.PROVIDERS)} providers, {len(fleet.QUOTAS)} quotas"
         )
-        await _register(client, scene)
-        board = Board()
-        async with board.following(client):
-            course = await _load(scene, Crew(client, board, scene.told, scene.tally), say)
-    return await _judge(scene, course, say)
+        await _register(client, state)
+        watcher = GrantWatcher()
+        async with watcher.watch(client):
+            summary = await _run_workload(
+                state, AgentPool(client, watcher, state.acknowledged, state.stats), log_step
+            )
+    return await _verify_run(state, summary, log_step)
 
 
-async def _register(client: Client, scene: Scene) -> None:
+async def _register(client: Client, state: RunState) -> None:
     for quota in fleet.quotas():
         await client.quotas.set_quota(quota)
-    room = asyncio.Semaphore(REGISTER_AT_ONCE)
-    requests = fleet.registrations(scene.plan.nodes)
+    slots = asyncio.Semaphore(REGISTER_CONCURRENCY)
+    requests = fleet.registrations(state.plan.nodes)
 
     async def one(row: int) -> None:
-        async with room:
+        async with slots:
             await client.fleet.register_node(requests[row])
-            scene.registered += 1
+            state.registered += 1
 
     # Register providers first so that agents never see a fleet without them.
     for row in range(len(fleet.PROVIDERS)):
@@ -111,77 +113,81 @@ async def _register(client: Client, scene: Scene) -> None:
     await asyncio.gather(*(one(row) for row in range(len(fleet.PROVIDERS), len(requests))))
 
 
-async def _load(scene: Scene, crew: Crew, say: Callable[[str], None]) -> Course:
+async def _run_workload(
+    state: RunState, pool: AgentPool, log_step: Callable[[str], None]
+) -> RunSummary:
     """Run the agents while killing and restarting the leader."""
-    plan, group = scene.plan, scene.group
+    plan, cluster = state.plan, state.cluster
     loop = asyncio.get_running_loop()
-    ended = asyncio.Event()
-    scene.began = began = loop.time()
-    say(f"running {plan.agents} agents for {plan.seconds:g} s")
+    stop = asyncio.Event()
+    state.started_at = started_at = loop.time()
+    log_step(f"running {plan.agents} agents for {plan.seconds:g} s")
     ids = agent_ids(plan.agents)
     agents = [
-        asyncio.create_task(crew.work(agent_id, plan.seed * 1_000_003 + row, ended))
+        asyncio.create_task(pool.run_agent(agent_id, plan.seed * 1_000_003 + row, stop))
         for row, agent_id in enumerate(ids)
     ]
     try:
-        await _until(began + plan.kill_after, agents)
-        killed_at, new_leader = await _kill_leader(scene, crew, say)
-        await _until(began + plan.restart_after, agents)
-        say(f"restarting {scene.killed}")
-        group.start(scene.killed)
-        await _until(began + plan.seconds, agents)
+        await _wait_until(started_at + plan.kill_after, agents)
+        killed_at, new_leader = await _kill_leader(state, pool, log_step)
+        await _wait_until(started_at + plan.restart_after, agents)
+        log_step(f"restarting {state.killed}")
+        cluster.start(state.killed)
+        await _wait_until(started_at + plan.seconds, agents)
     finally:
-        ended.set()
+        stop.set()
         load_ended = loop.time()
-        say("waiting for agents to finish their last jobs")
+        log_step("waiting for agents to finish their last jobs")
         await _finish(agents)
-    await group.wait_answering(scene.killed, seconds=CATCH_UP_SECONDS)
-    say("waiting for the remaining leases to expire")
-    left = await collect.wait_idle(group, await group.wait_leader())
-    scene.finished = True
-    return Course(
-        replicas=len(group.replica_ids),
+    await cluster.wait_responsive(state.killed, seconds=CATCH_UP_SECONDS)
+    log_step("waiting for the remaining leases to expire")
+    remaining = await collect.wait_idle(cluster, await cluster.wait_leader())
+    state.finished = True
+    return RunSummary(
+        replicas=len(cluster.replica_ids),
         nodes=plan.nodes,
         agents=plan.agents,
-        began=began,
-        ended=load_ended,
+        started_at=started_at,
+        ended_at=load_ended,
         killed_at=killed_at,
-        killed=scene.killed,
+        killed=state.killed,
         new_leader=new_leader,
-        left=left,
+        remaining=remaining,
     )
 
 
-async def _until(moment: float, agents: list[asyncio.Task[None]]) -> None:
+async def _wait_until(deadline: float, agents: list[asyncio.Task[None]]) -> None:
     """Wait until `deadline`, raising immediately if an agent fails."""
-    left = moment - asyncio.get_running_loop().time()
-    if left <= 0:
+    remaining = deadline - asyncio.get_running_loop().time()
+    if remaining <= 0:
         return
-    done, _ = await asyncio.wait(agents, timeout=left, return_when=asyncio.FIRST_EXCEPTION)
+    done, _ = await asyncio.wait(agents, timeout=remaining, return_when=asyncio.FIRST_EXCEPTION)
     for agent in done:
         agent.result()
 
 
-async def _kill_leader(scene: Scene, crew: Crew, say: Callable[[str], None]) -> tuple[float, str]:
+async def _kill_leader(
+    state: RunState, pool: AgentPool, log_step: Callable[[str], None]
+) -> tuple[float, str]:
     """Kill the leader and return the time of the kill and the new leader's id."""
     loop = asyncio.get_running_loop()
-    scene.killed = await scene.group.wait_leader()
-    say(f"sending SIGKILL to the leader {scene.killed}, pid {scene.group.pid(scene.killed)}")
+    state.killed = await state.cluster.wait_leader()
+    log_step(f"sending SIGKILL to the leader {state.killed}, pid {state.cluster.pid(state.killed)}")
     killed_at = loop.time()
-    await scene.group.kill(scene.killed)
+    await state.cluster.kill(state.killed)
     # Send regular probes to measure the outage to within `PROBE_SECONDS`.
     probes: list[asyncio.Task[None]] = []
     while (
-        scene.tally.first_answer_after(killed_at) is None
+        state.stats.time_to_first_response(killed_at) is None
         and len(probes) < FINISH_SECONDS / PROBE_SECONDS
     ):
-        probes.append(asyncio.create_task(crew.probe()))
+        probes.append(asyncio.create_task(pool.probe()))
         await asyncio.sleep(PROBE_SECONDS)
-    new_leader = await scene.group.wait_leader(other_than=scene.killed)
+    new_leader = await state.cluster.wait_leader(other_than=state.killed)
     await asyncio.gather(*probes)
-    gap = scene.tally.first_answer_after(killed_at)
-    waited = "" if gap is None else f"; service resumed after {gap * 1000:.0f} ms"
-    say(f"{new_leader} is the leader{waited}")
+    outage = state.stats.time_to_first_response(killed_at)
+    suffix = "" if outage is None else f"; service resumed after {outage * 1000:.0f} ms"
+    log_step(f"{new_leader} is the leader{suffix}")
     return killed_at, new_leader
 
 
@@ -194,21 +200,23 @@ async def _finish(agents: list[asyncio.Task[None]]) -> None:
         await asyncio.gather(*agents)
 
 
-async def _judge(scene: Scene, course: Course, say: Callable[[str], None]) -> Report:
-    say("comparing the replicas' states at one index")
-    found = await collect.digests(scene.group)
-    say(f"reading the event log of each replica up to index {found.index}")
-    logs = await collect.logs(scene.group, found.index)
+async def _verify_run(
+    state: RunState, summary: RunSummary, log_step: Callable[[str], None]
+) -> Report:
+    log_step("comparing the replicas' states at one index")
+    digests = await collect.fetch_digests(state.cluster)
+    log_step(f"reading the event log of each replica up to index {digests.index}")
+    logs = await collect.fetch_logs(state.cluster, digests.index)
     events = max(len(log) for log in logs.values())
-    say(f"checking {events} events per replica")
-    judgement = await asyncio.to_thread(_judgement, scene.told, logs)
-    return report_of(course, scene.tally, scene.told.count(), found, judgement, events)
+    log_step(f"checking {events} events per replica")
+    checks = await asyncio.to_thread(_run_checks, state.acknowledged, logs)
+    return build_report(summary, state.stats, state.acknowledged.count(), digests, checks, events)
 
 
-def _judgement(told: Acknowledged, logs: dict[str, Log]) -> Judgement:
-    return Judgement(
-        lost=oracle.lost(told, logs),
-        duplicated=oracle.duplicated(told, logs),
-        over_capacity=oracle.over_capacity(logs),
-        disagreements=oracle.disagreements(logs),
+def _run_checks(acknowledged: Acknowledgements, logs: dict[str, Log]) -> CheckResults:
+    return CheckResults(
+        lost=oracle.find_lost(acknowledged, logs),
+        duplicated=oracle.find_duplicates(acknowledged, logs),
+        over_capacity=oracle.find_over_capacity(logs),
+        disagreements=oracle.find_disagreements(logs),
     )

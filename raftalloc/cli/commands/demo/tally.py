@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(slots=True)
-class Tally:
+class AgentStats:
     """Statistics collected by the agents.
 
     Attributes:
@@ -29,16 +29,16 @@ class Tally:
     late: int = 0
     cancelled: int = 0
     unanswered: int = 0
-    by_kind: Counter[str] = field(default_factory=Counter)
+    by_agent_type: Counter[str] = field(default_factory=Counter)
 
     def latencies_ms(self) -> list[float]:
         """Return the sorted latencies of all completed calls."""
-        return sorted((answered - asked) * 1000 for asked, answered in self.calls)
+        return sorted((received - sent) * 1000 for sent, received in self.calls)
 
-    def first_answer_after(self, moment: float) -> float | None:
+    def time_to_first_response(self, since: float) -> float | None:
         """Return the seconds from `since` to the first response to a call sent after it."""
-        answers = [answered for asked, answered in self.calls if asked >= moment]
-        return min(answers) - moment if answers else None
+        response_times = [received for sent, received in self.calls if sent >= since]
+        return min(response_times) - since if response_times else None
 
     def counts(self) -> dict[str, int]:
         """Return all counters by name."""
@@ -57,9 +57,9 @@ class Tally:
         }
 
 
-def quantile(ordered: list[float], share: float) -> float:
+def quantile(ordered: list[float], fraction: float) -> float:
     """Return the nearest-rank quantile of sorted values, or 0 if there are none."""
     if not ordered:
         return 0.0
-    rank = -(-int(share * 10_000) * len(ordered) // 10_000)
+    rank = -(-int(fraction * 10_000) * len(ordered) // 10_000)
     return ordered[min(max(rank, 1), len(ordered)) - 1]

@@ -16,9 +16,9 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.cli.commands.demo.dice import Dice
+from raftalloc.cli.commands.demo.dice import SplitMix64
 from raftalloc.cli.commands.demo.fleet import ZONES
-from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, scale_of
+from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, unit_scale
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -64,7 +64,7 @@ class Job:
 
 
 @dataclass(frozen=True, slots=True)
-class _Shape:
+class _JobSpec:
     """The requirements of a job, with resources in canonical units."""
 
     resources: dict[str, int]
@@ -73,62 +73,62 @@ class _Shape:
     constraints: tuple[types_pb2.Constraint, ...] = ()
     count: int = 1
     gang: bool = False
-    waits_percent: int = 50
+    wait_percent: int = 50
     policy: types_pb2.Policy.ValueType = field(default=types_pb2.POLICY_BEST_FIT)
 
 
-def _policy_analyzer(dice: Dice) -> _Shape:
-    resources = _units(cpu=dice.between(1, 4), memory=dice.between(2, 8))
-    resources |= _units(api_quota=dice.pick((100, 200, 500, 1000)))
-    if dice.percent(25):
-        resources["api_quota.regulations"] = 50 * scale_of("api_quota")
-    return _Shape(resources, dice.pick((MEDIUM, MEDIUM, HIGH)))
+def _policy_analyzer(rng: SplitMix64) -> _JobSpec:
+    resources = _units(cpu=rng.randint(1, 4), memory=rng.randint(2, 8))
+    resources |= _units(api_quota=rng.choice((100, 200, 500, 1000)))
+    if rng.percent(25):
+        resources["api_quota.regulations"] = 50 * unit_scale("api_quota")
+    return _JobSpec(resources, rng.choice((MEDIUM, MEDIUM, HIGH)))
 
 
-def _gap_assessment(dice: Dice) -> _Shape:
-    resources = _units(cpu=dice.between(1, 2), memory=dice.between(2, 4))
-    resources |= _units(db_connections=dice.between(1, 4), query_capacity=dice.between(10, 60))
-    return _Shape(resources, dice.pick((MEDIUM, HIGH)), waits_percent=70)
+def _gap_assessment(rng: SplitMix64) -> _JobSpec:
+    resources = _units(cpu=rng.randint(1, 2), memory=rng.randint(2, 4))
+    resources |= _units(db_connections=rng.randint(1, 4), query_capacity=rng.randint(10, 60))
+    return _JobSpec(resources, rng.choice((MEDIUM, HIGH)), wait_percent=70)
 
 
-def _risk_analyzer(dice: Dice) -> _Shape:
-    resources = _units(cpu=dice.between(2, 6), memory=dice.between(8, 32))
-    priority = dice.pick((HIGH, HIGH, CRITICAL))
-    if dice.percent(15):
-        return _Shape(resources | {GPU: DEVICE_UNITS}, priority, gpu_models=("A100",))
-    resources[GPU] = dice.pick((250, 500, 500, DEVICE_UNITS))
-    return _Shape(resources, priority, gpu_models=("T4", "A100") if dice.percent(50) else ())
+def _risk_analyzer(rng: SplitMix64) -> _JobSpec:
+    resources = _units(cpu=rng.randint(2, 6), memory=rng.randint(8, 32))
+    priority = rng.choice((HIGH, HIGH, CRITICAL))
+    if rng.percent(15):
+        return _JobSpec(resources | {GPU: DEVICE_UNITS}, priority, gpu_models=("A100",))
+    resources[GPU] = rng.choice((250, 500, 500, DEVICE_UNITS))
+    return _JobSpec(resources, priority, gpu_models=("T4", "A100") if rng.percent(50) else ())
 
 
-def _auditor(dice: Dice) -> _Shape:
-    resources = _units(cpu=1, memory=2, disk=dice.between(10, 100))
-    resources |= _units(db_connections=dice.between(1, 2))
+def _auditor(rng: SplitMix64) -> _JobSpec:
+    resources = _units(cpu=1, memory=2, disk=rng.randint(10, 100))
+    resources |= _units(db_connections=rng.randint(1, 2))
     zone = types_pb2.Constraint(
         key="zone",
         operator=types_pb2.Constraint.OPERATOR_IN,
-        values=[dice.pick(ZONES)],
+        values=[rng.choice(ZONES)],
     )
     newer = types_pb2.Constraint(
         key="generation", operator=types_pb2.Constraint.OPERATOR_GT, values=["4"]
     )
-    constraints = (zone, newer) if dice.percent(30) else (zone,)
-    priority = CRITICAL if dice.percent(10) else MEDIUM
-    return _Shape(resources, priority, constraints=constraints)
+    constraints = (zone, newer) if rng.percent(30) else (zone,)
+    priority = CRITICAL if rng.percent(10) else MEDIUM
+    return _JobSpec(resources, priority, constraints=constraints)
 
 
-def _data_processor(dice: Dice) -> _Shape:
-    resources = _units(cpu=dice.between(1, 4), memory=dice.between(4, 16))
-    resources |= _units(network=dice.between(100, 500), cache=dice.between(64, 512))
-    return _Shape(
+def _data_processor(rng: SplitMix64) -> _JobSpec:
+    resources = _units(cpu=rng.randint(1, 4), memory=rng.randint(4, 16))
+    resources |= _units(network=rng.randint(100, 500), cache=rng.randint(64, 512))
+    return _JobSpec(
         resources,
         LOW,
-        count=dice.pick((1, 4, 8, 16)),
-        gang=dice.percent(25),
-        policy=types_pb2.POLICY_WORST_FIT if dice.percent(30) else types_pb2.POLICY_BEST_FIT,
+        count=rng.choice((1, 4, 8, 16)),
+        gang=rng.percent(25),
+        policy=types_pb2.POLICY_WORST_FIT if rng.percent(30) else types_pb2.POLICY_BEST_FIT,
     )
 
 
-SHAPES: Final[dict[str, Callable[[Dice], _Shape]]] = {
+JOB_GENERATORS: Final[dict[str, Callable[[SplitMix64], _JobSpec]]] = {
     "policy_analyzer": _policy_analyzer,
     "gap_assessment": _gap_assessment,
     "risk_analyzer": _risk_analyzer,
@@ -139,47 +139,49 @@ SHAPES: Final[dict[str, Callable[[Dice], _Shape]]] = {
 
 def agent_ids(count: int) -> list[str]:
     """Return `count` ids, cycling through the types: policy_analyzer_01, gap_assessment_01, ..."""
-    kinds = list(SHAPES)
+    kinds = list(JOB_GENERATORS)
     return [f"{kinds[row % len(kinds)]}_{row // len(kinds) + 1:02d}" for row in range(count)]
 
 
-def jobs(agent_id: str, seed: int) -> Iterator[Job]:
+def generate_jobs(agent_id: str, seed: int) -> Iterator[Job]:
     """Yield an agent's jobs forever. The cluster derives the agent type from the id."""
     kind = agent_id.rpartition("_")[0]
-    dice = Dice(seed)
+    rng = SplitMix64(seed)
     number = 0
     while True:
         number += 1
-        yield _job(f"review/{agent_id}/{number:05d}", agent_id, SHAPES[kind](dice), dice)
+        yield _build_job(
+            f"review/{agent_id}/{number:05d}", agent_id, JOB_GENERATORS[kind](rng), rng
+        )
 
 
-def _job(workflow_id: str, agent_id: str, shape: _Shape, dice: Dice) -> Job:
-    ending = _ending(dice)
+def _build_job(workflow_id: str, agent_id: str, spec: _JobSpec, rng: SplitMix64) -> Job:
+    ending = _choose_ending(rng)
     request = allocator_pb2.AllocateRequest(
         agent_id=agent_id,
         workflow_id=workflow_id,
-        priority=shape.priority,
-        resources=shape.resources,
-        gpu_models=shape.gpu_models,
-        constraints=shape.constraints,
-        count=shape.count,
-        gang=shape.gang,
+        priority=spec.priority,
+        resources=spec.resources,
+        gpu_models=spec.gpu_models,
+        constraints=spec.constraints,
+        count=spec.count,
+        gang=spec.gang,
         duration_ms=SHORT_DURATION_MS if ending is Ending.RUN_OUT else DURATION_MS,
         lease_ttl_ms=LEASE_MS,
-        wait_ms=WAIT_MS if dice.percent(shape.waits_percent) else 0,
-        policy=shape.policy,
+        wait_ms=WAIT_MS if rng.percent(spec.wait_percent) else 0,
+        policy=spec.policy,
     )
-    return Job(request, dice.between(*HOLD_MS), ending)
+    return Job(request, rng.randint(*HOLD_MS), ending)
 
 
-def _ending(dice: Dice) -> Ending:
-    rolled = dice.between(1, 100)
-    if rolled <= 80:
+def _choose_ending(rng: SplitMix64) -> Ending:
+    draw = rng.randint(1, 100)
+    if draw <= 80:
         return Ending.RELEASE
-    if rolled <= 92:
+    if draw <= 92:
         return Ending.RENEW
-    return Ending.ABANDON if rolled <= 96 else Ending.RUN_OUT
+    return Ending.ABANDON if draw <= 96 else Ending.RUN_OUT
 
 
 def _units(**amounts: int) -> dict[str, int]:
-    return {kind: amount * scale_of(kind) for kind, amount in amounts.items()}
+    return {kind: amount * unit_scale(kind) for kind, amount in amounts.items()}

@@ -25,21 +25,21 @@ from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.cli import output
 from raftalloc.client.model import quotas
-from raftalloc.client.model.adjustments import by_name
-from raftalloc.client.model.budgets import by_kind
-from raftalloc.config.quotas import QuotaSection, limits_of, nodes_of
+from raftalloc.client.model.adjustments import format_adjustments
+from raftalloc.client.model.budgets import format_budgets
+from raftalloc.config.quotas import QuotaSection, parse_limits, parse_quota_sections
 from raftalloc.config.source import Source
-from raftalloc.core.model.quantities import text_of
+from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from pathlib import Path
 
-Known = dict[str, quotas_pb2.QuotaUsage]
+QuotasByName = dict[str, quotas_pb2.QuotaUsage]
 
 
-def read(path: Path) -> quotas_pb2.ApplyQuotasRequest:
+def read_quota_file(path: Path) -> quotas_pb2.ApplyQuotasRequest:
     """Parse a quota file into a request without versions. The request may be empty.
 
     Raises:
@@ -48,9 +48,9 @@ def read(path: Path) -> quotas_pb2.ApplyQuotasRequest:
     source = Source.read(path, {})
     is_configuration = "cluster" in source.values
     if not is_configuration:
-        source.refuse_unknown((), ("quotas", "deleted"))
-    sections = limits_of(source) if is_configuration else nodes_of(source)
-    request = quotas_pb2.ApplyQuotasRequest(nodes=[_node(each) for each in sections])
+        source.reject_unknown_keys((), ("quotas", "deleted"))
+    sections = parse_limits(source) if is_configuration else parse_quota_sections(source)
+    request = quotas_pb2.ApplyQuotasRequest(nodes=[_parse_section(section) for section in sections])
     deleted = source.values.get("deleted", []) if not is_configuration else []
     if not isinstance(deleted, list):
         raise source.error(("deleted",), "must be a list", 'use deleted = ["NAME"]')
@@ -58,62 +58,64 @@ def read(path: Path) -> quotas_pb2.ApplyQuotasRequest:
     return request
 
 
-def _node(section: QuotaSection) -> quotas_pb2.QuotaNode:
+def _parse_section(section: QuotaSection) -> quotas_pb2.QuotaNode:
     at = ".".join(section.path)
     try:
-        return quotas.node_of(section.name, section.rules, at=at)
+        return quotas.parse_quota_node(section.name, section.rules, path=at)
     except InvalidRequest as error:
         rule = error.field.removeprefix(f"{at}.")
         raise section.error(rule, error.problem, error.remedy) from error
 
 
-def for_versions(request: quotas_pb2.ApplyQuotasRequest, known: Known) -> None:
+def pin_versions(request: quotas_pb2.ApplyQuotasRequest, current: QuotasByName) -> None:
     """Make the request conditional on the current version of every quota it names."""
     for node in request.nodes:
-        node.version = known[node.name].version if node.name in known else 0
-    for gone in request.deleted:
-        gone.version = known[gone.name].version if gone.name in known else 0
+        node.version = current[node.name].version if node.name in current else 0
+    for deletion in request.deleted:
+        deletion.version = current[deletion.name].version if deletion.name in current else 0
 
 
-def differences(
-    request: quotas_pb2.ApplyQuotasRequest, known: Known
+def diff_quotas(
+    request: quotas_pb2.ApplyQuotasRequest, current: QuotasByName
 ) -> Iterator[tuple[str, str, str, str]]:
     """Yield `(quota, setting, before, after)` for each setting the request would change."""
     for node in request.nodes:
-        before = known.get(node.name)
+        before = current.get(node.name)
         if before is None or before.implicit:
             yield node.name, "quota", "-", "new"
-        was, then = _told(before), _told_node(node, before)
-        for what in dict.fromkeys((*was, *then)):
-            if was.get(what, "-") != then.get(what, "-"):
-                yield node.name, what, was.get(what, "-"), then.get(what, "-")
-    for gone in request.deleted:
-        yield gone.name, "quota", "exists" if gone.name in known else "-", "deleted"
+        old, new = _current_settings(before), _proposed_settings(node, before)
+        for setting in dict.fromkeys((*old, *new)):
+            if old.get(setting, "-") != new.get(setting, "-"):
+                yield node.name, setting, old.get(setting, "-"), new.get(setting, "-")
+    for deletion in request.deleted:
+        yield deletion.name, "quota", "exists" if deletion.name in current else "-", "deleted"
 
 
-def _told(usage: quotas_pb2.QuotaUsage | None) -> dict[str, str]:
+def _current_settings(usage: quotas_pb2.QuotaUsage | None) -> dict[str, str]:
     if usage is None:
         return {}
     limits = {kind.kind: kind.limit for kind in usage.kinds if kind.limited}
-    told = {"parent": usage.parent or "-", "weight": f"{usage.weight / 1000:g}"}
-    return {**told, **_rules(limits, usage.allowance)}
+    settings = {"parent": usage.parent or "-", "weight": f"{usage.weight / 1000:g}"}
+    return {**settings, **_setting_rows(limits, usage.allowance)}
 
 
-def _told_node(node: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None) -> dict[str, str]:
-    same = before.weight if before is not None else 1000
-    weight = node.weight if node.HasField("weight") else same
+def _proposed_settings(
+    node: quotas_pb2.QuotaNode, before: quotas_pb2.QuotaUsage | None
+) -> dict[str, str]:
+    current_weight = before.weight if before is not None else 1000
+    weight = node.weight if node.HasField("weight") else current_weight
     parent = node.parent or ("-" if node.name == "root" else "root")
-    told = {"parent": parent, "weight": f"{weight / 1000:g}"}
-    return {**told, **_rules(dict(node.limits), node.allowance)}
+    settings = {"parent": parent, "weight": f"{weight / 1000:g}"}
+    return {**settings, **_setting_rows(dict(node.limits), node.allowance)}
 
 
-def rules_told(allowance: quotas_pb2.Allowance) -> list[tuple[str, str]]:
+def format_settings(allowance: quotas_pb2.Allowance) -> list[tuple[str, str]]:
     """Return `(label, value)` display rows for the non-default settings."""
-    told = _rules({}, allowance)
-    return [pair for pair in told.items() if pair != ("enforcement", "strict")]
+    settings = _setting_rows({}, allowance)
+    return [pair for pair in settings.items() if pair != ("enforcement", "strict")]
 
 
-def _rules(limits: Mapping[str, int], allowance: quotas_pb2.Allowance) -> dict[str, str]:
+def _setting_rows(limits: Mapping[str, int], allowance: quotas_pb2.Allowance) -> dict[str, str]:
     """Return the display text of each setting, by row label."""
     rows = _amount_rows("limit", limits)
     present = {descriptor.name for descriptor, _ in allowance.ListFields()}
@@ -129,13 +131,15 @@ def _field_rows(spec: QuotaField, value: Any) -> dict[str, str]:
         case FieldType.AMOUNTS:
             return _amount_rows(spec.label, value)
         case FieldType.BUDGETS:
-            return {f"{spec.label} {kind}": text for kind, text in by_kind(value).items()}
+            return {f"{spec.label} {kind}": text for kind, text in format_budgets(value).items()}
         case FieldType.ADJUSTMENTS:
-            return {f"{spec.label} {name}": text for name, text in by_name(value).items()}
+            return {
+                f"{spec.label} {name}": text for name, text in format_adjustments(value).items()
+            }
         case FieldType.COUNT | FieldType.BOOLEAN:
             text = str(value).lower()
         case FieldType.DURATION:
-            text = output.span(value)
+            text = output.format_duration(value)
         case FieldType.MULTIPLIER:
             text = f"{value / 1000:g}"
         case FieldType.PRIORITY:
@@ -148,4 +152,6 @@ def _field_rows(spec: QuotaField, value: Any) -> dict[str, str]:
 
 
 def _amount_rows(label: str, amounts: Mapping[str, int]) -> dict[str, str]:
-    return {f"{label} {kind}": text_of(kind, amount) for kind, amount in sorted(amounts.items())}
+    return {
+        f"{label} {kind}": format_quantity(kind, amount) for kind, amount in sorted(amounts.items())
+    }

@@ -10,15 +10,20 @@ import typer
 from raftalloc.api.v1 import queue_pb2, quotas_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.quota import options, rule, tables
-from raftalloc.cli.commands.quota.file import differences, for_versions, read, rules_told
-from raftalloc.cli.commands.quota.options import RuleOptions, whole
-from raftalloc.cli.connection import Connection, connected
-from raftalloc.client.model.adjustments import limit_now
-from raftalloc.client.model.budgets import new_token, unit_s
+from raftalloc.cli.commands.quota.file import (
+    diff_quotas,
+    format_settings,
+    pin_versions,
+    read_quota_file,
+)
+from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
+from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.client.model.adjustments import effective_limit
+from raftalloc.client.model.budgets import new_token, parse_unit_seconds
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.quantities import check_kind
 from raftalloc.client.stubs import quotas
-from raftalloc.core.model.quantities import text_of, unit_of
+from raftalloc.core.model.quantities import display_unit, format_quantity
 from raftalloc.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -32,7 +37,7 @@ app.add_typer(rule.app, name="rule")
 _NEED_RECLAIM = ("grace_period", "burst_allowance", "burst_period")
 """Settings whose deadlines are enforced only if the queue reclaims."""
 
-Rows = list[tuple[str, str, str, str]]
+DiffRows = list[tuple[str, str, str, str]]
 """Diff rows of `(quota, setting, before, after)`."""
 
 AgentType = Annotated[str, typer.Argument(metavar="TYPE", help="Agent type or quota group.")]
@@ -44,7 +49,7 @@ File = Annotated[
 
 
 @app.command("list")
-@connected
+@cluster_command
 def list_quotas(
     connection: Connection,
     everything: Annotated[
@@ -57,24 +62,24 @@ def list_quotas(
 
 def show_list(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> None:
     """Fetch and print the quotas."""
-    answer = connection.ask(lambda client: client.quotas.list_quotas(request))
-    connection.show(answer, lambda: output.console().print(quota_table(answer.quotas)))
+    response = connection.call(lambda client: client.quotas.list_quotas(request))
+    connection.show(response, lambda: output.console().print(quota_table(response.quotas)))
 
 
 @app.command("show")
-@connected
+@cluster_command
 def show_quota(connection: Connection, agent_type: AgentType) -> None:
     """Show the usage and settings of a quota."""
     request = quotas_pb2.GetQuotaUsageRequest(agent_type=agent_type)
-    answer = connection.ask(lambda client: client.quotas.get_quota_usage(request))
-    connection.show(answer, lambda: _draw(answer.quota))
+    response = connection.call(lambda client: client.quotas.get_quota_usage(request))
+    connection.show(response, lambda: _print_quota(response.quota))
 
 
 @app.command("set")
-@connected
+@cluster_command
 def set_quota(
     connection: Connection,
-    rules: RuleOptions,
+    rules: QuotaOptions,
     agent_type: AgentType,
     limits: Annotated[
         list[str] | None,
@@ -99,61 +104,63 @@ def set_quota(
     Each setting you pass is replaced in full; the others are unchanged. A name
     alone creates a quota group with no limits.
     """
-    given = options.given(rules, limits, parent, weight)
+    settings = options.collect_settings(rules, limits, parent, weight)
     name = check_name(agent_type, field="TYPE")
-    if not given and connection.ask(lambda client: quotas.is_there(client.quotas, name)):
+    if not settings and connection.call(lambda client: quotas.is_configured(client.quotas, name)):
         raise InvalidRequest("limits", "no settings specified", "pass KIND=AMOUNT or an option")
 
     if diff:
-        return _show_change(connection, name, given)
-    answer = connection.ask(lambda client: quotas.set_rules(client.quotas, name, given))
-    connection.show(answer, lambda: _draw(answer.quota))
-    if not connection.as_json and any(map(given.get, _NEED_RECLAIM)):
-        _say_whether_anybody_ends(connection)
+        return _print_set_diff(connection, name, settings)
+    response = connection.call(lambda client: quotas.update_quota(client.quotas, name, settings))
+    connection.show(response, lambda: _print_quota(response.quota))
+    if not connection.as_json and any(map(settings.get, _NEED_RECLAIM)):
+        _warn_if_reclaim_off(connection)
     return None
 
 
-def _say_whether_anybody_ends(connection: Connection) -> None:
+def _warn_if_reclaim_off(connection: Connection) -> None:
     """Warn that grace and burst deadlines have no effect while reclaim is off."""
-    served = connection.ask(lambda client: client.queue.get_queue()).settings
-    if served.reclaim == queue_pb2.QueueSettings.RECLAIM_NONE:
-        words = "reclaim is off: over-quota allocations will not be ended at the deadline"
-        output.say(words, note="enable it with `raftalloc queue set --reclaim own`")
+    settings = connection.call(lambda client: client.queue.get_queue()).settings
+    if settings.reclaim == queue_pb2.QueueSettings.RECLAIM_NONE:
+        message = "reclaim is off: over-quota allocations will not be ended at the deadline"
+        output.print_line(message, note="enable it with `raftalloc queue set --reclaim own`")
 
 
-def _show_change(connection: Connection, name: str, given: Mapping[str, Any]) -> None:
+def _print_set_diff(connection: Connection, name: str, settings: Mapping[str, Any]) -> None:
     """Print the diff for `quota set --diff`."""
-    node, known = connection.ask(lambda client: quotas.changed_node(client.quotas, name, given))
+    node, current = connection.call(
+        lambda client: quotas.prepare_update(client.quotas, name, settings)
+    )
     request = quotas_pb2.ApplyQuotasRequest(nodes=[node])
-    rows = list(differences(request, {name: known} if known is not None else {}))
-    connection.show(request, lambda: output.console().print(_differences(rows)))
+    rows = list(diff_quotas(request, {name: current} if current is not None else {}))
+    connection.show(request, lambda: output.console().print(_diff_table(rows)))
 
 
 @app.command("tree")
-@connected
+@cluster_command
 def show_tree(connection: Connection) -> None:
     """Show the quota tree with nominal, used, borrowed, lent and available amounts."""
-    answer = connection.ask(
+    response = connection.call(
         lambda client: client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
     )
 
-    def draw() -> None:
-        output.console().print(tables.table(answer.quotas))
-        tables.show(answer.quotas)
+    def print_text() -> None:
+        output.console().print(tables.tree_table(response.quotas))
+        tables.print_budgets(response.quotas)
 
-    connection.show(answer, draw)
+    connection.show(response, print_text)
 
 
 @app.command("diff")
-@connected
+@cluster_command
 def show_diff(connection: Connection, file: File) -> None:
     """Show the changes that `quota apply FILE` would make."""
-    request, rows = _change(connection, file)
-    connection.show(request, lambda: _draw_change(file, request, rows))
+    request, rows = _plan_file_change(connection, file)
+    connection.show(request, lambda: _print_file_diff(file, request, rows))
 
 
 @app.command("apply")
-@connected
+@cluster_command
 def apply_file(
     connection: Connection,
     file: File,
@@ -163,50 +170,54 @@ def apply_file(
 
     Shows the changes and asks for confirmation first.
     """
-    request, rows = _change(connection, file)
+    request, rows = _plan_file_change(connection, file)
     if not (request.nodes or request.deleted):
-        nothing = quotas_pb2.ApplyQuotasResponse()
-        return connection.show(nothing, lambda: _draw_change(file, request, rows))
+        empty = quotas_pb2.ApplyQuotasResponse()
+        return connection.show(empty, lambda: _print_file_diff(file, request, rows))
     if not yes:
-        output.console(error=True).print(_differences(rows))
+        output.console(error=True).print(_diff_table(rows))
         typer.confirm("Apply these changes?", err=True, abort=True)
-    answer = connection.ask(lambda client: client.quotas.apply_quotas(request))
+    response = connection.call(lambda client: client.quotas.apply_quotas(request))
     return connection.show(
-        answer,
-        lambda: output.say(f"{answer.changed} quotas changed", note=f"index {answer.index}"),
+        response,
+        lambda: output.print_line(
+            f"{response.changed} quotas changed", note=f"index {response.index}"
+        ),
     )
 
 
-def _change(connection: Connection, file: Path) -> tuple[quotas_pb2.ApplyQuotasRequest, Rows]:
+def _plan_file_change(
+    connection: Connection, file: Path
+) -> tuple[quotas_pb2.ApplyQuotasRequest, DiffRows]:
     """Return the file's request, pinned to the current quota versions, and its diff."""
-    request = read(file)
-    known = connection.ask(
+    request = read_quota_file(file)
+    current = connection.call(
         lambda client: client.quotas.list_quotas(quotas_pb2.ListQuotasRequest(with_implicit=True))
     )
-    by_name = {quota.agent_type: quota for quota in known.quotas}
-    for_versions(request, by_name)
-    return request, list(differences(request, by_name))
+    by_name = {quota.agent_type: quota for quota in current.quotas}
+    pin_versions(request, by_name)
+    return request, list(diff_quotas(request, by_name))
 
 
-def _draw_change(file: Path, request: quotas_pb2.ApplyQuotasRequest, rows: Rows) -> None:
+def _print_file_diff(file: Path, request: quotas_pb2.ApplyQuotasRequest, rows: DiffRows) -> None:
     """Print the diff, or the reason it is empty."""
     if rows:
-        output.console().print(_differences(rows))
+        output.console().print(_diff_table(rows))
     elif request.nodes:
-        output.say(f"no changes: the quotas already match {file}")
+        output.print_line(f"no changes: the quotas already match {file}")
     else:
         note = (
             "add [quotas.NAME], or [limits.global] in a cluster.toml; see docs/concepts/quotas.md"
         )
-        output.say(f"no changes: {file} defines no quotas", note=note)
+        output.print_line(f"no changes: {file} defines no quotas", note=note)
 
 
-def _differences(rows: Rows) -> Table:
+def _diff_table(rows: DiffRows) -> Table:
     return output.table("", ("QUOTA", "SETTING", "BEFORE", "AFTER"), rows)
 
 
 @app.command("delegate")
-@connected
+@cluster_command
 def delegate_budget(
     connection: Connection,
     amounts: Annotated[
@@ -239,43 +250,43 @@ def delegate_budget(
     request = quotas_pb2.DelegateBudgetRequest(
         agent_id=agent,
         amounts_unit_s={
-            kind: unit_s(check_kind(kind, "amounts"), text, f"amounts.{kind}")
-            for kind, text in whole(amounts, field="amounts").items()
+            kind: parse_unit_seconds(check_kind(kind, "amounts"), text, f"amounts.{kind}")
+            for kind, text in parse_pairs(amounts, field="amounts").items()
         },
         token=token,
         parent_token=parent,
         quota=quota,
-        ttl_ms=arguments.duration(ttl, field="ttl"),
+        ttl_ms=arguments.parse_duration(ttl, field="ttl"),
     )
-    answer = connection.ask(lambda client: client.quotas.delegate_budget(request))
+    response = connection.call(lambda client: client.quotas.delegate_budget(request))
     if connection.as_json:
-        return output.show_json({**output.plain(answer), "token": token})
-    output.say("", note=f"delegation {answer.delegation_id}", error=True)
+        return output.show_json({**output.message_to_json(response), "token": token})
+    output.print_line("", note=f"delegation {response.delegation_id}", error=True)
     # Only the token goes to stdout, for `token=$(raftalloc quota delegate ...)`.
-    return output.say(token)
+    return output.print_line(token)
 
 
 @app.command("return")
-@connected
+@cluster_command
 def return_budget(
     connection: Connection,
     delegation: Annotated[int, typer.Argument(metavar="ID", help="Delegation ID.")],
 ) -> None:
     """End a delegation and its sub-delegations, returning the unspent budget."""
     request = quotas_pb2.ReturnBudgetRequest(delegation_id=delegation)
-    answer = connection.ask(lambda client: client.quotas.return_budget(request))
-    connection.show(answer, lambda: output.say("returned", note=f"index {answer.index}"))
+    response = connection.call(lambda client: client.quotas.return_budget(request))
+    connection.show(response, lambda: output.print_line("returned", note=f"index {response.index}"))
 
 
 @app.command("delete")
-@connected
+@cluster_command
 def delete_quota(connection: Connection, agent_type: AgentType) -> None:
     """Delete a quota that is not in use."""
     request = quotas_pb2.DeleteQuotaRequest(agent_type=agent_type)
-    answer = connection.ask(lambda client: client.quotas.delete_quota(request))
+    response = connection.call(lambda client: client.quotas.delete_quota(request))
     connection.show(
-        answer,
-        lambda: output.say(f"{agent_type} is deleted", note=f"index {answer.index}"),
+        response,
+        lambda: output.print_line(f"{agent_type} is deleted", note=f"index {response.index}"),
     )
 
 
@@ -287,9 +298,9 @@ def quota_table(quotas: Iterable[quotas_pb2.QuotaUsage]) -> Table:
             quota.parent or "-",
             str(quota.allocations_count),
             f"{quota.weight / 1000:g}",
-            tables.share(quota),
+            tables.format_share(quota),
             " ".join(
-                f"{kind.kind}={_used(kind)}/{_limit(kind)}"
+                f"{kind.kind}={_format_used(kind)}/{_format_limit(kind)}"
                 for kind in quota.kinds
                 if kind.used or kind.limited
             )
@@ -300,31 +311,39 @@ def quota_table(quotas: Iterable[quotas_pb2.QuotaUsage]) -> Table:
     return output.table("", ("TYPE", "PARENT", "LIVE#", "WEIGHT#", "SHARE#", "USED/LIMIT"), rows)
 
 
-def _draw(quota: quotas_pb2.QuotaUsage) -> None:
-    above = f" under {quota.parent}" if quota.parent else ""
-    output.say(f"{quota.agent_type}{above}, {quota.allocations_count} allocations live")
+def _print_quota(quota: quotas_pb2.QuotaUsage) -> None:
+    parent_text = f" under {quota.parent}" if quota.parent else ""
+    output.print_line(
+        f"{quota.agent_type}{parent_text}, {quota.allocations_count} allocations live"
+    )
     if quota.burst_until_ms:
-        output.say(f"bursting until {output.moment(quota.burst_until_ms)}")
+        output.print_line(f"bursting until {output.format_time(quota.burst_until_ms)}")
     elif quota.allowance.burst:
-        output.say(f"burst time left: {output.span(quota.burst_left_ms)}")
+        output.print_line(f"burst time left: {output.format_duration(quota.burst_left_ms)}")
     if quota.overrun_ms:
-        when = output.moment(quota.overrun_ms)
-        output.say(f"over quota: preemption starts at {when}")
-    rows = [(kind.kind, _used(kind), _limit(kind), unit_of(kind.kind)) for kind in quota.kinds]
+        when = output.format_time(quota.overrun_ms)
+        output.print_line(f"over quota: preemption starts at {when}")
+    rows = [
+        (kind.kind, _format_used(kind), _format_limit(kind), display_unit(kind.kind))
+        for kind in quota.kinds
+    ]
     output.console().print(output.table("", ("KIND", "USED#", "LIMIT#", "UNIT"), rows))
-    for what, told in rules_told(quota.allowance):
-        output.say(f"{what}: {told}")
-    tables.show([quota])
+    for label, value in format_settings(quota.allowance):
+        output.print_line(f"{label}: {value}")
+    tables.print_budgets([quota])
     rule.show_rules([quota])
 
 
-def _used(kind: quotas_pb2.QuotaUsage.Kind) -> str:
-    return text_of(kind.kind, kind.used)
+def _format_used(kind: quotas_pb2.QuotaUsage.Kind) -> str:
+    return format_quantity(kind.kind, kind.used)
 
 
-def _limit(kind: quotas_pb2.QuotaUsage.Kind) -> str:
+def _format_limit(kind: quotas_pb2.QuotaUsage.Kind) -> str:
     """Format the effective limit, and the configured one if an adjustment changed it."""
     if not kind.limited:
         return "none"
-    now, as_set = text_of(kind.kind, limit_now(kind)), text_of(kind.kind, kind.limit)
-    return now if now == as_set else f"{now} (set: {as_set})"
+    effective, configured = (
+        format_quantity(kind.kind, effective_limit(kind)),
+        format_quantity(kind.kind, kind.limit),
+    )
+    return effective if effective == configured else f"{effective} (set: {configured})"

@@ -50,10 +50,10 @@ def _declare_option(spec: QuotaField) -> tuple[str, Any, str | None]:
 _Options: Any = make_dataclass("_Options", map(_declare_option, FIELDS), frozen=True)
 
 
-class RuleOptions(_Options):  # type: ignore[misc]  # the base class is generated
+class QuotaOptions(_Options):  # type: ignore[misc]  # the base class is generated
     """An option group with one attribute per quota field, named by its file key."""
 
-    def given(self) -> dict[str, Any]:
+    def to_settings(self) -> dict[str, Any]:
         """Return the options that were passed, in the form of a quota file section. Raises InvalidRequest."""
         return {
             spec.key: _parse_option(spec, value)
@@ -67,58 +67,58 @@ def _parse_option(spec: QuotaField, value: Any) -> object:
         return None
     match spec.type:
         case FieldType.AMOUNTS | FieldType.ADJUSTMENTS:
-            return whole(value, field=spec.key)
+            return parse_pairs(value, field=spec.key)
         case FieldType.BUDGETS:
-            return _of_kinds(value, field=spec.key)
+            return _parse_budgets(value, field=spec.key)
         case FieldType.COUNT:
-            return _whole_number(value, field=spec.key)
+            return _parse_count(value, field=spec.key)
         case _:
             return value
 
 
-def given(
-    rules: RuleOptions, limits: Sequence[str] | None, parent: str, weight: str
+def collect_settings(
+    rules: QuotaOptions, limits: Sequence[str] | None, parent: str, weight: str
 ) -> dict[str, Any]:
     """Merge the options and arguments into the form of a quota file section."""
-    found = rules.given()
+    parsed = rules.to_settings()
     if limits:
-        found["limits"] = whole(limits, field="limits")
+        parsed["limits"] = parse_pairs(limits, field="limits")
     if parent:
-        found["parent"] = parent
+        parsed["parent"] = parent
     if weight:
-        found["weight"] = weight
-    return found
+        parsed["weight"] = weight
+    return parsed
 
 
-def _of_kinds(words: Sequence[str], *, field: str) -> dict[str, list[str]]:
+def _parse_budgets(words: Sequence[str], *, field: str) -> dict[str, list[str]]:
     """Group values such as `gpu=10h/day` by kind. `["none"]` gives an empty dict."""
-    found: dict[str, list[str]] = {}
+    parsed: dict[str, list[str]] = {}
     for word in words if list(words) != [NONE] else ():
         kind, sign, text = word.partition("=")
         if not (kind and sign):
             remedy = "use KIND=AMOUNT/PERIOD, e.g. gpu=100h/month, or none"
             raise InvalidRequest(field, f"{word!r:.40} is not a valid budget", remedy)
-        found.setdefault(kind, []).append(text)
-    return found
+        parsed.setdefault(kind, []).append(text)
+    return parsed
 
 
-def whole(words: Sequence[str], *, field: str) -> dict[str, str]:
+def parse_pairs(words: Sequence[str], *, field: str) -> dict[str, str]:
     """Split `key=value` arguments, leaving values unparsed. `["none"]` gives an empty dict."""
     if list(words) == [NONE]:
         return {}
-    found: dict[str, str] = {}
+    parsed: dict[str, str] = {}
     for word in words:
         kind, sign, text = word.partition("=")
         if not (kind and sign):
             remedy = "use kind=amount, e.g. cpu=4, or none"
             raise InvalidRequest(field, f"{word!r:.40} has no amount", remedy)
-        if kind in found:
+        if kind in parsed:
             raise InvalidRequest(f"{field}.{kind}", "is specified twice", "specify each kind once")
-        found[kind] = text
-    return found
+        parsed[kind] = text
+    return parsed
 
 
-def _whole_number(word: str, *, field: str) -> int:
+def _parse_count(word: str, *, field: str) -> int:
     if not (word.isascii() and word.isdigit() and len(word) <= 18):
         raise InvalidRequest(
             field, f"{word!r:.40} is not a valid count", "use a non-negative integer, or none"

@@ -10,9 +10,14 @@ import typer
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands import policy
-from raftalloc.cli.connection import Connection, connected
-from raftalloc.cli.progress import Patience
-from raftalloc.client.model.adjustments import adjustment_of, change_told, reasons_told, told
+from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.progress import ProgressBar
+from raftalloc.client.model.adjustments import (
+    format_adjustment,
+    format_change,
+    format_reasons,
+    parse_adjustment,
+)
 from raftalloc.client.stubs import quotas
 
 if TYPE_CHECKING:
@@ -33,31 +38,33 @@ Rule = Annotated[
     ),
 ]
 _COLUMNS: Final = ("QUOTA", "NAME", "RULE", "ACTIVE", "FIRED", "DUE")
-_TRIED: Final = "tried"
+_DEFAULT_TRIAL_NAME: Final = "tried"
 
 
 @app.command("add")
-@connected
+@cluster_command
 def add_rule(connection: Connection, quota: Quota, name: Name, rule: Rule) -> None:
     """Add an adjustment rule to a quota, replacing any rule of the same name.
 
     Preview its effect with `raftalloc quota rule try`.
     """
-    message = adjustment_of(name, rule, field="RULE")
-    answer = connection.ask(lambda client: quotas.put_adjustment(client.quotas, quota, message))
-    connection.show(answer, lambda: show_rules([answer.quota]))
+    message = parse_adjustment(name, rule, field="RULE")
+    response = connection.call(lambda client: quotas.put_adjustment(client.quotas, quota, message))
+    connection.show(response, lambda: show_rules([response.quota]))
 
 
 @app.command("remove")
-@connected
+@cluster_command
 def remove_rule(connection: Connection, quota: Quota, name: Name) -> None:
     """Remove a rule and revert its adjustments immediately."""
-    answer = connection.ask(lambda client: quotas.remove_adjustment(client.quotas, quota, name))
-    connection.show(answer, lambda: output.say(f"{name} is removed", note=f"index {answer.index}"))
+    response = connection.call(lambda client: quotas.remove_adjustment(client.quotas, quota, name))
+    connection.show(
+        response, lambda: output.print_line(f"{name} is removed", note=f"index {response.index}")
+    )
 
 
 @app.command("list")
-@connected
+@cluster_command
 def list_rules(
     connection: Connection,
     under: Annotated[
@@ -66,48 +73,50 @@ def list_rules(
 ) -> None:
     """List rules with their active adjustments and last and next firing times."""
     request = quotas_pb2.ListQuotasRequest(under=under)
-    answer = connection.ask(lambda client: client.quotas.list_quotas(request))
+    response = connection.call(lambda client: client.quotas.list_quotas(request))
 
-    def draw() -> None:
-        show_rules(answer.quotas)
-        if not any(quota.adjusted for quota in answer.quotas):
-            output.say("no rules found", note="raftalloc quota rule add")
+    def print_text() -> None:
+        show_rules(response.quotas)
+        if not any(quota.adjusted for quota in response.quotas):
+            output.print_line("no rules found", note="raftalloc quota rule add")
 
-    connection.show(answer, draw)
+    connection.show(response, print_text)
 
 
 def show_rules(quotas: Sequence[quotas_pb2.QuotaUsage]) -> None:
     """Print the adjustment rules of the quotas, if any."""
-    rows = [row for quota in quotas for row in _rows(quota)]
+    rows = [row for quota in quotas for row in _rule_rows(quota)]
     if rows:
         output.console().print(output.table("", _COLUMNS, rows))
 
 
-def _rows(quota: quotas_pb2.QuotaUsage) -> Iterator[tuple[str, ...]]:
-    rules = {rule.name: told(rule) for rule in quota.allowance.adjustments}
-    for use in quota.adjusted:
+def _rule_rows(quota: quotas_pb2.QuotaUsage) -> Iterator[tuple[str, ...]]:
+    rules = {rule.name: format_adjustment(rule) for rule in quota.allowance.adjustments}
+    for status in quota.adjusted:
         until = (
-            f"until {output.moment(use.until_ms)}" if use.until_ms else "until the rule is removed"
+            f"until {output.format_time(status.until_ms)}"
+            if status.until_ms
+            else "until the rule is removed"
         )
         yield (
             quota.agent_type,
-            use.name,
-            rules[use.name],
-            f"{output.counted(use.steps, 'step')} {until}" if use.steps else "-",
-            output.moment(use.fired_ms),
-            output.moment(use.due_ms),
+            status.name,
+            rules[status.name],
+            f"{output.pluralize(status.steps, 'step')} {until}" if status.steps else "-",
+            output.format_time(status.fired_ms),
+            output.format_time(status.due_ms),
         )
 
 
 @app.command("try")
-@connected
+@cluster_command
 def try_rule(
     connection: Connection,
     quota: Quota,
     rule: Rule,
     name: Annotated[
         str, typer.Option(help="Rule name. The simulation replaces any existing rule of this name.")
-    ] = _TRIED,
+    ] = _DEFAULT_TRIAL_NAME,
     since: Annotated[
         str,
         typer.Option(
@@ -124,62 +133,72 @@ def try_rule(
 ) -> None:
     """Simulate a rule on past requests and show its firings and effects."""
     # Deferred: numpy and the core are slow to import.
-    from raftalloc.replay.counterfactual.quota_trial import Trial
-    from raftalloc.replay.counterfactual.runner import Change
+    from raftalloc.replay.counterfactual.quota_trial import QuotaTrial
+    from raftalloc.replay.counterfactual.runner import Overrides
 
-    change = Change(trial=Trial.of(quota, adjustment_of(name, rule, field="RULE")))
+    change = Overrides(
+        trial=QuotaTrial.from_proto(quota, parse_adjustment(name, rule, field="RULE"))
+    )
     if not directory:  # Fail fast on an unknown quota, before replaying a long log.
-        asked = quotas_pb2.GetQuotaUsageRequest(agent_type=quota)
-        connection.ask(lambda client: client.quotas.get_quota_usage(asked))
-    with Patience() as patience:
-        patience.on_stop = policy.stop
-        report = asyncio.run(policy.evaluated(connection, change, directory, since, patience))
+        request = quotas_pb2.GetQuotaUsageRequest(agent_type=quota)
+        connection.call(lambda client: client.quotas.get_quota_usage(request))
+    with ProgressBar() as progress_bar:
+        progress_bar.on_stop = policy.abort_evaluation
+        report = asyncio.run(
+            policy.run_evaluation(connection, change, directory, since, progress_bar)
+        )
     if connection.as_json:
         return output.show_json(report)
-    return _draw(report)
+    return _print_trial(report)
 
 
-def _draw(report: Mapping[str, Any]) -> None:
-    without, with_it = report["quota"]["lived"], report["quota"]["other"]
-    span = output.span(report["to_ms"] - report["from_ms"])
-    times = output.counted(with_it["fired"], "time")
-    output.say(
+def _print_trial(report: Mapping[str, Any]) -> None:
+    without_rule, with_rule = report["quota"]["lived"], report["quota"]["other"]
+    span = output.format_duration(report["to_ms"] - report["from_ms"])
+    times = output.pluralize(with_rule["fired"], "time")
+    output.print_line(
         f"in {span} it would have fired {times}"
-        if with_it["fired"]
+        if with_rule["fired"]
         else f"in {span} it would never have fired"
     )
     rows = [
         (
-            output.moment(each["at_ms"]),
-            change_told(each),
-            reasons_told(each) or each["reason"].lower(),
+            output.format_time(adjustment["at_ms"]),
+            format_change(adjustment),
+            format_reasons(adjustment) or adjustment["reason"].lower(),
         )
-        for each in with_it["adjusted"]
+        for adjustment in with_rule["adjusted"]
     ]
     if rows:
         output.console().print(output.table("", ("TIME", "CHANGE", "REASON"), rows))
-    lived, other = report["lived"], report["other"]
-    kinds = dict.fromkeys((*without["used"], *with_it["used"]))
-    figures = [
-        ("granted", str(without["granted"]), str(with_it["granted"])),
-        ("waiting at the end", str(without["waiting"]), str(with_it["waiting"])),
-        ("waits mean / p50 / p99", *(policy.seconds(run["waits_s"]) for run in (without, with_it))),
+    baseline, counterfactual = report["lived"], report["other"]
+    kinds = dict.fromkeys((*without_rule["used"], *with_rule["used"]))
+    statistics = [
+        ("granted", str(without_rule["granted"]), str(with_rule["granted"])),
+        ("waiting at the end", str(without_rule["waiting"]), str(with_rule["waiting"])),
+        (
+            "waits mean / p50 / p99",
+            *(policy.format_waits(run["waits_s"]) for run in (without_rule, with_rule)),
+        ),
         *(
             (
                 f"{kind} on average",
-                *(f"{run['used'].get(kind, 0):.2f}" for run in (without, with_it)),
+                *(f"{run['used'].get(kind, 0):.2f}" for run in (without_rule, with_rule)),
             )
             for kind in kinds
         ),
         *(
             (
                 f"fleet {kind} used",
-                *(policy.percent(run["utilisation"], kind) for run in (lived, other)),
+                *(
+                    policy.format_percent(run["utilisation"], kind)
+                    for run in (baseline, counterfactual)
+                ),
             )
-            for kind in dict.fromkeys((*lived["utilisation"], *other["utilisation"]))
+            for kind in dict.fromkeys((*baseline["utilisation"], *counterfactual["utilisation"]))
         ),
-        ("preempted in the fleet", str(lived["preempted"]), str(other["preempted"])),
+        ("preempted in the fleet", str(baseline["preempted"]), str(counterfactual["preempted"])),
     ]
-    output.console().print(output.table("", ("", "WITHOUT RULE#", "WITH RULE#"), figures))
+    output.console().print(output.table("", ("", "WITHOUT RULE#", "WITH RULE#"), statistics))
     for assumption in report["assumptions"]:
-        output.say("", note=f"assumed: {assumption}")
+        output.print_line("", note=f"assumed: {assumption}")

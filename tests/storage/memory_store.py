@@ -19,7 +19,7 @@ class MemoryStore:
         self._blocks: dict[int, bytes] = {}
         self._keys: dict[str, list[int]] = {}
         self._snapshots: dict[int, tuple[bytes, bytes]] = {}
-        self._note = b""
+        self._metadata = b""
 
     async def append(self, index: int, block: bytes, keys: Sequence[str]) -> None:
         if not self._indices or self._indices[-1] < index:
@@ -51,8 +51,8 @@ class MemoryStore:
 
     async def prune(self, below_index: int) -> int:
         count = bisect_left(self._indices, below_index)
-        gone, self._indices = self._indices[:count], self._indices[count:]
-        for index in gone:
+        pruned, self._indices = self._indices[:count], self._indices[count:]
+        for index in pruned:
             del self._blocks[index]
         for key, indices in list(self._keys.items()):
             kept = indices[bisect_left(indices, below_index) :]
@@ -78,14 +78,14 @@ class MemoryStore:
         return sorted(self._snapshots, reverse=True)
 
     async def note(self) -> bytes:
-        return self._note
+        return self._metadata
 
     async def set_note(
         self, note: bytes, blocks: Sequence[tuple[int, bytes, Sequence[str]]]
     ) -> None:
         for index, block, keys in blocks:
             await MemoryStore.append(self, index, block, keys)
-        self._note = note
+        self._metadata = note
 
     async def sync(self) -> None:
         """Do nothing: there is no disk to sync."""
