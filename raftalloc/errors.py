@@ -7,6 +7,7 @@
     ├─ Unauthenticated       UNAUTHENTICATED
     ├─ Forbidden             PERMISSION_DENIED
     ├─ Rejected              depends on the rejection code
+    │  └─ RateLimited        (local only)
     ├─ Compacted             OUT_OF_RANGE
     ├─ Unavailable           UNAVAILABLE
     │  ├─ NoLeader           UNAVAILABLE
@@ -92,6 +93,23 @@ class Rejected(RaftallocError):
         self.field = field
         self.remedy = remedy
         self.numbers = dict(numbers or {})
+
+
+class RateLimited(Rejected):
+    """A rate limiter did not admit the call, but may admit it later.
+
+    The `code` is `RATE_LIMITED` if the timeout passed, `CIRCUIT_OPEN` if the provider is failing,
+    or `PROVIDER_BLOCKED` after a billing error.
+
+    Attributes:
+        retry_after: Estimated seconds until a retry can succeed, or 0 if unknown.
+    """
+
+    def __init__(
+        self, code: str, message: str, *, remedy: str = "", retry_after: float = 0.0
+    ) -> None:
+        super().__init__(code, message, remedy=remedy)
+        self.retry_after = retry_after
 
 
 class Compacted(RaftallocError):
