@@ -40,7 +40,7 @@ from raftalloc.core.state.strings import StringPool
 
 GENESIS_RULES = 1
 """The rules version of an empty log. It is not recorded in the log, so it must never change."""
-RULES_VERSION = 1
+RULES_VERSION = 2
 """The newest rules version that this build supports."""
 CACHE_MAX = 4096
 

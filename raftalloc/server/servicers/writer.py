@@ -7,9 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message_factory import GetMessageClass
 
-from raftalloc.core.model.commands import CommandEnvelope
+from raftalloc.core.encoding.blocks import CommandColumns
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import CommandEnvelope, SwitchRules, Tick
 from raftalloc.core.model.records import REJECTED
+from raftalloc.core.model.rules import required_rules
 from raftalloc.core.query.rejection_details import add_rejection_details
+from raftalloc.core.state.root import RULES_VERSION
+from raftalloc.errors import Rejected
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
 from raftalloc.server.rpc import SERVICES
@@ -31,8 +36,9 @@ if TYPE_CHECKING:
 class Writer:
     """Submits commands and records their log index in the call's trailing metadata."""
 
-    def __init__(self, proposer: Proposer, engine: Engine) -> None:
+    def __init__(self, proposer: Proposer, engine: Engine, *, embedded: bool = False) -> None:
         self._proposer, self._engine = proposer, engine
+        self._embedded = embedded
 
     def add_handlers(self, servicer: object, service: str) -> None:
         """Add a method to `servicer` for each RPC of `service` that has a row in `WRITE_RPCS`."""
@@ -59,9 +65,35 @@ class Writer:
 
     async def submit(self, envelopes: Sequence[CommandEnvelope], call: Call) -> ProposalResult:
         """Submit commands and return their outcomes, including rejections."""
+        # Columnar batches hold only version 1 commands, and decoding them would be slow.
+        if self._engine.state.rules_version < RULES_VERSION and not isinstance(
+            envelopes, CommandColumns
+        ):
+            await self.require_rules(
+                max((required_rules(each.command) for each in envelopes), default=0)
+            )
         result = await self._proposer.submit(envelopes)
         call.trailing[INDEX] = str(result.index)
         return result
+
+    async def require_rules(self, version: int) -> None:
+        """Raise Rejected unless the cluster uses rules `version` or later.
+
+        An embedded replica has no peers to wait for, so it switches instead.
+        """
+        if version > self._engine.state.rules_version and not self._proposer.is_active_leader:
+            # A new leader may not have applied the switch yet. Wait until it has caught up.
+            await self._proposer.submit([CommandEnvelope(Tick())])
+        current = self._engine.state.rules_version
+        if version <= current:
+            return
+        if not self._embedded:
+            raise Rejected(
+                rejections.RULES_UNKNOWN,
+                f"this feature requires rules version {version}, but the cluster uses version {current}",
+                remedy=f"upgrade every replica, then run `raftalloc admin raise-rules {version}`",
+            )
+        await self._proposer.submit([CommandEnvelope(SwitchRules(version))])
 
     async def execute(
         self, command: Command, idempotency: types_pb2.Idempotency, call: Call

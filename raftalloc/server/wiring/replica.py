@@ -266,7 +266,8 @@ def _build_servicers(
     config: Config, ports: Ports, components: Components, historical: HistoricalReads
 ) -> Mapping[str, object]:
     """Create a servicer for each API service, keyed by service name."""
-    engine, writer = components.engine, Writer(components.proposer, components.engine)
+    engine = components.engine
+    writer = Writer(components.proposer, engine, embedded=not config.replicas)
     return {
         "Allocator": AllocatorServicer(
             engine=engine,

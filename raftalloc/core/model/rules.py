@@ -1,0 +1,39 @@
+"""The rules version that each command requires.
+
+An older replica cannot decode a newer command or field, so the server checks this before it
+proposes a command. Commands and fields are only ever appended, so a version is a position in each.
+"""
+
+from __future__ import annotations
+
+from dataclasses import Field, fields
+from typing import Any, Final, get_args
+
+from raftalloc.core.model.commands import Command, ReturnBudget, SetQueue
+
+RULES_1: Final = 1
+RULES_2: Final = 2
+"""Adds throttling."""
+
+
+def _fields_after(command_type: type[Command], name: str) -> tuple[Field[Any], ...]:
+    declared = fields(command_type)
+    return declared[[field.name for field in declared].index(name) + 1 :]
+
+
+_COMMANDS: Final = get_args(Command)
+_RULES_2_COMMANDS: Final = frozenset(_COMMANDS[_COMMANDS.index(ReturnBudget) + 1 :])
+_RULES_2_FIELDS: Final[dict[type[Command], tuple[Field[Any], ...]]] = {
+    SetQueue: _fields_after(SetQueue, "reclaim"),
+}
+"""Fields added to version 1 commands. A field left at its default is not written to the log."""
+
+
+def required_rules(command: Command) -> int:
+    """Return the lowest rules version under which `command` may be written to the log."""
+    if type(command) in _RULES_2_COMMANDS:
+        return RULES_2
+    for field in _RULES_2_FIELDS.get(type(command), ()):
+        if getattr(command, field.name) != field.default:
+            return RULES_2
+    return RULES_1
