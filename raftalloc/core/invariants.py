@@ -413,6 +413,8 @@ def _check_drains_and_load(state: State) -> Iterator[str]:
             yield f"{event.node_id} reports utilization out of range: {event.shares}"
         for kind, amount in event.beyond:
             expected[row, state.kinds.column(kind)] = amount
+    if np.flatnonzero(fleet.is_throttled).tolist() != sorted(fleet.throttled):
+        yield f"the mask of throttled nodes should have rows {sorted(fleet.throttled)}"
     beyond = fleet.load_reports.excess(fleet.matrix.free.shape)
     actual = {(int(row), int(kind)): int(beyond[row, kind]) for row, kind in np.argwhere(beyond)}
     if actual != dict(expected) or sorted(fleet.load_reports.columns) != sorted(
@@ -451,6 +453,7 @@ def _check_deadlines(state: State) -> Iterator[str]:
     times += [
         state.current_deadline(deadlines.DELEGATION, item) for item in state.delegations.by_id
     ]
+    times += [state.current_deadline(deadlines.NODE_THROTTLE, each) for each in state.fleet.ids]
     earliest = min((at_ms for at_ms in times if at_ms), default=0)
     first = state.deadlines.first()
     if (first[0] if first else 0) != earliest:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator
 
 from raftalloc.core.decide.allocations import build_ended_event
 from raftalloc.core.decide.migration import build_stayed_event, retry_drain
+from raftalloc.core.decide.node_load import build_throttling_event
 from raftalloc.core.decide.reservations import (
     complete_reservation,
     end_reservation,
@@ -178,6 +179,8 @@ def _fire_timer(state: State, timer: Timer) -> Generator[Event, None, None]:
             yield from adjustment.end_expired(state, subject)
         elif timer_type == deadlines.LOAD_REPORT:
             yield NodeMeasured(subject)
+        elif timer_type == deadlines.NODE_THROTTLE:
+            yield build_throttling_event(state, subject)
         elif timer_type == deadlines.DRAIN_RETRY:
             yield from retry_drain(state, subject)
         else:

@@ -69,6 +69,7 @@ class GaugeSample:
     differing: int = 0
     quotas_over: int = 0
     quotas_bursting: int = 0
+    nodes_throttled: int = 0
 
 
 # Unlabelled gauges: (name, help, `GaugeSample` field).
@@ -150,6 +151,11 @@ _UNLABELLED_GAUGES: Final = (
         "raftalloc_quotas_bursting",
         "Quotas currently using a burst to exceed their limits.",
         "quotas_bursting",
+    ),
+    (
+        "raftalloc_nodes_throttled",
+        "Nodes that accept only critical work because of their measured CPU or memory use.",
+        "nodes_throttled",
     ),
 )
 _KIND_GAUGES: Final = (

@@ -29,6 +29,7 @@ from raftalloc.core.model.events import (
     BudgetDelegated,
     NodeMeasured,
     NodeRegistered,
+    NodeThrottled,
     Promised,
     Queued,
     QueueSet,
@@ -88,9 +89,7 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
     if "workload" in body:
         for event in _unpack_records(WorkloadSet, body["workload"], strings):
             state.demand_mix.set(event)
-    if "measured" in body:
-        for event in _unpack_records(NodeMeasured, body["measured"], strings):
-            apply_load_report(state, event)
+    _unpack_node_load(state, body, strings)
     for row, deadline_ms in body.get("overruns", ()):
         state.quotas.set_overrun(int(row), int(deadline_ms))
     for burst in _unpack_records(QuotaBurst, body["bursts"], strings) if "bursts" in body else ():
@@ -142,6 +141,16 @@ def _unpack_fleet(state: State, packed: Sequence[Any], strings: Sequence[str]) -
     state.quotas.ensure_size(0, len(kinds))
     state.queue.buckets.ensure_kinds(len(kinds))
     fleet.matrix.set_weights(dict(enumerate(weights)))
+
+
+def _unpack_node_load(state: State, body: dict[str, Any], strings: Sequence[str]) -> None:
+    if "measured" in body:
+        for event in _unpack_records(NodeMeasured, body["measured"], strings):
+            apply_load_report(state, event)
+    if "throttled_nodes" in body:
+        for event in _unpack_records(NodeThrottled, body["throttled_nodes"], strings):
+            assert state.fleet.row(event.node_id) >= 0, "an unknown node is throttled"
+            state.fleet.set_throttled(state.fleet.row(event.node_id), event)
 
 
 def _build_capacity_matrix(registered: Sequence[NodeRegistered | None], kinds: Kinds) -> Column:

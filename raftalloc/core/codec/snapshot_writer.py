@@ -38,6 +38,7 @@ from raftalloc.core.model.events import (
     BudgetDelegated,
     NodeMeasured,
     NodeRegistered,
+    NodeThrottled,
     Promised,
     Queued,
     QueueSet,
@@ -63,6 +64,7 @@ LAYOUTS = {
         EndedRecord,
         NodeMeasured,
         NodeRegistered,
+        NodeThrottled,
         Promised,
         Queued,
         QueueSet,
@@ -160,6 +162,10 @@ def _capture_sections(
     if fleet.load_reports.by_row:
         sections["measured"] = _encode_records(
             NodeMeasured, _sorted_by_row(fleet.load_reports.by_row), strings
+        )
+    if fleet.throttled:
+        sections["throttled_nodes"] = _encode_records(
+            NodeThrottled, _sorted_by_row(fleet.throttled), strings
         )
     if quotas.history.enabled:
         sections["past"] = _encode_now(_pack_usage_history(quotas.history))

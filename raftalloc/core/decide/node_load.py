@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import MeasureNode
-from raftalloc.core.model.events import NodeMeasured
+from raftalloc.core.model.events import NodeMeasured, NodeThrottled, NodeUnthrottled
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.state.node_load import FULL_UTILIZATION
@@ -15,7 +15,7 @@ from raftalloc.core.state.root import State
 def measure_node(state: State, command: MeasureNode) -> Decision:
     """Record the load of the kinds that a node has.
 
-    A report frees no capacity, so pending requests are not retried.
+    A report frees no capacity, so pending requests are retried only if it ends throttling.
     """
     fleet = state.fleet
     row = fleet.row(command.node_id)
@@ -39,3 +39,12 @@ def measure_node(state: State, command: MeasureNode) -> Decision:
     elif row in fleet.load_reports.by_row:
         yield NodeMeasured(command.node_id)
     return Outcome(DONE)
+
+
+def build_throttling_event(state: State, node_id: str) -> NodeThrottled | NodeUnthrottled:
+    """Build the event that brings a node's throttling in line with its load."""
+    row = state.fleet.row(node_id)
+    exceeded, shares = state.exceeded_thresholds(row), state.fleet.load_reports.shares(row)
+    if exceeded:
+        return NodeThrottled(node_id, exceeded, shares)
+    return NodeUnthrottled(node_id, shares)

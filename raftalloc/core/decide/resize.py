@@ -2,14 +2,15 @@
 
 The allocation keeps its node, providers, fencing token, end time and the devices it still needs.
 Decreases are freed immediately. Increases must be within quota and free until the end time, net of
-reservations and planned starts. Added devices must match the models already held.
+reservations and planned starts. Added devices must match the models already held. On a throttled
+node, only critical allocations may take more node resources.
 """
 
 from __future__ import annotations
 
 from raftalloc.core.decide.allocations import Decision, find_owned_allocation
 from raftalloc.core.model import rejections
-from raftalloc.core.model.commands import FIRST_FIT, Origin, Resize
+from raftalloc.core.model.commands import CRITICAL, FIRST_FIT, Origin, Resize
 from raftalloc.core.model.events import READY, Resized
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector, kind_scope
 from raftalloc.core.model.records import DONE, Outcome
@@ -19,7 +20,7 @@ from raftalloc.core.placement.pipeline import choose_provider, free_until
 from raftalloc.core.quota import checks
 from raftalloc.core.quota.checks import Charge, booked_peak
 from raftalloc.core.quota.delegation import get_budget_token
-from raftalloc.core.scheduler.rejections import quota_rejection
+from raftalloc.core.scheduler.rejections import quota_rejection, throttled_rejection
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.quotas import NO_LIMIT
 from raftalloc.core.state.root import State
@@ -47,6 +48,8 @@ def resize(state: State, command: Resize, origin: Origin) -> Decision:
     devices = _choose_devices(state, capacity, row, dict(command.demand).get(GPU, 0))
     if devices is None:
         return _device_rejection(state, capacity, row, command.demand)
+    if _is_growth_throttled(state, row, command.demand):
+        return throttled_rejection(state, state.allocations.get(row, "node"))
     if command.demand != _current_resources(state, row):
         yield _build_resized_event(state, row, command.demand, suppliers, devices)
     return Outcome(DONE, command.allocation_id, 1, command.token)
@@ -97,6 +100,16 @@ def _increases(state: State, row: int, demand: Vector) -> list[tuple[int, int]]:
     held = dict(_current_resources(state, row))
     deltas = [(kind, amount - held.get(kind, 0)) for kind, amount in demand]
     return [(state.kinds.column(kind), growth) for kind, growth in deltas if growth > 0]
+
+
+def _is_growth_throttled(state: State, row: int, demand: Vector) -> bool:
+    """Return whether a non-critical allocation would take more from a throttled node."""
+    allocations, kinds = state.allocations, state.kinds.names
+    return (
+        allocations.get(row, "node") in state.fleet.throttled
+        and allocations.get(row, "priority") < CRITICAL
+        and any(kind_scope(kinds[column]) == NODE for column, _ in _increases(state, row, demand))
+    )
 
 
 def _check_quotas(state: State, row: int, demand: Vector) -> Rejection | None:

@@ -55,6 +55,8 @@ from raftalloc.core.model.events import (
     NodeRegistered,
     NodeRemoved,
     NodeStateChanged,
+    NodeThrottled,
+    NodeUnthrottled,
     PastReset,
     Preempting,
     Promised,
@@ -158,6 +160,8 @@ def _apply_fleet_or_quota_event(
     | NodeRegistered
     | NodeStateChanged
     | NodeRemoved
+    | NodeThrottled
+    | NodeUnthrottled
     | QuotaSet
     | QuotaDeleted
     | QuotaOverrun
@@ -192,6 +196,10 @@ def _apply_fleet_or_quota_event(
             row = state.fleet.row(event.node_id)
             _invalidate_fleet_caches(state, row)
             state.fleet.remove(row)
+        case NodeThrottled() | NodeUnthrottled():
+            row = state.fleet.row(event.node_id)
+            state.fleet.set_throttled(row, event if isinstance(event, NodeThrottled) else None)
+            _invalidate_fleet_caches(state, row)
         case QuotaSet():
             apply_quota_set(state, event)
         case QuotaDeleted():
@@ -265,6 +273,7 @@ def _apply_queue_settings(state: State, event: QueueSet) -> None:
     for bucket in state.queue.buckets.by_key.values():
         state.schedule_head_timers(bucket.head)
     apply_history_settings(state, event)
+    state.schedule_node_throttling(state.fleet.load_reports.by_row)
 
 
 # Reservation events.

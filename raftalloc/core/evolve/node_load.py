@@ -11,9 +11,10 @@ def apply_load_report(state: State, event: NodeMeasured) -> None:
     """Record a load report and schedule its expiry. An empty report clears the current one."""
     row, reports = state.fleet.row(event.node_id), state.fleet.load_reports
     assert row >= 0, "load report for an unknown node"
-    if not event.shares:
+    if event.shares:
+        shape = state.fleet.matrix.free.shape
+        reports.record(row, event, state.kinds.columns(event.beyond), shape)
+        state.deadlines.push(event.until_ms, deadlines.LOAD_REPORT, event.node_id)
+    else:
         reports.discard(row)
-        return
-    shape = state.fleet.matrix.free.shape
-    reports.record(row, event, state.kinds.columns(event.beyond), shape)
-    state.deadlines.push(event.until_ms, deadlines.LOAD_REPORT, event.node_id)
+    state.schedule_node_throttling((row,))

@@ -36,7 +36,7 @@ def gang_fits(state: State, run: Run) -> bool:
     demand = list(zip(inputs.kinds[parts].tolist(), inputs.amounts[parts].tolist(), strict=True))
     return (
         _fits_quota(state, inputs.quotas.item(0), demand, members)
-        and _fits_capacity(state, demand, members)
+        and _fits_capacity(state, run, demand, members)
         and (not state.planned_starts.by_id or _can_avoid_planned_starts(state, run, demand))
     )
 
@@ -56,10 +56,10 @@ def _fits_quota(state: State, quota: int, demand: DemandParts, members: int) -> 
     )
 
 
-def _fits_capacity(state: State, demand: DemandParts, members: int) -> bool:
+def _fits_capacity(state: State, run: Run, demand: DemandParts, members: int) -> bool:
     """Check whole members against unreserved nodes, and each other kind against providers."""
     fleet, free = state.fleet, state.fleet.matrix.free
-    members_per_node = np.where(unreserved_nodes(state), members, 0)
+    members_per_node = np.where(unreserved_nodes(state, run.inputs), members, 0)
     needs_node = False
     ready = [row for row in fleet.providers() if fleet.is_ready[row]]
     for kind, amount in demand:

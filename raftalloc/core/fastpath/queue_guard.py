@@ -28,9 +28,11 @@ from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.kernel_arrays import (
     EMPTY_GUARD,
     NO_PLANNED_NODES,
+    KernelInput,
     PlannedNodes,
     QueueGuard,
 )
+from raftalloc.core.fastpath.pressure_guard import schedulable_nodes
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.quantities import FLEET_AMOUNT_MAX
 from raftalloc.core.placement import timeline
@@ -107,13 +109,13 @@ def _reserved_rows(state: State) -> list[int]:
     return [row for row in dict.fromkeys((*_planned_rows(state), *booked)) if row >= 0]
 
 
-def unreserved_nodes(state: State) -> Mask:
+def unreserved_nodes(state: State, inputs: KernelInput) -> Mask:
     """Return a mask of the schedulable nodes that have no planned start or reservation.
 
     The same array is returned until its inputs change, because the node index is cached by its
     identity.
     """
-    mask, plans = state.fleet.eligible_mask((), ()), state.planned_starts
+    mask, plans = schedulable_nodes(state, inputs), state.planned_starts
     rows = _reserved_rows(state)
     if not rows:
         return mask
@@ -172,7 +174,7 @@ def _contended_providers(state: State) -> Mask:
 
 def _build_planned_nodes(state: State, run: Run) -> PlannedNodes:
     """Compute each reserved node's spare capacity at every planned or reserved start time."""
-    fleet, schedulable = state.fleet, state.fleet.eligible_mask((), ())
+    fleet, schedulable = state.fleet, schedulable_nodes(state, run.inputs)
     nodes = [row for row in _reserved_rows(state) if schedulable[row]]
     if not nodes:
         return NO_PLANNED_NODES

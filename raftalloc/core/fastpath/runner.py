@@ -2,7 +2,7 @@
 
 `apply_run` is the entry point. For each run:
 
-1. `eligibility` and `queue_guard` decide how many commands can be batched.
+1. `eligibility`, `pressure_guard` and `queue_guard` decide how many commands can be batched.
 2. `prepare_run` converts them to arrays, after `job_arrays` has expanded any job arrays.
 3. `kernel` places and charges them, within the limits checked by `quota_guard`.
 4. `commit` updates the rest of the state and builds the events and outcomes.
@@ -31,6 +31,7 @@ from raftalloc.core.fastpath.eligibility import (
 )
 from raftalloc.core.fastpath.gangs import gang_fits
 from raftalloc.core.fastpath.kernel import KERNEL
+from raftalloc.core.fastpath.pressure_guard import count_same_class
 from raftalloc.core.fastpath.queue_guard import (
     build_queue_guard,
     count_before_overtaking,
@@ -259,6 +260,8 @@ def count_eligible(state: State, run: commit.Run) -> int:
         known = quotas >= 0
         known[np.repeat(np.arange(len(known)), np.diff(starts))[kinds < 0]] = False
         eligible = min(eligible, np.flatnonzero(~run.is_release).item(known.argmin()))
+    if eligible and state.fleet.throttled:
+        eligible = count_same_class(state, run.prefix(eligible))
     return (
         count_before_overtaking(state, run.prefix(eligible))
         if eligible and state.queue.requests
@@ -291,7 +294,7 @@ def run_kernel(
     # rehashes it.
     allocations.preserve_batch(inputs.allocation_ids)
     old_slots = allocations.reserve(len(inputs.quotas), len(state.fleet.ids))
-    supply = _build_fleet_arrays(state)
+    supply = _build_fleet_arrays(state, inputs)
     index = _get_node_index(state, supply, inputs)
     used_before = quotas.used.copy() if quotas.history.enabled else None
     counters = kernel_arrays.Counters(state.next_id, state.token + 1, state.index, state.now_ms)
@@ -346,12 +349,14 @@ def _record_usage_history(quotas: Quotas, used_before: Column) -> None:
     quotas.rescale_history()
 
 
-def _build_fleet_arrays(state: State) -> kernel_arrays.FleetArrays:
+def _build_fleet_arrays(
+    state: State, inputs: kernel_arrays.KernelInput
+) -> kernel_arrays.FleetArrays:
     fleet, matrix = state.fleet, state.fleet.matrix
     ready = [row for row in fleet.providers() if fleet.is_ready[row]]
     return kernel_arrays.FleetArrays(
         len(fleet.ids),
-        unreserved_nodes(state),
+        unreserved_nodes(state, inputs),
         fleet.serial,
         np.array(ready, np.int64),
         _node_scoped_mask(tuple(state.kinds.names)),

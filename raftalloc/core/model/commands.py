@@ -337,6 +337,8 @@ class SetQueue:
     reset: int = UNCHANGED
     past_weight: int = UNCHANGED
     reclaim: int = UNCHANGED
+    cpu_threshold: int = UNCHANGED
+    memory_threshold: int = UNCHANGED
 
 
 @dataclass(frozen=True, slots=True)

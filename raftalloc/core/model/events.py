@@ -91,6 +91,8 @@ class QueueSet:
         past_weight: Weight of historical relative to current usage in dominant shares, in
             thousandths.
         reclaim: Mode for reclaiming borrowed quota.
+        cpu_threshold: Measured CPU use above which a node is throttled, in percent; 0 means never.
+        memory_threshold: The same for memory.
     """
 
     order: int = PRIORITY_WITH_FAIRSHARE
@@ -105,6 +107,8 @@ class QueueSet:
     reset: int = 0
     past_weight: int = 0
     reclaim: int = NO_RECLAIM
+    cpu_threshold: int = 0
+    memory_threshold: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -796,6 +800,35 @@ class NodeMeasured:
 
 
 @dataclass(frozen=True, slots=True)
+class NodeThrottled:
+    """A node stopped accepting non-critical work, or the thresholds that it exceeds changed.
+
+    Attributes:
+        node_id: The node.
+        thresholds: The exceeded threshold of each kind, in percent.
+        shares: Measured utilization per kind, in thousandths.
+    """
+
+    node_id: str
+    thresholds: Vector
+    shares: Vector
+
+
+@dataclass(frozen=True, slots=True)
+class NodeUnthrottled:
+    """A throttled node accepts work of every priority again.
+
+    Attributes:
+        node_id: The node.
+        shares: Measured utilization per kind, in thousandths; empty if the report has expired or
+            was cleared.
+    """
+
+    node_id: str
+    shares: Vector
+
+
+@dataclass(frozen=True, slots=True)
 class BudgetReached:
     """Spending reached a budget's warning threshold or exhausted the budget.
 
@@ -935,6 +968,8 @@ Event = (
     | QuotaBurst
     | QuotaAdjusted
     | AdjustmentEnded
+    | NodeThrottled
+    | NodeUnthrottled
 )
 
 

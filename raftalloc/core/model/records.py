@@ -147,7 +147,7 @@ class Node:
     """A node or provider.
 
     `devices` has (model, used units) per GPU. `measured` is the reported utilization per kind, in
-    thousandths.
+    thousandths. `throttled` has the exceeded threshold per kind, in percent.
     """
 
     node_id: str
@@ -165,6 +165,7 @@ class Node:
     measured_until_ms: int = 0
     taints: tuple[tuple[str, str], ...] = ()
     soft_taints: tuple[tuple[str, str], ...] = ()
+    throttled: Vector = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -362,6 +363,7 @@ ADD: Final = "ADD"
 FEWER: Final = "FEWER"
 SHORTER: Final = "SHORTER"
 ATTRIBUTE: Final = "ATTRIBUTE"
+UNTHROTTLE: Final = "UNTHROTTLE"
 
 
 @dataclass(frozen=True, slots=True)
@@ -376,6 +378,7 @@ class Change:
     - `FEWER`: request `amount` fewer members.
     - `SHORTER`: request a duration of at most `amount` ms.
     - `ATTRIBUTE`: give all nodes the same value for attribute `subject`.
+    - `UNTHROTTLE`: lower the measured use of `kind` on `subject` to `amount` thousandths.
 
     Resource amounts are canonical units of `kind`, or unit-seconds for a budget.
     """

@@ -54,6 +54,7 @@ NO_LEASE: Final = "NO_LEASE"
 UNKNOWN_NODE: Final = "UNKNOWN_NODE"
 NODE_IN_USE: Final = "NODE_IN_USE"
 NODE_STATE: Final = "NODE_STATE"
+NODE_THROTTLED: Final = "NODE_THROTTLED"
 UNKNOWN_QUOTA: Final = "UNKNOWN_QUOTA"
 QUOTA_IN_USE: Final = "QUOTA_IN_USE"
 QUOTA_CYCLE: Final = "QUOTA_CYCLE"
@@ -416,6 +417,20 @@ SPECS: Final = (
         meaning="The operation is not allowed while the node is cordoned, draining or lost.",
         message="node {subject} is not ready",
         remedy="uncordon the node or, if it is lost, wait for it to reconnect",
+    ),
+    RejectionSpec(
+        code=NODE_THROTTLED,
+        category="RESOURCE_EXHAUSTED",
+        meaning="The request needs a node whose measured CPU or memory use exceeded its threshold.",
+        message="node {subject} has capacity but is throttled: its measured CPU use exceeded {threshold}%",
+        remedy="try again when the load has fallen, use critical priority or raise the threshold",
+        waiting_helps=True,
+        variants=(
+            Variant(
+                "memory_threshold",
+                "node {subject} has capacity but is throttled: its measured memory use exceeded {threshold}%",
+            ),
+        ),
     ),
     RejectionSpec(
         code=UNKNOWN_QUOTA,

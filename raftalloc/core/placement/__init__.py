@@ -6,6 +6,7 @@ A member takes all its node resources from one node, and each cluster-wide kind 
     demand         a request compiled to matrix columns
     free_capacity  the capacity visible to a decision
     filters        node feasibility
+    pressure       nodes throttled by measured load
     topology       spread, affinity and anti-affinity
     scorers        node costs for each policy
     fragmentation  GPU capacity unusable by the typical workload

@@ -17,7 +17,8 @@ _FRAGMENTATION_POLICIES = (FGD, LEAST_WASTE)
 class Demand:
     """The requirements of one member, split into node and provider resources.
 
-    `gpu` is in thousandths of a device, or 0 for none.
+    `gpu` is in thousandths of a device, or 0 for none. A `throttleable` demand avoids throttled
+    nodes.
     """
 
     resources: Vector
@@ -28,6 +29,7 @@ class Demand:
     constraints: tuple[Constraint, ...]
     policy: int
     spec: PlacementSpec = NO_PLACEMENT_SPEC
+    throttleable: bool = False
 
     @property
     def parts(self) -> tuple[tuple[int, int], ...]:
@@ -63,9 +65,11 @@ def compile_demand(
     constraints: tuple[Constraint, ...],
     policy: int,
     spec: PlacementSpec = NO_PLACEMENT_SPEC,
+    *,
+    throttleable: bool = False,
 ) -> Demand | str:
     """Return the compiled demand (cached), or the name of the first unknown kind."""
-    key = (demand, models, constraints, policy, spec)
+    key = (demand, models, constraints, policy, spec, throttleable)
     compiled = state.demand_cache.get(key)
     if compiled is not None:
         assert isinstance(compiled, Demand), "the demand cache contains an unexpected type"
@@ -80,7 +84,7 @@ def compile_demand(
         parts.append((column, amount))
     gpu = dict(demand).get(GPU, 0)
     node, provider = tuple(node_parts), tuple(provider_parts)
-    compiled = Demand(demand, node, provider, gpu, models, constraints, policy, spec)
+    compiled = Demand(demand, node, provider, gpu, models, constraints, policy, spec, throttleable)
     if len(state.demand_cache) >= CACHE_MAX:
         state.demand_cache.clear()
     state.demand_cache[key] = compiled

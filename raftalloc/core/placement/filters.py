@@ -15,6 +15,7 @@ from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import fits_devices
 from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.pressure import throttling_applies
 from raftalloc.core.placement.topology import eligible_nodes, topology_filters
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.root import CACHE_MAX, State
@@ -51,7 +52,7 @@ def _eligibility_filters(state: State, demand: Demand) -> Iterator[tuple[str, Ma
 def _usage_filters(
     state: State, capacity: FreeCapacity, demand: Demand
 ) -> Iterator[tuple[str, Mask]]:
-    """Yield the capacity, device and topology filters."""
+    """Yield the capacity, device, topology and throttling filters."""
     for column, amount in demand.node_parts:
         yield f"capacity.{state.kinds.names[column]}", capacity.free[:, column] >= amount
     if demand.gpu:
@@ -59,6 +60,8 @@ def _usage_filters(
         yield "device", fits_devices(capacity.device_free, models, demand.gpu)
     if demand.spec.has_topology_rules:
         yield from topology_filters(state, capacity, demand, eligible_nodes(state, demand))
+    if throttling_applies(state, demand):
+        yield "throttled", ~state.fleet.is_throttled
 
 
 def max_members_when_empty(state: State, demand: Demand) -> int:

@@ -36,7 +36,7 @@ from raftalloc.core.model.events import HOUR_MS, Preempting, Queued, Spared
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
-from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.placement.pressure import accepting_nodes
 from raftalloc.core.preemption.borrowers import filter_borrowed, preserves_nominal_quotas
 from raftalloc.core.preemption.victims import VictimSearch
 from raftalloc.core.scheduler.feasibility import (
@@ -214,7 +214,7 @@ def _place_with_victims(
     suppliers = _choose_providers(state, capacity, demand)
     if suppliers is None:
         return None
-    constrained = eligible_nodes(state, demand)
+    constrained = accepting_nodes(state, demand)
     nodes = [node for node in candidates_by_node if constrained[node]][:ROWS_MAX]
     best = search.best(
         {node: _within_hourly_cap(state, candidates_by_node[node], victim_counts) for node in nodes}

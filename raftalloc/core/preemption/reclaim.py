@@ -32,7 +32,7 @@ from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import fits_devices
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
-from raftalloc.core.placement.topology import eligible_nodes
+from raftalloc.core.placement.pressure import accepting_nodes
 from raftalloc.core.preemption.borrowers import BorrowerHeap, BorrowingOverlay, common_prefix_length
 from raftalloc.core.preemption.priority import (
     GANG_MAX,
@@ -192,7 +192,7 @@ class _ReclaimSearch:
         placement = place(state, capacity, demand, 0)
         if placement is not None or not demand.node_parts:
             return placement
-        freed = self._free_row(eligible_nodes(state, demand) & ready, demand.node_parts)
+        freed = self._free_row(accepting_nodes(state, demand) & ready, demand.node_parts)
         return place(state, capacity, demand, 0) if freed else None
 
     def _free_row(self, eligible: Mask, parts: Parts) -> bool:

@@ -269,6 +269,7 @@ def _node_record(state: State, row: int) -> Node:
         deadline_ms=fleet.deadlines_ms[row],
         allocations=fleet.allocations[row],
         measured=measured.shares if measured else (),
+        throttled=fleet.throttled_by(row),
         measured_until_ms=measured.until_ms if measured else 0,
         taints=event.taints,
         soft_taints=event.soft_taints,

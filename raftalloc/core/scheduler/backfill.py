@@ -10,6 +10,7 @@ its request starts or leaves, or until it becomes infeasible.
 - The heads of the first `depth` capacity-blocked buckets are protected. This is conservative
   backfill with bounded depth, as in Slurm's backfill.c. Depth 1 is EASY backfill.
 - Requests and alternatives blocked by quota get no plan, since capacity would not help.
+  Neither do those that need a throttled node, since nobody knows when its load will fall.
 - A search tries at most `SCAN_MAX` end times, from the first that frees enough capacity. After a
   failure (`Unpromised`), the request can be overtaken and is not planned again for
   `REPLAN_INTERVAL_MS`.
@@ -23,11 +24,13 @@ from itertools import islice
 import numpy as np
 
 from raftalloc.core.fairshare.hierarchy import is_flat
+from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import Event, Promised, PromiseDropped, Queued, Unpromised
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC
 from raftalloc.core.placement import timeline
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
+from raftalloc.core.placement.pressure import is_throttled_everywhere
 from raftalloc.core.placement.timeline import ReleaseSchedule
 from raftalloc.core.scheduler import ordering
 from raftalloc.core.scheduler.feasibility import known_options, place_members, quota_blocker
@@ -106,7 +109,7 @@ def unplanned_heads(state: State) -> list[Queued]:
         is_new = buckets.status[slot] == queue_buckets.UNKNOWN
         if _needs_plan(state, head.request_id) and not (is_new and not _quota_allows(state, head)):
             heads.append(head)
-    return heads
+    return [head for head in heads if not _is_throttled(state, head)]
 
 
 def lacks_end_times(state: State) -> bool:
@@ -157,7 +160,7 @@ def _capacity_blocked_ahead(state: State, queued: Queued, depth: int) -> Iterato
         if head.queued.request_id not in state.planned_starts.by_id:
             if buckets.status[slot] == queue_buckets.QUOTA and not _quota_was_freed(state, slot):
                 continue
-            if not _quota_allows(state, head.queued):
+            if not _quota_allows(state, head.queued) or _is_throttled(state, head.queued):
                 continue
         yield head.queued
         count += 1
@@ -178,6 +181,13 @@ def _members(queued: Queued) -> int:
 def _quota_allows(state: State, queued: Queued) -> bool:
     """Return whether quotas allow the request or one of its alternatives."""
     return any(True for _ in _options_within_quota(state, queued))
+
+
+def _is_throttled(state: State, queued: Queued) -> bool:
+    """Return whether throttling blocks the request and all its alternatives on every node."""
+    return bool(state.fleet.throttled) and all(
+        is_throttled_everywhere(state, demand) for _, demand in known_options(state, queued)
+    )
 
 
 def _options_within_quota(state: State, queued: Queued) -> Iterator[tuple[Queued, Demand]]:
@@ -404,12 +414,15 @@ def drop_missed_starts(state: State) -> Iterator[Event]:
 
 
 def _is_feasible(state: State, planned: PlannedStart) -> bool:
-    """Return whether allocations and reservations still leave capacity for a plan."""
+    """Return whether a plan's rows still accept its request and will have capacity for it."""
     event = planned.event
     start_ms = max(event.start_ms, state.now_ms)
+    priority = state.queue.requests[event.request_id].queued.priority
     for node_id, amounts in planned.amounts.items():
         row = state.fleet.row(node_id)
         if row < 0 or not state.fleet.is_ready[row]:
+            return False
+        if row in state.fleet.throttled and priority < CRITICAL:
             return False
         starts = [r.event.start_ms for r in state.reservations.upcoming_on(node_id)]
         ahead = [t for t in starts if t > start_ms and (not event.end_ms or t < event.end_ms)]

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import IMPLIED_LABELS, PlacementSpec
 from raftalloc.core.model.rejections import Rejection
@@ -70,6 +71,7 @@ def compile_request(state: State, queued: Queued) -> Demand | str:
         queued.constraints,
         queued.policy,
         effective_spec(queued),
+        throttleable=queued.priority < CRITICAL,
     )
 
 
@@ -94,6 +96,7 @@ def compile_options(state: State, queued: Queued, demand: Demand) -> list[Demand
             queued.constraints,
             queued.policy,
             spec,
+            throttleable=demand.throttleable,
         )
         demands.append(option if isinstance(option, Demand) else demand)
     return demands

@@ -5,6 +5,8 @@ The rejection's field names the cause. `model.rejections` formats the message.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 
 from raftalloc.core.model import rejections
@@ -13,6 +15,8 @@ from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes, max_members_when_empty
 from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.gang import members_per_node
+from raftalloc.core.placement.pressure import throttling_applies
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column, exact_sum
@@ -118,6 +122,8 @@ def capacity_rejection(
         resources       each kind is free somewhere, but not all on one node
         count           the whole gang does not fit
         duration_ms     a reservation needs the capacity before the request would end
+
+    The code is `NODE_THROTTLED` instead if throttled nodes have the missing capacity.
     """
     fleet = state.fleet
     ready = (
@@ -146,12 +152,41 @@ def capacity_rejection(
         if available < demand.gpu:
             devices = (("asked.gpu", demand.gpu), ("free_most.gpu", available))
             return Rejection(rejections.NO_CAPACITY, "gpu_models", "gpu", devices + counts)
+    throttled = find_throttled_node(state, demand, members, allowed_nodes)
+    if throttled >= 0:
+        return throttled_rejection(state, throttled)
     feasible_count = len(providers)
     if demand.node_parts:
         feasible_count = int((feasible_nodes(state, FreeCapacity(state), demand) & ready).sum())
     field = "count" if members > 1 else "duration_ms"
     field = field if feasible_count else "resources"
     return Rejection(rejections.NO_CAPACITY, field, "", (*counts, ("nodes_able", feasible_count)))
+
+
+def find_throttled_node(
+    state: State, demand: Demand, members: int, allowed_nodes: Mask | None
+) -> int:
+    """Return the first throttled node that fits a member of a blocked request.
+
+    Return -1 if there is none, or if capacity would be short even without throttling.
+    """
+    if not throttling_applies(state, demand):
+        return -1
+    fleet, capacity = state.fleet, FreeCapacity(state)
+    feasible = feasible_nodes(state, capacity, replace(demand, throttleable=False))
+    rows = np.flatnonzero(feasible if allowed_nodes is None else feasible & allowed_nodes)
+    throttled = rows[fleet.is_throttled[rows]]
+    needed = min(demand.spec.gang_min or members, members)
+    if not len(throttled) or members_per_node(state, capacity, demand, rows).sum() < needed:
+        return -1
+    return int(throttled[fleet.serial[throttled].argmin()])
+
+
+def throttled_rejection(state: State, row: int) -> Rejection:
+    """Build `NODE_THROTTLED`. The field names the setting that the node exceeded."""
+    kind, percent = state.fleet.throttled_by(row)[0]
+    numbers = (("threshold", percent),)
+    return Rejection(rejections.NODE_THROTTLED, f"{kind}_threshold", state.fleet.ids[row], numbers)
 
 
 def max_gpu_available(free: Column, models: Mask, gpu: int) -> int:

@@ -27,8 +27,12 @@ DELEGATION = 9
 OVERRUN = 10
 BURST = 11
 ADJUSTMENT = 12
+NODE_THROTTLE = 13
 
-PASSIVE_TIMERS = (LOAD_REPORT, DRAIN_RETRY, DELEGATION, ADJUSTMENT)
+IMMEDIATELY = 1
+"""A deadline that has always passed, for work that must precede all other timers."""
+
+PASSIVE_TIMERS = (LOAD_REPORT, DRAIN_RETRY, DELEGATION, ADJUSTMENT, NODE_THROTTLE)
 """Timers that do not need the cluster clock to be kept current before they are due."""
 
 Timer = tuple[int, int, int | str]

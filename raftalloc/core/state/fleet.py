@@ -22,9 +22,9 @@ from raftalloc.core.encoding.fields import select_strings
 from raftalloc.core.model.commands import Constraint
 from raftalloc.core.model.constraints import satisfies
 from raftalloc.core.model.drains import DrainTried
-from raftalloc.core.model.events import READY, NodeRegistered
+from raftalloc.core.model.events import READY, NodeRegistered, NodeThrottled
 from raftalloc.core.model.placement_spec import Toleration
-from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX
+from raftalloc.core.model.quantities import DEVICE_UNITS, KINDS_MAX, Vector
 from raftalloc.core.state.allocations import unpack_devices
 from raftalloc.core.state.matrix import Column, Matrix, exact_sum
 from raftalloc.core.state.node_index import NodeIndex
@@ -48,6 +48,7 @@ class Fleet:
         self.matrix = Matrix()
         self.node_index = NodeIndex()
         self.load_reports = LoadReports()
+        self.throttled: dict[int, NodeThrottled] = {}
         self.drains: dict[int, DrainTried] = {}
         self.ids: list[str] = []
         self.locations = LocationCache(self.ids_for_rows)
@@ -66,6 +67,7 @@ class Fleet:
         self.device_free = np.zeros((rows, _DEVICES_MIN), np.int64)
         self.is_node = np.zeros(rows, np.bool_)
         self.is_ready = np.zeros(rows, np.bool_)
+        self.is_throttled = np.zeros(rows, np.bool_)
         self.serial = np.zeros(rows, np.int64)
         self.totals = [0] * KINDS_MAX
         self.version = 0
@@ -75,6 +77,7 @@ class Fleet:
         self._constraint_masks: dict[tuple[Constraint, ...], Mask] = {}
         self._model_masks: dict[tuple[str, ...], Mask] = {}
         self._eligible_masks: dict[tuple[tuple[Constraint, ...], tuple[Toleration, ...]], Mask] = {}
+        self._unthrottled_mask: tuple[Mask, Mask] | None = None
         self._tainted: dict[bool, dict[int, None]] = {False: {}, True: {}}
         self._taint_counts: dict[tuple[bool, tuple[Toleration, ...]], Column] = {}
         self._domains: dict[str, Column] = {}
@@ -137,6 +140,20 @@ class Fleet:
             mask.flags.writeable = False
             self._eligible_masks[constraints, tolerations] = mask
         return mask
+
+    def unthrottled_mask(self) -> Mask:
+        """Return a cached, read-only (rows,) mask of ready, untainted and unthrottled nodes."""
+        eligible = self.eligible_mask((), ())
+        if self._unthrottled_mask is None or self._unthrottled_mask[0] is not eligible:
+            mask = eligible & ~self.is_throttled
+            mask.flags.writeable = False
+            self._unthrottled_mask = eligible, mask
+        return self._unthrottled_mask[1]
+
+    def throttled_by(self, row: int) -> Vector:
+        """Return the `(kind, percent)` thresholds that throttle a row."""
+        event = self.throttled.get(row)
+        return event.thresholds if event else ()
 
     def has_taints(self, *, soft: bool = False) -> bool:
         """Return whether any node has a hard taint or, with `soft`, a soft one."""
@@ -208,6 +225,15 @@ class Fleet:
         self._eligible_masks.clear()
         self.version += 1
 
+    def set_throttled(self, row: int, event: NodeThrottled | None) -> None:
+        """Throttle a node or, with None, stop throttling it."""
+        if event is None:
+            self.throttled.pop(row, None)
+        else:
+            self.throttled[row] = event
+        self.is_throttled[row] = event is not None
+        self._unthrottled_mask = None
+
     def remove(self, row: int) -> None:
         """Remove a node or provider that has no allocations."""
         assert not self.allocations[row], "cannot remove a node that has allocations"
@@ -227,6 +253,7 @@ class Fleet:
         self.is_node[row] = self.is_ready[row] = False
         self.matrix.set_capacity(row, {})
         self.load_reports.discard(row)
+        self.set_throttled(row, None)
         self.drains.pop(row, None)
         self._update_device_free(row)
         self._update_masks(row)
@@ -319,8 +346,8 @@ class Fleet:
             grown = np.zeros((new_rows, new_devices), np.int64)
             grown[:old_rows, :old_devices] = getattr(self, name)
             setattr(self, name, grown)
-        for name, kind in (("is_node", np.bool_), ("is_ready", np.bool_), ("serial", np.int64)):
-            grown_row = np.zeros(new_rows, kind)
+        for name in ("is_node", "is_ready", "is_throttled", "serial"):
+            grown_row = np.zeros(new_rows, getattr(self, name).dtype)
             grown_row[:old_rows] = getattr(self, name)
             setattr(self, name, grown_row)
         self._eligible_masks.clear()

@@ -1,9 +1,13 @@
 """Measured load reported by nodes.
 
 A report gives each kind's utilization in thousandths, including usage outside any allocation. It
-never affects capacity or admission. Load-balancing policies (`spread`, `worst_fit`) treat the
+never affects capacity. Load-balancing policies (`spread`, `worst_fit`) treat the
 excess over allocated amounts as used, so a node's load is max(allocated, measured) at report time
 plus later grants. A report expires at `until_ms`.
+
+A node whose CPU or memory use exceeds a configured threshold is throttled: it accepts only critical
+work (see `placement.pressure`). Reports and settings only schedule that transition. It fires as a
+timer, so that a new threshold for a large fleet is applied in bounded steps.
 """
 
 from __future__ import annotations
@@ -12,7 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from raftalloc.core.model.events import NodeMeasured
+from raftalloc.core.model.events import NodeMeasured, QueueSet
+from raftalloc.core.model.quantities import Vector
 from raftalloc.core.state.matrix import Column
 
 if TYPE_CHECKING:
@@ -20,6 +25,24 @@ if TYPE_CHECKING:
 
 FULL_UTILIZATION: Final = 1000
 """100% utilization, in thousandths."""
+RESUME_PERCENT: Final = 90
+"""Hysteresis: throttling ends when use falls to this percentage of the threshold."""
+
+
+def exceeded_thresholds(settings: QueueSet, shares: Mapping[str, int], current: Vector) -> Vector:
+    """Return the `(kind, percent)` thresholds that throttle a node with this utilization.
+
+    `current` has those that throttle it now. Only they get hysteresis, so a changed threshold is
+    compared afresh.
+    """
+    exceeded = []
+    for kind, percent in (("cpu", settings.cpu_threshold), ("memory", settings.memory_threshold)):
+        limit = percent * FULL_UTILIZATION // 100
+        if (kind, percent) in current:
+            limit = limit * RESUME_PERCENT // 100
+        if percent and shares.get(kind, 0) > limit:
+            exceeded.append((kind, percent))
+    return tuple(exceeded)
 
 
 class LoadReports:
@@ -36,6 +59,11 @@ class LoadReports:
     def columns(self) -> list[int]:
         """The kind columns in which some node has excess load."""
         return list(self._row_counts)
+
+    def shares(self, row: int) -> Vector:
+        """Return a row's reported utilization, which is empty if it has no report."""
+        event = self.by_row.get(row)
+        return event.shares if event else ()
 
     def until_ms(self, row: int) -> int:
         """Return the expiry time of a row's report, or 0 if it has none."""

@@ -16,7 +16,7 @@ restored state makes the same decisions.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -30,6 +30,7 @@ from raftalloc.core.state.delegations import Delegations
 from raftalloc.core.state.demand_mix import DemandMix
 from raftalloc.core.state.fleet import Fleet
 from raftalloc.core.state.kinds import Kinds
+from raftalloc.core.state.node_load import exceeded_thresholds
 from raftalloc.core.state.planned_starts import PlannedStarts
 from raftalloc.core.state.queue import Queue
 from raftalloc.core.state.quotas import Quotas
@@ -168,6 +169,9 @@ class State:
             return 0
         if timer_type == deadlines.LOAD_REPORT:
             return self.fleet.load_reports.until_ms(row)
+        if timer_type == deadlines.NODE_THROTTLE:
+            is_current = self.exceeded_thresholds(row) == self.fleet.throttled_by(row)
+            return 0 if is_current else deadlines.IMMEDIATELY
         if timer_type == deadlines.DRAIN_RETRY:
             attempt = self.fleet.drains.get(row)
             return attempt.retry_ms if attempt else 0
@@ -193,6 +197,17 @@ class State:
             self.deadlines.push(
                 self._request_deadline(timer_type, request_id), timer_type, request_id
             )
+
+    def exceeded_thresholds(self, row: int) -> Vector:
+        """Return the `(kind, percent)` thresholds that should throttle a node now."""
+        shares = dict(self.fleet.load_reports.shares(row))
+        return exceeded_thresholds(self.queue.settings, shares, self.fleet.throttled_by(row))
+
+    def schedule_node_throttling(self, rows: Iterable[int]) -> None:
+        """Schedule a transition for each of these nodes whose throttling is out of date."""
+        for row in rows:
+            at_ms = self._node_deadline(deadlines.NODE_THROTTLE, row)
+            self.deadlines.push(at_ms, deadlines.NODE_THROTTLE, self.fleet.ids[row])
 
     def invalidate_timeline(self, row: int) -> None:
         """Drop a row's cached capacity forecast and flag its planned starts for revalidation.
@@ -238,6 +253,7 @@ class State:
             push(deadline_ms, deadlines.DRAIN, node_id)
         for event in self.fleet.load_reports.by_row.values():
             push(event.until_ms, deadlines.LOAD_REPORT, event.node_id)
+        self.schedule_node_throttling((*self.fleet.load_reports.by_row, *self.fleet.throttled))
         for attempt in self.fleet.drains.values():
             push(attempt.retry_ms, deadlines.DRAIN_RETRY, attempt.node_id)
         for row, deadline_ms in self.quotas.overruns.items():

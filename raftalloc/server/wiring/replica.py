@@ -154,6 +154,7 @@ class RunningReplica:
             divergence_index=0 if diverged is None else diverged.index,
             agreed_index=self._digests.agreed_index,
             differing=len(self._digests.diverged_peers),
+            nodes_throttled=len(fleet.throttled),
             quotas_over=len(state.quotas.overruns),
             quotas_bursting=sum(burst.until_ms > 0 for burst in state.quotas.bursts.values()),
         )

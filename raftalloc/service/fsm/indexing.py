@@ -26,6 +26,8 @@ from raftalloc.core.model.events import (
     NodeRegistered,
     NodeRemoved,
     NodeStateChanged,
+    NodeThrottled,
+    NodeUnthrottled,
     Resized,
 )
 
@@ -169,4 +171,11 @@ _KEY_BUILDERS: Final[dict[str, Callable[[Any], str]]] = {
 _NODE_KEY_BUILDERS: Final = {**_KEY_BUILDERS, "node_id": node_key}
 _ID_FIELDS: Final = ("allocation_id", "request_id")
 _ZERO_ID: Final = np.zeros(1, np.int64)
-_NODE_EVENTS: Final = (NodeRegistered, NodeStateChanged, NodeRemoved, NodeMeasured)
+_NODE_EVENTS: Final = (
+    NodeRegistered,
+    NodeStateChanged,
+    NodeRemoved,
+    NodeMeasured,
+    NodeThrottled,
+    NodeUnthrottled,
+)
