@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftalloc.core.codec.entries import encode_entry
 from raftalloc.core.model.commands import CommandEnvelope, Entry, Tick
+from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.ports import RaftMember
 from raftalloc.raft.config import Timing
 from raftalloc.raft.membership import voter_ids
@@ -199,6 +200,7 @@ class Life:
             clock=self.cluster_clock,
             replica_id=replica_id,
             batch_bytes=min(BATCH_BYTES_MAX, mix.entry_bytes_max * 2 // 3),
+            initial_rules=RULES_VERSION,
         )
         self.ticker = Ticker(
             engine=self.engine,

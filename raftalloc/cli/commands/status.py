@@ -255,6 +255,21 @@ def _describe_error(error: RaftallocError) -> str:
     return "not responding" if isinstance(error, Unavailable | OutcomeUnknown) else text
 
 
+def _print_rules_notice(current: int, responses: Sequence[admin_pb2.StatusResponse]) -> None:
+    members = [each for each in responses if not each.removed]
+    newest = max((each.rules_supported for each in members), default=0)
+    # A new cluster switches in its first entry, which also starts its clock.
+    if newest <= current or not any(each.clock_ms for each in members):
+        return
+    outdated = ", ".join(each.replica_id for each in members if each.rules_supported < newest)
+    command = f"run `raftalloc admin raise-rules {newest}`"
+    output.print_line(
+        f"the cluster uses rules version {current}; newer features need version {newest}",
+        note=f"upgrade {outdated}, then {command}" if outdated else command,
+        error=True,
+    )
+
+
 def _print_status(statuses: Statuses, summary: Health) -> None:
     output.console().print(replicas_table(statuses))
     responses = _successful_responses(statuses)
@@ -267,6 +282,7 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
             f" {output.pluralize(latest.grants_total, 'grant')} so far",
             note=f"clock {output.format_time(latest.clock_ms)}",
         )
+        _print_rules_notice(latest.rules_version, responses)
     refusing = [
         each for each in statuses.values() if isinstance(each, RaftallocError) and _is_up(each)
     ]

@@ -12,7 +12,7 @@ learns it from live allocations.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -25,11 +25,12 @@ from raftalloc.core.model.commands import (
     CommandEnvelope,
     Entry,
     RegisterNode,
+    SwitchRules,
 )
 from raftalloc.core.model.events import EventRecord, WorkloadSet
 from raftalloc.core.model.placement_spec import TypicalDemand
 from raftalloc.core.model.quantities import GPU
-from raftalloc.core.state.root import State
+from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.errors import InvalidRequest
 from raftalloc.replay.traces.fleet import NodeSpec
 from raftalloc.replay.traces.tasks import Task
@@ -163,7 +164,8 @@ def summarize_runs(runs: Sequence[PackingResult]) -> dict[str, Any]:
 def _register(state: State, fleet: Sequence[NodeSpec], rng: _SplitMix64) -> int:
     """Register the nodes in shuffled order and return the log index used."""
     order = rng.shuffled(range(len(fleet)))
-    commands: Iterator[Command] = (_build_registration(fleet[position]) for position in order)
+    commands: list[Command] = [SwitchRules(RULES_VERSION)]
+    commands += [_build_registration(fleet[position]) for position in order]
     apply(state, Entry(1, "replay", tuple(map(CommandEnvelope, commands))), 1)
     return 1
 

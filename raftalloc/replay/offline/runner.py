@@ -27,12 +27,13 @@ from raftalloc.core.model.commands import (
     Entry,
     RegisterNode,
     SetQueue,
+    SwitchRules,
     Tick,
 )
 from raftalloc.core.model.events import PREEMPTED, Ended, EventRecord, Granted
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.records import GRANTED
-from raftalloc.core.state.root import State
+from raftalloc.core.state.root import RULES_VERSION, State
 from raftalloc.replay.report import RunInfo
 from raftalloc.replay.traces.fleet import NodeSpec
 from raftalloc.replay.traces.workload import WAIT_MS, Submission, Workload
@@ -200,7 +201,8 @@ class OfflineReplay:
         return violations
 
     def _register(self) -> None:
-        commands: list[Command] = [
+        commands: list[Command] = [SwitchRules(RULES_VERSION)]
+        commands += [
             RegisterNode(node.node_id, False, node.capacity, devices=node.devices, static=True)
             for node in self._fleet
         ]

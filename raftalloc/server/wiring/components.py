@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import RaftallocError
 from raftalloc.raft.config import Timing
 from raftalloc.raft.membership import voter_ids
@@ -312,6 +313,7 @@ class ComponentBuilder:
             batch_bytes=limits.batch_bytes,
             queue_commands=limits.queue_commands,
             initial=initial_commands(self.config),
+            initial_rules=RULES_VERSION,
         )
         self.exit_stack.push_async_callback(proposer.close)
         return proposer

@@ -18,7 +18,9 @@ from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import CommandColumns, concat_commands
 from raftalloc.core.encoding.results import Outcomes
 from raftalloc.core.fastpath.job_arrays import count_requested
-from raftalloc.core.model.commands import CommandEnvelope, Entry, TakeLead
+from raftalloc.core.model.commands import CommandEnvelope, Entry, SwitchRules, TakeLead
+from raftalloc.core.model.rules import required_rules
+from raftalloc.core.state.root import GENESIS_RULES
 from raftalloc.errors import (
     InvalidRequest,
     NoLeader,
@@ -98,11 +100,13 @@ class Proposer:
         batch_bytes: int = BATCH_BYTES_MAX,
         queue_commands: int = QUEUE_COMMANDS_MAX,
         initial: Sequence[Command] = (),
+        initial_rules: int = GENESIS_RULES,
     ) -> None:
         """Create a proposer.
 
         Beyond `queue_commands` pending commands, calls are shed with `Overloaded`. `initial` holds
-        a new cluster's settings, proposed together with `TakeLead`.
+        a new cluster's settings, proposed together with `TakeLead`. A cluster with an empty log
+        starts on rules version `initial_rules`; existing data keeps its version.
         """
         self._engine = engine
         self._consensus = consensus
@@ -112,6 +116,7 @@ class Proposer:
         self._batch_bytes = batch_bytes
         self._queue_commands = queue_commands
         self._initial = tuple(CommandEnvelope(command) for command in initial)
+        self._initial_rules = initial_rules
         self._queue: deque[_Proposal] = deque()
         self._pending_commands = 0
         self._members_max = BATCH_MEMBERS_MAX
@@ -223,16 +228,30 @@ class Proposer:
         term = self._consensus.term
         gap_ms = self._clock.begin_leadership(self._engine.state.now_ms)
         command = CommandEnvelope(TakeLead(replica_id=self._replica_id, gap_ms=gap_ms))
-        initial = () if self._engine.state.queue.configured else self._initial
         try:
-            await self._propose(self._encode((command, *initial)))
+            await self._propose(self._encode((command, *self._initial_commands())))
         except (Unavailable, OutcomeUnknown) as error:
             logger.warning("could not establish leadership", term=term, reason=str(error))
             return False
         self._established_term = term
         self._clock.confirm_leadership(term)
         logger.info("established leadership", term=term, gap_ms=gap_ms)
+        if self._engine.state.rules_version < self._initial_rules:
+            logger.warning(
+                "newer rules are available; enable them with `raftalloc admin raise-rules` or "
+                "`manager.raise_rules()` once every replica is upgraded",
+                rules_version=self._engine.state.rules_version,
+                rules_supported=self._initial_rules,
+            )
         return True
+
+    def _initial_commands(self) -> list[CommandEnvelope]:
+        state = self._engine.state
+        settings = [] if state.queue.configured else list(self._initial)
+        if not state.index and state.rules_version < self._initial_rules:
+            return [CommandEnvelope(SwitchRules(self._initial_rules)), *settings]
+        # An existing cluster may still have replicas that cannot decode newer settings.
+        return [each for each in settings if required_rules(each.command) <= state.rules_version]
 
     async def _propose_batch(self) -> None:
         proposals, data = self._build_batch()
