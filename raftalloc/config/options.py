@@ -91,6 +91,8 @@ class Queue:
     half_life_ms: int = option(0, low=0, high=10 * 366 * _DAY_MS)
     reset: str = option("none", choices=("none", "daily", "weekly", "monthly"))
     past_weight: int = option(0, low=0, high=100_000)
+    cpu_threshold: int = option(0, low=0, high=100)
+    memory_threshold: int = option(0, low=0, high=100)
 
 
 @dataclass(frozen=True, slots=True)

@@ -343,6 +343,9 @@ class ResourceManager(QuotaMixin, DiagnosticsMixin):
             reset: Period for clearing historical usage, as an alternative to decay: "none",
                 "daily", "weekly" or "monthly".
             past_weight: Weight of historical usage relative to current usage, such as 0.5.
+            cpu_threshold: Measured CPU use, in percent, above which a node accepts only critical
+                work; 0 turns it off. See docs/concepts/placement.md.
+            memory_threshold: The same for memory.
 
         Returns:
             All settings after the update, with durations in seconds.

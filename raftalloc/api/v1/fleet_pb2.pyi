@@ -195,6 +195,26 @@ class Node(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ThrottledEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     NODE_ID_FIELD_NUMBER: _builtins.int
     PROVIDER_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
@@ -210,6 +230,7 @@ class Node(_message.Message):
     MEASURED_UNTIL_MS_FIELD_NUMBER: _builtins.int
     TAINTS_FIELD_NUMBER: _builtins.int
     SOFT_TAINTS_FIELD_NUMBER: _builtins.int
+    THROTTLED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     provider: _builtins.bool
     """Whether this is a cluster-wide provider, which supplies `db_connections`, `query_capacity`,
@@ -255,6 +276,12 @@ class Node(_message.Message):
     def soft_taints(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Taints that requests without a matching toleration avoid when possible. At most 16."""
 
+    @_builtins.property
+    def throttled(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """The exceeded threshold by kind, in percent. If not empty, the node accepts only CRITICAL work.
+        See `QueueSettings.cpu_threshold`.
+        """
+
     def __init__(
         self,
         *,
@@ -273,10 +300,11 @@ class Node(_message.Message):
         measured_until_ms: _builtins.int = ...,
         taints: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         soft_taints: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        throttled: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations_count", b"allocations_count", "attributes", b"attributes", "capacity", b"capacity", "devices", b"devices", "drain_deadline_ms", b"drain_deadline_ms", "measured", b"measured", "measured_until_ms", b"measured_until_ms", "node_id", b"node_id", "provider", b"provider", "reserved", b"reserved", "soft_taints", b"soft_taints", "state", b"state", "static", b"static", "taints", b"taints", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations_count", b"allocations_count", "attributes", b"attributes", "capacity", b"capacity", "devices", b"devices", "drain_deadline_ms", b"drain_deadline_ms", "measured", b"measured", "measured_until_ms", b"measured_until_ms", "node_id", b"node_id", "provider", b"provider", "reserved", b"reserved", "soft_taints", b"soft_taints", "state", b"state", "static", b"static", "taints", b"taints", "throttled", b"throttled", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -496,8 +524,8 @@ class HeartbeatRequest(_message.Message):
         previous report. Reports do not change capacity, but the `spread` and `worst_fit` policies
         treat usage beyond the granted amounts as occupied.
 
-        A report is written to the log only if it has changed, at most once every 30 seconds per node.
-        It expires after 10 minutes.
+        A report is written to the log only if it has changed, at most once every 30 seconds per node
+        unless it starts or ends throttling. It expires after 10 minutes.
         """
 
     def __init__(

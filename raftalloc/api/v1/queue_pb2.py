@@ -26,7 +26,7 @@ from raftalloc.api.v1 import options_pb2 as raftalloc_dot_api_dot_v1_dot_options
 from raftalloc.api.v1 import types_pb2 as raftalloc_dot_api_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftalloc/api/v1/queue.proto\x12\x10raftalloc.api.v1\x1a\x1eraftalloc/api/v1/options.proto\x1a\x1craftalloc/api/v1/types.proto\"\x87\x08\n\rQueueSettings\x12\x34\n\x05order\x18\x01 \x01(\x0e\x32%.raftalloc.api.v1.QueueSettings.Order\x12\x11\n\tageing_ms\x18\x02 \x01(\x03\x12:\n\x08\x62\x61\x63kfill\x18\x03 \x01(\x0e\x32(.raftalloc.api.v1.QueueSettings.Backfill\x12\x16\n\x0e\x62\x61\x63kfill_depth\x18\x04 \x01(\x03\x12>\n\npreemption\x18\x05 \x01(\x0e\x32*.raftalloc.api.v1.QueueSettings.Preemption\x12\x10\n\x08grace_ms\x18\x06 \x01(\x03\x12\x12\n\nmin_run_ms\x18\x07 \x01(\x03\x12\x1c\n\x14preemptions_per_hour\x18\x08 \x01(\x03\x12\x14\n\x0chalf_life_ms\x18\t \x01(\x03\x12\x34\n\x05reset\x18\n \x01(\x0e\x32%.raftalloc.api.v1.QueueSettings.Reset\x12\x13\n\x0bpast_weight\x18\x0b \x01(\x03\x12\x38\n\x07reclaim\x18\x0c \x01(\x0e\x32\'.raftalloc.api.v1.QueueSettings.Reclaim\"\xb3\x01\n\x05Order\x12\x15\n\x11ORDER_UNSPECIFIED\x10\x00\x12\x0e\n\nORDER_FIFO\x10\x01\x12\x12\n\x0eORDER_PRIORITY\x10\x02\x12\x14\n\x10ORDER_FAIR_SHARE\x10\x03\x12!\n\x1dORDER_PRIORITY_WITH_FAIRSHARE\x10\x04\x12\x13\n\x0fORDER_FAIR_TREE\x10\x05\x12!\n\x1dORDER_PRIORITY_WITH_FAIR_TREE\x10\x06\"d\n\x05Reset\x12\x15\n\x11RESET_UNSPECIFIED\x10\x00\x12\x0e\n\nRESET_NONE\x10\x01\x12\x0f\n\x0bRESET_DAILY\x10\x02\x12\x10\n\x0cRESET_WEEKLY\x10\x03\x12\x11\n\rRESET_MONTHLY\x10\x04\"g\n\x08\x42\x61\x63kfill\x12\x18\n\x14\x42\x41\x43KFILL_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x42\x41\x43KFILL_GREEDY\x10\x01\x12\x11\n\rBACKFILL_EASY\x10\x02\x12\x19\n\x15\x42\x41\x43KFILL_CONSERVATIVE\x10\x03\"\\\n\nPreemption\x12\x1a\n\x16PREEMPTION_UNSPECIFIED\x10\x00\x12\x13\n\x0fPREEMPTION_NONE\x10\x01\x12\x1d\n\x19PREEMPTION_LOWER_PRIORITY\x10\x02\"W\n\x07Reclaim\x12\x17\n\x13RECLAIM_UNSPECIFIED\x10\x00\x12\x10\n\x0cRECLAIM_NONE\x10\x01\x12\x0f\n\x0bRECLAIM_OWN\x10\x02\x12\x10\n\x0cRECLAIM_FAIR\x10\x03\"\x9b\x05\n\x0fSetQueueRequest\x12\x34\n\x05order\x18\x01 \x01(\x0e\x32%.raftalloc.api.v1.QueueSettings.Order\x12\x16\n\tageing_ms\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12:\n\x08\x62\x61\x63kfill\x18\x03 \x01(\x0e\x32(.raftalloc.api.v1.QueueSettings.Backfill\x12\x1b\n\x0e\x62\x61\x63kfill_depth\x18\x04 \x01(\x03H\x01\x88\x01\x01\x12>\n\npreemption\x18\x05 \x01(\x0e\x32*.raftalloc.api.v1.QueueSettings.Preemption\x12\x15\n\x08grace_ms\x18\x06 \x01(\x03H\x02\x88\x01\x01\x12\x17\n\nmin_run_ms\x18\x07 \x01(\x03H\x03\x88\x01\x01\x12!\n\x14preemptions_per_hour\x18\x08 \x01(\x03H\x04\x88\x01\x01\x12\x19\n\x0chalf_life_ms\x18\t \x01(\x03H\x05\x88\x01\x01\x12\x34\n\x05reset\x18\n \x01(\x0e\x32%.raftalloc.api.v1.QueueSettings.Reset\x12\x18\n\x0bpast_weight\x18\x0b \x01(\x03H\x06\x88\x01\x01\x12\x38\n\x07reclaim\x18\x0c \x01(\x0e\x32\'.raftalloc.api.v1.QueueSettings.Reclaim\x12\x32\n\x0bidempotency\x18\x1e \x01(\x0b\x32\x1d.raftalloc.api.v1.IdempotencyB\x0c\n\n_ageing_msB\x11\n\x0f_backfill_depthB\x0b\n\t_grace_msB\r\n\x0b_min_run_msB\x17\n\x15_preemptions_per_hourB\x0f\n\r_half_life_msB\x0e\n\x0c_past_weight\"T\n\x10SetQueueResponse\x12\x31\n\x08settings\x18\x01 \x01(\x0b\x32\x1f.raftalloc.api.v1.QueueSettings\x12\r\n\x05index\x18\x02 \x01(\x03\"7\n\x0fGetQueueRequest\x12\x10\n\x08\x61t_index\x18\x01 \x01(\x03\x12\x12\n\nat_time_ms\x18\x02 \x01(\x03\"k\n\x10GetQueueResponse\x12\x31\n\x08settings\x18\x01 \x01(\x0b\x32\x1f.raftalloc.api.v1.QueueSettings\x12\x15\n\rwaiting_count\x18\x02 \x01(\x03\x12\r\n\x05index\x18\x03 \x01(\x03\"_\n\x10ListQueueRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_after\x18\x02 \x01(\x03\x12\x10\n\x08\x61t_index\x18\x03 \x01(\x03\x12\x12\n\nat_time_ms\x18\x04 \x01(\x03\"\x94\x02\n\x11ListQueueResponse\x12\x35\n\x04rows\x18\x01 \x03(\x0b\x32\'.raftalloc.api.v1.ListQueueResponse.Row\x12\x17\n\x0fnext_page_after\x18\x02 \x01(\x03\x12\r\n\x05index\x18\x03 \x01(\x03\x12\x13\n\x0b\x61ssumptions\x18\x14 \x03(\t\x1a\x8a\x01\n\x03Row\x12-\n\x07request\x18\x01 \x01(\x0b\x32\x1c.raftalloc.api.v1.Allocation\x12\x10\n\x08standing\x18\x02 \x01(\x03\x12\x18\n\x10share_millionths\x18\x03 \x01(\x03\x12\x19\n\x11promised_start_ms\x18\x04 \x01(\x03\x12\r\n\x05\x63laim\x18\x05 \x01(\x08\x32\xa7\x02\n\x05Queue\x12]\n\x08SetQueue\x12!.raftalloc.api.v1.SetQueueRequest\x1a\".raftalloc.api.v1.SetQueueResponse\"\n\x8a\xb5\x18\x06\x08\x01\x10\x01\x18\x03\x12]\n\x08GetQueue\x12!.raftalloc.api.v1.GetQueueRequest\x1a\".raftalloc.api.v1.GetQueueResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x01\x18\x01\x12`\n\tListQueue\x12\".raftalloc.api.v1.ListQueueRequest\x1a#.raftalloc.api.v1.ListQueueResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x01\x18\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftalloc/api/v1/queue.proto\x12\x10raftalloc.api.v1\x1a\x1eraftalloc/api/v1/options.proto\x1a\x1craftalloc/api/v1/types.proto\"\xb8\x08\n\rQueueSettings\x12\x34\n\x05order\x18\x01 \x01(\x0e\x32%.raftalloc.api.v1.QueueSettings.Order\x12\x11\n\tageing_ms\x18\x02 \x01(\x03\x12:\n\x08\x62\x61\x63kfill\x18\x03 \x01(\x0e\x32(.raftalloc.api.v1.QueueSettings.Backfill\x12\x16\n\x0e\x62\x61\x63kfill_depth\x18\x04 \x01(\x03\x12>\n\npreemption\x18\x05 \x01(\x0e\x32*.raftalloc.api.v1.QueueSettings.Preemption\x12\x10\n\x08grace_ms\x18\x06 \x01(\x03\x12\x12\n\nmin_run_ms\x18\x07 \x01(\x03\x12\x1c\n\x14preemptions_per_hour\x18\x08 \x01(\x03\x12\x14\n\x0chalf_life_ms\x18\t \x01(\x03\x12\x34\n\x05reset\x18\n \x01(\x0e\x32%.raftalloc.api.v1.QueueSettings.Reset\x12\x13\n\x0bpast_weight\x18\x0b \x01(\x03\x12\x38\n\x07reclaim\x18\x0c \x01(\x0e\x32\'.raftalloc.api.v1.QueueSettings.Reclaim\x12\x15\n\rcpu_threshold\x18\r \x01(\x03\x12\x18\n\x10memory_threshold\x18\x0e \x01(\x03\"\xb3\x01\n\x05Order\x12\x15\n\x11ORDER_UNSPECIFIED\x10\x00\x12\x0e\n\nORDER_FIFO\x10\x01\x12\x12\n\x0eORDER_PRIORITY\x10\x02\x12\x14\n\x10ORDER_FAIR_SHARE\x10\x03\x12!\n\x1dORDER_PRIORITY_WITH_FAIRSHARE\x10\x04\x12\x13\n\x0fORDER_FAIR_TREE\x10\x05\x12!\n\x1dORDER_PRIORITY_WITH_FAIR_TREE\x10\x06\"d\n\x05Reset\x12\x15\n\x11RESET_UNSPECIFIED\x10\x00\x12\x0e\n\nRESET_NONE\x10\x01\x12\x0f\n\x0bRESET_DAILY\x10\x02\x12\x10\n\x0cRESET_WEEKLY\x10\x03\x12\x11\n\rRESET_MONTHLY\x10\x04\"g\n\x08\x42\x61\x63kfill\x12\x18\n\x14\x42\x41\x43KFILL_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x42\x41\x43KFILL_GREEDY\x10\x01\x12\x11\n\rBACKFILL_EASY\x10\x02\x12\x19\n\x15\x42\x41\x43KFILL_CONSERVATIVE\x10\x03\"\\\n\nPreemption\x12\x1a\n\x16PREEMPTION_UNSPECIFIED\x10\x00\x12\x13\n\x0fPREEMPTION_NONE\x10\x01\x12\x1d\n\x19PREEMPTION_LOWER_PRIORITY\x10\x02\"W\n\x07Reclaim\x12\x17\n\x13RECLAIM_UNSPECIFIED\x10\x00\x12\x10\n\x0cRECLAIM_NONE\x10\x01\x12\x0f\n\x0bRECLAIM_OWN\x10\x02\x12\x10\n\x0cRECLAIM_FAIR\x10\x03\"\xfd\x05\n\x0fSetQueueRequest\x12\x34\n\x05order\x18\x01 \x01(\x0e\x32%.raftalloc.api.v1.QueueSettings.Order\x12\x16\n\tageing_ms\x18\x02 \x01(\x03H\x00\x88\x01\x01\x12:\n\x08\x62\x61\x63kfill\x18\x03 \x01(\x0e\x32(.raftalloc.api.v1.QueueSettings.Backfill\x12\x1b\n\x0e\x62\x61\x63kfill_depth\x18\x04 \x01(\x03H\x01\x88\x01\x01\x12>\n\npreemption\x18\x05 \x01(\x0e\x32*.raftalloc.api.v1.QueueSettings.Preemption\x12\x15\n\x08grace_ms\x18\x06 \x01(\x03H\x02\x88\x01\x01\x12\x17\n\nmin_run_ms\x18\x07 \x01(\x03H\x03\x88\x01\x01\x12!\n\x14preemptions_per_hour\x18\x08 \x01(\x03H\x04\x88\x01\x01\x12\x19\n\x0chalf_life_ms\x18\t \x01(\x03H\x05\x88\x01\x01\x12\x34\n\x05reset\x18\n \x01(\x0e\x32%.raftalloc.api.v1.QueueSettings.Reset\x12\x18\n\x0bpast_weight\x18\x0b \x01(\x03H\x06\x88\x01\x01\x12\x38\n\x07reclaim\x18\x0c \x01(\x0e\x32\'.raftalloc.api.v1.QueueSettings.Reclaim\x12\x1a\n\rcpu_threshold\x18\r \x01(\x03H\x07\x88\x01\x01\x12\x1d\n\x10memory_threshold\x18\x0e \x01(\x03H\x08\x88\x01\x01\x12\x32\n\x0bidempotency\x18\x1e \x01(\x0b\x32\x1d.raftalloc.api.v1.IdempotencyB\x0c\n\n_ageing_msB\x11\n\x0f_backfill_depthB\x0b\n\t_grace_msB\r\n\x0b_min_run_msB\x17\n\x15_preemptions_per_hourB\x0f\n\r_half_life_msB\x0e\n\x0c_past_weightB\x10\n\x0e_cpu_thresholdB\x13\n\x11_memory_threshold\"T\n\x10SetQueueResponse\x12\x31\n\x08settings\x18\x01 \x01(\x0b\x32\x1f.raftalloc.api.v1.QueueSettings\x12\r\n\x05index\x18\x02 \x01(\x03\"7\n\x0fGetQueueRequest\x12\x10\n\x08\x61t_index\x18\x01 \x01(\x03\x12\x12\n\nat_time_ms\x18\x02 \x01(\x03\"k\n\x10GetQueueResponse\x12\x31\n\x08settings\x18\x01 \x01(\x0b\x32\x1f.raftalloc.api.v1.QueueSettings\x12\x15\n\rwaiting_count\x18\x02 \x01(\x03\x12\r\n\x05index\x18\x03 \x01(\x03\"_\n\x10ListQueueRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_after\x18\x02 \x01(\x03\x12\x10\n\x08\x61t_index\x18\x03 \x01(\x03\x12\x12\n\nat_time_ms\x18\x04 \x01(\x03\"\x94\x02\n\x11ListQueueResponse\x12\x35\n\x04rows\x18\x01 \x03(\x0b\x32\'.raftalloc.api.v1.ListQueueResponse.Row\x12\x17\n\x0fnext_page_after\x18\x02 \x01(\x03\x12\r\n\x05index\x18\x03 \x01(\x03\x12\x13\n\x0b\x61ssumptions\x18\x14 \x03(\t\x1a\x8a\x01\n\x03Row\x12-\n\x07request\x18\x01 \x01(\x0b\x32\x1c.raftalloc.api.v1.Allocation\x12\x10\n\x08standing\x18\x02 \x01(\x03\x12\x18\n\x10share_millionths\x18\x03 \x01(\x03\x12\x19\n\x11promised_start_ms\x18\x04 \x01(\x03\x12\r\n\x05\x63laim\x18\x05 \x01(\x08\x32\xa7\x02\n\x05Queue\x12]\n\x08SetQueue\x12!.raftalloc.api.v1.SetQueueRequest\x1a\".raftalloc.api.v1.SetQueueResponse\"\n\x8a\xb5\x18\x06\x08\x01\x10\x01\x18\x03\x12]\n\x08GetQueue\x12!.raftalloc.api.v1.GetQueueRequest\x1a\".raftalloc.api.v1.GetQueueResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x01\x18\x01\x12`\n\tListQueue\x12\".raftalloc.api.v1.ListQueueRequest\x1a#.raftalloc.api.v1.ListQueueResponse\"\n\x8a\xb5\x18\x06\x08\x02\x10\x01\x18\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,31 +40,31 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_QUEUE'].methods_by_name['ListQueue']._loaded_options = None
   _globals['_QUEUE'].methods_by_name['ListQueue']._serialized_options = b'\212\265\030\006\010\002\020\001\030\001'
   _globals['_QUEUESETTINGS']._serialized_start=113
-  _globals['_QUEUESETTINGS']._serialized_end=1144
-  _globals['_QUEUESETTINGS_ORDER']._serialized_start=575
-  _globals['_QUEUESETTINGS_ORDER']._serialized_end=754
-  _globals['_QUEUESETTINGS_RESET']._serialized_start=756
-  _globals['_QUEUESETTINGS_RESET']._serialized_end=856
-  _globals['_QUEUESETTINGS_BACKFILL']._serialized_start=858
-  _globals['_QUEUESETTINGS_BACKFILL']._serialized_end=961
-  _globals['_QUEUESETTINGS_PREEMPTION']._serialized_start=963
-  _globals['_QUEUESETTINGS_PREEMPTION']._serialized_end=1055
-  _globals['_QUEUESETTINGS_RECLAIM']._serialized_start=1057
-  _globals['_QUEUESETTINGS_RECLAIM']._serialized_end=1144
-  _globals['_SETQUEUEREQUEST']._serialized_start=1147
-  _globals['_SETQUEUEREQUEST']._serialized_end=1814
-  _globals['_SETQUEUERESPONSE']._serialized_start=1816
-  _globals['_SETQUEUERESPONSE']._serialized_end=1900
-  _globals['_GETQUEUEREQUEST']._serialized_start=1902
-  _globals['_GETQUEUEREQUEST']._serialized_end=1957
-  _globals['_GETQUEUERESPONSE']._serialized_start=1959
-  _globals['_GETQUEUERESPONSE']._serialized_end=2066
-  _globals['_LISTQUEUEREQUEST']._serialized_start=2068
-  _globals['_LISTQUEUEREQUEST']._serialized_end=2163
-  _globals['_LISTQUEUERESPONSE']._serialized_start=2166
-  _globals['_LISTQUEUERESPONSE']._serialized_end=2442
-  _globals['_LISTQUEUERESPONSE_ROW']._serialized_start=2304
-  _globals['_LISTQUEUERESPONSE_ROW']._serialized_end=2442
-  _globals['_QUEUE']._serialized_start=2445
-  _globals['_QUEUE']._serialized_end=2740
+  _globals['_QUEUESETTINGS']._serialized_end=1193
+  _globals['_QUEUESETTINGS_ORDER']._serialized_start=624
+  _globals['_QUEUESETTINGS_ORDER']._serialized_end=803
+  _globals['_QUEUESETTINGS_RESET']._serialized_start=805
+  _globals['_QUEUESETTINGS_RESET']._serialized_end=905
+  _globals['_QUEUESETTINGS_BACKFILL']._serialized_start=907
+  _globals['_QUEUESETTINGS_BACKFILL']._serialized_end=1010
+  _globals['_QUEUESETTINGS_PREEMPTION']._serialized_start=1012
+  _globals['_QUEUESETTINGS_PREEMPTION']._serialized_end=1104
+  _globals['_QUEUESETTINGS_RECLAIM']._serialized_start=1106
+  _globals['_QUEUESETTINGS_RECLAIM']._serialized_end=1193
+  _globals['_SETQUEUEREQUEST']._serialized_start=1196
+  _globals['_SETQUEUEREQUEST']._serialized_end=1961
+  _globals['_SETQUEUERESPONSE']._serialized_start=1963
+  _globals['_SETQUEUERESPONSE']._serialized_end=2047
+  _globals['_GETQUEUEREQUEST']._serialized_start=2049
+  _globals['_GETQUEUEREQUEST']._serialized_end=2104
+  _globals['_GETQUEUERESPONSE']._serialized_start=2106
+  _globals['_GETQUEUERESPONSE']._serialized_end=2213
+  _globals['_LISTQUEUEREQUEST']._serialized_start=2215
+  _globals['_LISTQUEUEREQUEST']._serialized_end=2310
+  _globals['_LISTQUEUERESPONSE']._serialized_start=2313
+  _globals['_LISTQUEUERESPONSE']._serialized_end=2589
+  _globals['_LISTQUEUERESPONSE_ROW']._serialized_start=2451
+  _globals['_LISTQUEUERESPONSE_ROW']._serialized_end=2589
+  _globals['_QUEUE']._serialized_start=2592
+  _globals['_QUEUE']._serialized_end=2887
 # @@protoc_insertion_point(module_scope)

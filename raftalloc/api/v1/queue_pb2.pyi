@@ -173,6 +173,8 @@ class QueueSettings(_message.Message):
     RESET_FIELD_NUMBER: _builtins.int
     PAST_WEIGHT_FIELD_NUMBER: _builtins.int
     RECLAIM_FIELD_NUMBER: _builtins.int
+    CPU_THRESHOLD_FIELD_NUMBER: _builtins.int
+    MEMORY_THRESHOLD_FIELD_NUMBER: _builtins.int
     order: Global___QueueSettings.Order.ValueType
     ageing_ms: _builtins.int
     """The waiting time per promotion by one priority class. A request promoted beyond CRITICAL
@@ -209,6 +211,12 @@ class QueueSettings(_message.Message):
     """The mode for reclaiming from quotas above their nominal quota. `grace_ms`, `min_run_ms` and
     `preemptions_per_hour` also apply to reclaim. Defaults to NONE.
     """
+    cpu_threshold: _builtins.int
+    """The measured CPU use, in percent, above which a node accepts only CRITICAL work. Throttling
+    ends when use falls to nine tenths of the threshold or the report expires. Defaults to 0 (off).
+    """
+    memory_threshold: _builtins.int
+    """Like `cpu_threshold`, for memory."""
     def __init__(
         self,
         *,
@@ -224,10 +232,12 @@ class QueueSettings(_message.Message):
         reset: Global___QueueSettings.Reset.ValueType = ...,
         past_weight: _builtins.int = ...,
         reclaim: Global___QueueSettings.Reclaim.ValueType = ...,
+        cpu_threshold: _builtins.int = ...,
+        memory_threshold: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ageing_ms", b"ageing_ms", "backfill", b"backfill", "backfill_depth", b"backfill_depth", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "min_run_ms", b"min_run_ms", "order", b"order", "past_weight", b"past_weight", "preemption", b"preemption", "preemptions_per_hour", b"preemptions_per_hour", "reclaim", b"reclaim", "reset", b"reset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ageing_ms", b"ageing_ms", "backfill", b"backfill", "backfill_depth", b"backfill_depth", "cpu_threshold", b"cpu_threshold", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "memory_threshold", b"memory_threshold", "min_run_ms", b"min_run_ms", "order", b"order", "past_weight", b"past_weight", "preemption", b"preemption", "preemptions_per_hour", b"preemptions_per_hour", "reclaim", b"reclaim", "reset", b"reset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -253,6 +263,8 @@ class SetQueueRequest(_message.Message):
     RESET_FIELD_NUMBER: _builtins.int
     PAST_WEIGHT_FIELD_NUMBER: _builtins.int
     RECLAIM_FIELD_NUMBER: _builtins.int
+    CPU_THRESHOLD_FIELD_NUMBER: _builtins.int
+    MEMORY_THRESHOLD_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_FIELD_NUMBER: _builtins.int
     order: Global___QueueSettings.Order.ValueType
     """Unchanged if unspecified."""
@@ -279,6 +291,10 @@ class SetQueueRequest(_message.Message):
     """From 0 to 100,000."""
     reclaim: Global___QueueSettings.Reclaim.ValueType
     """Unchanged if unspecified."""
+    cpu_threshold: _builtins.int
+    """From 0 to 100. Requires rules version 2."""
+    memory_threshold: _builtins.int
+    """From 0 to 100. Requires rules version 2."""
     @_builtins.property
     def idempotency(self) -> _types_pb2.Idempotency:
         """Optional. Makes the call safe to retry."""
@@ -298,20 +314,26 @@ class SetQueueRequest(_message.Message):
         reset: Global___QueueSettings.Reset.ValueType = ...,
         past_weight: _builtins.int | None = ...,
         reclaim: Global___QueueSettings.Reclaim.ValueType = ...,
+        cpu_threshold: _builtins.int | None = ...,
+        memory_threshold: _builtins.int | None = ...,
         idempotency: _types_pb2.Idempotency | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_ageing_ms", b"_ageing_ms", "_backfill_depth", b"_backfill_depth", "_grace_ms", b"_grace_ms", "_half_life_ms", b"_half_life_ms", "_min_run_ms", b"_min_run_ms", "_past_weight", b"_past_weight", "_preemptions_per_hour", b"_preemptions_per_hour", "ageing_ms", b"ageing_ms", "backfill_depth", b"backfill_depth", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "idempotency", b"idempotency", "min_run_ms", b"min_run_ms", "past_weight", b"past_weight", "preemptions_per_hour", b"preemptions_per_hour"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ageing_ms", b"_ageing_ms", "_backfill_depth", b"_backfill_depth", "_cpu_threshold", b"_cpu_threshold", "_grace_ms", b"_grace_ms", "_half_life_ms", b"_half_life_ms", "_memory_threshold", b"_memory_threshold", "_min_run_ms", b"_min_run_ms", "_past_weight", b"_past_weight", "_preemptions_per_hour", b"_preemptions_per_hour", "ageing_ms", b"ageing_ms", "backfill_depth", b"backfill_depth", "cpu_threshold", b"cpu_threshold", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "idempotency", b"idempotency", "memory_threshold", b"memory_threshold", "min_run_ms", b"min_run_ms", "past_weight", b"past_weight", "preemptions_per_hour", b"preemptions_per_hour"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ageing_ms", b"_ageing_ms", "_backfill_depth", b"_backfill_depth", "_grace_ms", b"_grace_ms", "_half_life_ms", b"_half_life_ms", "_min_run_ms", b"_min_run_ms", "_past_weight", b"_past_weight", "_preemptions_per_hour", b"_preemptions_per_hour", "ageing_ms", b"ageing_ms", "backfill", b"backfill", "backfill_depth", b"backfill_depth", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "idempotency", b"idempotency", "min_run_ms", b"min_run_ms", "order", b"order", "past_weight", b"past_weight", "preemption", b"preemption", "preemptions_per_hour", b"preemptions_per_hour", "reclaim", b"reclaim", "reset", b"reset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ageing_ms", b"_ageing_ms", "_backfill_depth", b"_backfill_depth", "_cpu_threshold", b"_cpu_threshold", "_grace_ms", b"_grace_ms", "_half_life_ms", b"_half_life_ms", "_memory_threshold", b"_memory_threshold", "_min_run_ms", b"_min_run_ms", "_past_weight", b"_past_weight", "_preemptions_per_hour", b"_preemptions_per_hour", "ageing_ms", b"ageing_ms", "backfill", b"backfill", "backfill_depth", b"backfill_depth", "cpu_threshold", b"cpu_threshold", "grace_ms", b"grace_ms", "half_life_ms", b"half_life_ms", "idempotency", b"idempotency", "memory_threshold", b"memory_threshold", "min_run_ms", b"min_run_ms", "order", b"order", "past_weight", b"past_weight", "preemption", b"preemption", "preemptions_per_hour", b"preemptions_per_hour", "reclaim", b"reclaim", "reset", b"reset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ageing_ms: _TypeAlias = _typing.Literal["ageing_ms"]  # noqa: Y015
     _WhichOneofArgType__ageing_ms: _TypeAlias = _typing.Literal["_ageing_ms", b"_ageing_ms"]  # noqa: Y015
     _WhichOneofReturnType__backfill_depth: _TypeAlias = _typing.Literal["backfill_depth"]  # noqa: Y015
     _WhichOneofArgType__backfill_depth: _TypeAlias = _typing.Literal["_backfill_depth", b"_backfill_depth"]  # noqa: Y015
+    _WhichOneofReturnType__cpu_threshold: _TypeAlias = _typing.Literal["cpu_threshold"]  # noqa: Y015
+    _WhichOneofArgType__cpu_threshold: _TypeAlias = _typing.Literal["_cpu_threshold", b"_cpu_threshold"]  # noqa: Y015
     _WhichOneofReturnType__grace_ms: _TypeAlias = _typing.Literal["grace_ms"]  # noqa: Y015
     _WhichOneofArgType__grace_ms: _TypeAlias = _typing.Literal["_grace_ms", b"_grace_ms"]  # noqa: Y015
     _WhichOneofReturnType__half_life_ms: _TypeAlias = _typing.Literal["half_life_ms"]  # noqa: Y015
     _WhichOneofArgType__half_life_ms: _TypeAlias = _typing.Literal["_half_life_ms", b"_half_life_ms"]  # noqa: Y015
+    _WhichOneofReturnType__memory_threshold: _TypeAlias = _typing.Literal["memory_threshold"]  # noqa: Y015
+    _WhichOneofArgType__memory_threshold: _TypeAlias = _typing.Literal["_memory_threshold", b"_memory_threshold"]  # noqa: Y015
     _WhichOneofReturnType__min_run_ms: _TypeAlias = _typing.Literal["min_run_ms"]  # noqa: Y015
     _WhichOneofArgType__min_run_ms: _TypeAlias = _typing.Literal["_min_run_ms", b"_min_run_ms"]  # noqa: Y015
     _WhichOneofReturnType__past_weight: _TypeAlias = _typing.Literal["past_weight"]  # noqa: Y015
@@ -323,9 +345,13 @@ class SetQueueRequest(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__backfill_depth) -> _WhichOneofReturnType__backfill_depth | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__cpu_threshold) -> _WhichOneofReturnType__cpu_threshold | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__grace_ms) -> _WhichOneofReturnType__grace_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__half_life_ms) -> _WhichOneofReturnType__half_life_ms | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__memory_threshold) -> _WhichOneofReturnType__memory_threshold | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_run_ms) -> _WhichOneofReturnType__min_run_ms | None: ...
     @_typing.overload

@@ -318,7 +318,8 @@ def _node_table(nodes: Iterable[fleet_pb2.Node]) -> Table:
         (
             node.node_id,
             "provider" if node.provider else "node",
-            output.enum_name(fleet_pb2.Node.State.Name(node.state)),
+            output.enum_name(fleet_pb2.Node.State.Name(node.state))
+            + (",THROTTLED" if node.throttled else ""),
             str(node.allocations_count),
             _format_usage(node),
             *((output.format_shares(node.measured),) if measured else ()),
@@ -348,6 +349,8 @@ def _print_node(node: fleet_pb2.Node) -> None:
     state = output.enum_name(fleet_pb2.Node.State.Name(node.state))
     node_type = "provider" if node.provider else "node"
     output.print_line(f"{node.node_id}: {node_type}, {state}" + (", static" if node.static else ""))
+    for kind, percent in sorted(node.throttled.items()):
+        output.print_line(f"throttled: {kind} use exceeded {percent}%, only critical work starts")
     if node.drain_deadline_ms:
         output.print_line(f"drain deadline: {output.format_time(node.drain_deadline_ms)}")
     output.print_line(f"{node.allocations_count} allocations live")

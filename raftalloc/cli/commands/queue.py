@@ -158,11 +158,32 @@ class QueueOptions:
             metavar="X", help="Fair-share weight of historical usage relative to current usage."
         ),
     ] = ""
+    cpu_threshold: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            max=100,
+            metavar="PERCENT",
+            help="Keep non-critical work off nodes whose measured CPU use is above this; 0 for off.",
+        ),
+    ] = None
+    memory_threshold: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            max=100,
+            metavar="PERCENT",
+            help="Keep non-critical work off nodes whose measured memory use is above this; 0 for off.",
+        ),
+    ] = None
 
     def to_request(self) -> queue_pb2.SetQueueRequest:
         """Build a request with only the options that were passed."""
         request = queue_pb2.SetQueueRequest(
-            backfill_depth=self.backfill_depth, preemptions_per_hour=self.preemptions_per_hour
+            backfill_depth=self.backfill_depth,
+            preemptions_per_hour=self.preemptions_per_hour,
+            cpu_threshold=self.cpu_threshold,
+            memory_threshold=self.memory_threshold,
         )
         if self.reset is not None:
             request.reset = self.reset.message
@@ -229,6 +250,9 @@ def _print_settings(settings: queue_pb2.QueueSettings, waiting: int | None = Non
     output.print_line(
         f"backfill {backfill}" + (f", depth {settings.backfill_depth}" if is_conservative else "")
     )
+    for kind, percent in (("CPU", settings.cpu_threshold), ("memory", settings.memory_threshold)):
+        if percent:
+            output.print_line(f"nodes above {percent}% {kind} use accept only critical work")
     modes = [text for is_on, text in _preemption_modes(settings) if is_on]
     if not modes:
         output.print_line("preemption is off")

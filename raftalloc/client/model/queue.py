@@ -65,6 +65,9 @@ class QueueSettings:
         reset: When historical usage is cleared: "none", "daily", "weekly" or "monthly".
         past_weight: Weight of historical usage in fair-share ordering.
         reclaim: Policy for reclaiming borrowed quota: "none", "own" or "fair".
+        cpu_threshold: Measured CPU use, in percent, above which a node accepts only critical work;
+            0 means off.
+        memory_threshold: The same for memory.
     """
 
     order: str
@@ -79,6 +82,8 @@ class QueueSettings:
     reset: str = "none"
     past_weight: float = 0
     reclaim: str = "none"
+    cpu_threshold: int = 0
+    memory_threshold: int = 0
 
     @classmethod
     def of(cls, message: queue_pb2.QueueSettings) -> Self:
@@ -96,6 +101,8 @@ class QueueSettings:
             reset=_enum_name(_RESETS, message.reset),
             past_weight=message.past_weight / 1000,
             reclaim=_enum_name(_RECLAIMS, message.reclaim),
+            cpu_threshold=message.cpu_threshold,
+            memory_threshold=message.memory_threshold,
         )
 
 
@@ -113,6 +120,8 @@ def build_set_queue_request(
     reset: str = "",
     past_weight: Amount | None = None,
     reclaim: str = "",
+    cpu_threshold: int | None = None,
+    memory_threshold: int | None = None,
 ) -> queue_pb2.SetQueueRequest:
     """Build a request that changes only the given settings, or raise `InvalidRequest`."""
     request = queue_pb2.SetQueueRequest(
@@ -124,6 +133,8 @@ def build_set_queue_request(
         preemptions_per_hour=preemptions_per_hour,
         reset=_enum_value("reset", reset, _RESETS),
         past_weight=None if past_weight is None else parse_weight(past_weight, field="past_weight"),
+        cpu_threshold=_check_threshold("cpu_threshold", cpu_threshold),
+        memory_threshold=_check_threshold("memory_threshold", memory_threshold),
     )
     if ageing is not None:
         request.ageing_ms = to_duration_ms(ageing, field="ageing")
@@ -134,6 +145,15 @@ def build_set_queue_request(
     if half_life is not None:
         request.half_life_ms = to_duration_ms(half_life, field="half_life")
     return request
+
+
+def _check_threshold(field: str, percent: int | None) -> int | None:
+    if percent is None:
+        return None
+    if isinstance(percent, bool) or percent not in range(101):
+        problem = f"{percent!r:.40} is not a whole percentage"
+        raise InvalidRequest(field, problem, "use 1 to 100, such as 80, or 0 to turn it off")
+    return int(percent)
 
 
 def _enum_value(field: str, name: str, choices: Mapping[str, Any]) -> Any:

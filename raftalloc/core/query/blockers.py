@@ -34,6 +34,7 @@ from raftalloc.core.model.records import (
     RAISE_QUOTA,
     READY,
     SHORTER,
+    UNTHROTTLE,
     Blocker,
     BlockerSets,
     Change,
@@ -53,8 +54,10 @@ from raftalloc.core.scheduler.feasibility import (
     end_time_ms,
     request_options,
 )
+from raftalloc.core.scheduler.rejections import find_throttled_node
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.node_load import resume_level
 from raftalloc.core.state.root import State
 
 PROMISED: Final = "PROMISED"
@@ -146,7 +149,9 @@ def _analyze_option(state: State, queued: Queued, allowed_nodes: Mask | None) ->
         # Leave out providers if already reported above. Otherwise they also bound the gang size.
         rest = replace(demand, provider_parts=()) if providers else demand
         found = _size_and_duration_blockers(state, queued, rest, members, allowed_nodes)
-        sets += [each for each, _ in found]
+        is_throttled = find_throttled_node(state, rest, members, allowed_nodes) >= 0
+        throttled = (Blocker(rejections.NODE_THROTTLED, "", "", 1, 0),) if is_throttled else ()
+        sets += [each + throttled for each, _ in found]
         changes += [change for _, change in found]
     may_be_deferred = not sets and bool(state.queue.requests)
     if (
@@ -261,7 +266,9 @@ def _smallest_node_change(
         count += ~passes[nodes] & (name != "capacity.gpu")
         if name == "device":
             fixable &= shortfall[state.kinds.column(GPU)] < INFEASIBLE
-        elif name != "state" and name not in attribute_filters and not name.startswith("capacity."):
+        elif name not in ("state", "throttled", *attribute_filters) and not name.startswith(
+            "capacity."
+        ):
             fixable &= passes[nodes]
     rows = nodes[fixable]
     share = np.zeros(len(rows), np.int64)
@@ -279,6 +286,11 @@ def _smallest_node_change(
         ]
     if not fleet.is_ready[best]:
         changes.append(Change(READY, fleet.ids[best], "", 1))
+    if demand.throttleable:
+        changes += [
+            Change(UNTHROTTLE, fleet.ids[best], kind, resume_level(percent))
+            for kind, percent in fleet.throttled_by(best)
+        ]
     for column, amount in demand.node_parts:
         best_shortfall = int(shortfall[column][fixable][order[0]])
         if best_shortfall:

@@ -275,6 +275,8 @@ def describe_filter(state: State, name: str, demand: Demand) -> tuple[str, str]:
 
     The code is `NO_ATTRIBUTE` if no node has the attribute. A pool's subject is its name.
     """
+    if name == "throttled":
+        return rejections.NODE_THROTTLED, ""
     rule, _, key = name.partition(".")
     if rule in ("spread", "affinity") and key in unknown_attributes(state, demand.spec):
         return NO_ATTRIBUTE, key

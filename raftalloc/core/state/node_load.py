@@ -29,6 +29,11 @@ RESUME_PERCENT: Final = 90
 """Hysteresis: throttling ends when use falls to this percentage of the threshold."""
 
 
+def resume_level(percent: int) -> int:
+    """Return the utilization, in thousandths, at which a threshold stops throttling a node."""
+    return percent * FULL_UTILIZATION * RESUME_PERCENT // (100 * 100)
+
+
 def exceeded_thresholds(settings: QueueSet, shares: Mapping[str, int], current: Vector) -> Vector:
     """Return the `(kind, percent)` thresholds that throttle a node with this utilization.
 
@@ -39,7 +44,7 @@ def exceeded_thresholds(settings: QueueSet, shares: Mapping[str, int], current: 
     for kind, percent in (("cpu", settings.cpu_threshold), ("memory", settings.memory_threshold)):
         limit = percent * FULL_UTILIZATION // 100
         if (kind, percent) in current:
-            limit = limit * RESUME_PERCENT // 100
+            limit = resume_level(percent)
         if percent and shares.get(kind, 0) > limit:
             exceeded.append((kind, percent))
     return tuple(exceeded)

@@ -37,6 +37,7 @@ _REMEDIES: Final = {
     records.FEWER: "reduce count by {count}",
     records.SHORTER: "reduce the duration to {count} ms or less",
     records.ATTRIBUTE: "set the attribute {subject} on the nodes",
+    records.UNTHROTTLE: "lower the measured {kind} use of {subject} to {percent:g}%",
 }
 _QUOTA_RULE_REMEDIES: Final = {
     checks.BORROWING: "raise the borrowing limit of quota {subject} by {amount}",
@@ -121,6 +122,8 @@ def _change_to_proto(change: records.Change) -> allocator_pb2.Change:
         amount=amount,
         count=change.amount,
         allocations=allocations,
+        kind=kind,
+        percent=change.amount / 10,
     )
     return allocator_pb2.Change(
         what=change.what,

@@ -342,6 +342,8 @@ def parse_set_queue(request: queue_pb2.SetQueueRequest) -> commands.SetQueue:
         reset=request.reset - 1 if request.reset else commands.UNCHANGED,
         past_weight=_parse_optional_int(request, "past_weight", 0, PAST_WEIGHT_MAX),
         reclaim=request.reclaim or commands.UNCHANGED,
+        cpu_threshold=_parse_optional_int(request, "cpu_threshold", 0, 100),
+        memory_threshold=_parse_optional_int(request, "memory_threshold", 0, 100),
     )
 
 

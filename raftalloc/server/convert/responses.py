@@ -220,6 +220,7 @@ def node_to_proto(record: records.Node) -> fleet_pb2.Node:
         measured_until_ms=record.measured_until_ms,
         taints=dict(record.taints),
         soft_taints=dict(record.soft_taints),
+        throttled=dict(record.throttled),
     )
 
 
@@ -310,6 +311,8 @@ def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
         message = (
             f"{subject}: {record.requested} requested, {record.available} more allowed at a time"
         )
+    elif record.code == rejections.NODE_THROTTLED:
+        message = "nodes throttled for high CPU or memory use accept only critical requests"
     elif not record.kind and record.requested == 1:
         message = _describe_node_filter(record)
     elif record.code == rejections.BUDGET_EXCEEDED:
@@ -371,6 +374,8 @@ def queue_settings_to_proto(record: QueueSet) -> queue_pb2.QueueSettings:
         half_life_ms=record.half_life_ms,
         reset=queue_pb2.QueueSettings.Reset.ValueType(record.reset + 1),
         past_weight=record.past_weight,
+        cpu_threshold=record.cpu_threshold,
+        memory_threshold=record.memory_threshold,
         reclaim=queue_pb2.QueueSettings.Reclaim.ValueType(record.reclaim),
     )
 

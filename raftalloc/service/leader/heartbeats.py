@@ -12,6 +12,9 @@ Load changes constantly, so reports are reduced before they reach the log:
 - Rate limits: each node is logged at most once per `NODE_INTERVAL_MS`. One entry per
   `FLUSH_INTERVAL_SECONDS` carries up to `REPORTS_MAX` nodes, longest waiting first.
 
+Throttling thresholds take precedence: values are not rounded while one is set, and a report that
+starts or ends throttling goes to the front of the next entry, however small or recent the change.
+
 The whole fleet therefore costs at most six entries a minute. Logged values are read from the state,
 so a new leader continues where the previous one stopped.
 """
@@ -24,7 +27,7 @@ from raftalloc.core.encoding.results import filter_by_type
 from raftalloc.core.model.commands import MeasureNode
 from raftalloc.core.model.events import LOST, READY, NodeRegistered, NodeRemoved, NodeStateChanged
 from raftalloc.core.query import views
-from raftalloc.core.state.node_load import FULL_UTILIZATION
+from raftalloc.core.state.node_load import FULL_UTILIZATION, exceeded_thresholds
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -117,18 +120,20 @@ class HeartbeatTracker:
 
 
 class LoadReports:
-    """Load reports waiting to be logged, oldest first."""
+    """Load reports waiting to be logged: threshold crossings first, then the oldest."""
 
     def __init__(self) -> None:
         self._pending: dict[str, Vector] = {}
+        self._crossings: set[str] = set()
         self._next_flush_at = 0.0
 
     def clear(self) -> None:
         """Drop pending reports on a term change. The next heartbeats repeat them."""
         self._pending.clear()
+        self._crossings.clear()
 
     def record(self, state: State, now_ms: int, node_id: str, shares: Mapping[str, int]) -> None:
-        """Queue a node's report if it is worth logging. Costs about 5 us."""
+        """Queue a node's report if it is worth logging."""
         row = state.fleet.row(node_id)
         if row < 0 or not state.fleet.is_node[row]:
             return
@@ -140,12 +145,19 @@ class LoadReports:
         event = state.fleet.load_reports.by_row.get(row)
         logged = dict(event.shares) if event else {}
         age_ms = now_ms - (event.until_ms - REPORT_TTL_MS) if event else REPORT_TTL_MS
-        if age_ms < NODE_INTERVAL_MS or not (
+        is_due = age_ms >= NODE_INTERVAL_MS and (
             _has_changed(logged, reported) or (reported and age_ms > REPORT_TTL_MS // 2)
-        ):
+        )
+        settings, throttled_by = state.queue.settings, state.fleet.throttled_by(row)
+        self._crossings.discard(node_id)
+        if exceeded_thresholds(settings, reported, throttled_by) != throttled_by:
+            self._crossings.add(node_id)
+        elif not is_due:
             self._pending.pop(node_id, None)
-        else:
-            self._pending[node_id] = tuple(sorted((k, quantize(v)) for k, v in reported.items()))
+            return
+        if not (settings.cpu_threshold or settings.memory_threshold):
+            reported = {kind: quantize(share) for kind, share in reported.items()}
+        self._pending[node_id] = tuple(sorted(reported.items()))
 
     def due_in(self, now: float) -> float | None:
         """Return the seconds until the next flush, or None if no reports are pending."""
@@ -156,7 +168,8 @@ class LoadReports:
         if not self._pending or now < self._next_flush_at:
             return []
         self._next_flush_at = now + FLUSH_INTERVAL_SECONDS
-        chosen = list(self._pending)[:REPORTS_MAX]
+        chosen = sorted(self._pending, key=lambda each: each not in self._crossings)[:REPORTS_MAX]
+        self._crossings.difference_update(chosen)
         return [
             MeasureNode(node_id, self._pending.pop(node_id), REPORT_TTL_MS) for node_id in chosen
         ]
