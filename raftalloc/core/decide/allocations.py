@@ -35,6 +35,7 @@ from raftalloc.core.scheduler.feasibility import (
     Blocked,
     build_rejection,
     check_satisfiable,
+    check_throttled_alternatives,
     compile_request,
     quota_blocker,
 )
@@ -96,7 +97,8 @@ def allocate(
         started, blocker = yield from start_members(state, queued, demand, started, 0, limit)
     if blocker is None:
         return _granted_outcome(state, queued.request_id, started)
-    rejection = build_rejection(state, demand, blocker)
+    throttled = check_throttled_alternatives(state, queued)
+    rejection = throttled or build_rejection(state, demand, blocker)
     if not started:
         impossible = check_satisfiable(state, queued, demand)
         if impossible is not None or not command.wait_ms:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from raftalloc.core.model.commands import CRITICAL
 from raftalloc.core.model.events import Queued
 from raftalloc.core.model.placement_spec import IMPLIED_LABELS, PlacementSpec
-from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.rejections import NODE_THROTTLED, Rejection
 from raftalloc.core.placement.demand import Demand, compile_demand
 from raftalloc.core.placement.filters import max_members_when_empty
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
@@ -112,6 +112,19 @@ def build_rejection(state: State, demand: Demand, blocked: Blocked) -> Rejection
         used = state.quotas.charged(row, column) + blocked.booked
         return quota_rejection(state, row, column, requested, used)
     return capacity_rejection(state, demand, blocked.members)
+
+
+def check_throttled_alternatives(state: State, queued: Queued) -> Rejection | None:
+    """Return `NODE_THROTTLED` if that is all that blocks one of a blocked request's options."""
+    if not (state.fleet.throttled and queued.terms.alternatives):
+        return None
+    for option, demand in known_options(state, queued):
+        members = members_allowed(state, option, demand)
+        if not isinstance(members, Blocked):
+            rejection = capacity_rejection(state, demand, members)
+            if rejection.code == NODE_THROTTLED:
+                return rejection
+    return None
 
 
 def try_start(

@@ -15,7 +15,7 @@ from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes, max_members_when_empty
 from raftalloc.core.placement.free_capacity import FreeCapacity
-from raftalloc.core.placement.gang import members_per_node
+from raftalloc.core.placement.gang import members_per_node, place_gang
 from raftalloc.core.placement.pressure import throttling_applies
 from raftalloc.core.placement.topology import eligible_nodes
 from raftalloc.core.state.fleet import Mask
@@ -173,11 +173,19 @@ def find_throttled_node(
     if not throttling_applies(state, demand):
         return -1
     fleet, capacity = state.fleet, FreeCapacity(state)
-    feasible = feasible_nodes(state, capacity, replace(demand, throttleable=False))
+    capacity.planned_starts = None
+    exempt = replace(demand, throttleable=False)
+    feasible = feasible_nodes(state, capacity, exempt)
     rows = np.flatnonzero(feasible if allowed_nodes is None else feasible & allowed_nodes)
     throttled = rows[fleet.is_throttled[rows]]
     needed = min(demand.spec.gang_min or members, members)
     if not len(throttled) or members_per_node(state, capacity, demand, rows).sum() < needed:
+        return -1
+    # Counting is exact unless the members constrain each other or share providers.
+    is_exact = not (
+        demand.spec.gang_layout or demand.spec.has_topology_rules or demand.provider_parts
+    )
+    if needed > 1 and not is_exact and not place_gang(state, capacity, exempt, needed, needed, 0):
         return -1
     return int(throttled[fleet.serial[throttled].argmin()])
 
