@@ -1014,8 +1014,11 @@ class GetResponse(_message.Message):
     ALLOCATION_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state from which `columns` was read."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def allocation(self) -> _types_pb2.Allocation:
         """The result for `id`."""
@@ -1030,10 +1033,11 @@ class GetResponse(_message.Message):
         allocation: _types_pb2.Allocation | None = ...,
         columns: Global___AllocationColumns | None = ...,
         index: _builtins.int = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "columns", b"columns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "columns", b"columns", "index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocation", b"allocation", "columns", b"columns", "index", b"index", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1325,10 +1329,13 @@ class ListResponse(_message.Message):
     NEXT_PAGE_AFTER_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     COLUMNS_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     next_page_after: _builtins.int
     """The `page_after` of the next page, or 0 if there are no more pages."""
     index: _builtins.int
     """The log index of the state that was read."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def allocations(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Allocation]: ...
     @_builtins.property
@@ -1342,10 +1349,11 @@ class ListResponse(_message.Message):
         next_page_after: _builtins.int = ...,
         index: _builtins.int = ...,
         columns: Global___AllocationColumns | None = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations", b"allocations", "columns", b"columns", "index", b"index", "next_page_after", b"next_page_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocations", b"allocations", "columns", b"columns", "index", b"index", "next_page_after", b"next_page_after", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1465,6 +1473,7 @@ class ExplainResponse(_message.Message):
     BURSTS_FIELD_NUMBER: _builtins.int
     RULES_FIELD_NUMBER: _builtins.int
     NEVER_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     verdict: Global___ExplainResponse.Verdict.ValueType
     nodes_count: _builtins.int
     """The number of nodes in the fleet."""
@@ -1480,6 +1489,8 @@ class ExplainResponse(_message.Message):
     """The one-based number of the alternative that fits now, or 0 for the primary request. `filtered`
     and `feasible_count` describe the primary request.
     """
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def blockers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Blocker]:
         """All blockers, not only the first."""
@@ -1549,10 +1560,11 @@ class ExplainResponse(_message.Message):
         bursts: _abc.Iterable[Global___Burst] | None = ...,
         rules: _abc.Iterable[Global___QuotaRule] | None = ...,
         never: _types_pb2.Rejection | None = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["decision", b"decision", "estimate", b"estimate", "never", b"never"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "rules", b"rules", "sets", b"sets", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternative", b"alternative", "blockers", b"blockers", "bursts", b"bursts", "changes", b"changes", "chosen_node_id", b"chosen_node_id", "decision", b"decision", "estimate", b"estimate", "feasible_count", b"feasible_count", "filtered", b"filtered", "index", b"index", "levels", b"levels", "never", b"never", "nodes_count", b"nodes_count", "position", b"position", "rules", b"rules", "sets", b"sets", "stale", b"stale", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -513,8 +513,11 @@ class HistoryResponse(_message.Message):
 
     ROWS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_BEFORE_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     next_page_before: _builtins.int
     """The `page_before` of the next page, or 0 if there are no more pages."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryResponse.Row]: ...
     def __init__(
@@ -522,10 +525,11 @@ class HistoryResponse(_message.Message):
         *,
         rows: _abc.Iterable[Global___HistoryResponse.Row] | None = ...,
         next_page_before: _builtins.int = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_before", b"next_page_before", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_before", b"next_page_before", "rows", b"rows", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

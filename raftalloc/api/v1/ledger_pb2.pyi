@@ -116,6 +116,7 @@ class ReportResponse(_message.Message):
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     FROM_INDEX_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     from_ms: _builtins.int
     """The start of the time range."""
     until_ms: _builtins.int
@@ -124,6 +125,8 @@ class ReportResponse(_message.Message):
     """The log index of the state at the start of the report."""
     index: _builtins.int
     """The index of the last log entry included."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def lines(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReportLine]:
         """The usage by group, account, kind and node class."""
@@ -146,10 +149,11 @@ class ReportResponse(_message.Message):
         until_ms: _builtins.int = ...,
         from_index: _builtins.int = ...,
         index: _builtins.int = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["costs", b"costs", "from_index", b"from_index", "from_ms", b"from_ms", "index", b"index", "lines", b"lines", "totals", b"totals", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["costs", b"costs", "from_index", b"from_index", "from_ms", b"from_ms", "index", b"index", "lines", b"lines", "stale", b"stale", "totals", b"totals", "until_ms", b"until_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -37,7 +37,8 @@ class MethodPolicy(_message.Message):
         """Served by the leader. A follower forwards the call."""
         ROUTE_READ: MethodPolicy._Route.ValueType  # 2
         """A linearizable read served by the leader. With the request metadata `raftalloc-read: any`,
-        the receiving replica serves it instead, and the result may be stale.
+        the receiving replica serves it instead, and sets the field `stale`, which the response
+        must have.
         """
         ROUTE_LOCAL: MethodPolicy._Route.ValueType  # 3
         """Served by the receiving replica."""
@@ -53,7 +54,8 @@ class MethodPolicy(_message.Message):
     """Served by the leader. A follower forwards the call."""
     ROUTE_READ: MethodPolicy.Route.ValueType  # 2
     """A linearizable read served by the leader. With the request metadata `raftalloc-read: any`,
-    the receiving replica serves it instead, and the result may be stale.
+    the receiving replica serves it instead, and sets the field `stale`, which the response
+    must have.
     """
     ROUTE_LOCAL: MethodPolicy.Route.ValueType  # 3
     """Served by the receiving replica."""

@@ -418,10 +418,13 @@ class GetQueueResponse(_message.Message):
     SETTINGS_FIELD_NUMBER: _builtins.int
     WAITING_COUNT_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     waiting_count: _builtins.int
     """The number of requests with at least one pending member."""
     index: _builtins.int
     """The log index of the state that was read."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def settings(self) -> Global___QueueSettings: ...
     def __init__(
@@ -430,10 +433,11 @@ class GetQueueResponse(_message.Message):
         settings: Global___QueueSettings | None = ...,
         waiting_count: _builtins.int = ...,
         index: _builtins.int = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "settings", b"settings", "waiting_count", b"waiting_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "settings", b"settings", "stale", b"stale", "waiting_count", b"waiting_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -523,10 +527,13 @@ class ListQueueResponse(_message.Message):
     NEXT_PAGE_AFTER_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     ASSUMPTIONS_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     next_page_after: _builtins.int
     """The `page_after` of the next page, or 0 if there are no more pages."""
     index: _builtins.int
     """The log index of the state that was read."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListQueueResponse.Row]: ...
     @_builtins.property
@@ -540,10 +547,11 @@ class ListQueueResponse(_message.Message):
         next_page_after: _builtins.int = ...,
         index: _builtins.int = ...,
         assumptions: _abc.Iterable[_builtins.str] | None = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assumptions", b"assumptions", "index", b"index", "next_page_after", b"next_page_after", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assumptions", b"assumptions", "index", b"index", "next_page_after", b"next_page_after", "rows", b"rows", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -352,6 +352,7 @@ class WhatIfResponse(_message.Message):
     QUEUE_FIELD_NUMBER: _builtins.int
     QUEUE_COUNT_FIELD_NUMBER: _builtins.int
     EVENT_COUNTS_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was copied."""
     at_ms: _builtins.int
@@ -360,6 +361,8 @@ class WhatIfResponse(_message.Message):
     """The simulated clock after the last step."""
     queue_count: _builtins.int
     """The total number of position changes, including those omitted from `queue`."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def outcomes(self) -> _containers.RepeatedCompositeFieldContainer[Global___WhatIfOutcome]:
         """One outcome per step."""
@@ -392,10 +395,11 @@ class WhatIfResponse(_message.Message):
         queue: _abc.Iterable[Global___QueueChange] | None = ...,
         queue_count: _builtins.int = ...,
         event_counts: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "before", b"before"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "at_ms", b"at_ms", "before", b"before", "end_ms", b"end_ms", "event_counts", b"event_counts", "index", b"index", "outcomes", b"outcomes", "queue", b"queue", "queue_count", b"queue_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "at_ms", b"at_ms", "before", b"before", "end_ms", b"end_ms", "event_counts", b"event_counts", "index", b"index", "outcomes", b"outcomes", "queue", b"queue", "queue_count", b"queue_count", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -568,8 +568,11 @@ class GetLimitResponse(_message.Message):
 
     STATUS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was read."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def status(self) -> Global___RateLimitStatus: ...
     def __init__(
@@ -577,10 +580,11 @@ class GetLimitResponse(_message.Message):
         *,
         status: Global___RateLimitStatus | None = ...,
         index: _builtins.int = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "stale", b"stale", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -620,8 +624,11 @@ class ListLimitsResponse(_message.Message):
 
     LIMITS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was read."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___RateLimitStatus]: ...
     def __init__(
@@ -629,10 +636,11 @@ class ListLimitsResponse(_message.Message):
         *,
         limits: _abc.Iterable[Global___RateLimitStatus] | None = ...,
         index: _builtins.int = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "limits", b"limits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "limits", b"limits", "stale", b"stale"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1110,8 +1118,11 @@ class ExplainThrottleResponse(_message.Message):
     THROTTLED_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log index of the state that was read."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def throttled(self) -> Global___Throttled:
         """Absent if the call would be admitted."""
@@ -1126,10 +1137,11 @@ class ExplainThrottleResponse(_message.Message):
         throttled: Global___Throttled | None = ...,
         limits: _abc.Iterable[Global___RateLimitStatus] | None = ...,
         index: _builtins.int = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["throttled", b"throttled"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "limits", b"limits", "throttled", b"throttled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "limits", b"limits", "stale", b"stale", "throttled", b"throttled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -56,6 +56,7 @@ class UtilizationResponse(_message.Message):
     PROVIDERS_TOTAL_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     AT_MS_FIELD_NUMBER: _builtins.int
+    STALE_FIELD_NUMBER: _builtins.int
     active_allocations: _builtins.int
     waiting_requests: _builtins.int
     nodes_ready: _builtins.int
@@ -65,6 +66,8 @@ class UtilizationResponse(_message.Message):
     """The log index of the state that was read."""
     at_ms: _builtins.int
     """The cluster clock at the time of the response."""
+    stale: _builtins.bool
+    """Whether this was a stale read (`raftalloc-read: any`), which may omit recent writes."""
     @_builtins.property
     def kinds(self) -> _containers.RepeatedCompositeFieldContainer[Global___KindUtilization]:
         """Every kind that has capacity, in registration order."""
@@ -80,10 +83,11 @@ class UtilizationResponse(_message.Message):
         providers_total: _builtins.int = ...,
         index: _builtins.int = ...,
         at_ms: _builtins.int = ...,
+        stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_allocations", b"active_allocations", "at_ms", b"at_ms", "index", b"index", "kinds", b"kinds", "nodes_ready", b"nodes_ready", "nodes_total", b"nodes_total", "providers_total", b"providers_total", "waiting_requests", b"waiting_requests"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_allocations", b"active_allocations", "at_ms", b"at_ms", "index", b"index", "kinds", b"kinds", "nodes_ready", b"nodes_ready", "nodes_total", b"nodes_total", "providers_total", b"providers_total", "stale", b"stale", "waiting_requests", b"waiting_requests"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
