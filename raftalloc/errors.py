@@ -133,7 +133,15 @@ class Unavailable(RaftallocError):
 
 
 class NoLeader(Unavailable):
-    """The cluster currently has no leader."""
+    """The cluster currently has no leader.
+
+    Attributes:
+        leaderless_for: Seconds since the replica last knew a leader, or 0 if not reported.
+    """
+
+    def __init__(self, *args: object, leaderless_for: float = 0.0) -> None:
+        super().__init__(*args)
+        self.leaderless_for = leaderless_for
 
 
 class NotLeader(Unavailable):
@@ -149,7 +157,15 @@ class NotLeader(Unavailable):
 
 
 class Overloaded(Unavailable):
-    """The replica is overloaded and shed the request before it reached the log."""
+    """The replica is overloaded and shed the request before it reached the log.
+
+    Attributes:
+        retry_after: Minimum seconds to wait before retrying, or 0 if not reported.
+    """
+
+    def __init__(self, *args: object, retry_after: float = 0.0) -> None:
+        super().__init__(*args)
+        self.retry_after = retry_after
 
 
 class OutcomeUnknown(RaftallocError):

@@ -376,6 +376,10 @@ class Consensus(Protocol):
         """The Raft role: `leader`, `follower` or `candidate`."""
 
     @property
+    def leaderless_seconds(self) -> float:
+        """How long this replica has been running without a known leader; 0 if it has one."""
+
+    @property
     def leader_id(self) -> str:
         """The leader's replica id, or empty if unknown."""
 

@@ -1,7 +1,8 @@
 """Command decorators that add the common options and map errors to exit codes.
 
 `cluster_command` adds --endpoint, --timeout and --json, and passes them as a `Connection`.
-`local_command` adds only --json. Both expand dataclass parameters (see `option_groups`).
+`read_command` also adds --stale, and `local_command` adds only --json. All expand dataclass
+parameters (see `option_groups`).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Concatenate, Final, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Annotated, Concatenate, Final, ParamSpec, TypeVar
 
 import typer
 
@@ -63,6 +64,14 @@ Timeout = Annotated[
         rich_help_panel=_PANEL,
     ),
 ]
+Stale = Annotated[
+    bool,
+    typer.Option(
+        "--stale",
+        help="Read from any replica, even without a quorum. Recent changes may be missing.",
+        rich_help_panel=_PANEL,
+    ),
+]
 AsJson = Annotated[
     bool, typer.Option("--json", help="Print JSON on stdout.", rich_help_panel=_PANEL)
 ]
@@ -70,17 +79,18 @@ AsJson = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """The common options: cluster endpoints, timeout in seconds and output format."""
+    """The common options: cluster endpoints, timeout in seconds, output format and read mode."""
 
     endpoints: tuple[str, ...]
     timeout: float
     as_json: bool
+    stale: bool = False
 
     def call(self, operation: Callable[[Client], Awaitable[Result]]) -> Result:
         """Run `operation` with a new client, close the client and return the result."""
 
         async def run() -> Result:
-            async with open_client(self.endpoints, self.timeout) as client:
+            async with open_client(self.endpoints, self.timeout, stale=self.stale) as client:
                 return await operation(client)
 
         return asyncio.run(run())
@@ -93,9 +103,11 @@ class Connection:
             print_text()
 
 
-def open_client(endpoints: Sequence[str], timeout: float) -> Client:
+def open_client(endpoints: Sequence[str], timeout: float, *, stale: bool = False) -> Client:
     """Create a client, which connects on its first call."""
-    return Client(endpoints=list(endpoints), tls=find_client_tls(endpoints), timeout=timeout)
+    return Client(
+        endpoints=list(endpoints), tls=find_client_tls(endpoints), timeout=timeout, stale=stale
+    )
 
 
 async def cluster_now_ms(client: Client) -> int:
@@ -117,6 +129,19 @@ def cluster_command(
     command: Callable[Concatenate[Connection, Parameters], None],
 ) -> Callable[..., None]:
     """Decorate a command whose first parameter is a `Connection`. No client is opened yet."""
+    return _with_connection(command, [])
+
+
+def read_command(
+    command: Callable[Concatenate[Connection, Parameters], None],
+) -> Callable[..., None]:
+    """Decorate a `cluster_command` that only reads, and so can accept --stale."""
+    return _with_connection(command, [("stale", Stale, False)])
+
+
+def _with_connection(
+    command: Callable[..., None], extra_options: Sequence[tuple[str, object, object]]
+) -> Callable[..., None]:
     parameters = command_parameters(command)[1:]
 
     def run(
@@ -124,16 +149,20 @@ def cluster_command(
         endpoint: list[str] | None,
         timeout: float,
         as_json: bool,
+        stale: bool = False,
         **values: object,
     ) -> None:
         with exit_on_error(as_json=as_json, command=run):
-            connection = Connection(resolve_endpoints(endpoint), timeout, as_json)
-            cast("Callable[..., None]", command)(connection, **group_arguments(parameters, values))
+            connection = Connection(resolve_endpoints(endpoint), timeout, as_json, stale)
+            command(connection, **group_arguments(parameters, values))
+            if stale:
+                output.print_line("stale read: recent changes may be missing", error=True)
 
     common: list[tuple[str, object, object]] = [
         ("endpoint", Endpoint, None),
         ("timeout", Timeout, TIMEOUT_SECONDS),
         ("as_json", AsJson, False),
+        *extra_options,
     ]
     return with_flat_signature(run, command, parameters, common)
 

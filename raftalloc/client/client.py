@@ -49,7 +49,8 @@ class Client:
 
     - `timeout`: seconds for the call, including retries. Defaults to the client's timeout, or 60
       for reads of a past state and simulations.
-    - `stale`: let any replica serve a read from its local state, which may lag the leader.
+    - `stale`: let any replica serve a read from its local state, which may lag the leader. This
+      works without a quorum, and sets `stale` in the response.
 
     Calls raise `InvalidRequest` for a malformed request, `Unauthenticated` or `Forbidden` if access
     is denied, `Unavailable` if they time out without effect, `OutcomeUnknown` if they may have been
@@ -75,6 +76,7 @@ class Client:
         tls: TlsFiles | str | None = None,
         timeout: float = TIMEOUT_S,
         attempt_timeout: float = ATTEMPT_TIMEOUT_S,
+        stale: bool = False,
     ) -> None:
         """Create a client. Connections are opened on first use.
 
@@ -85,6 +87,7 @@ class Client:
                 None, the cluster must have TLS disabled.
             timeout: Default seconds per call, including retries.
             attempt_timeout: Seconds to wait for one replica before trying the next.
+            stale: Make every read a stale read.
 
         Raises:
             InvalidRequest: An address or timeout is invalid, or both or neither of `endpoints` and
@@ -105,7 +108,7 @@ class Client:
             probe = LivenessProbe(lambda address: GrpcTransport(address, files), loop_time)
             router = Router(addresses, probe.connect, loop_time)
             probe.attach(router)
-        caller = Caller(router, timeout=timeout, attempt_timeout=attempt_timeout)
+        caller = Caller(router, timeout=timeout, attempt_timeout=attempt_timeout, stale=stale)
         self._router = router
         self._caller = caller
         self._write_batcher = WriteBatcher(caller)

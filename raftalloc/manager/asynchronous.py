@@ -407,12 +407,13 @@ class ResourceManager(QuotaMixin, DiagnosticsMixin):
         return Reservation(self.client, response.reservation)
 
     async def get_utilization_metrics(
-        self, *, at: int | Timestamp | None = None
+        self, *, at: int | Timestamp | None = None, stale: bool = False
     ) -> UtilizationMetrics:
         """Get the capacity and usage of the whole fleet.
 
         Args:
             at: Log index or timestamp to read at. Defaults to the current state.
+            stale: Read from any replica, even without a quorum. Recent changes may be missing.
 
         Returns:
             Metrics by resource kind. `utilization` is a fraction, not a percentage.
@@ -422,7 +423,7 @@ class ResourceManager(QuotaMixin, DiagnosticsMixin):
         """
         at_index, at_time_ms = parse_index_or_time(at, field="at")
         request = usage_pb2.UtilizationRequest(at_index=at_index, at_time_ms=at_time_ms)
-        return UtilizationMetrics(await self.client.usage.utilization(request))
+        return UtilizationMetrics(await self.client.usage.utilization(request, stale=stale))
 
     async def usage_report(
         self,

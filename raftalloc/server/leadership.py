@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftalloc.errors import NoLeader
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -42,6 +44,14 @@ class Leadership:
         Raises NotLeader or NoLeader.
         """
         await self._consensus.read_index()
+
+    def no_leader_error(self) -> NoLeader:
+        """Build an error that lets clients distinguish an election from a lost quorum."""
+        seconds = self._consensus.leaderless_seconds
+        return NoLeader(
+            f"the cluster has no leader (none seen for {seconds:.1f} s); try again",
+            leaderless_for=seconds,
+        )
 
     @property
     def own_address(self) -> str:

@@ -38,6 +38,8 @@ HOP: Final = "raftalloc-hop"
 """Request metadata: marks a forwarded call, which must not be forwarded again."""
 READ: Final = "raftalloc-read"
 """Request metadata: `any` allows a possibly stale read from the receiving replica."""
+STREAM: Final = "raftalloc-stream"
+"""Request metadata: shared by the calls of one AllocateStream, which priority must not reorder."""
 REQUEST_ID: Final = "raftalloc-request-id"
 """Request metadata: the id of this request in the logs."""
 

@@ -18,6 +18,7 @@ from raftalloc.errors import (
     Compacted,
     Forbidden,
     InvalidRequest,
+    NoLeader,
     OutcomeUnknown,
     Overloaded,
     RaftallocError,
@@ -37,6 +38,8 @@ LEADER: Final = "raftalloc-leader"
 INDEX: Final = "raftalloc-index"
 ERROR: Final = "raftalloc-error"
 REJECTION: Final = "raftalloc-rejection-bin"
+RETRY_AFTER: Final = "raftalloc-retry-after-ms"
+LEADERLESS: Final = "raftalloc-leaderless-ms"
 
 NO_OTHER_REPLICA: Final = "NO_OTHER_REPLICA"
 """Rejection code for a leadership transfer when there is no other voter."""
@@ -96,6 +99,10 @@ def error_to_status(error: Exception) -> Status:
     detail = error_details(error)
     if detail is not None:
         trailing.append((REJECTION, detail.SerializeToString()))
+    if isinstance(error, Overloaded) and error.retry_after:
+        trailing.append((RETRY_AFTER, str(round(error.retry_after * 1000))))
+    if isinstance(error, NoLeader) and error.leaderless_for:
+        trailing.append((LEADERLESS, str(round(error.leaderless_for * 1000))))
     text = _format_error(error) if known else "internal error; see the replica's log for details"
     return Status(code, text or "deadline exceeded", tuple(trailing))
 

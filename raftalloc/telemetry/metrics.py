@@ -297,6 +297,12 @@ class Metrics:
             "TLS handshakes started on the gRPC port. Clients reuse connections, "
             "so a high rate suggests unauthenticated traffic.",
         )
+        self._shed = self._counter(
+            "raftalloc_calls_shed",
+            "Calls shed under overload. A batch counts once. The priority `essential` covers "
+            "renewals, releases, heartbeats, settlements and administration.",
+            "priority",
+        )
         self._forwarded = self._counter(
             "raftalloc_rpcs_forwarded",
             "RPCs forwarded to the leader. A high rate means clients are not following the leader.",
@@ -402,6 +408,11 @@ class Metrics:
         counter, latency = series
         counter.inc()
         latency.observe(seconds)
+
+    @_guarded
+    def record_shed(self, priority: str) -> None:
+        """Count a call shed under overload."""
+        self._shed.labels(priority.lower()).inc()
 
     @_guarded
     def rpc_forwarded(self, method: str) -> None:

@@ -10,7 +10,7 @@ import typer
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.cli.request_options import DEFAULT_AGENT
 from raftalloc.client.batching.columns import ROWS_MAX
 from raftalloc.client.handles.acquire import build_release_request
@@ -246,7 +246,7 @@ class State(StrEnum):
 
 
 @app.command("list")
-@cluster_command
+@read_command
 def list_allocations(
     connection: Connection,
     agent: Annotated[str, typer.Option("--agent", "-a", help="Filter by agent ID.")] = "",
@@ -296,7 +296,7 @@ def show_list(connection: Connection, request: allocator_pb2.ListRequest, limit:
 
 
 @app.command("show")
-@cluster_command
+@read_command
 def show_allocation(connection: Connection, allocation_id: AllocationId) -> None:
     """Show a live or ended allocation, or a pending request."""
     response = connection.call(

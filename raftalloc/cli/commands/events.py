@@ -10,7 +10,7 @@ import typer
 
 from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
+from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.client.model.adjustments import format_change, format_reasons
 from raftalloc.errors import InvalidRequest
 
@@ -194,7 +194,7 @@ async def _lowest_index(client: Client) -> int:
 
 
 @app.command("history")
-@cluster_command
+@read_command
 def history(
     connection: Connection,
     agent: Agent = "",

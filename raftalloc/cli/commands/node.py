@@ -9,7 +9,7 @@ import typer
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands.migrate import follow_drain, list_migrations, print_migrations
-from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
+from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.core.model.quantities import GPU, display_unit, format_quantity, unit_scale
 from raftalloc.errors import InvalidRequest, Rejected
 
@@ -32,7 +32,7 @@ _MAP_FIELDS: Final = ("attributes", "taints", "soft_taints")
 
 
 @app.command("list")
-@cluster_command
+@read_command
 def list_nodes(
     connection: Connection,
     providers: Annotated[bool, typer.Option("--providers", help="List only providers.")] = False,
@@ -67,7 +67,7 @@ def show_list(connection: Connection, request: fleet_pb2.ListNodesRequest, limit
 
 
 @app.command("show")
-@cluster_command
+@read_command
 def show_node(connection: Connection, node_id: NodeId) -> None:
     """Show the resources, devices and attributes of a node or provider."""
 

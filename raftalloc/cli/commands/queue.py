@@ -10,7 +10,7 @@ import typer
 
 from raftalloc.api.v1 import queue_pb2, types_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.model.queue import parse_weight
 
 app = typer.Typer(no_args_is_help=True, help="List pending requests and configure scheduling.")
@@ -87,7 +87,7 @@ class Reclaim(StrEnum):
 
 
 @app.command("show")
-@cluster_command
+@read_command
 def show_queue(connection: Connection) -> None:
     """Show the queue settings and the number of pending requests."""
     response = connection.call(lambda client: client.queue.get_queue())
@@ -217,7 +217,7 @@ def set_queue(connection: Connection, options: QueueOptions) -> None:
 
 
 @app.command("list")
-@cluster_command
+@read_command
 def list_queue(
     connection: Connection,
     limit: Annotated[

@@ -8,7 +8,7 @@ import typer
 
 from raftalloc.api.v1 import reservations_pb2, types_pb2
 from raftalloc.cli import arguments, output
-from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
+from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -25,7 +25,7 @@ ReservationId = Annotated[int, typer.Argument(metavar="ID", min=1, help="Reserva
 
 
 @app.command("list")
-@cluster_command
+@read_command
 def list_reservations(
     connection: Connection,
     workflow: Annotated[str, typer.Option(help="Filter by workflow ID.")] = "",
@@ -43,7 +43,7 @@ def show_list(connection: Connection, request: reservations_pb2.ListReservations
 
 
 @app.command("show")
-@cluster_command
+@read_command
 def show_reservation(connection: Connection, reservation_id: ReservationId) -> None:
     """Show the details of a reservation."""
     request = reservations_pb2.GetReservationRequest(id=reservation_id)

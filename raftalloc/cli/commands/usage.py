@@ -18,7 +18,7 @@ from raftalloc.api.v1 import quotas_pb2, usage_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
 from raftalloc.cli.commands.quota import tables
-from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms
+from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.client.model.usage import UsageReport, build_report_request, parse_rates
 from raftalloc.core.model.quantities import display_unit, format_quantity
 from raftalloc.errors import InvalidRequest, Rejected
@@ -227,7 +227,7 @@ app.command("report")(report)
 
 
 @app.command("of")
-@cluster_command
+@read_command
 def usage(
     connection: Connection,
     moment: AtOptions,

@@ -17,7 +17,7 @@ from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.batching.columns import ROWS_MAX, is_batchable, pack, unpack
 from raftalloc.client.rpc.retry import is_session_expired
 from raftalloc.client.rpc.streams import StreamRetry, closing
-from raftalloc.errors import InvalidRequest, OutcomeUnknown, RaftallocError, Unavailable
+from raftalloc.errors import InvalidRequest, OutcomeUnknown, Overloaded, RaftallocError, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Coroutine, Sequence
@@ -175,6 +175,9 @@ class _InFlight:
         """Record a stream failure and report whether a pending message may have been applied."""
         if isinstance(error, OutcomeUnknown):
             self._maybe_applied.update(list(self._waiting)[: self._sent])
+        elif isinstance(error, Overloaded):
+            # A follower forwards messages concurrently, so only the first is known to be shed.
+            self._maybe_applied.update(list(self._waiting)[1 : self._sent])
         return any(message in self._maybe_applied for message in self._waiting)
 
     def split_batches(self) -> bool:

@@ -18,8 +18,6 @@ from raftalloc.errors import InvalidRequest
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from raftalloc.api.v1 import types_pb2
-
 ROWS_MAX: Final = 1_000
 
 
@@ -31,7 +29,7 @@ class _PendingRead:
     """
 
     allocation_id: int
-    future: asyncio.Future[types_pb2.Allocation | None]
+    future: asyncio.Future[allocator_pb2.GetResponse | None]
     holds_slot: bool = False
 
 
@@ -57,9 +55,9 @@ class ReadBatcher:
         self._waiting.append(reader)
         self._send_soon()
         try:
-            allocation = await reader.future
-            if allocation is not None:
-                return allocator_pb2.GetResponse(allocation=allocation)
+            response = await reader.future
+            if response is not None:
+                return response
             # Either a lone read, or an ended allocation, which only a single-ID Get can describe.
             return await self._fetch(request)
         except asyncio.CancelledError:
@@ -106,15 +104,21 @@ class ReadBatcher:
 
     async def _fetch_batch(self, batch: list[_PendingRead]) -> None:
         request = allocator_pb2.GetRequest(ids=[reader.allocation_id for reader in batch])
-        allocations: list[types_pb2.Allocation | None] = [None] * len(batch)
+        responses: list[allocator_pb2.GetResponse | None] = [None] * len(batch)
         try:
-            allocations = [*decode_allocations((await self._fetch(request)).columns)]
+            found = await self._fetch(request)
+            responses = [
+                None
+                if each is None
+                else allocator_pb2.GetResponse(allocation=each, stale=found.stale)
+                for each in decode_allocations(found.columns)
+            ]
         except InvalidRequest:  # Older replicas lack multi-ID Get.
             self._unbatched_until = asyncio.get_running_loop().time() + UNBATCHED_FALLBACK_S
         except Exception as error:  # noqa: BLE001 - forwarded to every caller
             for reader in batch:
                 if not reader.future.done():
                     reader.future.set_exception(error)
-        for reader, allocation in zip(batch, allocations, strict=True):
+        for reader, response in zip(batch, responses, strict=True):
             if not reader.future.done():
-                reader.future.set_result(allocation)
+                reader.future.set_result(response)

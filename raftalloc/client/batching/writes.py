@@ -4,6 +4,9 @@ Calls made in one event-loop iteration form a batch. Calls made while `BATCHES_I
 batches are outstanding form the next one. A lone call is sent individually without waiting.
 Idempotency, retries and routing are handled per batch to amortize their cost; each call keeps its
 own result, exception and deadline.
+
+Calls wait in one lane per rank (`api.ranks`), and never behind a lower rank. Normally all lanes share
+a batch. Under load each lane sends its own, so that the leader can shed them separately.
 """
 
 from __future__ import annotations
@@ -11,10 +14,13 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from dataclasses import dataclass
+from itertools import count
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from google.protobuf.message import Message
 
+from raftalloc.api.ranks import ESSENTIAL, LOW, rank_write
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.batching.columns import (
     ROWS_MAX,
@@ -46,6 +52,8 @@ BATCHES_IN_FLIGHT_MAX: Final = 2
 """One batch is applied while the next is in transit."""
 UNBATCHED_FALLBACK_S: Final = 10.0
 """How long batching stays off after reaching an older replica that does not support it."""
+SEPARATE_LANES_S: Final = 10.0
+"""How long lanes stay separate after a call is shed."""
 _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
 _ERROR_SOURCE: Final = "the cluster"
 
@@ -59,13 +67,15 @@ class _Call:
     response_type: type[Message]
     deadline: float
     future: asyncio.Future[Any]
+    arrival: int
 
 
 @dataclass(slots=True, eq=False)
 class _Batch:
-    """Calls in flight, and the latest of their deadlines."""
+    """Calls in flight, with the highest of their ranks and the latest of their deadlines."""
 
     calls: list[_Call]
+    rank: int
     deadline: float
 
 
@@ -74,7 +84,10 @@ class WriteBatcher:
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
-        self._waiting: deque[_Call] = deque()
+        self._lanes: dict[int, deque[_Call]] = {
+            rank: deque() for rank in range(ESSENTIAL, LOW - 1, -1)
+        }
+        self._arrivals = count()
         self._batches: dict[asyncio.Task[None], _Batch] = {}
         self._send_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
@@ -100,7 +113,8 @@ class WriteBatcher:
             return await caller.write(method, request, response_type, timeout=timeout)
         deadline = now + (caller.timeout if timeout is None else check_timeout(timeout))
         future = loop.create_future()
-        self._waiting.append(_Call(method, to_row(request), response_type, deadline, future))
+        call = _Call(method, to_row(request), response_type, deadline, future, next(self._arrivals))
+        self._lanes[rank_write(request)].append(call)
         if self._timer is None or deadline < self._timer.when():
             self._arm_timer(deadline)
         if not self._send_scheduled:
@@ -111,9 +125,9 @@ class WriteBatcher:
         """Fail queued calls and cancel batches in flight."""
         if self._timer is not None:
             self._timer.cancel()
-        waiting, self._waiting = self._waiting, deque()
-        for call in waiting:
-            _fail(call, Unavailable("not sent: the client is closed"))
+        for lane in self._lanes.values():
+            while lane:
+                _fail(lane.popleft(), Unavailable("not sent: the client is closed"))
         in_flight = list(self._batches)
         for task in in_flight:
             task.cancel()
@@ -121,29 +135,42 @@ class WriteBatcher:
 
     def _send_soon(self) -> None:
         """Defer the send so that calls from the same event-loop iteration can join."""
-        if (
-            not self._send_scheduled
-            and self._waiting
-            and len(self._batches) < BATCHES_IN_FLIGHT_MAX
-        ):
+        if not self._send_scheduled and any(self._lanes.values()):
             self._send_scheduled = True
             asyncio.get_running_loop().call_soon(self._send)
 
     def _send(self) -> None:
+        """Start a batch for the highest lane that has a free slot."""
         self._send_scheduled = False
+        waiting = {rank: lane for rank, lane in self._lanes.items() if lane}
+        in_flight = [batch.rank for batch in self._batches.values()]
+        under_load = (
+            sum(map(len, waiting.values())) > ROWS_MAX
+            or asyncio.get_running_loop().time() < self._caller.shed_at + SEPARATE_LANES_S
+        )
+        for rank, lane in waiting.items():
+            slots_used = sum(other == rank if under_load else other >= rank for other in in_flight)
+            if slots_used < BATCHES_IN_FLIGHT_MAX:
+                shared = not under_load and len(in_flight) < BATCHES_IN_FLIGHT_MAX
+                self._start_batch(rank, waiting.values() if shared else [lane])
+                self._send_soon()
+                return
+
+    def _start_batch(self, rank: int, lanes: Iterable[deque[_Call]]) -> None:
         calls: list[_Call] = []
-        while self._waiting and len(calls) < ROWS_MAX:
-            call = self._waiting.popleft()
-            if not call.future.done():
-                calls.append(call)
+        for lane in lanes:
+            while lane and len(calls) < ROWS_MAX:
+                call = lane.popleft()
+                if not call.future.done():
+                    calls.append(call)
         if calls:
-            # Concurrent calls are unordered, and the server applies adjacent renewals much faster.
+            # Keep the order of arrival, except that adjacent renewals are applied much faster.
+            calls.sort(key=attrgetter("arrival"))
             calls.sort(key=lambda call: call.response_type is not allocator_pb2.RenewResponse)
-            batch = _Batch(calls, max(call.deadline for call in calls))
+            batch = _Batch(calls, rank, max(call.deadline for call in calls))
             task = asyncio.create_task(self._send_batch(batch), name="batch")
             self._batches[task] = batch
             task.add_done_callback(self._on_batch_done)
-        self._send_soon()
 
     def _on_batch_done(self, task: asyncio.Task[None]) -> None:
         """Fail any unresolved calls and free the batch's slot."""
@@ -216,7 +243,8 @@ class WriteBatcher:
                 self._expire_calls(
                     batch.calls, now, OutcomeUnknown("timed out waiting for a response")
                 )
-        self._expire_calls(self._waiting, now, Unavailable("timed out before the request was sent"))
+        for lane in self._lanes.values():
+            self._expire_calls(lane, now, Unavailable("timed out before the request was sent"))
 
     def _expire_calls(self, calls: Iterable[_Call], now: float, error: RaftallocError) -> None:
         for call in calls:

@@ -9,7 +9,10 @@ The final error describes the whole call, not its last attempt: once an attempt 
 applied, only a response for the same idempotency can settle the outcome.
 
 The first round of endpoints has no delay. Later attempts use exponential backoff with jitter, from
-`BACKOFF_S` to `BACKOFF_S_MAX`.
+`BACKOFF_S` to `BACKOFF_S_MAX`, or wait for the retry delay of an overloaded replica.
+
+A call rides out any outage shorter than its timeout. It fails early if the replicas report that
+they have already been without a leader for longer than that.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from google.protobuf.message import Message
 
+from raftalloc.api.ranks import rank_write
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.rpc.liveness import unmonitored
 from raftalloc.client.rpc.sessions import WINDOW, SequenceRange, SessionPool
@@ -30,6 +34,7 @@ from raftalloc.client.rpc.transport import WrongName
 from raftalloc.errors import (
     Forbidden,
     InvalidRequest,
+    NoLeader,
     NotLeader,
     OutcomeUnknown,
     Overloaded,
@@ -50,6 +55,10 @@ Request = TypeVar("Request", bound=Message)
 
 BACKOFF_S: Final = 0.025
 BACKOFF_S_MAX: Final = 0.25
+OUTAGE_S_MIN: Final = 5.0
+"""A shorter time without a leader is treated as a failover, whatever the call's timeout."""
+OUTAGE_CONFIRM_S: Final = 1.0
+"""How long a call keeps trying during a long outage: enough to reconnect to a restarted replica."""
 KEY_EXPIRED: Final = "KEY_EXPIRED"
 _MALFORMED: Final = "INVALID_REQUEST"
 
@@ -61,6 +70,7 @@ class _RetryState:
     """Progress of one call. `maybe_applied` is set after a write with an unknown outcome."""
 
     method: str
+    timeout: float
     deadline: float
     is_write: bool
     attempts: int = 0
@@ -68,13 +78,27 @@ class _RetryState:
     hostname_mismatches: int = 0
     """Consecutive attempts that failed TLS hostname verification."""
     last_error: RaftallocError | None = None
+    owns_sequences: bool = False
+    """Whether the client, rather than its user, assigned the idempotency."""
+    outage_seen_at: float | None = None
+    """When replicas began to report a long outage, with no sign of recovery since."""
+
+
+class _Shed(Exception):
+    """Every attempt so far was definitely not applied, and the last was shed."""
 
 
 class Caller:
     """Sends a client's RPCs with routing, retries and idempotency. Times are in seconds."""
 
-    def __init__(self, router: Router, *, timeout: float, attempt_timeout: float) -> None:
-        """Set the default timeout for a whole call and the timeout for each attempt."""
+    def __init__(
+        self, router: Router, *, timeout: float, attempt_timeout: float, stale: bool = False
+    ) -> None:
+        """Set the default timeout for a whole call and the timeout for each attempt.
+
+        With `stale`, every read may be served by any replica.
+        """
+        self._stale = stale
         self._router = router
         self._timeout = check_timeout(timeout)
         self._attempt_timeout = check_timeout(attempt_timeout)
@@ -82,6 +106,8 @@ class Caller:
         self._open_session_state: _RetryState | None = None
         self.faults = 0
         """Total failed attempts, retried or not."""
+        self.shed_at = float("-inf")
+        """The event-loop time at which an attempt was last shed."""
 
     @property
     def timeout(self) -> float:
@@ -104,6 +130,7 @@ class Caller:
     ) -> Response:
         """Send a read or naturally idempotent call. With `stale`, any replica may serve it."""
         state = self._new_retry_state(method, timeout, is_write=False)
+        stale = stale or self._stale
         metadata = ((READ, "any"),) if stale else ()
         return await self._call_with_retries(state, request, response_type, metadata, stale=stale)
 
@@ -121,10 +148,15 @@ class Caller:
             outgoing = type(request)()
             outgoing.CopyFrom(request)
             sequence_ranges = await self._assign_before_deadline(state, outgoing)
+            state.owns_sequences = bool(sequence_ranges)
             try:
                 response = await self._call_with_retries(state, outgoing, response_type)
                 if state.maybe_applied or not sequence_ranges or not is_session_expired(response):
                     return response
+            except _Shed:
+                # Later calls have overtaken these sequence numbers. New ones keep the retry on the
+                # leader's fast path.
+                continue
             except Rejected as error:
                 if state.maybe_applied or not sequence_ranges or error.code != KEY_EXPIRED:
                     raise
@@ -184,12 +216,15 @@ class Caller:
         self, state: _RetryState, outgoing: Message
     ) -> list[SequenceRange]:
         """Assign sequence numbers, opening a session within the call's deadline if needed."""
+        rank = rank_write(outgoing)
         needs_row_sequences = (
             isinstance(outgoing, allocator_pb2.ApplyRequest) and not outgoing.session
         )
         unassigned = [] if needs_row_sequences else _empty_idempotencies(outgoing)
         sequence_range = (
-            self.sessions.try_acquire(len(unassigned)) if 0 < len(unassigned) <= WINDOW else None
+            self.sessions.try_acquire(len(unassigned), rank)
+            if 0 < len(unassigned) <= WINDOW
+            else None
         )
         if sequence_range is not None:
             _set_sequences(unassigned, sequence_range)
@@ -197,16 +232,24 @@ class Caller:
         try:
             async with asyncio.timeout_at(state.deadline):
                 if isinstance(outgoing, allocator_pb2.ApplyRequest):
-                    return await self.assign_row_sequences(outgoing) if needs_row_sequences else []
-                return await self.assign_sequences(unassigned)
+                    return (
+                        await self.assign_row_sequences(outgoing, rank)
+                        if needs_row_sequences
+                        else []
+                    )
+                return await self.assign_sequences(unassigned, rank)
         except TimeoutError as error:
             raise _exhausted_error(self._open_session_state or state) from error
 
-    async def assign_row_sequences(self, packed: allocator_pb2.ApplyRequest) -> list[SequenceRange]:
+    async def assign_row_sequences(
+        self, packed: allocator_pb2.ApplyRequest, rank: int = 0
+    ) -> list[SequenceRange]:
         """Assign a session and sequence number to each row, like `assign_sequences`."""
         sequence_ranges = []
         for first in range(0, len(packed.form), WINDOW):
-            sequence_range = await self.sessions.acquire(min(WINDOW, len(packed.form) - first))
+            sequence_range = await self.sessions.acquire(
+                min(WINDOW, len(packed.form) - first), rank
+            )
             sequence_ranges.append(sequence_range)
             # Parsing repeated bytes is much faster than appending each value.
             encoded_session = allocator_pb2.ApplyRequest(
@@ -219,13 +262,13 @@ class Caller:
         return sequence_ranges
 
     async def assign_sequences(
-        self, unassigned: Sequence[types_pb2.Idempotency]
+        self, unassigned: Sequence[types_pb2.Idempotency], rank: int = 0
     ) -> list[SequenceRange]:
         """Fill in each idempotency field. Pass every returned range to `sessions.release`."""
         sequence_ranges: list[SequenceRange] = []
         for start in range(0, len(unassigned), WINDOW):
             block = unassigned[start : start + WINDOW]
-            sequence_range = await self.sessions.acquire(len(block))
+            sequence_range = await self.sessions.acquire(len(block), rank)
             sequence_ranges.append(sequence_range)
             _set_sequences(block, sequence_range)
         return sequence_ranges
@@ -235,12 +278,21 @@ class Caller:
         delay_s = min(BACKOFF_S * (1 << min(count, 10)), BACKOFF_S_MAX)
         await asyncio.sleep(delay_s * (0.5 + 0.5 * jitter()))
 
+    async def wait_to_retry(self, error: RaftallocError, count: int, deadline: float) -> None:
+        """Sleep for one to two times the error's retry delay, or back off if it has none."""
+        if isinstance(error, Overloaded) and error.retry_after:
+            await asyncio.sleep(min(error.retry_after * (1 + jitter()), deadline - loop_time()))
+        else:
+            await self.backoff(count)
+
     def record_failure(self, address: str, error: RaftallocError) -> None:
         """Count a failed attempt and update routing."""
         self.faults += 1
         if isinstance(error, NotLeader) and error.leader and error.leader != address:
             self._router.set_leader(error.leader)
-        elif not isinstance(error, Overloaded):
+        elif isinstance(error, Overloaded):
+            self.shed_at = loop_time()
+        else:
             self._router.record_failure(address)
 
     async def _call_with_retries(
@@ -253,7 +305,6 @@ class Caller:
         stale: bool = False,
     ) -> Response:
         """Retry until a response, a definite error or the deadline."""
-        round_size = len(self._router.endpoints)
         while True:
             remaining_s = state.deadline - loop_time()
             if remaining_s <= 0:
@@ -269,33 +320,48 @@ class Caller:
                     metadata=metadata,
                 )
             except (Unavailable, OutcomeUnknown, ReplicaFailed) as error:
-                _log.debug("attempt %d of %s: %s", state.attempts, state.method, error)
-                not_applied = isinstance(error, (Unavailable, UnknownMethod))
-                state.maybe_applied |= state.is_write and not not_applied
-                state.last_error = error
-                self.record_failure(address, error)
-                state.hostname_mismatches = (
-                    state.hostname_mismatches + 1 if isinstance(error, WrongName) else 0
-                )
-                if state.hostname_mismatches >= round_size:
-                    if state.maybe_applied:
-                        raise _exhausted_error(state) from error
-                    raise
-                if isinstance(error, ReplicaFailed) and state.attempts >= round_size:
-                    if isinstance(error, UnknownMethod) and state.maybe_applied:
-                        raise _exhausted_error(state) from error
-                    raise
-                if state.attempts >= round_size or isinstance(error, Overloaded):
-                    await self.backoff(max(0, state.attempts - round_size))
+                await self._handle_failure(state, address, error)
                 continue
             self._router.record_response(address, trailing)
             return response
+
+    async def _handle_failure(
+        self, state: _RetryState, address: str, error: RaftallocError
+    ) -> None:
+        """Record a failed attempt, then wait until the next is due or raise the call's error."""
+        _log.debug("attempt %d of %s: %s", state.attempts, state.method, error)
+        round_size = len(self._router.endpoints)
+        not_applied = isinstance(error, (Unavailable, UnknownMethod))
+        state.maybe_applied |= state.is_write and not not_applied
+        state.last_error = error
+        self.record_failure(address, error)
+        state.hostname_mismatches = (
+            state.hostname_mismatches + 1 if isinstance(error, WrongName) else 0
+        )
+        if state.hostname_mismatches >= round_size:
+            if state.maybe_applied:
+                raise _exhausted_error(state) from error
+            raise error
+        if isinstance(error, ReplicaFailed) and state.attempts >= round_size:
+            if isinstance(error, UnknownMethod) and state.maybe_applied:
+                raise _exhausted_error(state) from error
+            raise error
+        if _confirm_outage(state, error) and state.attempts >= round_size:
+            raise _exhausted_error(state, "the cluster has no quorum; ") from error
+        if state.attempts >= round_size or isinstance(error, Overloaded):
+            await self.wait_to_retry(error, max(0, state.attempts - round_size), state.deadline)
+        # Only a replica sends a retry delay. A proxy's RESOURCE_EXHAUSTED proves nothing.
+        was_shed = isinstance(error, Overloaded) and error.retry_after > 0
+        if was_shed and state.owns_sequences and not state.maybe_applied:
+            if loop_time() >= state.deadline:
+                raise _exhausted_error(state) from error
+            raise _Shed
 
     def _new_retry_state(
         self, method: str, timeout: float | None, *, is_write: bool
     ) -> _RetryState:
         seconds = self._timeout if timeout is None else check_timeout(timeout)
-        return _RetryState(method, loop_time() + seconds, is_write)
+        return _RetryState(method, seconds, loop_time() + seconds, is_write)
 
     async def _open_session(self) -> int:
         """Open an idempotency session. A random key makes retries safe."""
@@ -363,11 +429,24 @@ def is_session_expired(response: Message) -> bool:
     return False
 
 
-def _exhausted_error(state: _RetryState) -> RaftallocError:
+def _confirm_outage(state: _RetryState, error: RaftallocError) -> bool:
+    """Track reports of a long outage, and return whether the call should give up."""
+    if isinstance(error, NoLeader) and error.leaderless_for > max(state.timeout, OUTAGE_S_MIN):
+        if state.outage_seen_at is None:
+            state.outage_seen_at = loop_time()
+        return loop_time() - state.outage_seen_at >= OUTAGE_CONFIRM_S
+    if type(error) is not Unavailable:  # Any reachable replica may be part of a new majority.
+        state.outage_seen_at = None
+    return False
+
+
+def _exhausted_error(state: _RetryState, cause: str = "") -> RaftallocError:
     """Build the error for a call that has exhausted its retries."""
     name = state.method.removeprefix("/raftalloc.api.v1.")
-    summary = f"{name}: gave up after {state.attempts} attempts"
+    summary = f"{name}: {cause}gave up after {state.attempts} attempts"
     last = f"; last error: {state.last_error}" if state.last_error is not None else ""
     if state.maybe_applied:
         return OutcomeUnknown(f"{summary}, one of which may have been applied{last}")
+    if isinstance(state.last_error, Overloaded):
+        return Overloaded(summary + last, retry_after=state.last_error.retry_after)
     return Unavailable(summary + last)

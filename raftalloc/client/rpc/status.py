@@ -51,6 +51,8 @@ LEADER: Final = "raftalloc-leader"
 INDEX: Final = "raftalloc-index"
 ERROR: Final = "raftalloc-error"
 REJECTION: Final = "raftalloc-rejection-bin"
+RETRY_AFTER: Final = "raftalloc-retry-after-ms"
+LEADERLESS: Final = "raftalloc-leaderless-ms"
 READ: Final = "raftalloc-read"
 
 # gRPC error text which shows that the request never reached the replica.
@@ -106,7 +108,7 @@ def from_rpc_error(error: grpc.aio.AioRpcError, address: str) -> RaftallocError:
         )
     error_type = _SIMPLE_ERRORS.get(str(trailing.get(ERROR, "")), _BY_STATUS.get(code))
     if error_type is not None:
-        return error_type(message)
+        return _build_simple(error_type, message, trailing)
     if code is grpc.StatusCode.INVALID_ARGUMENT:
         return InvalidRequest("request", text or "is malformed")
     if code is grpc.StatusCode.UNAVAILABLE:
@@ -148,6 +150,20 @@ def _parse_rejection(trailing: Trailing) -> types_pb2.Rejection:
     """Decode the rejection trailer, or return an empty message if it is absent."""
     value = trailing.get(REJECTION)
     return types_pb2.Rejection.FromString(value if isinstance(value, bytes) else b"")
+
+
+def _parse_seconds(trailing: Trailing, key: str) -> float:
+    """Convert a trailer in milliseconds to seconds; 0 if it is absent or malformed."""
+    text = str(trailing.get(key, ""))
+    return int(text) / 1000 if text.isdecimal() and len(text) <= 15 else 0.0
+
+
+def _build_simple(kind: type[RaftallocError], message: str, trailing: Trailing) -> RaftallocError:
+    if kind is Overloaded:
+        return Overloaded(message, retry_after=_parse_seconds(trailing, RETRY_AFTER))
+    if kind is NoLeader:
+        return NoLeader(message, leaderless_for=_parse_seconds(trailing, LEADERLESS))
+    return kind(message)
 
 
 def _build_rejected(text: str, trailing: Trailing) -> RaftallocError:

@@ -118,4 +118,5 @@ class StreamRetry:
                     f"requests already sent may have been applied; last error: {error}"
                 ) from error
             raise error
-        await self._caller.backoff(self._failures - 1)
+        deadline = self._first_failure_at + self._timeout_s
+        await self._caller.wait_to_retry(error, self._failures - 1, deadline)

@@ -135,6 +135,7 @@ class RaftNode:
         self._was_ready_leader = False
         self._transferring = False
         self._gossip_at = 0.0
+        self._leaderless_since: float | None = None
 
     async def start(self) -> None:
         """Open the WAL and join the cluster. A sole member also elects itself and replays.
@@ -381,6 +382,12 @@ class RaftNode:
         return "follower" if self._core is None else self._core.role
 
     @property
+    def leaderless_seconds(self) -> float:
+        """How long this replica has been running without a known leader; 0 if it has one."""
+        since = self._leaderless_since
+        return 0.0 if since is None else self.clock.monotonic() - since
+
+    @property
     def leader_id(self) -> str:
         """The leader's replica id, or empty if unknown."""
         return "" if self._core is None else self._core.leader_id
@@ -414,6 +421,10 @@ class RaftNode:
             core.extend_timeouts()
         core.tick()
         self._gossip(core)
+        if core.leader_id:
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = self.clock.monotonic()
         was_leader, self._was_raft_leader = self._was_raft_leader, core.is_raft_leader
         if was_leader and not self._was_raft_leader:
             lost = OutcomeUnknown("leadership was lost before the entry was applied")

@@ -17,7 +17,7 @@ from raftalloc.core.state.root import RULES_VERSION
 from raftalloc.errors import Rejected
 from raftalloc.server.convert import requests
 from raftalloc.server.convert.write_rpcs import WRITE_RPCS, WriteRpc
-from raftalloc.server.rpc import SERVICES
+from raftalloc.server.rpc import SERVICES, STREAM
 from raftalloc.server.status import INDEX, rejection_to_error
 
 if TYPE_CHECKING:
@@ -72,7 +72,7 @@ class Writer:
             await self.require_rules(
                 max((required_rules(each.command) for each in envelopes), default=0)
             )
-        result = await self._proposer.submit(envelopes)
+        result = await self._proposer.submit(envelopes, stream=str(call.metadata.get(STREAM, "")))
         call.trailing[INDEX] = str(result.index)
         return result
 

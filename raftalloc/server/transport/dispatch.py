@@ -7,15 +7,23 @@ from __future__ import annotations
 
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import Message
 
 from raftalloc.api import unparsed
+from raftalloc.api.ranks import ESSENTIAL, MEDIUM, rank_write
 from raftalloc.api.v1 import allocator_pb2
-from raftalloc.errors import InvalidRequest, NoLeader, NotLeader, ReplicaFailed, Unavailable
+from raftalloc.errors import (
+    InvalidRequest,
+    NoLeader,
+    NotLeader,
+    Overloaded,
+    ReplicaFailed,
+    Unavailable,
+)
 from raftalloc.server.convert.batch_request import normalize_and_count
-from raftalloc.server.rpc import HOP, READ, Call, Route, Rpc, parse_message
+from raftalloc.server.rpc import HOP, READ, STREAM, Call, Route, Rpc, parse_message
 from raftalloc.server.status import LEADER
 from raftalloc.server.transport.streams import InFlightWindow, map_ordered
 
@@ -31,6 +39,10 @@ STREAM_CALLS_MAX: Final = 1_024
 STREAM_ROWS_MAX: Final = 10_000
 _ALLOCATE: Final = "/raftalloc.api.v1.Allocator/Allocate"
 _APPLY: Final = "/raftalloc.api.v1.Allocator/Apply"
+_BATCH_TYPES: Final[Mapping[type[Message], type[Message]]] = {
+    unparsed.ApplyRequest: allocator_pb2.ApplyRequest,
+    unparsed.BatchRequest: allocator_pb2.AllocateBatchRequest,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,12 +85,17 @@ class Dispatcher:
 
     async def unary(self, rpc: Rpc, data: bytes, call: Call) -> bytes:
         """Handle a serialized request, forwarding it to the leader if necessary."""
-        return await self._interceptor.unary(rpc, call, lambda: self._route(rpc, data, call))
+        return await self._interceptor.unary(
+            rpc, call, lambda: self._route(rpc, data, call), lambda: _rank_call(rpc, data)
+        )
 
     async def unary_local(self, rpc: Rpc, request: Message, call: Call) -> Message:
         """Handle an in-process request, which is never forwarded."""
         return await self._interceptor.unary(
-            rpc, call, lambda: self._handle_locally(rpc, request, call)
+            rpc,
+            call,
+            lambda: self._handle_locally(rpc, request, call),
+            lambda: _rank_call(rpc, request),
         )
 
     def stream(
@@ -121,10 +138,19 @@ class Dispatcher:
         self, requests: AsyncIterator[bytes], call: Call
     ) -> AsyncGenerator[bytes, None]:
         """Run each AllocateStream message as an Allocate or Apply call, responding in order."""
+        metadata = {**call.metadata, STREAM: self._interceptor.new_id()}
+        shed: Overloaded | None = None
 
         async def handle(part: _StreamCall) -> bytes:
-            subcall = Call(call.principal, metadata=call.metadata, trailing=call.trailing)
-            encoded = await self.unary(part.rpc, part.data, subcall)
+            nonlocal shed
+            if shed is not None:  # A later message must not be applied before the one shed.
+                raise Overloaded(str(shed), retry_after=shed.retry_after)
+            subcall = Call(call.principal, metadata=metadata, trailing=call.trailing)
+            try:
+                encoded = await self.unary(part.rpc, part.data, subcall)
+            except Overloaded as error:
+                shed = error
+                raise
             if part.rpc.path == _ALLOCATE:
                 return encoded
             return bytes(unparsed.StreamedResponse(columns=[encoded]).SerializeToString())
@@ -155,7 +181,7 @@ class Dispatcher:
         if not is_historical and not self._can_serve_locally(rpc, call):
             leader = self._leadership.leader_address
             if not leader:
-                raise NoLeader("the cluster has no leader; try again")
+                raise self._leadership.no_leader_error()
             if leader == self._leadership.own_address:
                 raise NoLeader("this replica is still becoming the leader; try again")
             if HOP in call.metadata:
@@ -175,6 +201,8 @@ class Dispatcher:
             if rpc.route is Route.READ and call.metadata.get(READ) != "any":
                 await self._leadership.read_barrier()
             response: Message = await rpc.handler(request, call)
+            if rpc.route is Route.READ and call.metadata.get(READ) == "any":
+                _mark_stale(response)
         except NotLeader as error:
             # Lower layers identify the leader by replica id, but clients need its address.
             raise NotLeader(self._leadership.member_address(error.leader)) from error
@@ -207,3 +235,17 @@ class Dispatcher:
         if rpc.route is Route.LOCAL or self._leadership.is_active_leader:
             return True
         return rpc.route is Route.READ and call.metadata.get(READ) == "any"
+
+
+def _rank_call(rpc: Rpc, request: bytes | Message) -> int:
+    """Rank a call for shedding. Status checks are essential; other reads count as MEDIUM."""
+    if rpc.audit == "read":
+        return ESSENTIAL if rpc.always_available else MEDIUM
+    if isinstance(request, bytes):
+        request = parse_message(_BATCH_TYPES.get(rpc.request_type, rpc.request_type), request)
+    return rank_write(request)
+
+
+def _mark_stale(response: Any) -> None:
+    """Set the field that the response of every `Route.READ` method has."""
+    response.stale = True

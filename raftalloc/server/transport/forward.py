@@ -8,7 +8,7 @@ import grpc
 
 from raftalloc.client.rpc.transport import SecureChannels
 from raftalloc.errors import NoLeader, OutcomeUnknown
-from raftalloc.server.rpc import HOP, PRINCIPAL_KEY, READ, REQUEST_ID
+from raftalloc.server.rpc import HOP, PRINCIPAL_KEY, READ, REQUEST_ID, STREAM
 from raftalloc.server.status import PassedOn, Status
 
 if TYPE_CHECKING:
@@ -48,8 +48,9 @@ class Forwarder:
             send = self._channels_to(address).current().unary_unary(rpc.path)
             self._calls[address, rpc.path] = send
         metadata = [(HOP, "1"), (REQUEST_ID, call.request_id), (PRINCIPAL_KEY, call.principal)]
-        if READ in call.metadata:
-            metadata.append((READ, str(call.metadata[READ])))
+        metadata += [
+            (key, str(call.metadata[key])) for key in (READ, STREAM) if key in call.metadata
+        ]
         outgoing = send(data, timeout=call.timeout_seconds, metadata=tuple(metadata))
         try:
             response = await outgoing

@@ -11,10 +11,12 @@ import asyncio
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from raftalloc.api.ranks import CRITICAL, ESSENTIAL, HIGH, LOW, MEDIUM
 from raftalloc.errors import InvalidRequest, Overloaded, RaftallocError
 from raftalloc.server.rpc import REQUEST_ID
 from raftalloc.server.status import PassedOn, error_status_code
 from raftalloc.server.validation import optional_name
+from raftalloc.service.leader.backlog import RANK_NAMES
 from raftalloc.service.reads.past_states import QUERY_SECONDS_MAX as PAST_SECONDS_MAX
 from raftalloc.telemetry.logs import bind_request, get_logger, is_debug
 
@@ -27,6 +29,9 @@ if TYPE_CHECKING:
 
 Response = TypeVar("Response")
 
+CALL_SHARES: Final = {LOW: 0.5, MEDIUM: 1.0, HIGH: 1.25, CRITICAL: 1.5, ESSENTIAL: 2.0}
+"""The number of open calls at which each rank is shed, as a multiple of the call limit."""
+RETRY_AFTER_MS: Final = 250
 _REQUEST_ID_MAX: Final = 64
 _EXPECTED_ERRORS: Final = (RaftallocError, PassedOn, TimeoutError)
 log = get_logger(__name__)
@@ -38,19 +43,26 @@ class CallInterceptor:
     def __init__(
         self, *, metrics: Metrics, clock: Clock, rng: Rng, calls_max: int, call_seconds_max: float
     ) -> None:
-        """Raise Overloaded beyond `calls_max` calls; cap unary calls at `call_seconds_max`."""
+        """Shed each rank at its share of `calls_max`; cap unary calls at `call_seconds_max`."""
         self._metrics = metrics
         self._clock = clock
         self._calls_max = calls_max
         self._call_seconds_max = call_seconds_max
         self._in_flight = 0
+        self._streams = 0
         self._count = 0
         self._prefix = rng.token(4).hex()
 
     async def unary(
-        self, rpc: Rpc, call: Call, work: Callable[[], Awaitable[Response]]
+        self,
+        rpc: Rpc,
+        call: Call,
+        work: Callable[[], Awaitable[Response]],
+        get_rank: Callable[[], int] = lambda: MEDIUM,
     ) -> Response:
-        """Run `work` within the call's deadline."""
+        """Run `work` within the call's deadline. `get_rank` is called only under load."""
+        if self._is_full(LOW):
+            self._check_capacity(get_rank())
         started = self._admit(call)
         max_seconds = self._call_seconds_max
         if rpc.supports_history:  # Rebuilding a historical state can take longer.
@@ -73,7 +85,9 @@ class CallInterceptor:
         self, rpc: Rpc, call: Call, work: AsyncGenerator[Response, None]
     ) -> AsyncGenerator[Response, None]:
         """Yield the responses of `work`, without a deadline."""
+        self._check_capacity(MEDIUM)
         started = self._admit(call)
+        self._streams += 1
         code = "CANCELLED"
         try:
             async with aclosing(work):
@@ -84,23 +98,39 @@ class CallInterceptor:
             code = self._record_failure(rpc, error)
             raise
         finally:
+            self._streams -= 1
             self._finish(rpc, code, started)
 
     def record_forward(self, rpc: Rpc) -> None:
         self._metrics.rpc_forwarded(rpc.name)
 
-    def _admit(self, call: Call) -> float:
-        """Admit a call, assign its request id and return its start time."""
-        if self._in_flight >= self._calls_max:
-            raise Overloaded(
-                f"this replica is at its limit of {self._calls_max} concurrent calls; try again"
-            )
-        supplied_id = call.metadata.get(REQUEST_ID, "")
+    def new_id(self) -> str:
+        """Return an id for a request or stream, distinct from those of other replicas."""
         self._count += 1
+        return f"{self._prefix}-{self._count}"
+
+    def _is_full(self, rank: int) -> bool:
+        threshold = self._calls_max * CALL_SHARES[rank]
+        # Watches are mostly idle, so they do not count towards shedding below the limit.
+        unary_calls = self._in_flight - self._streams
+        return unary_calls >= threshold or self._in_flight >= max(threshold, self._calls_max)
+
+    def _check_capacity(self, rank: int) -> None:
+        if self._is_full(rank):
+            self._metrics.record_shed(RANK_NAMES[rank])
+            raise Overloaded(
+                f"this replica has {self._in_flight} concurrent calls, so {RANK_NAMES[rank]} work "
+                f"is being shed; try again in {RETRY_AFTER_MS} ms",
+                retry_after=RETRY_AFTER_MS / 1000,
+            )
+
+    def _admit(self, call: Call) -> float:
+        """Count a call as open, assign its request id and return its start time."""
+        supplied_id = call.metadata.get(REQUEST_ID, "")
         if isinstance(supplied_id, str) and supplied_id:
             call.request_id = optional_name(REQUEST_ID, supplied_id)[:_REQUEST_ID_MAX]
         else:
-            call.request_id = f"{self._prefix}-{self._count}"
+            call.request_id = self.new_id()
         bind_request(request_id=call.request_id, principal=call.principal)
         self._in_flight += 1
         self._metrics.rpc_started()

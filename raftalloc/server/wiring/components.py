@@ -312,6 +312,7 @@ class ComponentBuilder:
             batch_commands=limits.batch_commands,
             batch_bytes=limits.batch_bytes,
             queue_commands=limits.queue_commands,
+            on_shed=self.metrics.record_shed,
             initial=initial_commands(self.config),
             initial_rules=RULES_VERSION,
         )

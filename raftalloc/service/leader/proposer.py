@@ -1,7 +1,8 @@
 """Batch commands into timestamped log entries, propose them and return their outcomes.
 
 This is group commit: one entry is in flight at a time, and commands that arrive meanwhile form the
-next. Batches grow with load, and a lone caller is never delayed.
+next. Batches grow with load, and a lone caller is never delayed. When more is waiting than fits
+one entry, `backlog` chooses by priority.
 
 A leader's first entry holds only `TakeLead` and, for a new cluster, the initial settings. It
 extends leases by the time spent without a leader, so it must precede every other decision.
@@ -10,14 +11,12 @@ extends leases by the time spent without a leader, so it must precede every othe
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import CommandColumns, concat_commands
 from raftalloc.core.encoding.results import Outcomes
-from raftalloc.core.fastpath.job_arrays import count_requested
 from raftalloc.core.model.commands import CommandEnvelope, Entry, SwitchRules, TakeLead
 from raftalloc.core.model.rules import required_rules
 from raftalloc.core.state.root import GENESIS_RULES
@@ -32,10 +31,17 @@ from raftalloc.errors import (
     Unavailable,
 )
 from raftalloc.service.fsm.engine import AppliedEntry
+from raftalloc.service.leader.backlog import (
+    RANK_NAMES,
+    Backlog,
+    Proposal,
+    rank_commands,
+    should_shed,
+)
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from raftalloc.core.model.commands import Command
     from raftalloc.core.model.records import Outcome
@@ -59,6 +65,8 @@ about 50 times faster, and larger entries cost less per command.
 _SLOW_COMMANDS_MAX: Final = 8
 """An entry still counts as fast-path with this many slow-path commands, such as `Tick`."""
 QUEUE_COMMANDS_MAX: Final = 50_000
+RETRY_AFTER_MS_MIN: Final = 50
+RETRY_AFTER_MS_MAX: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,15 +83,7 @@ class ProposalResult:
     granted: Grants
 
 
-@dataclass(frozen=True, slots=True)
-class _Proposal:
-    commands: Sequence[CommandEnvelope]
-    future: asyncio.Future[ProposalResult]
-
-    @property
-    def members(self) -> int:
-        """Number of allocations requested."""
-        return count_requested(self.commands)
+_Proposal = Proposal[ProposalResult]
 
 
 class Proposer:
@@ -101,10 +101,14 @@ class Proposer:
         queue_commands: int = QUEUE_COMMANDS_MAX,
         initial: Sequence[Command] = (),
         initial_rules: int = GENESIS_RULES,
+        on_shed: Callable[[str], None] = lambda _: None,
     ) -> None:
         """Create a proposer.
 
-        Beyond `queue_commands` pending commands, calls are shed with `Overloaded`. `initial` holds
+        Calls are shed with `Overloaded` at their rank's share of `queue_commands`, and the name of
+        the rank is passed to `on_shed`.
+
+        `initial` holds
         a new cluster's settings, proposed together with `TakeLead`. A cluster with an empty log
         starts on rules version `initial_rules`; existing data keeps its version.
         """
@@ -117,7 +121,8 @@ class Proposer:
         self._queue_commands = queue_commands
         self._initial = tuple(CommandEnvelope(command) for command in initial)
         self._initial_rules = initial_rules
-        self._queue: deque[_Proposal] = deque()
+        self._on_shed = on_shed
+        self._queue: Backlog[ProposalResult] = Backlog()
         self._pending_commands = 0
         self._members_max = BATCH_MEMBERS_MAX
         self._established_term = 0
@@ -141,10 +146,13 @@ class Proposer:
             self._start()
             self._wake.set()
 
-    async def submit(self, commands: Sequence[CommandEnvelope]) -> ProposalResult:
+    async def submit(
+        self, commands: Sequence[CommandEnvelope], *, stream: str = ""
+    ) -> ProposalResult:
         """Propose 1 to `batch_commands` commands in one entry and wait for their outcomes.
 
         The caller sets the timeout. A call cancelled before its entry is built is not proposed.
+        Concurrent calls may be reordered by priority, unless they name the same `stream`.
 
         Raises:
             NotLeader, NoLeader, Overloaded, InvalidRequest: The commands were not applied.
@@ -159,16 +167,17 @@ class Proposer:
             )
         if not self._consensus.is_leader:
             raise self._not_leader_error()
-        if self._pending_commands + len(commands) > self._queue_commands:
-            raise Overloaded(
-                f"{self._pending_commands} commands are waiting (limit {self._queue_commands}); try again later"
-            )
+        rank, lane = rank_commands(commands)
+        self._admit(rank, len(commands))
         self._start()
-        proposal = _Proposal(
+        proposal: _Proposal = Proposal(
             commands if isinstance(commands, CommandColumns) else tuple(commands),
             asyncio.get_running_loop().create_future(),
+            lane,
+            stream,
+            self._clock.now_ms(),
         )
-        self._queue.append(proposal)
+        self._queue.add(proposal)
         self._pending_commands += len(commands)
         self._wake.set()
         try:
@@ -184,6 +193,20 @@ class Proposer:
             task.cancel()
             await asyncio.wait([task])
 
+    def _admit(self, rank: int, count: int) -> None:
+        """Raise Overloaded if a call must be shed, with the queueing delay as its retry delay."""
+        pending = self._pending_commands
+        if not should_shed(rank, count=count, pending=pending, limit=self._queue_commands):
+            return
+        self._on_shed(RANK_NAMES[rank])
+        delay_ms = self._queue.delay_ms(self._clock.now_ms())
+        delay_ms = min(max(delay_ms, RETRY_AFTER_MS_MIN), RETRY_AFTER_MS_MAX)
+        raise Overloaded(
+            f"{pending} commands are waiting, so {RANK_NAMES[rank]} work is being shed; "
+            f"try again in {delay_ms} ms",
+            retry_after=delay_ms / 1000,
+        )
+
     def _start(self) -> None:
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name="submit")
@@ -193,9 +216,7 @@ class Proposer:
         self._fail_queued(error)
 
     def _fail_queued(self, error: Exception) -> None:
-        proposals = list(self._queue)
-        self._queue.clear()
-        _fail_proposals(proposals, error)
+        _fail_proposals(self._queue.drain(), error)
 
     def _not_leader_error(self) -> Unavailable:
         leader_id = self._consensus.leader_id
@@ -284,26 +305,16 @@ class Proposer:
 
     def _build_batch(self) -> tuple[list[_Proposal], bytes]:
         """Dequeue and encode as many proposals as fit one entry, dropping cancelled calls."""
-        proposals: list[_Proposal] = []
-        count = members = 0
-        while self._queue:
-            proposal = self._queue[0]
-            if not proposal.future.done():
-                full = count + len(proposal.commands) > self._batch_commands
-                members += proposal.members
-                if proposals and (full or members > self._members_max):
-                    break
-                proposals.append(proposal)
-                count += len(proposal.commands)
-            self._queue.popleft()
-        proposals = _sort_by_sequence(proposals)
-        data = self._encode_proposals(proposals)
-        while len(data) > self._batch_bytes and len(proposals) > 1:
-            half = len(proposals) // 2
-            self._queue.extendleft(reversed(proposals[half:]))
-            proposals = proposals[:half]
+        chosen = self._queue.take(self._batch_commands, self._members_max)
+        while True:
+            # Priority selects an entry's commands, but they are decided in arrival order.
+            proposals = _sort_by_sequence(sorted(chosen, key=lambda proposal: proposal.arrival))
             data = self._encode_proposals(proposals)
-        return proposals, data
+            if len(data) <= self._batch_bytes or len(chosen) <= 1:
+                return proposals, data
+            half = len(chosen) // 2
+            self._queue.put_back(chosen[half:])
+            del chosen[half:]
 
     def _encode_proposals(self, proposals: list[_Proposal]) -> bytes:
         return self._encode(concat_commands([proposal.commands for proposal in proposals]))

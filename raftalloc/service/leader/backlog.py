@@ -1,0 +1,162 @@
+"""Decide which waiting commands the leader sheds, and which it proposes first.
+
+Shedding depends on the number of waiting commands and not on their delay, so a slow disk or a
+stalled process alone never fails a call. A call is admitted or shed as a whole.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from raftalloc.core.columnar.columns import bounds
+from raftalloc.core.encoding.blocks import CommandColumns
+from raftalloc.core.fastpath.job_arrays import count_requested
+from raftalloc.core.model.commands import (
+    CRITICAL,
+    HIGH,
+    LOW,
+    MEDIUM,
+    PRIORITY_NAMES,
+    Allocate,
+    DelegateBudget,
+    Migrate,
+    Reserve,
+    Resize,
+)
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Sequence
+
+    from raftalloc.core.model.commands import CommandEnvelope
+
+Result = TypeVar("Result")
+
+ESSENTIAL: Final = CRITICAL + 1
+"""The rank of commands that are not new work. New work has the rank of its priority."""
+RANK_NAMES: Final = {**PRIORITY_NAMES, ESSENTIAL: "ESSENTIAL"}
+QUEUE_SHARES: Final = {LOW: 0.25, MEDIUM: 0.5, HIGH: 0.75, CRITICAL: 1.0, ESSENTIAL: 2.0}
+"""The backlog at which each rank is shed, as a multiple of the queue limit."""
+FIFO_INTERVAL: Final = 4
+"""One entry in this many is filled in arrival order, to prevent starvation."""
+
+_PRIORITIZED: Final = (Allocate, Reserve)
+_UNPRIORITIZED: Final = (Resize, Migrate, DelegateBudget)
+
+
+def rank_commands(commands: Sequence[CommandEnvelope]) -> tuple[int, int]:
+    """Return the rank at which a call is shed and the lane in which it waits.
+
+    Both follow the highest row. They are capped for a mixed batch, so that adding a release to bulk
+    work cannot crowd out renewals or delay CRITICAL calls.
+    """
+    ranks: list[int] = []
+    if isinstance(commands, CommandColumns):
+        for columns in commands.commands.columns.values():
+            kind = columns.layout.record_type
+            if kind in _PRIORITIZED:
+                ranks += bounds(columns.column("priority"))
+            else:
+                ranks.append(MEDIUM if kind in _UNPRIORITIZED else ESSENTIAL)
+    else:
+        for envelope in commands:
+            command = envelope.command
+            if isinstance(command, _PRIORITIZED):
+                ranks.append(command.priority)
+            else:
+                ranks.append(MEDIUM if isinstance(command, _UNPRIORITIZED) else ESSENTIAL)
+    lowest, highest = min(ranks), max(ranks)
+    if lowest >= CRITICAL:
+        return lowest, lowest
+    return min(highest, CRITICAL), min(highest, HIGH)
+
+
+def should_shed(rank: int, *, count: int, pending: int, limit: int) -> bool:
+    """Check whether to shed a call of `count` commands while `pending` are queued or in flight."""
+    threshold = limit * QUEUE_SHARES[rank]
+    # A call may overshoot a low threshold. Otherwise small calls would starve large ones.
+    return pending >= threshold or pending + count > max(threshold, limit)
+
+
+@dataclass(slots=True, eq=False)
+class Proposal(Generic[Result]):
+    """The commands of one call. `stream` identifies calls that must stay in order, if any."""
+
+    commands: Sequence[CommandEnvelope]
+    future: asyncio.Future[Result]
+    lane: int
+    stream: str
+    queued_ms: int
+    arrival: int = 0
+
+
+class Backlog(Generic[Result]):
+    """Waiting proposals, in one FIFO lane per rank."""
+
+    def __init__(self) -> None:
+        self._lanes: dict[int, deque[Proposal[Result]]] = {
+            rank: deque() for rank in sorted(RANK_NAMES, reverse=True)
+        }
+        self._last_by_stream: dict[str, Proposal[Result]] = {}
+        self._arrivals = 0
+        self._entries = 0
+
+    def __bool__(self) -> bool:
+        return any(self._lanes.values())
+
+    def delay_ms(self, now_ms: int) -> int:
+        """Return how long the oldest proposal has waited."""
+        return max((now_ms - lane[0].queued_ms for lane in self._lanes.values() if lane), default=0)
+
+    def add(self, proposal: Proposal[Result]) -> None:
+        """Queue a proposal, in a lower lane if it would overtake its own stream."""
+        self._arrivals += 1
+        proposal.arrival = self._arrivals
+        if proposal.stream:
+            previous = self._last_by_stream.get(proposal.stream, proposal)
+            proposal.lane = min(proposal.lane, previous.lane)
+            self._last_by_stream[proposal.stream] = proposal
+        self._lanes[proposal.lane].append(proposal)
+
+    def take(self, commands_max: int, members_max: int) -> list[Proposal[Result]]:
+        """Remove the proposals for one entry, most urgent first, and drop cancelled calls."""
+        self._entries += 1
+        proposals: list[Proposal[Result]] = []
+        count = members = 0
+        while lane := self._next_lane():
+            proposal = lane[0]
+            if not proposal.future.done():
+                count += len(proposal.commands)
+                members += count_requested(proposal.commands)
+                if proposals and (count > commands_max or members > members_max):
+                    break
+                proposals.append(proposal)
+            lane.popleft()
+            if self._last_by_stream.get(proposal.stream) is proposal:
+                del self._last_by_stream[proposal.stream]
+        return proposals
+
+    def put_back(self, proposals: Sequence[Proposal[Result]]) -> None:
+        """Undo the removal of the last proposals that `take` returned."""
+        for proposal in reversed(proposals):
+            self._lanes[proposal.lane].appendleft(proposal)
+            if proposal.stream:
+                self._last_by_stream.setdefault(proposal.stream, proposal)
+
+    def drain(self) -> list[Proposal[Result]]:
+        """Remove and return all proposals."""
+        proposals = [proposal for lane in self._lanes.values() for proposal in lane]
+        for lane in self._lanes.values():
+            lane.clear()
+        self._last_by_stream.clear()
+        return proposals
+
+    def _next_lane(self) -> deque[Proposal[Result]] | None:
+        lanes = list(filter(None, self._lanes.values()))
+        if not lanes:
+            return None
+        if self._entries % FIFO_INTERVAL:
+            return lanes[0]
+        return min(lanes, key=lambda lane: lane[0].arrival)
