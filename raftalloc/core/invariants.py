@@ -15,7 +15,7 @@ import numpy as np
 from raftalloc.core.model.events import DRAINING
 from raftalloc.core.model.quantities import DEVICE_UNITS, NODE, kind_scope
 from raftalloc.core.placement.timeline import project_row
-from raftalloc.core.quota import adjustment
+from raftalloc.core.quota import adjustment, commitments
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.allocations import unpack_devices
@@ -236,6 +236,9 @@ def _check_budgets(state: State) -> Iterator[str]:
             name, now_ms = f"budget {account.budget.key} of {quotas.names[row]}", state.now_ms
             if account.rate != quotas.used.item(row, account.column):
                 yield f"{name}: rate {account.rate}, should be {quotas.used[row, account.column]}"
+            totals = account.commitments
+            if totals is not None and totals != commitments.recount(state, row, account):
+                yield f"{name}: commitments do not match the live allocations"
             if account.spent_at(now_ms) < 0 or (account.ends_ms <= now_ms and not account.idle):
                 yield f"{name}: spending is negative or the period ended without a renewal"
             if account.threshold_at(now_ms) and not account.idle:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.adjustments import parse_adjustment
-from raftalloc.client.model.budgets import Delegation, new_token, parse_unit_seconds
+from raftalloc.client.model.budgets import Delegation, new_token, parse_caps, parse_unit_seconds
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.quantities import Amount, check_kind, parse_limits
 from raftalloc.client.model.queue import parse_weight
@@ -43,7 +43,8 @@ class QuotaMixin:
         Args:
             agent_type: Name of the quota.
             resources: Limits by resource kind, replacing all current limits. An omitted kind is
-                unlimited, and 0 forbids the kind.
+                unlimited, and 0 forbids the kind. For `api_quota` and `query_capacity`, a value such
+                as "10000/day" sets the budget for that period, which stays until `budgets` is set.
             parent: Parent quota. Defaults to the root, even when updating an existing quota.
             weight: Fair-share weight, such as 2 or 0.5. 0 keeps the current weight (initially 1).
             **rules: The settings below. Each is replaced as a whole; omitted ones are unchanged.
@@ -71,7 +72,7 @@ class QuotaMixin:
             Rejected: `UNKNOWN_QUOTA` if the parent does not exist, `QUOTA_CYCLE` if it would create
                 a cycle, or `QUOTA_CHANGED` after a concurrent update.
         """
-        if rules:
+        if parse_caps(resources, field="resources") or rules:
             name = check_name(agent_type, field="agent_type")
             changes = {"limits": resources, "parent": parent, **rules}
             changes |= {"weight": weight} if weight else {}

@@ -724,6 +724,7 @@ class BudgetUsage(_message.Message):
     LEFT_UNIT_S_FIELD_NUMBER: _builtins.int
     ENDS_MS_FIELD_NUMBER: _builtins.int
     SPENT_AT_MS_FIELD_NUMBER: _builtins.int
+    COMMITTED_UNIT_S_FIELD_NUMBER: _builtins.int
     spent_unit_s: _builtins.int
     """The amount spent in this period, in unit-seconds."""
     left_unit_s: _builtins.int
@@ -736,6 +737,10 @@ class BudgetUsage(_message.Message):
     """The time at which the budget will be exhausted at current usage, or 0 if not within this
     period.
     """
+    committed_unit_s: _builtins.int
+    """The part of the balance that live allocations with a duration will spend, which new requests
+    cannot use. Only for `api_quota` and `query_capacity`, from rules version 2.
+    """
     @_builtins.property
     def budget(self) -> Global___Budget: ...
     def __init__(
@@ -746,10 +751,11 @@ class BudgetUsage(_message.Message):
         left_unit_s: _builtins.int = ...,
         ends_ms: _builtins.int = ...,
         spent_at_ms: _builtins.int = ...,
+        committed_unit_s: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "ends_ms", b"ends_ms", "left_unit_s", b"left_unit_s", "spent_at_ms", b"spent_at_ms", "spent_unit_s", b"spent_unit_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["budget", b"budget", "committed_unit_s", b"committed_unit_s", "ends_ms", b"ends_ms", "left_unit_s", b"left_unit_s", "spent_at_ms", b"spent_at_ms", "spent_unit_s", b"spent_unit_s"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,13 +18,15 @@ from fractions import Fraction
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.model.quantities import check_kind
+from raftalloc.client.model.quantities import check_kind, is_rate
+from raftalloc.client.model.rates import PERIOD_MS_MAX, parse_rate
 from raftalloc.client.model.times import to_datetime, to_duration_ms
 from raftalloc.core.model.periods import (
     AMOUNT_S_MAX,
     DEFAULT_WARNINGS,
     EXHAUSTED,
     HOUR_S,
+    ROLLING_MS_MIN,
     budget_unit,
     format_period,
     format_unit_seconds,
@@ -61,6 +63,7 @@ class BudgetStatus:
         left: Amount remaining.
         renews_at: When the next period starts or a rolling window next frees budget.
         spent_by: When the budget runs out at the current rate; None if not in this period.
+        committed: The part of `left` that live allocations will spend. Only for rate resources.
     """
 
     kind: str
@@ -70,6 +73,7 @@ class BudgetStatus:
     left: float
     renews_at: datetime | None
     spent_by: datetime | None
+    committed: float = 0.0
 
     @classmethod
     def of(cls, use: quotas_pb2.BudgetUsage) -> BudgetStatus:
@@ -83,6 +87,7 @@ class BudgetStatus:
             left=use.left_unit_s / unit_size,
             renews_at=to_datetime(use.ends_ms),
             spent_by=to_datetime(use.spent_at_ms),
+            committed=use.committed_unit_s / unit_size,
         )
 
 
@@ -164,9 +169,25 @@ def parse_budget(kind: str, text: Any, *, field: str) -> quotas_pb2.Budget:
     return budget
 
 
+def parse_caps(limits: Any, *, field: str) -> dict[str, quotas_pb2.Budget]:
+    """Return, by kind, the budgets that limits such as "10000/day" stand for.
+
+    A rate with a period of up to a minute is an ordinary limit, and is left out.
+    """
+    caps = {}
+    for kind, text in limits.items() if hasattr(limits, "items") else ():
+        if not is_rate(check_kind(kind, field), text):
+            continue
+        rate = parse_rate(text, field=f"{field}.{kind}")
+        if rate.period_ms > ROLLING_MS_MIN:
+            period = "day" if rate.period_ms == PERIOD_MS_MAX else f"{rate.period_ms}ms"
+            caps[kind] = parse_budget(kind, f"{rate.count}/{period}", field=f"{field}.{kind}")
+    return caps
+
+
 def _parse_period_ms(period: str, field: str) -> int:
     try:
-        return to_duration_ms(period, field=field)
+        return to_duration_ms("1h" if period == "hour" else period, field=field)
     except InvalidRequest as error:
         remedy = "use day, week, month or a duration such as 5h"
         raise InvalidRequest(field, error.problem, remedy) from error

@@ -2,7 +2,8 @@
 
 A canonical unit is 1/1024 of a whole unit for memory and disk, and 1/1000 otherwise. A float is
 read as the decimal it prints as, so 0.1 is one tenth. Amounts are never rounded: an inexact amount
-is rejected, and the error suggests the nearest valid ones.
+is rejected, and the error suggests the nearest valid ones. The exception is a rate with its own
+period, such as "1000/hour", which rarely has an exact equivalent.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from decimal import Decimal
 from fractions import Fraction
 from typing import Final
 
+from raftalloc.client.model.rates import parse_rate
+from raftalloc.core.model.periods import rate_period_ms
 from raftalloc.core.model.quantities import (
     AMOUNT_MAX,
     BASE_KINDS,
@@ -28,7 +31,9 @@ from raftalloc.core.model.quantities import (
 from raftalloc.errors import InvalidRequest
 
 Amount = int | float | Decimal | Fraction | str
-"""An amount in whole units (cores, GB, Mbps). Strings are decimals, such as "0.5"."""
+"""An amount in whole units (cores, GB, Mbps). Strings are decimals, such as "0.5", or for
+`api_quota` and `query_capacity` also rates, such as "1000/hour".
+"""
 
 _DECIMAL: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
 _DIGITS_MAX: Final = 40
@@ -42,7 +47,10 @@ def parse_amount(kind: str, amount: Amount, *, field: str, allow_zero: bool = Fa
     The result is positive (or 0 with `allow_zero`) and at most `AMOUNT_MAX`.
     """
     check_kind(kind, field)
-    exact = _to_fraction(amount, field, display_unit(kind))
+    if is_rate(kind, amount):
+        exact = _convert_rate(kind, amount, field)
+    else:
+        exact = _to_fraction(amount, field, display_unit(kind))
     scale = unit_scale(kind)
     if exact < 0 or (exact == 0 and not allow_zero):
         minimum = "0 or more" if allow_zero else "more than 0"
@@ -126,6 +134,21 @@ def check_kind(kind: str, field: str) -> str:
             f"use one of {known}, or a subtype such as disk.nvme (for GPU types, use gpu_models)",
         )
     return kind
+
+
+def is_rate(kind: str, amount: object) -> bool:
+    """Return whether `amount` names a period, as in "1000/hour", and the kind allows one."""
+    return isinstance(amount, str) and "/" in amount and rate_period_ms(kind) > 0
+
+
+def _convert_rate(kind: str, text: object, field: str) -> Fraction:
+    """Convert a rate to the kind's own unit. Round down, so that n times x/hour fit n*x/hour."""
+    rate, scale = parse_rate(text, field=field), unit_scale(kind)
+    units = rate.count * scale * rate_period_ms(kind) // rate.period_ms
+    if not units:
+        remedy = f"use at least {format_quantity(kind, 1)} {display_unit(kind)}"
+        raise InvalidRequest(field, f"{rate} is too small", remedy)
+    return Fraction(units, scale)
 
 
 def _kind_sort_key(kind: str) -> tuple[int, str]:

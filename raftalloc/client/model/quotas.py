@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.model.adjustments import parse_adjustments
-from raftalloc.client.model.budgets import parse_budgets
+from raftalloc.client.model.budgets import parse_budgets, parse_caps
 from raftalloc.client.model.quantities import parse_limits
 from raftalloc.client.model.queue import parse_weight
 from raftalloc.client.model.times import to_duration_ms
@@ -37,6 +37,7 @@ def update_quota_node(
 ) -> None:
     """Replace each given setting in full and keep the others, or raise `InvalidRequest`."""
     prefix = f"{path}." if path else ""
+    caps = parse_caps(settings.get("limits"), field=f"{prefix}limits")
     for key, value in settings.items():
         field = f"{prefix}{key}"
         if key not in KEYS:
@@ -46,12 +47,17 @@ def update_quota_node(
         elif key == "weight":
             node.weight = parse_weight(value)
         elif key == "limits":
-            _replace(node.limits, parse_limits(value, field=field))
+            amounts = {kind: value[kind] for kind in value if kind not in caps} if caps else value
+            _replace(node.limits, parse_limits(amounts, field=field))
         else:
             spec = _BY_KEY[key]
             update = quotas_pb2.Allowance(**{spec.name: _PARSERS[spec.type](value, field=field)})
             node.allowance.ClearField(spec.name)  # type: ignore[arg-type]  # the stub wants a literal
             node.allowance.MergeFrom(update)
+    for kind, cap in caps.items():
+        if _put_budget(node.allowance, cap) and "budgets" in settings:
+            problem = "has the same period as one of the budgets"
+            raise InvalidRequest(f"{prefix}limits.{kind}", problem, "remove one of them")
     if node.allowance.burst and not node.allowance.burst_ms:
         raise InvalidRequest(
             f"{prefix}burst_period",
@@ -82,6 +88,27 @@ def node_from_usage(usage: quotas_pb2.QuotaUsage | None, name: str) -> quotas_pb
 def _replace(table: Any, amounts: Mapping[str, int]) -> None:
     table.clear()
     table.update(amounts)
+
+
+def _put_budget(allowance: quotas_pb2.Allowance, new: quotas_pb2.Budget) -> bool:
+    """Add a budget, or change the amount of the one for its kind and period and return True."""
+    for old in allowance.budgets:
+        if (old.kind, old.period, old.length_ms) == (new.kind, new.period, new.length_ms):
+            old.amount_unit_s = new.amount_unit_s
+            return True
+    allowance.budgets.append(new)
+    return False
+
+
+def _parse_amounts(value: Any, *, field: str) -> dict[str, int]:
+    """Parse amounts held at one time. Reading "10000/day" as an average rate would mislead."""
+    if caps := parse_caps(value, field=field):
+        raise InvalidRequest(
+            f"{field}.{next(iter(caps))}",
+            "cannot have a period longer than a minute",
+            'use a rate such as "600/min", or cap consumption in the quota\'s limits or with a rate limit',
+        )
+    return parse_limits(value, field=field)
 
 
 def _parse_name(field: str, value: Any) -> str:
@@ -136,7 +163,7 @@ def _parse_boolean(value: object, *, field: str) -> bool:
 
 # Each parser returns the value for the message, or None to unset the field.
 _PARSERS: Final[dict[FieldType, Callable[..., Any]]] = {
-    FieldType.AMOUNTS: parse_limits,
+    FieldType.AMOUNTS: _parse_amounts,
     FieldType.COUNT: _parse_count,
     FieldType.DURATION: _parse_duration,
     FieldType.MULTIPLIER: _parse_multiplier,

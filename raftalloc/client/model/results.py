@@ -116,6 +116,7 @@ class KindQuota:
         left: Amount still allocatable under every rule up to the root; None if unbounded.
         entitlement: Fair share given current demand. Set only by `get_quota_tree`.
         past: Average historical usage, if tracked.
+        budgets: Caps on consumption per period, such as "10000/day", with their balances.
     """
 
     used: int | float
@@ -128,6 +129,7 @@ class KindQuota:
     left: int | float | None = None
     entitlement: int | float | None = None
     past: int | float = 0
+    budgets: tuple[BudgetStatus, ...] = ()
 
 
 class QuotaUsage(ByKind[KindQuota]):
@@ -159,7 +161,8 @@ class QuotaUsage(ByKind[KindQuota]):
         message: quotas_pb2.QuotaUsage,
         agents: Iterable[quotas_pb2.AgentUsage] = (),
     ) -> None:
-        super().__init__({kind.kind: _quota_from_proto(kind) for kind in message.kinds})
+        budgets = tuple(map(BudgetStatus.of, message.budgets))
+        super().__init__({kind.kind: _quota_from_proto(kind, budgets) for kind in message.kinds})
         self.agent_type = message.agent_type
         self.parent = message.parent
         self.allocations_count = message.allocations_count
@@ -173,7 +176,7 @@ class QuotaUsage(ByKind[KindQuota]):
         has_limit = message.allowance.HasField("allocations_max")
         self.allocations_max = message.allowance.allocations_max if has_limit else None
         self.agents = {agent.agent_id: AgentUsage(agent) for agent in agents}
-        self.budgets = tuple(map(BudgetStatus.of, message.budgets))
+        self.budgets = budgets
         self.delegations = tuple(map(DelegationStatus.of, message.delegations))
         self.burst_left = timedelta(milliseconds=message.burst_left_ms)
         self.burst_until = to_datetime(message.burst_until_ms)
@@ -322,7 +325,9 @@ class HistoryRecord:
         )
 
 
-def _quota_from_proto(kind: quotas_pb2.QuotaUsage.Kind) -> KindQuota:
+def _quota_from_proto(
+    kind: quotas_pb2.QuotaUsage.Kind, budgets: Iterable[BudgetStatus]
+) -> KindQuota:
     name, limit = kind.kind, effective_limit(kind)
     return KindQuota(
         used=to_whole_units(name, kind.used),
@@ -335,6 +340,7 @@ def _quota_from_proto(kind: quotas_pb2.QuotaUsage.Kind) -> KindQuota:
         left=to_whole_units(name, kind.available) if kind.bounded else None,
         entitlement=to_whole_units(name, kind.entitlement) if kind.entitled else None,
         past=to_whole_units(name, kind.past_use),
+        budgets=tuple(budget for budget in budgets if budget.kind == name),
     )
 
 

@@ -11,6 +11,7 @@ from raftalloc.core.evolve.queue import dequeue, drop_planned_start, on_order_ch
 from raftalloc.core.evolve.quotas import charge_agent
 from raftalloc.core.model.events import Ended, Granted, LeaderTook, Renewed, Resized
 from raftalloc.core.model.nested import encode_nested
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.model.saved_request import NO_SAVED_REQUEST, SavedRequest
 from raftalloc.core.placement import timeline
 from raftalloc.core.state.allocation_indexes import decode_labels
@@ -138,6 +139,7 @@ def _charge(state: State, row: int, parts: Sequence[Part], sign: int) -> None:
         charge_agent(state, row, sign)
     if state.budgets.by_row:
         quotas.update_budget_rates(state, quota)
+        quotas.charge_commitments(state, row, sign)
     if state.delegations.by_id:
         quotas.charge_delegation(state, row, sign)
     invalidate_shares(state, quota)
@@ -207,20 +209,24 @@ def apply_resized(state: State, event: Resized) -> None:
 
 
 def apply_renewed(state: State, event: Renewed) -> None:
-    """Update the lease and end time, charging any extension to the allocation's delegation."""
+    """Update the lease and end time, charging any extension to the allocation's budgets."""
     row = state.allocations.row(event.allocation_id)
     if state.allocations.get(row, "ends_ms") != event.ends_ms:
         for _, _, supplier in state.allocations.parts(row):
             state.invalidate_timeline(supplier)
     state.allocations.set(row, "expires_ms", event.expires_ms)
-    recharge = state.allocations.get(row, "ends_ms") != event.ends_ms and bool(
-        state.delegations.by_id
-    )
+    recharge = state.allocations.get(row, "ends_ms") != event.ends_ms and state.has_budgets
     if recharge:
         quotas.charge_delegation(state, row, -1)
+        quotas.charge_commitments(state, row, -1)
     state.allocations.set(row, "ends_ms", event.ends_ms)
     if recharge:
         quotas.charge_delegation(state, row, +1)
+        quotas.charge_commitments(state, row, +1)
+        if state.rules_version >= RULES_2:
+            # An allocation extended beyond one period can commit less of the current one.
+            chain = state.quotas.chain(state.allocations.get(row, "quota"))
+            state.freed.quotas.update(dict.fromkeys(chain))
     state.allocations.update_deadline(row)
 
 

@@ -22,7 +22,7 @@ from raftalloc.core.model.events import (
     QuotaSet,
 )
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaOverrun
-from raftalloc.core.quota import adjustment
+from raftalloc.core.quota import adjustment, commitments
 from raftalloc.core.quota.delegation import get_budget_token
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.quotas import ROOT
@@ -40,6 +40,7 @@ def apply_quota_set(state: State, event: QuotaSet) -> None:
     elif parent != quotas.parents[row]:
         # Different ancestors impose different limits, so recorded blockers are stale.
         state.freed.everything = True
+        state.budgets.invalidate_commitments()
     quotas.adjustments.configured.pop(row, None)
     if parent >= 0:
         quotas.set(row, parent, state.kinds.columns(event.limits), implicit=event.implicit)
@@ -208,6 +209,15 @@ def update_budget_rates(state: State, row: int) -> None:
     """Update the spending rates of a quota and its ancestors after its usage changes."""
     for ancestor in state.quotas.chain(row):
         state.budgets.update_rates(ancestor, state.quotas.used.item, state.now_ms)
+
+
+def charge_commitments(state: State, row: int, sign: int) -> None:
+    """Add (+1) or remove (-1) an allocation's future use in its budgets' derived totals."""
+    get = state.allocations.get
+    amounts = {column: sign * amount for column, amount, _ in state.allocations.parts(row)}
+    commitments.update(
+        state, get(row, "quota"), amounts, get(row, "granted_ms"), get(row, "ends_ms")
+    )
 
 
 def apply_delegation_event(state: State, event: BudgetDelegated | DelegationEnded) -> None:

@@ -7,7 +7,8 @@ still grant the rest, for example through a burst or soft limit.
 
 Per-agent limits and budgets are not stored in arrays. `admit` checks them in Python before the
 kernel runs, using `quota.checks`, and `reconcile` follows it. A run has a single timestamp, so
-remaining budgets are constant within it.
+remaining budgets are constant within it. Requests that depend on `quota.commitments`, which are
+not constant, take the slow path.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from raftalloc.core.evolve import quotas
 from raftalloc.core.fastpath.commit import Run
 from raftalloc.core.fastpath.kernel_arrays import KernelInput, QuotaArrays
 from raftalloc.core.model.quota_spec import UNLIMITED_COUNT
-from raftalloc.core.quota import checks
+from raftalloc.core.quota import checks, commitments
 from raftalloc.core.state.lending import NO_LIMIT, UNSET, parent_load_delta
 from raftalloc.core.state.root import State
 
@@ -120,6 +121,8 @@ class UsageDelta:
     quota: int
     amounts: dict[int, int]
     allocations: int
+    granted_ms: int = 0
+    ends_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -163,6 +166,11 @@ def reconcile(state: State, admitted: Sequence[UsageDelta], done: int) -> None:
     if state.budgets.by_row:
         for quota in dict.fromkeys(delta.quota for delta in admitted[:done]):
             quotas.update_budget_rates(state, quota)
+        for delta in admitted[:done]:
+            if delta.ends_ms:
+                commitments.update(
+                    state, delta.quota, delta.amounts, delta.granted_ms, delta.ends_ms
+                )
 
 
 def apply_delta(state: State, delta: UsageDelta) -> None:
@@ -177,14 +185,20 @@ def apply_delta(state: State, delta: UsageDelta) -> None:
 def release_deltas(state: State, rows: Column) -> Iterator[UsageDelta]:
     """Yield the delta for releasing each allocation row, stopping at the first -1."""
     columns = state.allocations.table.columns
-    values = [columns[name][rows].tolist() for name in ("agent", "quota", "kind_count", "kinds")]
-    for row, agent, quota, count, kinds, amounts in zip(
+    names = ("agent", "quota", "granted_ms", "ends_ms", "kind_count", "kinds")
+    values = [columns[name][rows].tolist() for name in names]
+    for row, agent, quota, granted_ms, ends_ms, count, kinds, amounts in zip(
         rows.tolist(), *values, (-columns["amounts"][rows]).tolist(), strict=True
     ):
         if row < 0:
             return
         yield UsageDelta(
-            state.strings.text(agent), quota, dict(zip(kinds[:count], amounts, strict=False)), -1
+            state.strings.text(agent),
+            quota,
+            dict(zip(kinds[:count], amounts, strict=False)),
+            -1,
+            granted_ms,
+            ends_ms,
         )
 
 
@@ -206,7 +220,7 @@ def _build_candidates(state: State, run: Run) -> Iterator[_Candidate | None]:
 def _build_candidate(
     state: State, agent_id: str, quota: int, parts: tuple[tuple[int, int], ...], duration_ms: int
 ) -> _Candidate | None:
-    """Return None if a budget rejects the request or a soft rule may emit an event."""
+    """Return None if a budget rejects or commits the request, or a soft rule may emit an event."""
     quotas, agent_usage, until_ms = (
         state.quotas,
         state.quotas.agent_usage,
@@ -222,7 +236,14 @@ def _build_candidate(
         budgeted and any(checks.check_budgets(state, charge, budgeted))
     ):
         return None
-    return _Candidate(UsageDelta(agent_id, quota, dict(parts), 1), charge, limiting)
+    amounts = dict(parts)
+    if any(
+        account.column in amounts and commitments.applies(state, account.budget.kind)
+        for row in budgeted
+        for account in state.budgets.by_row[row]
+    ):
+        return None
+    return _Candidate(UsageDelta(agent_id, quota, amounts, 1), charge, limiting)
 
 
 def _check_agent_limits(state: State, candidate: _Candidate | None) -> UsageDelta | None:

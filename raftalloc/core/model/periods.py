@@ -55,6 +55,11 @@ def max_period_ms(period: int, length_ms: int) -> int:
     return {DAY: DAY_MS, WEEK: _WEEK_MS, MONTH: _MONTH_MS_MAX}.get(period, length_ms)
 
 
+def rate_period_ms(kind: str) -> int:
+    """Return the period of a rate kind's unit, such as a minute for `api_quota`; 0 for others."""
+    return 1000 * _RATE_KINDS.get(base_kind(kind), (0, ""))[0]
+
+
 def budget_unit(kind: str) -> tuple[int, str]:
     """Return (unit-seconds per display unit, unit name). The name is empty for unit-hours."""
     seconds, unit_name = _RATE_KINDS.get(base_kind(kind), (HOUR_S, ""))

@@ -173,6 +173,7 @@ class BudgetUse:
     """A budget's balance, in unit-seconds.
 
     `ends_ms` is the end of the period or rolling step. `zero_ms` is the projected exhaustion time.
+    `committed` is the part of `left` that live allocations will spend.
     """
 
     budget: Budget
@@ -180,6 +181,7 @@ class BudgetUse:
     left: int
     ends_ms: int
     zero_ms: int
+    committed: int = 0
 
 
 @dataclass(frozen=True, slots=True)

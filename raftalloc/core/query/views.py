@@ -26,7 +26,7 @@ from raftalloc.core.model.records import (
     Utilization,
 )
 from raftalloc.core.query.allocation_columns import AllocationBatch, read_allocation
-from raftalloc.core.quota import adjustment, burst
+from raftalloc.core.quota import adjustment, burst, commitments
 from raftalloc.core.scheduler import ordering
 from raftalloc.core.state import queue as state_queue
 from raftalloc.core.state.budgets import Account
@@ -327,7 +327,7 @@ def _quota_record(state: State, row: int) -> Quota:
         if tree.history.enabled
         else (),
         budgets=tuple(
-            _budget_record(state, account) for account in state.budgets.by_row.get(row, ())
+            _budget_record(state, row, account) for account in state.budgets.by_row.get(row, ())
         ),
         overrun_ms=tree.overruns.get(row, 0),
         burst_until_ms=tree.bursts[row].until_ms if row in tree.bursts else 0,
@@ -355,13 +355,14 @@ def _by_name(state: State, amounts: Mapping[int, int]) -> Vector:
     return tuple(sorted((state.kinds.names[kind], amount) for kind, amount in amounts.items()))
 
 
-def _budget_record(state: State, account: Account) -> BudgetUse:
+def _budget_record(state: State, row: int, account: Account) -> BudgetUse:
     now_ms, budget = state.now_ms, account.budget
     ends_ms = account.ends_ms
     if ends_ms <= now_ms:  # The account has been idle since its period ended.
         ends_ms = period_end_ms(budget.period, budget.length_ms, now_ms)
     spent, left = account.spent_at(now_ms) // SECOND_MS, account.remaining_at(now_ms) // SECOND_MS
-    return BudgetUse(budget, spent, left, ends_ms, account.exhaustion_ms(now_ms))
+    committed = left - commitments.uncommitted_balance(state, row, account) // SECOND_MS
+    return BudgetUse(budget, spent, left, ends_ms, account.exhaustion_ms(now_ms), committed)
 
 
 def _nonzero_amounts(state: State, amount: Callable[[int], int]) -> Vector:

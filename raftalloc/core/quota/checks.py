@@ -24,7 +24,7 @@ from raftalloc.core.model.events import Granted
 from raftalloc.core.model.quota_spec import SECOND_MS, UNLIMITED_COUNT, QuotaPassed
 from raftalloc.core.model.records import Blocker
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
-from raftalloc.core.quota import adjustment, burst
+from raftalloc.core.quota import adjustment, burst, commitments
 from raftalloc.core.quota.delegation import undelegated_balance
 from raftalloc.core.state.lending import NO_LIMIT, UNSET, Headroom
 from raftalloc.core.state.root import State
@@ -248,7 +248,7 @@ def check_agent_limits(state: State, charge: Charge, chain: list[int]) -> Iterat
 
 
 def check_budgets(state: State, charge: Charge, chain: list[int]) -> Iterator[Shortfall]:
-    """Yield budgets that are exhausted, or that this charge alone would overrun.
+    """Yield budgets that are exhausted, or that this charge would overrun. See also `commitments`.
 
     A charge without an end is checked only for exhaustion. The duration is capped at one budget
     period, which keeps the result stable between events.
@@ -261,9 +261,10 @@ def check_budgets(state: State, charge: Charge, chain: list[int]) -> Iterator[Sh
             amount, budget = requested.get(account.column, 0) * charge.members, account.budget
             span_ms = max(1, charge.until_ms - state.now_ms)
             needed = -(-amount * min(span_ms, budget.longest_ms) // SECOND_MS)
-            remaining = account.remaining_at(state.now_ms)
             if delegation is None or account.budget.kind not in delegation.remaining:
-                remaining = undelegated_balance(state, row, account.column, remaining)
+                remaining = undelegated_balance(state, row, account)
+            else:
+                remaining = commitments.uncommitted_balance(state, row, account)
             remaining //= SECOND_MS
             if amount and remaining < needed:
                 yield Shortfall(BUDGET, row, account.column, needed, remaining, budget.amount)

@@ -11,6 +11,8 @@ from raftalloc.core.model.quota_spec import SECOND_MS
 from raftalloc.core.model.records import DONE, Outcome
 from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.model.saved_request import decode_saved_request
+from raftalloc.core.quota import commitments
+from raftalloc.core.state.budgets import Account
 from raftalloc.core.state.delegations import DELEGATIONS_MAX, RETURNED, Delegation
 from raftalloc.core.state.root import State
 
@@ -78,8 +80,7 @@ def _check_balance(
         else:
             column = state.kinds.column(kind)
             free = {
-                quotas.names[above]: undelegated_balance(state, above, column, remaining)
-                // SECOND_MS
+                quotas.names[above]: remaining // SECOND_MS
                 for above in quotas.chain(row)
                 for remaining in _lowest_balance(state, above, column)
             }
@@ -97,24 +98,36 @@ def _check_balance(
 
 
 def _lowest_balance(state: State, row: int, column: int) -> list[int]:
-    """Return the quota's lowest balance for a kind in unit-ms, as a list of 0 or 1 items."""
-    accounts = [
-        account for account in state.budgets.by_row.get(row, ()) if account.column == column
+    """Return the quota's lowest undelegated balance for a kind, as a list of 0 or 1 items."""
+    balances = [
+        undelegated_balance(state, row, account)
+        for account in state.budgets.by_row.get(row, ())
+        if account.column == column
     ]
-    return [min(account.remaining_at(state.now_ms) for account in accounts)] if accounts else []
+    return [min(balances)] if balances else []
 
 
-def undelegated_balance(state: State, row: int, column: int, remaining: int) -> int:
-    """Subtract a subtree's delegations to get the balance available without a token."""
+def undelegated_balance(state: State, row: int, account: Account) -> int:
+    """Subtract a subtree's delegations to get the unit-ms available without a token."""
+    uncommitted = commitments.uncommitted_balance(state, row, account)
     if not state.delegations.by_id:
-        return remaining
+        return uncommitted
     quotas, below, pending = state.quotas, dict[str, None](), [row]
     while pending:
         current = pending.pop()
         below[quotas.names[current]] = None
         pending += quotas.child_rows.get(current, ())
-    kind = state.kinds.names[column]
-    return remaining - sum(state.delegations.unspent_amounts(below, kind, state.now_ms))
+    kind, now_ms, delegations = account.budget.kind, state.now_ms, state.delegations
+    balance = account.remaining_at(now_ms) - sum(delegations.unspent_amounts(below, kind, now_ms))
+    if not commitments.applies(state, kind):
+        return balance
+    # Commitments already include the amounts that allocations have prepaid from delegations.
+    unallocated = sum(
+        each.remaining.get(kind, 0)
+        for each in delegations.by_id.values()
+        if each.event.quota in below
+    )
+    return min(balance, uncommitted - unallocated)
 
 
 def return_budget(state: State, command: ReturnBudget, principal: str) -> Decision:

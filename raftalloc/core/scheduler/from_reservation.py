@@ -14,6 +14,7 @@ from raftalloc.core.model.rejections import NUMBER_MAX, Rejection
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import choose_devices
 from raftalloc.core.placement.free_capacity import Placement
+from raftalloc.core.quota import checks, commitments
 from raftalloc.core.scheduler.rejections import constraint_rejection
 from raftalloc.core.state.reservations import SERVING_STATES, Reservation
 from raftalloc.core.state.root import State
@@ -38,7 +39,26 @@ def check_draw(state: State, queued: Queued, demand: Demand) -> Rejection | None
             return Rejection(
                 rejections.RESERVATION_EXHAUSTED, f"resources.{kind}", subject, numbers
             )
-    return _check_rows(state, reservation, demand, queued.count)
+    return _check_rows(state, reservation, demand, queued.count) or _check_rate_budgets(
+        state, reservation, queued, demand
+    )
+
+
+def _check_rate_budgets(
+    state: State, reservation: Reservation, queued: Queued, demand: Demand
+) -> Rejection | None:
+    """Check caps such as "10000/day": a reservation holds capacity, but no budget."""
+    names, booking = state.kinds.names, reservation.event
+    parts = tuple(part for part in demand.parts if commitments.applies(state, names[part[0]]))
+    if not parts:
+        return None
+    until_ms = booking.end_ms
+    if queued.duration_ms:
+        until_ms = min(until_ms, state.now_ms + queued.duration_ms)
+    charge = checks.Charge(booking.agent_type, queued.agent_id, parts, queued.count, until_ms)
+    chain = list(state.quotas.chain(state.quotas.row(booking.agent_type)))
+    shortfall = next(checks.check_budgets(state, charge, chain), None)
+    return checks.to_rejection(state, shortfall) if shortfall else None
 
 
 def _check_rows(

@@ -13,7 +13,7 @@ of the budget's length, at the cost of refunding spending one step late.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raftalloc.core.model.events import BudgetReached, BudgetRenewed
@@ -22,6 +22,30 @@ from raftalloc.core.model.quota_spec import PREEMPT, SECOND_MS, Budget
 from raftalloc.core.state.deadlines import Deadlines
 
 _NUMBER_MAX: Final = (1 << 63) - 1
+
+
+@dataclass(slots=True)
+class Commitments:
+    """Totals over an account's allocations that have a duration. See `quota.commitments`.
+
+    Attributes:
+        short_rate: Canonical units of the allocations that last at most `period_ms`.
+        weighted_ends: Sum of amount * end time over those allocations.
+        long_rate: Canonical units of the longer allocations, which commit whole periods.
+    """
+
+    period_ms: int
+    short_rate: int = 0
+    weighted_ends: int = 0
+    long_rate: int = 0
+
+    def add(self, amount: int, granted_ms: int, ends_ms: int) -> None:
+        """Count an allocation, or remove it if `amount` is negative."""
+        if ends_ms - granted_ms > self.period_ms:
+            self.long_rate += amount
+        else:
+            self.short_rate += amount
+            self.weighted_ends += amount * ends_ms
 
 
 @dataclass(slots=True)
@@ -34,6 +58,7 @@ class Account:
         rate: Canonical units in use since `as_of_ms`.
         reached: Highest threshold already reported, in thousandths.
         past_steps: Spending in previous rolling steps, oldest first.
+        commitments: Derived; None until first needed.
     """
 
     budget: Budget
@@ -44,6 +69,7 @@ class Account:
     rate: int = 0
     reached: int = 0
     past_steps: tuple[int, ...] = ()
+    commitments: Commitments | None = field(default=None, compare=False)
 
     @property
     def idle(self) -> bool:
@@ -168,6 +194,12 @@ class Budgets:
     def recheck_exhausted(self) -> None:
         """Flag exhausted budgets for re-evaluation, since they may apply to a spared victim."""
         self.dirty_rows.update((row, None) for row in self.by_row if self.preempting_columns(row))
+
+    def invalidate_commitments(self) -> None:
+        """Drop the derived totals after allocations have moved between subtrees."""
+        for accounts in self.by_row.values():
+            for account in accounts:
+                account.commitments = None
 
     def set_budgets(
         self, row: int, budgets: Sequence[Budget], column: Callable[[str], int], now_ms: int

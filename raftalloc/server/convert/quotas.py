@@ -504,6 +504,7 @@ def usage_to_proto(record: records.Quota) -> quotas_pb2.QuotaUsage:
                 left_unit_s=max(use.left, -NUMBER_MAX),
                 ends_ms=use.ends_ms,
                 spent_at_ms=min(use.zero_ms, NUMBER_MAX),
+                committed_unit_s=min(use.committed, NUMBER_MAX),
             )
             for use in record.budgets
         ],

@@ -19,10 +19,11 @@ from raftalloc.cli.commands.quota.file import (
 from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.client.model.adjustments import effective_limit
-from raftalloc.client.model.budgets import new_token, parse_unit_seconds
+from raftalloc.client.model.budgets import format_budgets, new_token, parse_unit_seconds
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.quantities import check_kind
 from raftalloc.client.stubs import quotas
+from raftalloc.core.model.periods import rate_period_ms
 from raftalloc.core.model.quantities import display_unit, format_quantity
 from raftalloc.errors import InvalidRequest
 
@@ -86,7 +87,7 @@ def set_quota(
         typer.Argument(
             metavar="KIND=AMOUNT",
             help="Limits, replacing all current ones. Unlisted kinds are unlimited, 0 forbids a kind, "
-            "and `none` clears all limits. Default: unchanged.",
+            "and `none` clears all limits. api_quota=10000/day sets a budget for that period. Default: unchanged.",
         ),
     ] = None,
     parent: Annotated[
@@ -299,16 +300,21 @@ def quota_table(quotas: Iterable[quotas_pb2.QuotaUsage]) -> Table:
             str(quota.allocations_count),
             f"{quota.weight / 1000:g}",
             tables.format_share(quota),
-            " ".join(
-                f"{kind.kind}={_format_used(kind)}/{_format_limit(kind)}"
-                for kind in quota.kinds
-                if kind.used or kind.limited
-            )
-            or "-",
+            _summarize_usage(quota),
         )
         for quota in quotas
     )
     return output.table("", ("TYPE", "PARENT", "LIVE#", "WEIGHT#", "SHARE#", "USED/LIMIT"), rows)
+
+
+def _summarize_usage(quota: quotas_pb2.QuotaUsage) -> str:
+    budgets = format_budgets(each for each in quota.allowance.budgets if rate_period_ms(each.kind))
+    parts = []
+    for kind in quota.kinds:
+        cap = f" (budget {budgets[kind.kind]})" if kind.kind in budgets else ""
+        if kind.used or kind.limited or cap:
+            parts.append(f"{kind.kind}={_format_used(kind)}/{_format_limit(kind)}{cap}")
+    return " ".join(parts) or "-"
 
 
 def _print_quota(quota: quotas_pb2.QuotaUsage) -> None:

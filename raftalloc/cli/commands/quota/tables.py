@@ -230,12 +230,15 @@ def _budget_row(name: str, usage: quotas_pb2.BudgetUsage) -> tuple[str, ...]:
     """Build a budget row, projecting when it runs out at the current usage."""
     kind = usage.budget.kind
     share = 100 * usage.spent_unit_s // usage.budget.amount_unit_s
+    left = format_unit_seconds(kind, usage.left_unit_s)
+    if usage.committed_unit_s:
+        left += f" ({format_unit_seconds(kind, usage.committed_unit_s)} committed)"
     return (
         name,
         kind,
         format_budget(usage.budget),
         f"{format_unit_seconds(kind, usage.spent_unit_s)} ({share}%)",
-        format_unit_seconds(kind, usage.left_unit_s),
+        left,
         output.format_time(usage.spent_at_ms) if usage.spent_at_ms else "-",
         output.format_time(usage.ends_ms),
     )
