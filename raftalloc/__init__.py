@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         Toleration,
     )
     from raftalloc.client.model.queue import QueueSettings
+    from raftalloc.client.model.rate_limits import RateBucket, RateLimit
     from raftalloc.client.model.requests import (
         Constraint,
         Operator,
@@ -37,6 +38,9 @@ if TYPE_CHECKING:
         Refusal,
         UtilizationMetrics,
     )
+    from raftalloc.client.throttle.feedback import CallOutcome
+    from raftalloc.client.throttle.limiter import RateLimiter, SyncRateLimiter
+    from raftalloc.client.throttle.permit import Permit
     from raftalloc.errors import (
         Compacted,
         ConfigError,
@@ -48,6 +52,7 @@ if TYPE_CHECKING:
         OutcomeUnknown,
         Overloaded,
         RaftallocError,
+        RateLimited,
         Rejected,
         ReplicaFailed,
         Unauthenticated,
@@ -62,6 +67,7 @@ _EXPORT_MODULES = {
     "Affinity": "raftalloc.client.model.placement",
     "Allocation": "raftalloc.client.handles.allocation",
     "Alternative": "raftalloc.client.model.placement",
+    "CallOutcome": "raftalloc.client.throttle.feedback",
     "Client": "raftalloc.client.client",
     "Compacted": "raftalloc.errors",
     "ConfigError": "raftalloc.errors",
@@ -78,11 +84,16 @@ _EXPORT_MODULES = {
     "Operator": "raftalloc.client.model.requests",
     "OutcomeUnknown": "raftalloc.errors",
     "Overloaded": "raftalloc.errors",
+    "Permit": "raftalloc.client.throttle.permit",
     "Policy": "raftalloc.client.model.requests",
     "Priority": "raftalloc.client.model.requests",
     "QueueSettings": "raftalloc.client.model.queue",
     "QuotaUsage": "raftalloc.client.model.results",
     "RaftallocError": "raftalloc.errors",
+    "RateBucket": "raftalloc.client.model.rate_limits",
+    "RateLimit": "raftalloc.client.model.rate_limits",
+    "RateLimited": "raftalloc.errors",
+    "RateLimiter": "raftalloc.client.throttle.limiter",
     "Refusal": "raftalloc.client.model.results",
     "Rejected": "raftalloc.errors",
     "ReplicaFailed": "raftalloc.errors",
@@ -91,6 +102,7 @@ _EXPORT_MODULES = {
     "ResourceRequest": "raftalloc.client.model.requests",
     "Spread": "raftalloc.client.model.placement",
     "SyncAllocation": "raftalloc.manager",
+    "SyncRateLimiter": "raftalloc.client.throttle.limiter",
     "SyncResourceManager": "raftalloc.manager",
     "Terms": "raftalloc.client.model.placement",
     "TlsFiles": "raftalloc.security.files",
@@ -104,6 +116,7 @@ __all__ = [
     "Affinity",
     "Allocation",
     "Alternative",
+    "CallOutcome",
     "Client",
     "Compacted",
     "ConfigError",
@@ -120,11 +133,16 @@ __all__ = [
     "Operator",
     "OutcomeUnknown",
     "Overloaded",
+    "Permit",
     "Policy",
     "Priority",
     "QueueSettings",
     "QuotaUsage",
     "RaftallocError",
+    "RateBucket",
+    "RateLimit",
+    "RateLimited",
+    "RateLimiter",
     "Refusal",
     "Rejected",
     "ReplicaFailed",
@@ -133,6 +151,7 @@ __all__ = [
     "ResourceRequest",
     "Spread",
     "SyncAllocation",
+    "SyncRateLimiter",
     "SyncResourceManager",
     "Terms",
     "TlsFiles",

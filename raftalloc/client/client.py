@@ -26,6 +26,7 @@ from raftalloc.client.stubs.services import (
     SimulationService,
     UsageService,
 )
+from raftalloc.client.stubs.throttle import ThrottleService
 from raftalloc.errors import InvalidRequest
 from raftalloc.security.files import TlsFiles
 
@@ -62,6 +63,7 @@ class Client:
         reservations: Advance reservations.
         fleet: Nodes and providers.
         quotas: Quotas and budgets.
+        throttle: Rate limits and circuit breakers.
         queue: Pending requests and scheduling settings.
         events: The event log and watches.
         admin: Replica status and cluster membership.
@@ -118,6 +120,7 @@ class Client:
         self.reservations = ReservationsService(caller)
         self.fleet = FleetService(caller)
         self.quotas = QuotasService(caller)
+        self.throttle = ThrottleService(caller)
         self.queue = QueueService(caller)
         self.events = EventsService(caller, shares=transport is None)
         self.admin = AdminService(caller)

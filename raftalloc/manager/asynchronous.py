@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.agent.node import NodeAgent
 from raftalloc.agent.use import UtilizationMeter
 from raftalloc.api.v1 import (
+    admin_pb2,
     allocator_pb2,
     events_pb2,
     fleet_pb2,
@@ -49,10 +50,12 @@ from raftalloc.client.model.times import (
     to_epoch_ms,
 )
 from raftalloc.client.model.usage import UsageReport, build_report_request
+from raftalloc.client.throttle.registry import LimiterRegistry
 from raftalloc.config import find_client_tls, load_config
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.manager.questions import DiagnosticsMixin
 from raftalloc.manager.quotas import QuotaMixin
+from raftalloc.manager.rate_limits import RateLimitMixin
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -67,8 +70,8 @@ if TYPE_CHECKING:
 HISTORY_MAX: Final = 1000
 
 
-class ResourceManager(QuotaMixin, DiagnosticsMixin):
-    """Allocate resources and manage nodes, quotas and reservations.
+class ResourceManager(QuotaMixin, RateLimitMixin, DiagnosticsMixin):
+    """Allocate resources and manage nodes, quotas, rate limits and reservations.
 
     Use `async with`, or call `initialize` and `close`. A manager is bound to the event loop that
     initialized it, and any number of tasks may share it. RPCs without a method here are available
@@ -155,12 +158,14 @@ class ResourceManager(QuotaMixin, DiagnosticsMixin):
             self._keep_alive = KeepAlive(
                 lambda request, timeout: client.allocator.renew(request, timeout=timeout)
             )
+            self._limiters = LimiterRegistry(client.throttle, outage_timeout=self._timeout)
             self._client = client
 
     async def close(self) -> None:
         """Stop heartbeats and lease renewal, then disconnect or close the embedded replica.
 
-        Allocations stay active until they are released or expire.
+        Allocations stay active until they are released or expire. Rate limiters fail their waiting
+        calls, and unsettled permits are charged at their estimates.
         """
         agent, self._agent = self._agent, None
         if agent is not None:
@@ -170,7 +175,10 @@ class ResourceManager(QuotaMixin, DiagnosticsMixin):
             await keep_alive.close()
         client, self._client = self._client, None
         if client is not None:
-            await self._disconnect(client)
+            try:
+                await self._limiters.close()
+            finally:
+                await self._disconnect(client)
 
     @property
     def client(self) -> Client:
@@ -265,6 +273,7 @@ class ResourceManager(QuotaMixin, DiagnosticsMixin):
         allocation = Allocation(
             client,
             keep_alive,
+            self._limiters,
             decision.allocations,
             refusal=decision.refusal,
             waited=decision.waited,
@@ -314,7 +323,7 @@ class ResourceManager(QuotaMixin, DiagnosticsMixin):
             agent_id=check_name(agent_id, field="agent_id"), state=types_pb2.Allocation.STATE_LIVE
         )
         allocations = [
-            Allocation(client, renewer, [message])
+            Allocation(client, renewer, self._limiters, [message])
             async for message in client.allocator.list_all(request)
         ]
         if keep_alive:
@@ -580,6 +589,21 @@ class ResourceManager(QuotaMixin, DiagnosticsMixin):
             static=static,
         )
         await self.client.fleet.register_node(request)
+
+    async def raise_rules(self) -> int:
+        """Switch the cluster to the newest rules version. This cannot be undone.
+
+        Data written by an earlier release keeps its rules until then. See docs/guides/upgrade.md.
+
+        Returns:
+            The rules version now in use.
+
+        Raises:
+            Rejected: Not every replica supports the version yet.
+        """
+        status = await self.client.admin.status()
+        request = admin_pb2.RaiseRulesRequest(version=status.rules_supported)
+        return (await self.client.admin.raise_rules(request)).rules_version
 
     async def __aenter__(self) -> Self:
         await self.initialize()

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, TypeVar
 
 from raftalloc.client.client import TIMEOUT_S
 from raftalloc.client.handles.acquire import CLEANUP_TIMEOUT_S
+from raftalloc.client.model.requests import Priority
+from raftalloc.client.throttle.limiter import SyncRateLimiter
 from raftalloc.manager.asynchronous import ResourceManager
 
 if TYPE_CHECKING:
@@ -24,7 +26,7 @@ if TYPE_CHECKING:
     from raftalloc.client.handles.reservation import Reservation
     from raftalloc.client.handles.tracking import Move
     from raftalloc.client.model.quantities import Amount
-    from raftalloc.client.model.requests import Priority, ResourceRequest
+    from raftalloc.client.model.requests import ResourceRequest
     from raftalloc.client.model.results import Refusal
     from raftalloc.client.model.times import Duration
     from raftalloc.errors import RaftallocError
@@ -113,6 +115,12 @@ class SyncResourceManager:
     return_budget = _blocking(ResourceManager.return_budget)
     get_quota_usage = _blocking(ResourceManager.get_quota_usage)
     get_quota_tree = _blocking(ResourceManager.get_quota_tree)
+    set_rate_limit = _blocking(ResourceManager.set_rate_limit)
+    get_rate_limit = _blocking(ResourceManager.get_rate_limit)
+    list_rate_limits = _blocking(ResourceManager.list_rate_limits)
+    delete_rate_limit = _blocking(ResourceManager.delete_rate_limit)
+    resume_provider = _blocking(ResourceManager.resume_provider)
+    raise_rules = _blocking(ResourceManager.raise_rules)
     set_queue = _blocking(ResourceManager.set_queue)
     get_queue = _blocking(ResourceManager.get_queue)
     get_utilization_metrics = _blocking(ResourceManager.get_utilization_metrics)
@@ -138,6 +146,21 @@ class SyncResourceManager:
         """List an agent's live allocations. See `ResourceManager.allocations_of`."""
         allocations = self.run(self.asynchronous.allocations_of(agent_id, keep_alive=keep_alive))
         return [SyncAllocation(self, allocation) for allocation in allocations]
+
+    def rate_limiter(
+        self,
+        name: str,
+        *,
+        agent_id: str = "",
+        agent_type: str = "",
+        priority: Priority = Priority.MEDIUM,
+    ) -> SyncRateLimiter:
+        """Get the limiter for calls to a provider. See `ResourceManager.rate_limiter`."""
+        return SyncRateLimiter(
+            self.asynchronous.rate_limiter(
+                name, agent_id=agent_id, agent_type=agent_type, priority=priority
+            )
+        )
 
     @property
     def client(self) -> Client:
@@ -269,6 +292,10 @@ class SyncAllocation:
     def members(self) -> tuple[SyncAllocation, ...]:
         """The individual allocations of the request. See `Allocation.members`."""
         return tuple(SyncAllocation(self._manager, member) for member in self.asynchronous.members)
+
+    def rate_limiter(self, kind: str = "") -> SyncRateLimiter:
+        """Get a limiter for the granted rate. See `Allocation.rate_limiter`."""
+        return SyncRateLimiter(self.asynchronous.rate_limiter(kind))
 
     def renew(self, extension: Duration | None = None) -> None:
         """Renew the allocation. See `Allocation.renew`."""

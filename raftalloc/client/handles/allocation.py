@@ -8,6 +8,7 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.client.handles.granted_rates import GrantedRates
 from raftalloc.client.handles.tracking import (
     ENDED_CODES,
     AllocationTracker,
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 
     from raftalloc.client.client import Client
     from raftalloc.client.handles.keepalive import KeepAlive
+    from raftalloc.client.throttle.limiter import RateLimiter
+    from raftalloc.client.throttle.registry import LimiterRegistry
 
 _log = logging.getLogger(__name__)
 
@@ -70,6 +73,7 @@ class Allocation:
         self,
         client: Client,
         keep_alive: KeepAlive,
+        limiters: LimiterRegistry,
         messages: Sequence[types_pb2.Allocation],
         *,
         refusal: Refusal | None = None,
@@ -77,6 +81,7 @@ class Allocation:
     ) -> None:
         """Wrap the live members in `messages`. Called by `ResourceManager`."""
         self._client = client
+        self._rates = GrantedRates(limiters)
         self._changed = asyncio.Event()
         self._moves: deque[Move] = deque()
         self._tracker: AllocationTracker | None = None
@@ -88,7 +93,9 @@ class Allocation:
         self.lost: RaftallocError | None = None
         self.members: tuple[Allocation, ...] = ()
         if len(messages) > 1:
-            self.members = tuple(Allocation(client, keep_alive, [message]) for message in messages)
+            self.members = tuple(
+                Allocation(client, keep_alive, limiters, [message]) for message in messages
+            )
             for member in self.members:
                 member._parent = self
         elif messages:
@@ -201,6 +208,26 @@ class Allocation:
         location = self.node_id or ",".join(sorted(set(self._message.suppliers.values())))
         return f"Allocation(id={self.id}, on={location!r}, {self.allocated_resources})"
 
+    def rate_limiter(self, kind: str = "") -> RateLimiter:
+        """Get a limiter that admits the granted `api_quota` or `query_capacity` rate.
+
+        Other callers cannot take this rate. The limiter raises `Rejected` once the allocation ends.
+
+        Args:
+            kind: The resource kind, such as "api_quota.openai". Needed only with several rates.
+
+        Raises:
+            InvalidRequest: Nothing was granted, there are several members, or `kind` does not
+                select a granted rate.
+        """
+        if not self.success:
+            raise InvalidRequest("allocation", f"was not granted: {self.reason}", "check `success`")
+        if len(self.members) > 1:
+            raise InvalidRequest(
+                "allocation", "has one rate per member", "call rate_limiter on each of `members`"
+            )
+        return self._rates.limiter(self._message, kind)
+
     async def renew(self, extension: Duration | None = None) -> None:
         """Renew every member's lease for another `lease_ttl` from now.
 
@@ -302,6 +329,7 @@ class Allocation:
         """
         first_error: Rejected | None = None
         for member in self.members:
+            member._rates.stop()
             try:
                 if member._tracker is not None:
                     await member._tracker.release()
@@ -374,12 +402,14 @@ class Allocation:
                 handle._changed.set()
 
     def _on_move(self, move: Move) -> None:
+        self._rates.follow(move.new_id)
         for handle in (self, self._parent):
             if handle is not None:
                 handle._moves.append(move)
         self._notify_waiters()
 
     def _on_loss(self, error: RaftallocError) -> None:
+        self._rates.stop(error)
         for handle in (self, self._parent):
             if handle is not None:
                 handle.lost = handle.lost or error

@@ -8,6 +8,7 @@ below `GAIN_MIN_PPM`.
 A plan is computed at one log index and validated with `Simulation.WhatIf`. Moves rejected by
 constraints, devices, quotas or reservations are excluded and the plan is recomputed. Allocations
 that are non-preemptible, drawn from a reservation, being preempted or already migrating never move.
+Throttled nodes are never targets.
 """
 
 from __future__ import annotations
@@ -88,11 +89,14 @@ class _Fleet:
     capacity: dict[str, dict[str, int]] = field(default_factory=dict)
     used: dict[str, dict[str, int]] = field(default_factory=dict)
     peak_used: dict[str, dict[str, int]] = field(default_factory=dict)
+    throttled: set[str] = field(default_factory=set)
 
     def add(self, node: fleet_pb2.Node) -> None:
         used = {k: node.used.get(k, 0) + node.reserved.get(k, 0) for k in node.capacity}
         self.capacity[node.node_id] = dict(node.capacity)
         self.used[node.node_id], self.peak_used[node.node_id] = used, dict(used)
+        if node.throttled:
+            self.throttled.add(node.node_id)
 
     def squared_load(self, node_id: str, delta: dict[str, int], sign: int = 1) -> int:
         """Return squared dominant utilization in millionths, after adding `sign * delta`."""
@@ -228,11 +232,12 @@ def _candidate_moves(
 ) -> Iterator[tuple[int, types_pb2.Allocation, str]]:
     """Yield (reduction in the sum of squares, allocation, target node) for candidate moves."""
     order = sorted(fleet.capacity, key=lambda node_id: (fleet.squared_load(node_id, {}), node_id))
+    targets = [node_id for node_id in order if node_id not in fleet.throttled][:CANDIDATE_NODES]
     for source in (node_id for node_id in order[: -CANDIDATE_NODES - 1 : -1] if node_id in by_node):
         for allocation in by_node[source]:
             amounts = _node_demand(allocation)
             freed = fleet.squared_load(source, {}) - fleet.squared_load(source, amounts, -1)
-            for target in order[:CANDIDATE_NODES]:
+            for target in targets:
                 if target == source or (allocation.id, target) in rejected:
                     continue
                 if fleet.fits(target, amounts):

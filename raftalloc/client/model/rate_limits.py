@@ -1,0 +1,228 @@
+"""Convert rate limits between Python values and protobuf messages."""
+
+from __future__ import annotations
+
+import numbers
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from raftalloc.api.v1 import throttle_pb2
+from raftalloc.client.model.names import check_name
+from raftalloc.client.model.rates import COUNT_MAX, Rate, parse_rate
+from raftalloc.client.model.times import Duration, to_datetime, to_duration_ms
+from raftalloc.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+DIMENSIONS: Final = ("requests", "tokens", "input_tokens", "output_tokens")
+
+Rates = str | Sequence[str] | None
+PolicySettings = bool | Mapping[str, Duration]
+
+# The message field of each setting.
+_BREAKER_FIELDS: Final = {
+    "failure_percent": "failure_percent",
+    "minimum_calls": "minimum_calls",
+    "window": "window_ms",
+    "open_for": "open_ms",
+    "probes": "probes",
+}
+_ADAPTIVE_FIELDS: Final = {
+    "min_percent": "min_percent",
+    "decrease_percent": "decrease_percent",
+    "increase_percent": "increase_percent",
+    "interval": "interval_ms",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class RateBucket:
+    """One rate of a limit, and its current level.
+
+    Attributes:
+        dimension: "requests", "tokens", "input_tokens" or "output_tokens".
+        rate: The configured rate, such as "600/min".
+        burst: The capacity of the bucket.
+        available: The amount that is neither spent nor held. Negative after an overrun.
+        held: The amount that clients have drawn but not settled.
+        effective: The refill per period, after adaptation and the fallback set-aside.
+        reserved: The requests per period that are granted to allocations.
+    """
+
+    dimension: str
+    rate: str
+    burst: int
+    available: int
+    held: int
+    effective: int
+    reserved: int
+
+    @classmethod
+    def of(cls, message: throttle_pb2.BucketStatus) -> RateBucket:
+        return cls(
+            dimension=message.rate.dimension,
+            rate=str(Rate(message.rate.amount, message.rate.period_ms)),
+            burst=message.rate.burst,
+            available=message.available,
+            held=message.held,
+            effective=message.effective_amount,
+            reserved=message.reserved_amount,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class RateLimit:
+    """A rate limit and the current state of its provider.
+
+    Attributes:
+        name: The provider.
+        quota: The quota that the limit is restricted to, if any.
+        agent_id: The agent that the limit is restricted to, if any.
+        buckets: One entry per rate.
+        fallback_percent: The percentage of each rate that is set aside for outages.
+        fallback_clients: The number of shares of the fallback rate.
+        breaker: The circuit breaker's settings, with durations in seconds, or False if disabled.
+        adaptive: The adaptive rate's settings, in the same form.
+        waiters: The number of limiters that are waiting under this limit.
+        breaker_state: "closed", "open" or "half_open".
+        rate_percent: The adaptive rate, as a percentage of the configured rate.
+        paused_until: The end of the pause after a 429, or None.
+        billing_error: The error that blocks the provider, if any.
+    """
+
+    name: str
+    quota: str
+    agent_id: str
+    buckets: tuple[RateBucket, ...]
+    fallback_percent: int
+    fallback_clients: int
+    breaker: PolicySettings
+    adaptive: PolicySettings
+    waiters: int
+    breaker_state: str
+    rate_percent: int
+    paused_until: datetime | None
+    billing_error: str
+
+    @classmethod
+    def of(cls, message: throttle_pb2.RateLimitStatus) -> RateLimit:
+        limit, provider = message.limit, message.provider
+        return cls(
+            name=limit.name,
+            quota=limit.quota,
+            agent_id=limit.agent_id,
+            buckets=tuple(map(RateBucket.of, message.buckets)),
+            fallback_percent=limit.fallback_percent,
+            fallback_clients=limit.fallback_clients,
+            breaker=_read_policy(limit.breaker, _BREAKER_FIELDS),
+            adaptive=_read_policy(limit.adaptive, _ADAPTIVE_FIELDS),
+            waiters=message.waiters,
+            breaker_state=provider.breaker,
+            rate_percent=provider.rate_percent,
+            paused_until=to_datetime(provider.paused_until_ms),
+            billing_error=provider.billing_error,
+        )
+
+
+def build_set_rate_limit_request(
+    name: str,
+    *,
+    requests: Rates = None,
+    tokens: Rates = None,
+    input_tokens: Rates = None,
+    output_tokens: Rates = None,
+    burst: Mapping[str, int] | None = None,
+    quota: str = "",
+    agent_id: str = "",
+    fallback_percent: int = 0,
+    fallback_clients: int = 0,
+    breaker: PolicySettings = True,
+    adaptive: PolicySettings = True,
+) -> throttle_pb2.SetLimitRequest:
+    """Convert the arguments of `ResourceManager.set_rate_limit`, or raise `InvalidRequest`."""
+    given = zip(DIMENSIONS, (requests, tokens, input_tokens, output_tokens), strict=True)
+    rates = {key: _parse_rates(key, value) for key, value in given if value is not None}
+    if not rates:
+        raise InvalidRequest("requests", "no rate is given", 'pass one, e.g. requests="600/min"')
+    if burst is not None:
+        _check_keys(burst, rates, "burst")
+        for dimension, amount in burst.items():
+            rates[dimension][0].burst = check_count(amount, f"burst.{dimension}", 1)
+    breaker_fields = _parse_policy(breaker, _BREAKER_FIELDS, "breaker")
+    adaptive_fields = _parse_policy(adaptive, _ADAPTIVE_FIELDS, "adaptive")
+    limit = throttle_pb2.RateLimit(
+        **check_limit_key(name, quota, agent_id),
+        rates=[rate for each in rates.values() for rate in each],
+        breaker=throttle_pb2.BreakerPolicy(**breaker_fields) if breaker_fields else None,
+        adaptive=throttle_pb2.AdaptivePolicy(**adaptive_fields) if adaptive_fields else None,
+        fallback_percent=check_count(fallback_percent, "fallback_percent", 0),
+        fallback_clients=check_count(fallback_clients, "fallback_clients", 0),
+    )
+    return throttle_pb2.SetLimitRequest(limit=limit)
+
+
+def check_limit_key(name: str, quota: str, agent_id: str) -> dict[str, Any]:
+    """Return the message fields that identify a limit, or raise `InvalidRequest`."""
+    return {
+        "name": check_name(name, field="name"),
+        "quota": check_name(quota, field="quota", optional=True),
+        "agent_id": check_name(agent_id, field="agent_id", optional=True),
+    }
+
+
+def check_count(value: object, field: str, lowest: int) -> int:
+    """Return an integer from `lowest` to `COUNT_MAX`, or raise `InvalidRequest`."""
+    if isinstance(value, bool) or not isinstance(value, numbers.Integral):
+        raise InvalidRequest(field, f"{value!r:.40} is not an integer", "use a whole number")
+    if int(value) < lowest:
+        raise InvalidRequest(field, "is too small", f"use at least {lowest}")
+    if int(value) > COUNT_MAX:
+        raise InvalidRequest(field, "is too large", f"no amount can exceed {COUNT_MAX:,}")
+    return int(value)
+
+
+def _parse_rates(dimension: str, value: Any) -> list[throttle_pb2.Rate]:
+    """Parse one rate or a list of them, and return the shortest period first."""
+    texts = value if isinstance(value, (list, tuple)) else [value]
+    if not texts:
+        raise InvalidRequest(dimension, "is an empty list", "omit it, or add a rate")
+    rates = [parse_rate(text, field=dimension) for text in texts]
+    return [
+        throttle_pb2.Rate(dimension=dimension, amount=rate.count, period_ms=rate.period_ms)
+        for rate in sorted(rates, key=lambda rate: rate.period_ms)
+    ]
+
+
+def _parse_policy(settings: PolicySettings, fields: Mapping[str, str], path: str) -> dict[str, Any]:
+    if isinstance(settings, bool):
+        return {} if settings else {"disabled": True}
+    _check_keys(settings, fields, path)
+    parsed = {}
+    for key, value in settings.items():
+        field = f"{path}.{key}"
+        amount = to_duration_ms(value, field=field) if fields[key].endswith("_ms") else value
+        parsed[fields[key]] = check_count(amount, field, 1)  # 0 would select the default.
+    return parsed
+
+
+def _read_policy(
+    message: throttle_pb2.BreakerPolicy | throttle_pb2.AdaptivePolicy, fields: Mapping[str, str]
+) -> PolicySettings:
+    if message.disabled:
+        return False
+    return {
+        key: value / 1000 if field.endswith("_ms") else value
+        for key, field in fields.items()
+        if (value := getattr(message, field))
+    }
+
+
+def _check_keys(value: object, known: Collection[str], field: str) -> None:
+    remedy = f"use a dict with keys from: {', '.join(known)}"
+    if not isinstance(value, Mapping):
+        raise InvalidRequest(field, f"must be a dict, not {type(value).__name__}", remedy)
+    for key in value:
+        if key not in known:
+            raise InvalidRequest(field, f"has the unexpected key {key!r:.40}", remedy)

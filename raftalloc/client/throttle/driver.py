@@ -1,0 +1,147 @@
+"""Run a `LimiterState` on an event loop, for callers on any thread."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import os
+import threading
+import time
+import weakref
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.client.throttle.feedback import CallOutcome
+from raftalloc.client.throttle.state import DRAW_TIMEOUT_S, LimiterState
+from raftalloc.errors import InvalidRequest, RaftallocError, Unavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from raftalloc.api.v1 import throttle_pb2
+    from raftalloc.client.stubs.throttle import ThrottleService
+    from raftalloc.client.throttle.cost import Cost
+    from raftalloc.client.throttle.waiters import Source
+
+# Tokens must expire while the machine is suspended. On Linux, CLOCK_MONOTONIC stops then.
+clock: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+_log = logging.getLogger(__name__)
+_drivers: Final[weakref.WeakSet[Driver]] = weakref.WeakSet()
+
+
+class Driver:
+    """Sends one limiter's draws. While idle it has no task or timer, and can be collected.
+
+    Attributes:
+        state: The state machine. Use it through `update`, or while holding `lock`.
+        abandoned: Unsettled permits that were garbage collected. A finalizer can interrupt the
+            thread that holds the lock, so it cannot settle them itself.
+    """
+
+    def __init__(
+        self, state: LimiterState, service: ThrottleService, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self.state = state
+        self.lock = threading.Lock()
+        self.loop = loop
+        self.abandoned: deque[tuple[Source, Cost]] = deque()
+        self._service = service
+        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._is_woken = False
+        self._is_closed = False
+        _drivers.add(self)
+
+    @contextlib.contextmanager
+    def update(self) -> Iterator[LimiterState]:
+        """Lock the state for a change, and poll it afterwards."""
+        with self.lock:
+            yield self.state
+        self.wake()
+
+    def wake(self) -> None:
+        """Schedule a poll, from any thread."""
+        if self._is_woken or self._is_closed:
+            return
+        self._is_woken = True
+        try:
+            self.loop.call_soon_threadsafe(self._poll)
+        except RuntimeError:  # The loop was closed without closing the manager.
+            with self.lock:
+                self.state.stop(closed_error())
+
+    async def close(self) -> None:
+        """Fail the waiters, and try once to report use and give back the hold."""
+        if self._is_closed:
+            return
+        self._is_closed = True
+        with self.lock:
+            request = self.state.close(closed_error(), clock())
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._task is not None and self._task.cancel():
+            await asyncio.wait([self._task])
+        if request is not None:
+            with contextlib.suppress(RaftallocError):  # The hold then expires.
+                await self._service.draw(request, timeout=DRAW_TIMEOUT_S)
+
+    def disown(self) -> None:
+        """Drop the hold in a forked child, since the parent goes on spending it."""
+        self._is_closed = True
+        self.lock = threading.Lock()
+        self.state = LimiterState(self.state.caller, "", outage_timeout=0)
+        self.state.stop(forked_error())
+
+    def _poll(self) -> None:
+        self._is_woken = False
+        if self._is_closed:
+            return
+        with self.lock:
+            now = clock()
+            while self.abandoned:
+                source, estimate = self.abandoned.popleft()
+                self.state.settle(source, estimate, estimate, now, CallOutcome.UNKNOWN)
+            request = self.state.poll(now)
+            delay = self.state.next_poll(now) - now
+        if request is not None:
+            self._task = self.loop.create_task(self._draw(request))
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self.loop.call_later(delay, self._poll) if delay < math.inf else None
+
+    async def _draw(self, request: throttle_pb2.DrawRequest) -> None:
+        try:
+            response = await self._service.draw(request, timeout=DRAW_TIMEOUT_S)
+        except RaftallocError as error:
+            _log.debug("draw on rate limit %s failed: %s", request.caller.name, error)
+            with self.update() as state:
+                state.on_error(error, clock())
+        except Exception as error:  # A draw without a result would hang every waiter.
+            _log.exception("draw on rate limit %s failed", request.caller.name)
+            with self.update() as state:
+                state.on_error(Unavailable(repr(error)), clock())
+        else:
+            with self.update() as state:
+                state.on_response(response, clock())
+
+
+def closed_error() -> InvalidRequest:
+    return InvalidRequest("manager", "is closed", "get a rate limiter from an open manager")
+
+
+def forked_error() -> InvalidRequest:
+    return InvalidRequest(
+        "manager", "belongs to the parent process", "create a new manager after forking"
+    )
+
+
+def _disown_all() -> None:
+    for driver in _drivers:
+        driver.disown()
+
+
+os.register_at_fork(after_in_child=_disown_all)

@@ -1,0 +1,99 @@
+"""The client's account of its hold.
+
+Every granted token is in stock, in flight or used. A draw renews the first two and reports the
+third, and the cluster releases the rest. Tokens are therefore given back by forgetting them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+from raftalloc.client.throttle.cost import ZERO, Cost, add, excess, fits, minimum, subtract, total
+
+
+class Hold:
+    """The tokens that the cluster has set aside for one limiter.
+
+    Attributes:
+        stock: Unspent tokens.
+        admitted: The cumulative estimates of admitted calls.
+        epoch: Incremented whenever the calls in flight have been charged in full.
+    """
+
+    def __init__(self) -> None:
+        self.stock = ZERO
+        self.admitted = ZERO
+        self.epoch = 0
+        self._ended = ZERO  # The part of `admitted` that is no longer in flight.
+        self._used = ZERO
+        self._overrun = ZERO  # Use above the estimates that no draw has confirmed.
+        self._overrun_sent = ZERO
+        self._grants: deque[tuple[float, Cost]] = deque()
+        self._next_expiry = math.inf
+
+    @property
+    def in_flight(self) -> Cost:
+        """The token estimates of unsettled calls. Requests count as used on admission."""
+        return (0, *subtract(self.admitted, self._ended)[1:])
+
+    def add_grant(self, granted: Cost, expires_at: float) -> None:
+        self.stock = add(self.stock, granted)
+        self._grants.append((expires_at, granted))
+        self._next_expiry = self._grants[0][0]
+
+    def spend(self, cost: Cost, now: float) -> bool:
+        """Take a call's estimate from the stock, if it is all there."""
+        if now >= self._next_expiry:
+            self.expire(now)
+        if not fits(cost, self.stock):
+            return False
+        self.stock = subtract(self.stock, cost)
+        self.admitted = add(self.admitted, cost)
+        return True
+
+    def settle(self, epoch: int, estimate: Cost, actual: Cost) -> None:
+        """Replace the estimate of a call admitted in `epoch` with its actual cost."""
+        if epoch == self.epoch:
+            self._ended = add(self._ended, estimate)
+            self._used = add(self._used, actual)
+        else:
+            self._used = add(self._used, excess(actual, estimate))
+        if not fits(actual, estimate):
+            self._overrun = add(self._overrun, excess(actual, estimate))
+
+    def expire(self, now: float) -> None:
+        """Drop the unspent part of expired grants. The oldest grant counts as spent first."""
+        while self._grants and self._grants[0][0] <= now:
+            self._grants.popleft()
+        self._next_expiry = self._grants[0][0] if self._grants else math.inf
+        self.trim(total(granted for _, granted in self._grants))
+
+    def trim(self, limit: Cost) -> None:
+        """Give back the stock above `limit`."""
+        self.stock = minimum(self.stock, limit)
+
+    def report(self) -> tuple[Cost, Cost]:
+        """Return the cumulative use and the amount to keep, for a draw."""
+        self._overrun_sent = self._overrun
+        return (self.admitted[0], *self._used[1:]), add(self.stock, self.in_flight)
+
+    def confirm(self, *, had_expired: bool) -> bool:
+        """Record that the last report arrived, and return whether part of it must be repeated."""
+        self._overrun = subtract(self._overrun, self._overrun_sent)
+        if not had_expired:
+            return False
+        # The cluster charged the old hold instead of the reported use, which leaves out overruns.
+        self._start_epoch()
+        self._used = add(self._used, self._overrun_sent)
+        return any(self._overrun_sent)
+
+    def charge_in_flight(self) -> None:
+        """Count every unsettled call at its estimate."""
+        self._used = add(self._used, self.in_flight)
+        self._start_epoch()
+
+    def _start_epoch(self) -> None:
+        self.epoch += 1
+        self.stock = ZERO
+        self._ended = self.admitted

@@ -1,0 +1,227 @@
+"""`RateLimiter` and `SyncRateLimiter`, which differ only in how they wait."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Coroutine, Generator, Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from raftalloc.client.model.times import Duration, to_duration_ms
+from raftalloc.client.throttle.cost import Cost, check_cost
+from raftalloc.client.throttle.driver import Driver, clock
+from raftalloc.client.throttle.permit import Permit
+from raftalloc.client.throttle.waiters import Source, Waiter
+from raftalloc.core.model.quantities import DURATION_MS_MAX
+from raftalloc.errors import RateLimited
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_TIMEOUT_S_MAX: Final = DURATION_MS_MAX // 1000
+
+
+class _Limiter:
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+
+    @property
+    def name(self) -> str:
+        """The name of the provider."""
+        return self._driver.state.caller.name
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r})"
+
+    @contextlib.contextmanager
+    def _queued(
+        self, cost: Cost, timeout: float | None, notify: Callable[[], None]
+    ) -> Iterator[Waiter]:
+        """Keep a call in the queue while the block waits. Afterwards, the waiter has a result."""
+        waiter = Waiter(cost, clock(), timeout, notify)
+        try:
+            with self._driver.update() as state:
+                state.enqueue(waiter, clock())
+            yield waiter
+        except GeneratorExit:  # The garbage collector must not take the lock.
+            raise
+        except BaseException:
+            with self._driver.update() as state:
+                state.cancel(waiter, clock())
+            raise
+        if waiter.result is None:
+            with self._driver.update() as state:
+                state.time_out(waiter, clock())
+
+
+class RateLimiter(_Limiter):
+    """Admits calls to a provider within rate limits that all clients share.
+
+    Get one from `ResourceManager.rate_limiter` or `Allocation.rate_limiter`. Any number of tasks
+    may share it, and they are admitted in order of arrival. It is closed with its manager.
+
+    Example:
+        async with limiter.acquire(tokens=1200, timeout=30) as permit:
+            reply = await call_model()
+            permit.settle(tokens=reply.usage.total_tokens)
+    """
+
+    def acquire(
+        self,
+        *,
+        requests: int = 1,
+        tokens: int = 0,
+        input_tokens: int = 0,
+        output_tokens: int = 0,
+        timeout: Duration | None = None,
+    ) -> PendingPermit:
+        """Wait until a call fits every applicable limit. Use with `async with` or `await`.
+
+        The amounts are independent, and are taken together or not at all. An amount that no limit
+        names is free.
+
+        Args:
+            requests: The number of requests, at least 1.
+            tokens: An upper estimate of the total tokens.
+            input_tokens: An upper estimate of the input tokens.
+            output_tokens: An upper estimate of the output tokens.
+            timeout: The longest duration to wait, or None for no limit. With 0, the call may ask
+                the cluster but does not wait for capacity.
+
+        Returns:
+            The permit, to be settled when the call ends.
+
+        Raises:
+            RateLimited: The timeout passed, the circuit breaker is open, or a billing error blocks
+                the provider.
+            Rejected: The limit does not exist, the cost exceeds its burst, or the allocation ended.
+            Unavailable: No fallback rate applies, and the cluster was unreachable until the
+                timeout or, without one, for the manager's timeout.
+            InvalidRequest: An argument is invalid, or the manager is closed.
+        """
+        cost = check_cost(requests, tokens, input_tokens, output_tokens)
+        return PendingPermit(self._acquire(cost, None if timeout is None else _seconds(timeout)))
+
+    async def try_acquire(
+        self, *, requests: int = 1, tokens: int = 0, input_tokens: int = 0, output_tokens: int = 0
+    ) -> Permit | None:
+        """Call `acquire` with a timeout of 0, and return None instead of raising `RateLimited`."""
+        try:
+            return await self._acquire(check_cost(requests, tokens, input_tokens, output_tokens), 0)
+        except RateLimited:
+            return None
+
+    async def _acquire(self, cost: Cost, timeout: float | None) -> Permit:
+        driver = self._driver
+        with driver.lock:
+            source = driver.state.admit(cost, clock())
+        return Permit(driver, source or await self._wait(cost, timeout), cost)
+
+    async def _wait(self, cost: Cost, timeout: float | None) -> Source:
+        loop = asyncio.get_running_loop()
+        resolved = asyncio.Event()
+
+        def notify() -> None:
+            with contextlib.suppress(RuntimeError):  # The caller's loop may have been closed.
+                loop.call_soon_threadsafe(resolved.set)
+
+        # This yields even after an immediate refusal, so a polling caller cannot starve the driver.
+        with self._queued(cost, timeout, notify) as waiter, contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout or None):
+                await resolved.wait()
+        return _unwrap(waiter)
+
+
+class SyncRateLimiter(_Limiter):
+    """A blocking `RateLimiter`. Any number of threads may share it."""
+
+    def __init__(self, limiter: RateLimiter) -> None:
+        super().__init__(limiter._driver)
+
+    def acquire(
+        self,
+        *,
+        requests: int = 1,
+        tokens: int = 0,
+        input_tokens: int = 0,
+        output_tokens: int = 0,
+        timeout: Duration | None = None,
+    ) -> Permit:
+        """Block until a call fits every applicable limit. See `RateLimiter.acquire`."""
+        cost = check_cost(requests, tokens, input_tokens, output_tokens)
+        return self._acquire(cost, None if timeout is None else _seconds(timeout))
+
+    def try_acquire(
+        self, *, requests: int = 1, tokens: int = 0, input_tokens: int = 0, output_tokens: int = 0
+    ) -> Permit | None:
+        """Call `acquire` with a timeout of 0, and return None instead of raising `RateLimited`."""
+        try:
+            return self._acquire(check_cost(requests, tokens, input_tokens, output_tokens), 0)
+        except RateLimited:
+            return None
+
+    def _acquire(self, cost: Cost, timeout: float | None) -> Permit:
+        driver = self._driver
+        with driver.lock:
+            source = driver.state.admit(cost, clock())
+        return Permit(driver, source or self._wait(cost, timeout), cost)
+
+    def _wait(self, cost: Cost, timeout: float | None) -> Source:
+        if _running_loop() is self._driver.loop:
+            raise RuntimeError(
+                "cannot block on the manager's own loop; use manager.asynchronous.rate_limiter"
+            )
+        resolved = threading.Event()
+        with self._queued(cost, timeout, resolved.set) as waiter:
+            resolved.wait(timeout or None)
+        return _unwrap(waiter)
+
+
+class PendingPermit(Coroutine[Any, Any, Permit]):
+    """A coroutine that returns a permit, and can also be used directly in `async with`."""
+
+    __slots__ = ("_coroutine", "_permit")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Permit]) -> None:
+        self._coroutine = coroutine
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, Permit]:
+        return self._coroutine.__await__()
+
+    async def __aenter__(self) -> Permit:
+        self._permit = await self._coroutine
+        return self._permit
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._permit.__exit__(kind, error, traceback)
+
+
+def _seconds(timeout: Duration) -> float:
+    if (type(timeout) is int or type(timeout) is float) and 0 <= timeout <= _TIMEOUT_S_MAX:
+        return timeout
+    return to_duration_ms(timeout, field="timeout") / 1000
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def _unwrap(waiter: Waiter) -> Source:
+    assert waiter.result is not None
+    if isinstance(waiter.result, Source):
+        return waiter.result
+    # Waiters can share an exception, whose traceback would otherwise grow with each of them.
+    raise waiter.result.with_traceback(None)

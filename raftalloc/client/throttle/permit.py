@@ -1,0 +1,122 @@
+"""`Permit`, the right to make one call to a provider."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.client.throttle.cost import Cost, check_cost
+from raftalloc.client.throttle.driver import Driver, clock
+from raftalloc.client.throttle.feedback import PAUSE_S_MAX, SUCCESS, CallOutcome
+from raftalloc.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from typing import Self
+
+    from raftalloc.client.throttle.waiters import Source
+
+
+class Permit:
+    """An admitted call. Make the call at once, then `settle` the permit.
+
+    Leaving a `with` or `async with` block settles it at the estimate, if it is still open. The
+    outcome is then `SUCCESS`, or `FAILURE` after a `TimeoutError` or `ConnectionError`, or
+    `UNKNOWN` after any other exception. A permit that is garbage collected costs its estimate too.
+    """
+
+    __slots__ = ("_driver", "_estimate", "_source")
+
+    def __init__(self, driver: Driver, source: Source, estimate: Cost) -> None:
+        self._driver = driver
+        self._source: Source | None = source
+        self._estimate = estimate
+
+    @property
+    def settled(self) -> bool:
+        """Whether the permit has been settled."""
+        return self._source is None
+
+    def settle(
+        self,
+        *,
+        tokens: int | None = None,
+        input_tokens: int | None = None,
+        output_tokens: int | None = None,
+        outcome: CallOutcome = SUCCESS,
+        retry_after: float | None = None,
+        reason: str = "",
+    ) -> None:
+        """Report the call's actual cost and outcome. Only the first report counts.
+
+        Unused tokens are refunded, and use above the estimate delays later calls. This method does
+        no I/O and may be called from any thread.
+
+        Args:
+            tokens: Actual total tokens. Defaults to the estimate.
+            input_tokens: Actual input tokens. Defaults to the estimate.
+            output_tokens: Actual output tokens. Defaults to the estimate.
+            outcome: The result of the call, for the circuit breaker and the adaptive rate.
+            retry_after: The provider's Retry-After in seconds, which pauses all clients for up to
+                an hour. A negative value or NaN is ignored.
+            reason: The provider's error code, with `BILLING_ERROR`.
+
+        Raises:
+            InvalidRequest: An argument is invalid. The permit stays open.
+        """
+        estimate = self._estimate
+        actual = check_cost(
+            estimate[0],
+            estimate[1] if tokens is None else tokens,
+            estimate[2] if input_tokens is None else input_tokens,
+            estimate[3] if output_tokens is None else output_tokens,
+        )
+        if outcome is not SUCCESS:
+            _check_outcome(outcome, reason)
+        delay = 0.0 if retry_after is None else _check_retry_after(retry_after)
+        driver = self._driver
+        with driver.lock:
+            source, self._source = self._source, None
+            if source is None:
+                return
+            is_due = driver.state.settle(source, estimate, actual, clock(), outcome, delay, reason)
+        if is_due:
+            driver.wake()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self._source is None:
+            return
+        if error is None:
+            self.settle()
+        elif isinstance(error, (TimeoutError, ConnectionError)):
+            self.settle(outcome=CallOutcome.FAILURE)
+        else:
+            self.settle(outcome=CallOutcome.UNKNOWN)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.__exit__(kind, error, traceback)
+
+    def __reduce__(self) -> str:
+        raise TypeError("a Permit cannot be copied, because it could then be refunded twice")
+
+    def __del__(self) -> None:
+        source = self._source
+        if source is not None and (source.is_probe or any(self._estimate[1:])):
+            self._driver.abandoned.append((source, self._estimate))
+
+
+def _check_outcome(outcome: object, reason: object) -> None:
+    if not isinstance(outcome, CallOutcome):
+        raise InvalidRequest("outcome", "is not a CallOutcome", "e.g. CallOutcome.RATE_LIMITED")
+    if not isinstance(reason, str):
+        raise InvalidRequest("reason", "is not a string", "pass the provider's error code")
+
+
+def _check_retry_after(seconds: object) -> float:
+    if isinstance(seconds, bool) or not isinstance(seconds, (int, float)):
+        raise InvalidRequest("retry_after", "is not a number", "pass the delay in seconds")
+    return min(seconds, PAUSE_S_MAX) if seconds > 0 else 0.0

@@ -1,0 +1,81 @@
+"""The reasons for which a limiter does not admit a call, and their exceptions."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.client.model.rate_limits import DIMENSIONS
+from raftalloc.client.throttle.cost import Cost, fits
+from raftalloc.errors import RateLimited, Rejected
+
+if TYPE_CHECKING:
+    from raftalloc.api.v1 import throttle_pb2
+
+COST_EXCEEDS_BURST: Final = "COST_EXCEEDS_BURST"
+RECHECK_S: Final = 1.0
+"""The longest time for which a refusal is trusted, since refunds and new limits can end it."""
+
+_FAIL_FAST: Final = {
+    "BREAKER_OPEN": ("CIRCUIT_OPEN", "retry later, or use another provider"),
+    "BILLING": ("PROVIDER_BLOCKED", "fix the provider account, then call resume_provider"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class DrawRefusal:
+    """The cluster's reason for not granting `need`."""
+
+    throttled: throttle_pb2.Throttled
+    need: Cost
+    received_at: float
+
+    @property
+    def fails_fast(self) -> bool:
+        """Whether calls should fail instead of waiting."""
+        return self.throttled.reason in _FAIL_FAST
+
+    @property
+    def halts(self) -> bool:
+        """Whether the provider must not be called at all, even with tokens in stock."""
+        return self.fails_fast or self.throttled.reason == "PAUSED"
+
+    @property
+    def retry_at(self) -> float:
+        if self.throttled.reason == "BILLING":
+            return math.inf
+        return self.received_at + self.throttled.retry_after_ms / 1000
+
+    @property
+    def recheck_at(self) -> float:
+        return min(self.retry_at, self.received_at + RECHECK_S)
+
+    def covers(self, cost: Cost) -> bool:
+        """Check whether a draw for `cost` would have been refused too."""
+        return self.halts or (any(self.need) and fits(self.need, cost))
+
+    def to_error(self, now: float) -> RateLimited:
+        delay = 0.0 if self.retry_at == math.inf else max(self.retry_at - now, 0.0)
+        if not self.fails_fast:
+            return rate_limited(self.throttled.message, delay)
+        code, remedy = _FAIL_FAST[self.throttled.reason]
+        return RateLimited(code, self.throttled.message, remedy=remedy, retry_after=delay)
+
+
+def rate_limited(message: str, retry_after: float = 0.0) -> RateLimited:
+    remedy = "retry later, or use a longer timeout"
+    return RateLimited("RATE_LIMITED", message, remedy=remedy, retry_after=retry_after)
+
+
+def cost_exceeds_burst(name: str, max_cost: Cost, cost: Cost) -> Rejected:
+    dimension, amount, burst = next(
+        row for row in zip(DIMENSIONS, cost, max_cost, strict=True) if row[1] > row[2]
+    )
+    return Rejected(
+        COST_EXCEEDS_BURST,
+        f"a call of {amount} {dimension} can never pass rate limit {name}, whose burst is {burst}",
+        field=dimension,
+        remedy="lower the cost or raise the burst",
+        numbers={"cost": amount, "burst": burst},
+    )

@@ -1,0 +1,99 @@
+"""The calls that are waiting in one limiter."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raftalloc.client.throttle.cost import ZERO, Cost, add, fits, maximum, subtract
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from raftalloc.errors import RaftallocError
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """The origin of an admitted call's tokens: the hold in one epoch, or the fallback rate."""
+
+    epoch: int = 0
+    is_probe: bool = False
+    is_fallback: bool = False
+
+
+@dataclass(eq=False, slots=True)
+class Waiter:
+    """A call that could not be admitted at once.
+
+    Attributes:
+        cost: The estimated cost.
+        since: The arrival time.
+        timeout: Seconds to wait for capacity, or None for no limit. The caller enforces a positive
+            timeout with `LimiterState.time_out`.
+        notify: Called once `result` is set. Must not call back into the limiter.
+        result: The source of the tokens, or the error to raise.
+    """
+
+    cost: Cost
+    since: float
+    timeout: float | None
+    notify: Callable[[], object]
+    result: Source | RaftallocError | None = None
+
+
+class WaitQueue:
+    """A FIFO queue, with running summaries so that a draw does not have to scan it.
+
+    Attributes:
+        head: The oldest waiter.
+        total: The sum of the costs.
+        largest: An upper bound on each cost.
+        non_waiting: The calls with a timeout of 0, which only wait for the cluster's answer.
+    """
+
+    def __init__(self) -> None:
+        self.head: Waiter | None = None
+        self.total = ZERO
+        self.largest = ZERO
+        self.non_waiting: dict[Waiter, None] = {}
+        self._waiters: OrderedDict[Waiter, None] = OrderedDict()
+
+    def __iter__(self) -> Iterator[Waiter]:
+        return iter(list(self._waiters))
+
+    def append(self, waiter: Waiter) -> None:
+        self._waiters[waiter] = None
+        if waiter.timeout == 0:
+            self.non_waiting[waiter] = None
+        self.head = self.head or waiter
+        self.total = add(self.total, waiter.cost)
+        self.largest = maximum(self.largest, waiter.cost)
+
+    def discard(self, waiter: Waiter) -> None:
+        if waiter in self._waiters:
+            del self._waiters[waiter]
+            self.non_waiting.pop(waiter, None)
+            self.head = next(iter(self._waiters), None)
+            self.total = subtract(self.total, waiter.cost)
+
+    def resolve(self, waiter: Waiter, result: Source | RaftallocError) -> None:
+        self.discard(waiter)
+        waiter.result = result
+        waiter.notify()
+
+    def fail_all(self, error: RaftallocError) -> None:
+        for waiter in self:
+            self.resolve(waiter, error)
+
+    def fail_above(self, bound: Cost, build_error: Callable[[Cost], RaftallocError]) -> None:
+        """Fail the waiters whose cost exceeds `bound`."""
+        if fits(self.largest, bound):
+            return
+        self.largest = ZERO
+        for waiter in self:
+            if fits(waiter.cost, bound):
+                self.largest = maximum(self.largest, waiter.cost)
+            else:
+                self.resolve(waiter, build_error(waiter.cost))

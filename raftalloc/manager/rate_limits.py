@@ -1,0 +1,154 @@
+"""The rate limit methods of `ResourceManager`. See docs/guides/rate-limits.md."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1 import throttle_pb2
+from raftalloc.client.model.names import check_name
+from raftalloc.client.model.rate_limits import (
+    PolicySettings,
+    RateLimit,
+    Rates,
+    build_set_rate_limit_request,
+    check_limit_key,
+)
+from raftalloc.client.model.requests import Priority
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftalloc.client.client import Client
+    from raftalloc.client.throttle.limiter import RateLimiter
+    from raftalloc.client.throttle.registry import LimiterRegistry
+
+
+class RateLimitMixin:
+    """Mixin that provides rate limits. `ResourceManager` documents units and errors."""
+
+    _limiters: LimiterRegistry
+
+    @property
+    def client(self) -> Client:
+        """The RPC client, provided by `ResourceManager`."""
+        raise NotImplementedError
+
+    def rate_limiter(
+        self,
+        name: str,
+        *,
+        agent_id: str = "",
+        agent_type: str = "",
+        priority: Priority = Priority.MEDIUM,
+    ) -> RateLimiter:
+        """Get the limiter for calls to a provider.
+
+        This does no I/O, and equal arguments share one limiter, so it can be called per request.
+
+        Args:
+            name: The provider, as passed to `set_rate_limit`.
+            agent_id: The calling agent, which selects its own limit and its quota's.
+            agent_type: The caller's quota. Defaults to the type derived from `agent_id`.
+            priority: Waiting limiters of higher priority are served first.
+
+        Returns:
+            The limiter. An unknown `name` is reported by its `acquire`.
+        """
+        _ = self.client  # Raises unless the manager is open.
+        return self._limiters.limiter(name, agent_id, agent_type, priority)
+
+    async def set_rate_limit(
+        self,
+        name: str,
+        *,
+        requests: Rates = None,
+        tokens: Rates = None,
+        input_tokens: Rates = None,
+        output_tokens: Rates = None,
+        burst: Mapping[str, int] | None = None,
+        quota: str = "",
+        agent_id: str = "",
+        fallback_percent: int = 0,
+        fallback_clients: int = 0,
+        breaker: PolicySettings = True,
+        adaptive: PolicySettings = True,
+    ) -> RateLimit:
+        """Create a rate limit, or replace all of its settings. Replacing does not refill it.
+
+        Args:
+            name: The provider, such as "openai".
+            requests: A rate such as "600/min", or a list of rates that all apply. Periods range
+                from a second to a day.
+            tokens: Rates of total tokens.
+            input_tokens: Rates of input tokens.
+            output_tokens: Rates of output tokens.
+            burst: The most that can be admitted at once, such as `{"requests": 50}`. It applies to
+                the dimension's shortest period, and defaults to one period's amount.
+            quota: Restricts the limit to the agents in this quota's subtree, together.
+            agent_id: Restricts the limit to this agent.
+            fallback_percent: The percentage of each rate, at most 90, to set aside for limiters
+                that cannot reach the cluster.
+            fallback_clients: The number of equal shares of the fallback rate. Defaults to 8.
+            breaker: False to disable the provider's circuit breaker, or a dict with any of
+                `failure_percent`, `minimum_calls`, `probes`, and the durations `window` and
+                `open_for`.
+            adaptive: False to keep the full rate after a 429, or a dict with any of `min_percent`,
+                `decrease_percent`, `increase_percent` and the duration `interval`.
+
+        Returns:
+            The limit, with defaults filled in.
+
+        Raises:
+            Rejected: The quota does not exist, or the cluster needs `raise_rules` first.
+        """
+        request = build_set_rate_limit_request(
+            name,
+            requests=requests,
+            tokens=tokens,
+            input_tokens=input_tokens,
+            output_tokens=output_tokens,
+            burst=burst,
+            quota=quota,
+            agent_id=agent_id,
+            fallback_percent=fallback_percent,
+            fallback_clients=fallback_clients,
+            breaker=breaker,
+            adaptive=adaptive,
+        )
+        response = await self.client.throttle.set_limit(request)
+        self._limiters.refresh(name)
+        return RateLimit.of(response.status)
+
+    async def get_rate_limit(self, name: str, *, quota: str = "", agent_id: str = "") -> RateLimit:
+        """Get a limit and its current levels. The arguments are those it was set with.
+
+        Raises:
+            Rejected: The limit does not exist (UNKNOWN_RATE_LIMIT).
+        """
+        request = throttle_pb2.GetLimitRequest(**check_limit_key(name, quota, agent_id))
+        return RateLimit.of((await self.client.throttle.get_limit(request)).status)
+
+    async def list_rate_limits(self, name: str = "") -> list[RateLimit]:
+        """List the limits of the provider `name`, or of all providers."""
+        request = throttle_pb2.ListLimitsRequest(name=check_name(name, field="name", optional=True))
+        return list(map(RateLimit.of, (await self.client.throttle.list_limits(request)).limits))
+
+    async def delete_rate_limit(self, name: str, *, quota: str = "", agent_id: str = "") -> None:
+        """Delete one limit. Waiting calls that are left without any limit raise `Rejected`.
+
+        Raises:
+            Rejected: The limit does not exist (UNKNOWN_RATE_LIMIT).
+        """
+        request = throttle_pb2.DeleteLimitRequest(**check_limit_key(name, quota, agent_id))
+        await self.client.throttle.delete_limit(request)
+        self._limiters.refresh(name)
+
+    async def resume_provider(self, name: str) -> None:
+        """Clear a provider's billing block and pause, close its breaker and restore its rate.
+
+        Raises:
+            Rejected: The provider has no limit (UNKNOWN_RATE_LIMIT).
+        """
+        request = throttle_pb2.ResumeProviderRequest(name=check_name(name, field="name"))
+        await self.client.throttle.resume_provider(request)
+        self._limiters.refresh(name)
