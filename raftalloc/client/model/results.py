@@ -264,6 +264,7 @@ class UtilizationMetrics(ByKind[KindUtilization]):
         providers_total: Number of registered providers.
         index: Log index at which the state was read.
         at: Cluster time of that state.
+        stale: Whether this was a stale read, which may omit recent changes.
     """
 
     def __init__(self, message: usage_pb2.UtilizationResponse) -> None:
@@ -273,6 +274,7 @@ class UtilizationMetrics(ByKind[KindUtilization]):
         self.nodes_ready = message.nodes_ready
         self.nodes_total = message.nodes_total
         self.providers_total = message.providers_total
+        self.stale = message.stale
         self.index = message.index
         self.at = to_datetime(message.at_ms)
 

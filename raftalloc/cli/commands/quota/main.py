@@ -17,6 +17,7 @@ from raftalloc.cli.commands.quota.file import (
     read_quota_file,
 )
 from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
+from raftalloc.cli.connection import read_command
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.client.model.adjustments import effective_limit
 from raftalloc.client.model.budgets import format_budgets, new_token, parse_unit_seconds
@@ -50,7 +51,7 @@ File = Annotated[
 
 
 @app.command("list")
-@cluster_command
+@read_command
 def list_quotas(
     connection: Connection,
     everything: Annotated[
@@ -68,7 +69,7 @@ def show_list(connection: Connection, request: quotas_pb2.ListQuotasRequest) -> 
 
 
 @app.command("show")
-@cluster_command
+@read_command
 def show_quota(connection: Connection, agent_type: AgentType) -> None:
     """Show the usage and settings of a quota."""
     request = quotas_pb2.GetQuotaUsageRequest(agent_type=agent_type)
@@ -138,7 +139,7 @@ def _print_set_diff(connection: Connection, name: str, settings: Mapping[str, An
 
 
 @app.command("tree")
-@cluster_command
+@read_command
 def show_tree(connection: Connection) -> None:
     """Show the quota tree with nominal, used, borrowed, lent and available amounts."""
     response = connection.call(
