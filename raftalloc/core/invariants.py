@@ -23,6 +23,7 @@ from raftalloc.core.state.lending import NO_LIMIT
 from raftalloc.core.state.node_load import FULL_UTILIZATION
 from raftalloc.core.state.queue_buckets import bucket_key
 from raftalloc.core.state.root import State
+from raftalloc.core.throttle.invariants import check_throttle
 
 Sums = dict[tuple[int, int], int]
 
@@ -44,6 +45,7 @@ def check(state: State) -> list[str]:
         *_check_planned_starts(state),
         *_check_migrations(state),
         *_check_drains_and_load(state),
+        *check_throttle(state.throttle),
         *_check_deadlines(state),
         *_check_caches(state),
     ]
@@ -448,6 +450,7 @@ def _check_deadlines(state: State) -> Iterator[str]:
         for subject_id in state.reservations.by_id
     ]
     times += list(state.fleet.deadlines_ms)
+    times += [at_ms for at_ms, _, _ in state.throttle.timers()]
     times += [attempt.retry_ms for attempt in state.fleet.drains.values()]
     times += [burst.until_ms or burst.full_ms for burst in state.quotas.bursts.values()]
     times += list(state.quotas.overruns.values())

@@ -36,6 +36,7 @@ from raftalloc.core.encoding.results import ResultCollector
 from raftalloc.core.evolve.dispatch import begin_entry, evolve
 from raftalloc.core.fastpath import expiry, runner
 from raftalloc.core.fastpath.eligibility import Batch
+from raftalloc.core.model import throttle
 from raftalloc.core.model.commands import (
     Allocate,
     ApplyQuotas,
@@ -74,6 +75,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.quota import delegation
 from raftalloc.core.settle import due_ms, settle
 from raftalloc.core.state.root import State
+from raftalloc.core.throttle import draws, limits
 
 Result = TypeVar("Result")
 
@@ -255,6 +257,18 @@ def decide(state: State, command: Command, origin: Origin) -> Decision:
             return delegation.delegate(state, command, origin.principal)
         case ReturnBudget():
             return delegation.return_budget(state, command, origin.principal)
+        case throttle.SetRateLimit():
+            return limits.set_limit(state, command)
+        case throttle.DeleteRateLimit():
+            return limits.delete_limit(state, command)
+        case throttle.ResumeProvider():
+            return limits.resume_provider(state, command)
+        case throttle.DrawRate():
+            return draws.draw(state, command, origin.principal)
+        case throttle.AcquirePermit():
+            return draws.acquire(state, command, origin.principal)
+        case throttle.SettlePermit():
+            return draws.settle(state, command, origin.principal)
         case TakeLead():
             return _take_lead(command)
         case Tick():

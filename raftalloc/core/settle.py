@@ -52,6 +52,7 @@ from raftalloc.core.state.delegations import EXPIRED
 from raftalloc.core.state.matrix import WEIGHT_UNIT
 from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import RETENTION_MS
+from raftalloc.core.throttle import timers as rate_timers
 
 FIRED_MAX = 1_000
 """Maximum timers per `settle`, which keeps it well below the election timeout."""
@@ -173,6 +174,8 @@ def _fire_timer(state: State, timer: Timer) -> Generator[Event, None, None]:
     if isinstance(subject, str):
         if timer_type == deadlines.OVERRUN:
             yield from over_quota.enforce(state, subject)
+        elif timer_type in deadlines.RATE_TIMERS:
+            yield rate_timers.fire(state, timer_type, subject)
         elif timer_type == deadlines.BURST:
             yield burst.on_deadline(state, subject)
         elif timer_type == deadlines.ADJUSTMENT:

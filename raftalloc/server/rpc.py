@@ -24,6 +24,7 @@ from raftalloc.api.v1 import (
     quotas_pb2,
     reservations_pb2,
     simulation_pb2,
+    throttle_pb2,
     usage_pb2,
 )
 from raftalloc.errors import InvalidRequest
@@ -58,6 +59,7 @@ _FILES: Final = (
     events_pb2,
     admin_pb2,
     simulation_pb2,
+    throttle_pb2,
 )
 SERVICES: Final[Mapping[str, ServiceDescriptor]] = {
     service.full_name: service

@@ -24,6 +24,7 @@ from raftalloc.core.model import events
 from raftalloc.core.model.adjustments import QuotaAdjusted
 from raftalloc.core.model.events import BudgetReached
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
+from raftalloc.core.model.throttle_events import BreakerChanged, HoldExpired, RateAdapted, RateDrawn
 from raftalloc.telemetry.observers import ObserverGuard, reraise
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
     from raftalloc.core.model.events import EventRecord
     from raftalloc.core.model.records import KindUse, Outcome
+    from raftalloc.core.query.throttle import ProviderSample
 
 P = ParamSpec("P")
 
@@ -69,6 +71,7 @@ class GaugeSample:
     differing: int = 0
     quotas_over: int = 0
     quotas_bursting: int = 0
+    rate_limits: tuple[ProviderSample, ...] = ()
     nodes_throttled: int = 0
 
 
@@ -158,6 +161,28 @@ _UNLABELLED_GAUGES: Final = (
         "nodes_throttled",
     ),
 )
+_RATE_LIMIT_GAUGES: Final = (
+    (
+        "raftalloc_rate_limit_percent",
+        "A provider's rate as a percentage of its configured rate. Below 100 after a 429.",
+        "percent",
+    ),
+    (
+        "raftalloc_rate_limit_breaker_open",
+        "1 if a provider's circuit breaker is open or half-open.",
+        "breaker_open",
+    ),
+    (
+        "raftalloc_rate_limit_blocked",
+        "1 if a billing error blocks a provider until an operator resumes it.",
+        "blocked",
+    ),
+    (
+        "raftalloc_rate_limit_waiters",
+        "Limiters and Acquire calls that are waiting in line for a provider.",
+        "waiters",
+    ),
+)
 _KIND_GAUGES: Final = (
     (
         "raftalloc_kind_capacity_units",
@@ -240,6 +265,18 @@ _EVENT_COUNTERS: Final = (
         ),
         QuotaAdjusted,
         "quota",
+    ),
+    (
+        "raftalloc_breaker_changes",
+        "Circuit breaker transitions, by new state: open, half_open or closed.",
+        BreakerChanged,
+        "state",
+    ),
+    (
+        "raftalloc_rate_adaptations",
+        "Changes to a provider's rate, by cause: RATE_LIMITED, RECOVERY or OPERATOR.",
+        RateAdapted,
+        "cause",
     ),
 )
 
@@ -366,6 +403,18 @@ class Metrics:
             "Quota bursts that started (BEGUN) or expired with usage still above a limit (SPENT).",
             "change",
         )
+        self._rate_charged = self._counter(
+            "raftalloc_rate_limit_charged",
+            "Requests and tokens charged to a provider, including expired holds.",
+            "provider",
+            "dimension",
+        )
+        self._rate_throttled = self._counter(
+            "raftalloc_rate_limit_throttled",
+            "Draws and queued Acquire attempts that got no tokens, by reason, such as RATE or PAUSED.",
+            "provider",
+            "reason",
+        )
         self._invalid = self._counter(
             "raftalloc_invalid_requests", "Malformed requests rejected before reaching the log."
         )
@@ -474,6 +523,16 @@ class Metrics:
         for burst in filter_by_type(records, QuotaBurst) if QuotaBurst in counts else ():
             if isinstance(burst, QuotaBurst) and (burst.until_ms or burst.spent):
                 self._bursts.labels("SPENT" if burst.spent else "BEGUN").inc()
+        for kind in (RateDrawn, HoldExpired):
+            for draw in filter_by_type(records, kind) if kind in counts else ():
+                self._record_draw(draw)
+
+    def _record_draw(self, event: events.Event) -> None:
+        assert isinstance(event, RateDrawn | HoldExpired), "expected a change to a hold"
+        for dimension, amount in event.charged:
+            self._rate_charged.labels(event.name, dimension).inc(amount)
+        if isinstance(event, RateDrawn) and event.reason:
+            self._rate_throttled.labels(event.name, event.reason).inc()
 
     def _estimate_histogram(self, direction: str) -> Histogram:
         side = {"early": "before", "late": "after"}[direction]
@@ -522,6 +581,11 @@ class _Gauges(Collector):
         for state, count in sample.nodes:
             nodes.add_metric([state], count)
         yield nodes
+        for name, help_text, field in _RATE_LIMIT_GAUGES:
+            family = GaugeMetricFamily(name, help_text, labels=["provider"])
+            for provider in sample.rate_limits:
+                family.add_metric([provider.name], float(getattr(provider, field)))
+            yield family
         for name, help_text, field in _KIND_GAUGES:
             family = GaugeMetricFamily(name, help_text, labels=["kind"])
             for usage in sample.kinds:

@@ -757,10 +757,11 @@ class AcquireRequest(_message.Message):
     PERMIT_ID_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """The longest time to wait, at most one hour. If 0, the call does not wait. The wait also ends
-    shortly before the gRPC deadline.
+    shortly before the gRPC deadline or the server's `timeouts.call_ms`. To keep a place in line
+    beyond that, call again at once with the same `permit_id`.
     """
     hold_ms: _builtins.int
-    """If set, the token estimate is held for Settle for this long, from 10 seconds to one hour, and
+    """If set, the token estimate is held for Settle for this long, from 10 seconds to 10 minutes, and
     is then charged in full. If 0, it is charged at once, and Settle cannot refund it.
     """
     permit_id: _builtins.str

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from raftalloc.core.codec.snapshot_writer import GAP_BYTES, LAYOUTS
+from raftalloc.core.codec.throttle import decode_throttle
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.encoding.layout import DECODE_ERRORS, check_list, check_types, unpack
 from raftalloc.core.evolve.node_load import apply_load_report
@@ -111,6 +112,7 @@ def _decode(strings: list[str], body: dict[str, Any]) -> State:
         budgets = state.quotas.specs[row].budgets
         state.budgets.set_budgets(row, budgets, state.kinds.column, state.now_ms)
         state.budgets.restore(row, accounts)
+    state.throttle = decode_throttle(body.get("rate_limits", ()), strings)
     _rebuild_derived_state(state)
     if "past" in body:
         _unpack_usage_history(state, body["past"])

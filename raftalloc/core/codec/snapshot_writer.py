@@ -18,6 +18,7 @@ from typing import Any
 import msgpack
 import numpy as np
 
+from raftalloc.core.codec.throttle import encode_throttle
 from raftalloc.core.columnar.columns import (
     FULL_WIDTH,
     Column,
@@ -185,6 +186,8 @@ def _capture_sections(
         sections["delegations"] = _encode_array(
             _encode_records(BudgetDelegated, events, strings), rest
         )
+    if state.throttle.providers:
+        sections["rate_limits"] = encode_throttle(state.throttle, strings)
     return sections
 
 

@@ -25,6 +25,7 @@ from raftalloc.core.model.placement_spec import PlacementSpec, TypicalDemand
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.saved_request import RequeueSpec, SavedRequest
+from raftalloc.core.model.throttle import Caller, Feedback, LimitSpec
 
 
 class _StringIndices(dict[str, int]):
@@ -256,5 +257,8 @@ FIELD_TYPES: dict[Any, FieldType] = {
     QuotaSpec: _nested_type(QuotaSpec),
     tuple[QuotaNode, ...]: _nested_type(tuple[QuotaNode, ...]),
     tuple[Reason, ...]: _nested_type(tuple[Reason, ...]),
+    LimitSpec: _nested_type(LimitSpec),
+    Caller: _nested_type(Caller),
+    Feedback: _nested_type(Feedback),
 }
 """Supported field types, keyed by dataclass annotation."""

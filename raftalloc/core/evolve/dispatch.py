@@ -35,6 +35,7 @@ from raftalloc.core.evolve.quotas import (
     apply_quota_set,
     charge_reservation_agent,
 )
+from raftalloc.core.evolve.throttle import apply_throttle_event
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.drains import DrainTried
 from raftalloc.core.model.events import (
@@ -85,6 +86,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaOverrun, QuotaPassed
 from raftalloc.core.model.records import EndedRecord
+from raftalloc.core.model.throttle_events import ThrottleEvent
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.queue import PendingRequest
 from raftalloc.core.state.reservations import Reservation
@@ -149,6 +151,8 @@ def evolve(state: State, event: Event) -> None:
             apply_load_report(state, event)
         case DrainTried():
             _apply_drain_attempt(state, event)
+        case _ if isinstance(event, ThrottleEvent):
+            apply_throttle_event(state, event)
         case _:
             _apply_fleet_or_quota_event(state, event)
 

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from raftalloc.core.model import throttle
 from raftalloc.core.model.placement_spec import NO_PLACEMENT_SPEC, PlacementSpec
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.quota_spec import QuotaNode
@@ -445,6 +446,12 @@ Command = (
     | MeasureNode
     | DelegateBudget
     | ReturnBudget
+    | throttle.SetRateLimit
+    | throttle.DeleteRateLimit
+    | throttle.ResumeProvider
+    | throttle.DrawRate
+    | throttle.AcquirePermit
+    | throttle.SettlePermit
 )
 
 

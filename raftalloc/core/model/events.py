@@ -13,6 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from raftalloc.core.model import throttle_events
 from raftalloc.core.model.adjustments import AdjustmentEnded, QuotaAdjusted
 from raftalloc.core.model.commands import (
     CONSERVATIVE,
@@ -970,6 +971,17 @@ Event = (
     | AdjustmentEnded
     | NodeThrottled
     | NodeUnthrottled
+    | throttle_events.RateLimitSet
+    | throttle_events.RateLimitDeleted
+    | throttle_events.RateLimitSwept
+    | throttle_events.RateDrawn
+    | throttle_events.HoldExpired
+    | throttle_events.CallsReported
+    | throttle_events.BreakerChanged
+    | throttle_events.RateAdapted
+    | throttle_events.ProviderPaused
+    | throttle_events.ProviderBlocked
+    | throttle_events.ProviderResumed
 )
 
 

@@ -71,6 +71,14 @@ NOT_MIGRATABLE: Final = "NOT_MIGRATABLE"
 QUOTA_CHANGED: Final = "QUOTA_CHANGED"
 BUDGET_EXCEEDED: Final = "BUDGET_EXCEEDED"
 UNKNOWN_DELEGATION: Final = "UNKNOWN_DELEGATION"
+UNKNOWN_RATE_LIMIT: Final = "UNKNOWN_RATE_LIMIT"
+COST_EXCEEDS_BURST: Final = "COST_EXCEEDS_BURST"
+NO_RATE_GRANTED: Final = "NO_RATE_GRANTED"
+STALE_DRAW: Final = "STALE_DRAW"
+THROTTLE_FULL: Final = "THROTTLE_FULL"
+
+HOLDER: Final = "holder"
+"""Field reported for the ID of a rate limiter or permit."""
 
 TERMS: Final = "terms"
 """Field reported when the placement spec names an attribute that no node has."""
@@ -374,6 +382,11 @@ SPECS: Final = (
         remedy="use the agent ID and principal that created it",
         variants=(
             Variant(
+                HOLDER,
+                "holder or permit {subject} belongs to another principal",
+                "use a unique, random ID",
+            ),
+            Variant(
                 PRINCIPAL,
                 "ID {id} belongs to principal {subject}",
                 (
@@ -638,6 +651,56 @@ SPECS: Final = (
                 "set a budget for each delegated kind first",
             ),
             Variant("parent_token", "the parent token does not match an active delegation"),
+        ),
+    ),
+    RejectionSpec(
+        code=UNKNOWN_RATE_LIMIT,
+        category="NOT_FOUND",
+        meaning="The rate limit does not exist, or none applies to the caller.",
+        message="rate limit {subject} does not exist",
+        remedy="check the name with `raftalloc limit list`, or create it with `raftalloc limit set`",
+        variants=(Variant("caller.name", "no rate limit named {subject} applies to this caller"),),
+    ),
+    RejectionSpec(
+        code=COST_EXCEEDS_BURST,
+        category="FAILED_PRECONDITION",
+        meaning="The call costs more than a rate limit can ever admit at once.",
+        message="a cost of {cost} {subject} exceeds the burst of {burst}",
+        remedy="split the call or raise the limit's burst",
+    ),
+    RejectionSpec(
+        code=NO_RATE_GRANTED,
+        category="FAILED_PRECONDITION",
+        meaning="The allocation holds no rate for the provider, or the provider is ambiguous.",
+        message="allocation {id} holds no api_quota or query_capacity",
+        remedy="request one of them, or use a rate limiter without an allocation",
+        variants=(
+            Variant(
+                "caller.name",
+                "allocation {id} holds rates for: {subject}",
+                "name one of these providers",
+            ),
+        ),
+    ),
+    RejectionSpec(
+        code=STALE_DRAW,
+        category="ABORTED",
+        meaning="A later draw by the same holder has already been applied.",
+        message="a later draw by holder {subject} has already been applied",
+        remedy="send one draw at a time per holder, with increasing sequence numbers",
+    ),
+    RejectionSpec(
+        code=THROTTLE_FULL,
+        category="RESOURCE_EXHAUSTED",
+        meaning="There are too many rate limits, or too many limiters and permits on one provider.",
+        message="cannot add a rate limit for {subject}: the cluster already has {limit}",
+        remedy="delete unused limits, or limit a quota instead of each of its agents",
+        variants=(
+            Variant(
+                HOLDER,
+                "{subject} already has {limit} active limiters and recent permits",
+                "retry in a few seconds, and share one limiter among many calls",
+            ),
         ),
     ),
 )

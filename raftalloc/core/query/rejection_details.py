@@ -20,7 +20,7 @@ def add_rejection_details(
 ) -> Rejection:
     """Name the missing node attribute or the owning principal, if that is the cause."""
     command = envelope.command
-    if rejection.code == rejections.WRONG_OWNER:
+    if rejection.code == rejections.WRONG_OWNER and rejection.field != rejections.HOLDER:
         return _with_owner(state, envelope.origin.principal, rejection)
     if (rejection.code, rejection.field) == (rejections.NO_CAPACITY, "resources"):
         unknown = unknown_attributes(state, command.terms) if isinstance(command, Allocate) else ()

@@ -38,6 +38,7 @@ from raftalloc.core.state.reservations import Reservations
 from raftalloc.core.state.sessions import Sessions
 from raftalloc.core.state.shares import ShareCache
 from raftalloc.core.state.strings import StringPool
+from raftalloc.core.state.throttle import Throttle
 
 GENESIS_RULES = 1
 """The rules version of an empty log. It is not recorded in the log, so it must never change."""
@@ -96,6 +97,7 @@ class State:
         self.quotas = Quotas()
         self.budgets = Budgets()
         self.delegations = Delegations()
+        self.throttle = Throttle()
         self.strings = StringPool()
         self.allocations = AllocationTable()
         self.queue = Queue()
@@ -146,6 +148,8 @@ class State:
 
     def current_deadline(self, timer_type: int, subject: int | str) -> int:
         """Return a timer's current deadline, or 0 if it no longer applies."""
+        if timer_type in deadlines.RATE_TIMERS:
+            return self.throttle.deadline_ms(timer_type, str(subject))
         if timer_type in (deadlines.OVERRUN, deadlines.BURST):
             return self.quotas.deadline_ms(str(subject), burst=timer_type == deadlines.BURST)
         if timer_type == deadlines.ADJUSTMENT:
@@ -254,6 +258,8 @@ class State:
         for event in self.fleet.load_reports.by_row.values():
             push(event.until_ms, deadlines.LOAD_REPORT, event.node_id)
         self.schedule_node_throttling((*self.fleet.load_reports.by_row, *self.fleet.throttled))
+        for timer in self.throttle.timers():
+            push(*timer)
         for attempt in self.fleet.drains.values():
             push(attempt.retry_ms, deadlines.DRAIN_RETRY, attempt.node_id)
         for row, deadline_ms in self.quotas.overruns.items():

@@ -39,6 +39,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.model.events import Granted, Queued
 from raftalloc.core.model.quota_spec import ANY_VERSION
 from raftalloc.core.model.rejections import UNKNOWN_QUOTA
+from raftalloc.core.model.throttle import ThrottleCommand
 from raftalloc.core.query import views
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected
 from raftalloc.replay.counterfactual.matching import BaselineIndex, RequeueTracker, is_skipped
@@ -256,6 +257,8 @@ class CounterfactualRun:
         command: Command | None = envelope.command
         if isinstance(command, Tick | OpenSession) or self._baseline.is_no_op(index, row):
             return None
+        if isinstance(command, ThrottleCommand):
+            return None  # Rate limits do not affect allocation.
         allocation_id = getattr(command, "allocation_id", 0)
         if allocation_id:
             is_moved = allocation_id in self._rescheduled

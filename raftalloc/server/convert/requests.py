@@ -151,7 +151,7 @@ def parse_allocate(
         agent_id=agent_id,
         agent_type=agent_type or infer_agent_type(agent_id),
         workflow_id=validation.optional_name("workflow_id", request.workflow_id),
-        priority=_parse_priority(request.priority),
+        priority=parse_priority(request.priority),
         demand=demand,
         gpu_models=models,
         constraints=_parse_constraints(request.constraints),
@@ -248,7 +248,7 @@ def parse_reserve(request: reservations_pb2.ReserveRequest) -> commands.Reserve:
         agent_id=agent_id,
         agent_type=agent_type or infer_agent_type(agent_id) or DEFAULT_QUOTA,
         workflow_id=workflow_id,
-        priority=_parse_priority(request.priority),
+        priority=parse_priority(request.priority),
         demand=demand,
         start_ms=validation.time_ms("start_ms", request.start_ms),
         duration_ms=validation.duration_ms("duration_ms", request.duration_ms),
@@ -402,7 +402,7 @@ def _parse_names(field: str, values: Iterable[str]) -> tuple[str, ...]:
     )
 
 
-def _parse_priority(value: int) -> int:
+def parse_priority(value: int) -> int:
     """Validate a priority. The API and the core use the same numbers, except for 0 (unset)."""
     if value == types_pb2.PRIORITY_UNSPECIFIED:
         return commands.MEDIUM

@@ -11,11 +11,19 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from google.protobuf.message import Message
 
-from raftalloc.api.v1 import allocator_pb2, fleet_pb2, queue_pb2, quotas_pb2, reservations_pb2
+from raftalloc.api.v1 import (
+    allocator_pb2,
+    fleet_pb2,
+    queue_pb2,
+    quotas_pb2,
+    reservations_pb2,
+    throttle_pb2,
+)
 from raftalloc.core.model import commands
 from raftalloc.core.query import views
 from raftalloc.server import validation
-from raftalloc.server.convert import quotas, requests, responses
+from raftalloc.server.convert import quotas, requests, responses, throttle_requests
+from raftalloc.server.convert.throttle_responses import set_limit_response
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -169,5 +177,8 @@ _ROWS: Final = (
     WriteRpc(quotas_pb2.DelegateBudgetRequest, quotas.parse_delegate_budget, _delegate_response),
     WriteRpc(quotas_pb2.ReturnBudgetRequest, _return_budget),
     WriteRpc(queue_pb2.SetQueueRequest, requests.parse_set_queue, _set_queue_response),
+    WriteRpc(throttle_pb2.SetLimitRequest, throttle_requests.parse_set_limit, set_limit_response),
+    WriteRpc(throttle_pb2.DeleteLimitRequest, throttle_requests.parse_delete_limit),
+    WriteRpc(throttle_pb2.ResumeProviderRequest, throttle_requests.parse_resume),
 )
 WRITE_RPCS: Final[Mapping[type[Message], WriteRpc[Any]]] = {row.request_type: row for row in _ROWS}

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.core.model.events import NODE_STATE_NAMES
 from raftalloc.core.query import views
+from raftalloc.core.query.throttle import sample_providers
 from raftalloc.errors import RaftallocError, ReplicaFailed
 from raftalloc.server.auth import Roles
 from raftalloc.server.convert.placement import parse_default_policy
@@ -25,6 +26,7 @@ from raftalloc.server.servicers.queue import QueueServicer
 from raftalloc.server.servicers.quotas import QuotasServicer
 from raftalloc.server.servicers.reservations import ReservationsServicer
 from raftalloc.server.servicers.simulation import SimulationServicer
+from raftalloc.server.servicers.throttle import ThrottleServicer
 from raftalloc.server.servicers.usage import UsageServicer
 from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.transport.dispatch import Dispatcher
@@ -155,6 +157,7 @@ class RunningReplica:
             agreed_index=self._digests.agreed_index,
             differing=len(self._digests.diverged_peers),
             nodes_throttled=len(fleet.throttled),
+            rate_limits=sample_providers(state),
             quotas_over=len(state.quotas.overruns),
             quotas_bursting=sum(burst.until_ms > 0 for burst in state.quotas.bursts.values()),
         )
@@ -300,6 +303,13 @@ def _build_servicers(
             writer=writer,
             clock=ports.clock,
             version=installed_version(),
+        ),
+        "Throttle": ThrottleServicer(
+            engine=engine,
+            cluster_clock=components.clock,
+            writer=writer,
+            clock=ports.clock,
+            rng=ports.rng,
         ),
         "Simulation": SimulationServicer(historical=historical),
     }

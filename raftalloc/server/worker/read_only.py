@@ -18,6 +18,7 @@ from raftalloc.server.servicers.fleet import FleetServicer
 from raftalloc.server.servicers.queue import QueueServicer
 from raftalloc.server.servicers.quotas import QuotasServicer
 from raftalloc.server.servicers.reservations import ReservationsServicer
+from raftalloc.server.servicers.throttle import ThrottleReads
 from raftalloc.server.servicers.usage import UsageServicer
 from raftalloc.server.servicers.writer import Writer
 from raftalloc.server.worker.state import ReadOnlyState
@@ -103,5 +104,6 @@ def _build_servicers(view: ReadOnlyState, default_policy: DefaultPolicy) -> Mapp
         ),
         "Quotas": QuotasServicer(engine=engine, writer=writer),
         "Queue": QueueServicer(engine=engine, writer=writer, estimates=estimates),
+        "Throttle": ThrottleReads(engine=engine, cluster_clock=cast("ClusterClock", view)),
         "Simulation": WhatIfServicer(view, default_policy=default_policy),
     }

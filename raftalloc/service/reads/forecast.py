@@ -18,6 +18,7 @@ import numpy as np
 
 from raftalloc.core.model.commands import LOWER_PRIORITY, NO_PREEMPTION
 from raftalloc.core.model.events import Ended, Granted, ReservationEnded, Withdrawn
+from raftalloc.core.state.throttle import Throttle
 from raftalloc.service.reads.whatif import Fork, TooMuch
 
 if TYPE_CHECKING:
@@ -192,6 +193,8 @@ class _Simulation:
 
 def _apply_assumptions(state: State) -> None:
     """Disable lease expiry and new preemptions on a forked state."""
+    # Rate limits do not affect start times, and their timers would use up the steps.
+    state.throttle = Throttle()
     settings = state.queue.settings
     state.queue.settings = replace(settings, preemption=NO_PREEMPTION)
     for request_id, pending in state.queue.requests.items():

@@ -1,0 +1,96 @@
+"""The snapshot section for rate limits: [header, limits, groups of holders] per provider."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import msgpack
+
+from raftalloc.core.encoding.fields import StringTableBuilder
+from raftalloc.core.encoding.layout import Layout, pack
+from raftalloc.core.model.nested import decode_nested, encode_nested
+from raftalloc.core.model.throttle import LimitSpec
+from raftalloc.core.model.throttle_events import RateDrawn
+from raftalloc.core.state.throttle import Bucket, CallCounts, Health, Limit, Provider, Throttle
+
+_HOLDERS: Final = Layout(RateDrawn)
+_HOLDERS_PER_STEP: Final = 256
+
+
+def encode_throttle(throttle: Throttle, strings: StringTableBuilder) -> Iterator[bytes]:
+    """Capture the state now, and return an iterator that encodes it in small steps."""
+    captured = [
+        ((name, each.clock, each.health), list(each.limits.values()), list(each.holders.values()))
+        for name, each in throttle.providers.items()
+    ]
+
+    def pieces() -> Iterator[bytes]:
+        array = msgpack.Packer().pack_array_header
+        yield array(len(captured))
+        for header, limits, holders in captured:
+            yield array(3) + pack(header) + array(len(limits))
+            yield from map(_pack_limit, limits)
+            starts = range(0, len(holders), _HOLDERS_PER_STEP)
+            yield array(len(starts))
+            for start in starts:
+                group = holders[start : start + _HOLDERS_PER_STEP]
+                yield pack([len(group), *_HOLDERS.pack(group, strings)])
+
+    return pieces()
+
+
+def decode_throttle(packed: Sequence[Any], strings: Sequence[str]) -> Throttle:
+    throttle = Throttle()
+    for (name, clock, (counts, probers, *rest)), limits, groups in packed:
+        health = Health(CallCounts(*counts), tuple(probers), *rest)
+        provider = throttle.providers[name] = Provider(name, health, clock)
+        for limit in map(_unpack_limit, limits):
+            provider.limits[limit.scope] = limit
+            throttle.limit_count += bool(limit.spec.rates)
+        for count, *columns in groups:
+            for record in _HOLDERS.unpack(columns, strings, count):
+                provider.put_holder(record)
+    return throttle
+
+
+def _pack_limit(limit: Limit) -> bytes:
+    return pack(
+        [
+            limit.scope,
+            encode_nested(limit.spec),
+            limit.updated_ms,
+            list(map(_pack_bucket, limit.buckets)),
+            list(map(_pack_bucket, limit.retired)),
+            limit.held,
+            limit.leases,
+            encode_nested(limit.leased_spec),
+            limit.sweep_ms,
+        ]
+    )
+
+
+def _unpack_limit(packed: Sequence[Any]) -> Limit:
+    scope, spec, updated_ms, buckets, retired, held, leases, leased_spec, sweep_ms = packed
+    return Limit(
+        scope,
+        decode_nested(LimitSpec, spec),
+        updated_ms,
+        tuple(map(_unpack_bucket, buckets)),
+        tuple(map(_unpack_bucket, retired)),
+        tuple(map(tuple, held)),
+        tuple(map(tuple, leases)),
+        decode_nested(LimitSpec, leased_spec),
+        sweep_ms,
+    )
+
+
+def _pack_bucket(bucket: Bucket) -> list[Any]:
+    """Split the level, which can exceed 64 bits, into whole tokens and a remainder."""
+    return [*bucket[:-1], *divmod(bucket.level, bucket.scale)]
+
+
+def _unpack_bucket(packed: Sequence[Any]) -> Bucket:
+    *shape, tokens, remainder = packed
+    bucket = Bucket(*shape)
+    return bucket.with_level(tokens * bucket.scale + remainder)

@@ -1,0 +1,234 @@
+"""Rate limit configuration and commands. The storage rules of `commands` apply.
+
+A cost is a `Vector` over `DIMENSIONS`, in whole units and without zeros. A limit is identified by
+its provider's name and a scope, which says which callers it covers.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from raftalloc.core.model.quantities import Vector
+
+REQUESTS: Final = "requests"
+DIMENSIONS: Final = ("input_tokens", "output_tokens", REQUESTS, "tokens")
+
+PROVIDER_SCOPE: Final = ""
+UNRESERVED_SCOPE: Final = "unreserved"
+"""Callers without an allocation, who share the rate that allocations leave over."""
+QUOTA_PREFIX: Final = "quota:"
+AGENT_PREFIX: Final = "agent:"
+ALLOCATION_PREFIX: Final = "allocation:"
+
+SPEND_MS: Final = 1_000
+"""How long a client may spend a grant. Must be well below `HOLD_MS`."""
+HOLD_MS: Final = 10_000
+"""How long a hold lasts without renewal."""
+POLL_MS: Final = 2_000
+"""The longest time between a waiter's draws."""
+FALLBACK_MS: Final = 300_000
+"""How long a client may use its fallback share after its last draw."""
+DAY_MS: Final = 86_400_000
+
+COST_MAX: Final = 10**12
+RATES_MAX: Final = 16
+LIMITS_MAX: Final = 2_048
+HOLDERS_MAX: Final = 32_768
+"""Per provider, counting limiters and permits."""
+
+# Reasons for granting nothing.
+RATE: Final = "RATE"
+QUEUED: Final = "QUEUED"
+RESERVED: Final = "RESERVED"
+PAUSED: Final = "PAUSED"
+BREAKER_OPEN: Final = "BREAKER_OPEN"
+BILLING: Final = "BILLING"
+
+# Breaker states.
+CLOSED: Final = "closed"
+OPEN: Final = "open"
+HALF_OPEN: Final = "half_open"
+
+# Probe states, numbered as in the API.
+NO_PROBE: Final = 0
+PROBE_RUNNING: Final = 1
+PROBE_SUCCEEDED: Final = 2
+PROBE_FAILED: Final = 3
+
+
+def add_costs(a: Vector, b: Vector) -> Vector:
+    if not a or not b:
+        return a or b
+    total = dict(a)
+    for dimension, amount in b:
+        total[dimension] = total.get(dimension, 0) + amount
+    return tuple(sorted(total.items()))
+
+
+def subtract_costs(a: Vector, b: Vector) -> Vector:
+    """Subtract in each dimension, stopping at zero."""
+    if not a or not b:
+        return a
+    other = dict(b)
+    return tuple((name, rest) for name, amount in a if (rest := amount - other.get(name, 0)) > 0)
+
+
+def min_costs(a: Vector, b: Vector) -> Vector:
+    return subtract_costs(a, subtract_costs(a, b))
+
+
+def max_costs(a: Vector, b: Vector) -> Vector:
+    return add_costs(a, subtract_costs(b, a))
+
+
+def describe_limit(name: str, scope: str) -> str:
+    """Name a limit in a message: `openai`, or `openai (quota research)`."""
+    return f"{name} ({scope.replace(':', ' ', 1)})" if scope else name
+
+
+@dataclass(frozen=True, slots=True)
+class Rate:
+    """A token bucket that gains `amount` per period, up to `burst`."""
+
+    dimension: str
+    amount: int
+    period_ms: int
+    burst: int
+
+
+@dataclass(frozen=True, slots=True)
+class BreakerPolicy:
+    """See `BreakerPolicy` in throttle.proto."""
+
+    disabled: bool = False
+    failure_percent: int = 50
+    minimum_calls: int = 20
+    window_ms: int = 60_000
+    open_ms: int = 30_000
+    probes: int = 2
+
+
+@dataclass(frozen=True, slots=True)
+class AdaptivePolicy:
+    """See `AdaptivePolicy` in throttle.proto."""
+
+    disabled: bool = False
+    min_percent: int = 10
+    decrease_percent: int = 50
+    increase_percent: int = 10
+    interval_ms: int = 5_000
+
+
+@dataclass(frozen=True, slots=True)
+class LimitSpec:
+    """See `RateLimit` in throttle.proto."""
+
+    rates: tuple[Rate, ...] = ()
+    fallback_percent: int = 0
+    fallback_clients: int = 0
+    breaker: BreakerPolicy = BreakerPolicy()
+    adaptive: AdaptivePolicy = AdaptivePolicy()
+
+
+NO_LIMIT_SPEC: Final = LimitSpec()
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """See `ThrottleCaller` in throttle.proto. With an allocation, `name` may be empty."""
+
+    name: str
+    agent_id: str
+    agent_type: str
+    priority: int
+    allocation_id: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Throttled:
+    """The reason that a caller got no tokens. See `Throttled` in throttle.proto."""
+
+    reason: str
+    retry_after_ms: int = 0
+    scope: str = ""
+    dimension: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Feedback:
+    """See `Feedback` in throttle.proto."""
+
+    successes: int = 0
+    failures: int = 0
+    rate_limited: int = 0
+    retry_after_ms: int = 0
+    billing_error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class SetRateLimit:
+    """Create or replace a limit."""
+
+    name: str
+    scope: str
+    spec: LimitSpec
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteRateLimit:
+    """Stop enforcing a limit."""
+
+    name: str
+    scope: str = PROVIDER_SCOPE
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeProvider:
+    """Clear a provider's billing block, pause, open breaker and rate cut."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class DrawRate:
+    """Settle, renew and extend a hold. See `DrawRequest` in throttle.proto."""
+
+    caller: Caller
+    holder: str
+    sequence: int
+    used_total: Vector = ()
+    keep: Vector = ()
+    need: Vector = ()
+    want: Vector = ()
+    wait: bool = False
+    feedback: Feedback = Feedback()
+    fallback: bool = False
+    probe: int = NO_PROBE
+
+
+@dataclass(frozen=True, slots=True)
+class AcquirePermit:
+    """Make one attempt to admit a call. With `wait`, keep a place in line if it is throttled."""
+
+    caller: Caller
+    permit_id: str
+    cost: Vector
+    wait: bool = False
+    hold_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class SettlePermit:
+    """End an admitted call. It costs `used` if `measured`, and otherwise its estimate."""
+
+    name: str
+    permit_id: str
+    measured: bool = False
+    used: Vector = ()
+    feedback: Feedback = Feedback()
+
+
+ThrottleCommand = (
+    SetRateLimit | DeleteRateLimit | ResumeProvider | DrawRate | AcquirePermit | SettlePermit
+)

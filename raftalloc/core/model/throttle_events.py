@@ -1,0 +1,233 @@
+"""Rate limiting events. The storage rules of `events` apply."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.throttle import LimitSpec
+
+
+@dataclass(frozen=True, slots=True)
+class RateLimitSet:
+    """A rate limit was created or replaced.
+
+    Attributes:
+        name: The provider.
+        scope: Empty for the whole provider, `quota:NAME` or `agent:ID`.
+        spec: Rates, fallback set-aside, and breaker and AIMD settings.
+    """
+
+    name: str
+    scope: str
+    spec: LimitSpec
+
+
+@dataclass(frozen=True, slots=True)
+class RateLimitDeleted:
+    """A rate limit was deleted. Its levels are kept until they have refilled.
+
+    Attributes:
+        name: The provider.
+        scope: The limit's scope.
+    """
+
+    name: str
+    scope: str
+
+
+@dataclass(frozen=True, slots=True)
+class RateLimitSwept:
+    """The levels of a deleted limit, or of one derived from allocations, were checked for removal.
+
+    Attributes:
+        name: The provider.
+        scope: The limit's scope.
+        next_ms: Time of the next check, or 0 if the levels were removed.
+    """
+
+    name: str
+    scope: str
+    next_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class RateDrawn:
+    """A holder settled, renewed or extended its hold on a provider's limits.
+
+    Attributes:
+        name: The provider.
+        holder: ID of the limiter or permit.
+        principal: The hold's owner.
+        sequence: Number of the draw, or 0 for a permit.
+        expires_ms: Time when the hold is charged in full unless renewed.
+        scopes: The limits that the hold counts against, narrowest first.
+        agent: The calling agent.
+        used_total: The holder's cumulative use.
+        charged: Use charged by this event.
+        granted: Tokens granted by this event.
+        held: The resulting hold.
+        rank: The priority class, or 5 for an allocation's own rate.
+        tag: Virtual time that orders holders of equal rank.
+        clock: The provider's virtual time after a grant, otherwise 0.
+        claim: Tokens that callers behind this one must leave.
+        claim_depth: Number of leading `scopes` that the claim applies to.
+        claim_until_ms: Time when the claim lapses.
+        reason: The reason that nothing was granted, if any.
+        retry_after_ms: Estimated wait.
+        limiting_scope: The limit that was short of tokens.
+        limiting_dimension: The dimension that was short.
+        keeps_fallback: Whether the holder may still be using a fallback share.
+        fallback_until_ms: End of the fallback lease, if this event granted or renewed one.
+        fresh: Whether the holder was unknown before this draw.
+        probe: Whether the holder is probing a half-open breaker.
+        settled: Whether the permit has been settled.
+    """
+
+    name: str
+    holder: str
+    principal: str
+    sequence: int
+    expires_ms: int
+    scopes: tuple[str, ...] = ()
+    # Not `agent_id`, which would index every draw in the agent's allocation history.
+    agent: str = ""
+    used_total: Vector = ()
+    charged: Vector = ()
+    granted: Vector = ()
+    held: Vector = ()
+    rank: int = 0
+    tag: int = 0
+    clock: int = 0
+    claim: Vector = ()
+    claim_depth: int = 0
+    claim_until_ms: int = 0
+    reason: str = ""
+    retry_after_ms: int = 0
+    limiting_scope: str = ""
+    limiting_dimension: str = ""
+    keeps_fallback: bool = False
+    fallback_until_ms: int = 0
+    fresh: bool = False
+    probe: bool = False
+    settled: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class HoldExpired:
+    """A holder was removed, and any tokens that it still held were charged.
+
+    Attributes:
+        name: The provider.
+        holder: ID of the limiter or permit.
+        charged: The remaining hold.
+    """
+
+    name: str
+    holder: str
+    charged: Vector = ()
+
+
+@dataclass(frozen=True, slots=True)
+class CallsReported:
+    """A provider's circuit breaker counted the outcomes of calls.
+
+    Attributes:
+        name: The provider.
+        successes: Number of successful calls.
+        failures: Number of server errors and timeouts.
+    """
+
+    name: str
+    successes: int
+    failures: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class BreakerChanged:
+    """A provider's circuit breaker changed state.
+
+    Attributes:
+        name: The provider.
+        state: `closed`, `open` or `half_open`.
+        cause: `FAILURES`, `TIMEOUT`, `PROBE_FAILED`, `PROBES_SUCCEEDED` or `OPERATOR`.
+        until_ms: Time when an open breaker becomes half-open.
+    """
+
+    name: str
+    state: str
+    cause: str
+    until_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class RateAdapted:
+    """Adaptive throttling changed a provider's rate.
+
+    Attributes:
+        name: The provider.
+        percent: The new rate, as a percentage of the configured rate.
+        cause: `RATE_LIMITED`, `RECOVERY` or `OPERATOR`.
+        next_ms: Time of the next increase, or 0 at the full rate.
+        episode_until_ms: For a cut, the time until which further 429s cause no other cut.
+    """
+
+    name: str
+    percent: int
+    cause: str
+    next_ms: int = 0
+    episode_until_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ProviderPaused:
+    """A 429 or Retry-After paused all calls to a provider.
+
+    Attributes:
+        name: The provider.
+        until_ms: End of the pause.
+        principal: The client that reported it.
+    """
+
+    name: str
+    until_ms: int
+    principal: str
+
+
+@dataclass(frozen=True, slots=True)
+class ProviderBlocked:
+    """A billing error blocked all calls to a provider.
+
+    Attributes:
+        name: The provider.
+        error: The provider's error code.
+        principal: The client that reported it.
+    """
+
+    name: str
+    error: str
+    principal: str
+
+
+@dataclass(frozen=True, slots=True)
+class ProviderResumed:
+    """An operator cleared a provider's billing block and pause.
+
+    Attributes:
+        name: The provider.
+    """
+
+    name: str
+
+
+HealthEvent = (
+    CallsReported
+    | BreakerChanged
+    | RateAdapted
+    | ProviderPaused
+    | ProviderBlocked
+    | ProviderResumed
+)
+ThrottleEvent = (
+    RateLimitSet | RateLimitDeleted | RateLimitSwept | RateDrawn | HoldExpired | HealthEvent
+)

@@ -1,0 +1,145 @@
+"""Compute a limit's buckets at a given time. Refill is lazy, so an idle limit writes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.throttle import (
+    ALLOCATION_PREFIX,
+    NO_LIMIT_SPEC,
+    PROVIDER_SCOPE,
+    RATES_MAX,
+    REQUESTS,
+    UNRESERVED_SCOPE,
+    LimitSpec,
+    add_costs,
+    subtract_costs,
+)
+from raftalloc.core.state.root import State
+from raftalloc.core.state.throttle import MILLI, Bucket, Limit, Provider
+from raftalloc.core.throttle import fallback
+from raftalloc.core.throttle.grants import MINUTE_MS, granted_rates, reserved_rate
+
+
+def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> Limit:
+    """Return a scope's state, refilled up to `now_ms`."""
+    limit = provider.limits.get(scope) or Limit(scope, updated_ms=now_ms)
+    if scope == UNRESERVED_SCOPE:
+        initial = _unreserved_buckets(state, provider, now_ms)
+    elif scope.startswith(ALLOCATION_PREFIX):
+        initial = _allocation_buckets(state, provider, int(scope.removeprefix(ALLOCATION_PREFIX)))
+    else:
+        initial = _configured_buckets(provider, limit)
+    elapsed_ms = now_ms - limit.updated_ms
+    levels = {_key(bucket): bucket.level for bucket in limit.buckets}
+    buckets = tuple(
+        bucket.with_level(levels[key] + bucket.rate * elapsed_ms)
+        if (key := _key(bucket)) in levels
+        else bucket
+        for bucket in initial
+    )
+    retired = [each.with_level(each.level + each.rate * elapsed_ms) for each in limit.retired]
+    leases = tuple(lease for lease in limit.leases if lease[1] > now_ms)
+    return limit._replace(
+        updated_ms=now_ms,
+        buckets=buckets,
+        retired=_worth_keeping(limit, retired),
+        leases=leases,
+        leased_spec=limit.leased_spec if leases else NO_LIMIT_SPEC,
+    )
+
+
+def reconfigure(provider: Provider, limit: Limit, spec: LimitSpec) -> Limit:
+    """Change an up-to-date limit's configuration without adding tokens.
+
+    A bucket keeps its level. One that replaces another period takes over that bucket's level. Only
+    a bucket that adds a constraint starts full.
+    """
+    limit = limit._replace(spec=spec)
+    old = {_key(bucket): bucket for bucket in (*limit.retired, *limit.buckets)}
+    pairs = [(new, old.pop(_key(new), None)) for new in _configured_buckets(provider, limit)]
+    retired = _worth_keeping(limit, list(old.values()))
+    buckets = []
+    for new, same in pairs:
+        replaced = [each.tokens for each in retired if each.dimension == new.dimension]
+        inherited = min(replaced, default=new.burst)
+        buckets.append(new.with_level(same.level) if same else new.with_tokens(inherited))
+    return limit._replace(buckets=tuple(buckets), retired=retired[-2 * RATES_MAX :])
+
+
+def settle_hold(limit: Limit, *, released: Vector, charged: Vector, held: Vector) -> Limit:
+    """Replace the hold `released` with `held`, and subtract `charged` from the levels."""
+    total = add_costs(subtract_costs(limit.held, released), held)
+    if not charged:
+        return limit._replace(held=total)
+    amounts = dict(charged)
+    buckets, retired = (
+        tuple(bucket.charge(amounts.get(bucket.dimension, 0)) for bucket in group)
+        for group in (limit.buckets, limit.retired)
+    )
+    return limit._replace(held=total, buckets=buckets, retired=retired)
+
+
+def max_cost(limit: Limit) -> dict[str, int]:
+    """Return the largest admissible cost in each limited dimension, ignoring temporary cuts."""
+    if limit.scope.startswith(ALLOCATION_PREFIX):
+        return {bucket.dimension: bucket.burst for bucket in limit.buckets}
+    largest: dict[str, int] = {}
+    for rate in limit.spec.rates:
+        burst = rate.burst - fallback.set_aside(limit.spec, rate)[1]
+        largest[rate.dimension] = min(burst, largest.get(rate.dimension, burst))
+    return largest
+
+
+def _key(bucket: Bucket) -> tuple[str, int]:
+    return bucket.dimension, bucket.period_ms
+
+
+def _worth_keeping(limit: Limit, retired: Sequence[Bucket]) -> tuple[Bucket, ...]:
+    return tuple(bucket for bucket in retired if not bucket.is_full or limit.held_in(bucket))
+
+
+def _configured_buckets(provider: Provider, limit: Limit) -> list[Bucket]:
+    """Build full buckets from the configuration, less the fallback set-aside and any AIMD cut."""
+    percent = provider.health.percent if limit.scope == PROVIDER_SCOPE else 100
+    buckets = []
+    for rate in limit.spec.rates:
+        aside_refill, aside_burst = map(
+            max, fallback.set_aside(limit.spec, rate), fallback.set_aside(limit.leased_spec, rate)
+        )
+        refill = max(1, (rate.amount * MILLI - aside_refill) * percent // 100)
+        burst = max(0, rate.burst - aside_burst)
+        buckets.append(Bucket(rate.dimension, rate.period_ms, refill, burst).with_tokens(burst))
+    return buckets
+
+
+def _unreserved_buckets(state: State, provider: Provider, now_ms: int) -> list[Bucket]:
+    """Build the provider's request buckets, less the allocations' share of rate and burst."""
+    reserved = reserved_rate(state, provider.name)
+    buckets = []
+    for whole in current_limit(state, provider, PROVIDER_SCOPE, now_ms).buckets:
+        if whole.dimension == REQUESTS:
+            rate = max(0, (whole.rate * MINUTE_MS - reserved * whole.period_ms) // MINUTE_MS)
+            burst = max(1, whole.burst * rate // whole.rate) if rate else 0
+            tokens = max(0, whole.tokens - (whole.burst - burst))
+            buckets.append(Bucket(REQUESTS, whole.period_ms, rate, burst).with_tokens(tokens))
+    return buckets
+
+
+def _allocation_buckets(state: State, provider: Provider, allocation_id: int) -> list[Bucket]:
+    """Build an allocation's bucket.
+
+    Its burst is its proportional share of the provider's, up to a minute of its rate. Without a
+    request limit on the provider, it is one second of its rate.
+    """
+    granted = granted_rates(state, allocation_id).get(provider.name, 0)
+    if not granted:
+        return []
+    spans_ms = [
+        min(MINUTE_MS, rate.burst * rate.period_ms // rate.amount)
+        for rate in provider.spec().rates
+        if rate.dimension == REQUESTS
+    ]
+    burst = max(1, granted * min(spans_ms, default=1_000) // (MINUTE_MS * MILLI))
+    return [Bucket(REQUESTS, MINUTE_MS, granted, burst).with_tokens(burst)]

@@ -1,0 +1,98 @@
+"""Find the limits that apply to a caller."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftalloc.core.decide.allocations import not_live_rejection
+from raftalloc.core.model import rejections, throttle
+from raftalloc.core.model.commands import CRITICAL
+from raftalloc.core.model.quantities import Vector
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.throttle import Caller, describe_limit
+from raftalloc.core.state.root import State
+from raftalloc.core.state.throttle import Limit, Provider
+from raftalloc.core.throttle.buckets import current_limit, max_cost
+from raftalloc.core.throttle.grants import granted_rates, reserved_rate
+
+ALLOCATION_RANK: Final = CRITICAL + 1
+"""An allocation's rate is already granted, so it precedes every priority class."""
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """A caller's provider, applicable scopes (narrowest first) and class in the line."""
+
+    provider: Provider
+    scopes: tuple[str, ...]
+    agent_id: str
+    rank: int
+
+    def limits(self, state: State, now_ms: int) -> list[Limit]:
+        return [current_limit(state, self.provider, scope, now_ms) for scope in self.scopes]
+
+
+def provider_name(state: State, caller: Caller, holder: str = "") -> str:
+    """Return the caller's provider, or an empty string if its allocation does not determine one."""
+    if caller.name:
+        return caller.name
+    rates = granted_rates(state, caller.allocation_id)
+    if len(rates) == 1:
+        return next(iter(rates))
+    # The allocation has ended or changed, but its holder must still be able to settle.
+    providers = state.throttle.providers
+    return next((name for name in providers if holder in providers[name].holders), "")
+
+
+def find_route(state: State, name: str, caller: Caller, principal: str) -> Route | Rejection:
+    """Resolve a caller of the provider `name`. At least one limit must apply to it."""
+    provider = state.throttle.provider(name)
+    if caller.allocation_id:
+        return _allocation_route(state, provider, caller.allocation_id, principal)
+    quota = state.quotas.charged_row(caller.agent_type)
+    scopes = _configured_scopes(state, provider, caller.agent_id, quota)
+    if not scopes:
+        return Rejection(rejections.UNKNOWN_RATE_LIMIT, "caller.name", name)
+    if provider.spec().rates and reserved_rate(state, name):
+        scopes.insert(-1, throttle.UNRESERVED_SCOPE)
+    return Route(provider, tuple(scopes), caller.agent_id, caller.priority)
+
+
+def check_cost(name: str, limits: Sequence[Limit], cost: Vector) -> Rejection | None:
+    """Reject a cost that no amount of waiting would admit."""
+    for limit in limits:
+        largest = max_cost(limit)
+        for dimension, amount in cost:
+            if amount > largest.get(dimension, amount):
+                subject = f"{dimension} on {describe_limit(name, limit.scope)}"
+                numbers = (("cost", amount), ("burst", largest[dimension]))
+                return Rejection(rejections.COST_EXCEEDS_BURST, dimension, subject, numbers)
+    return None
+
+
+def _allocation_route(
+    state: State, provider: Provider, allocation_id: int, principal: str
+) -> Route | Rejection:
+    table = state.allocations
+    row = table.row(allocation_id)
+    if row < 0:
+        return not_live_rejection(state, allocation_id)
+    if state.strings.text(table.get(row, "principal")) != principal:
+        return Rejection(rejections.WRONG_OWNER, "allocation_id", f"allocation {allocation_id}")
+    rates = granted_rates(state, allocation_id)
+    if provider.name not in rates:
+        field = "caller.name" if rates else "caller.allocation_id"
+        numbers = (("id", allocation_id),)
+        return Rejection(rejections.NO_RATE_GRANTED, field, ", ".join(sorted(rates)), numbers)
+    agent_id = state.strings.text(table.get(row, "agent"))
+    scopes = _configured_scopes(state, provider, agent_id, table.get(row, "quota"))
+    own = f"{throttle.ALLOCATION_PREFIX}{allocation_id}"
+    return Route(provider, (own, *scopes), agent_id, ALLOCATION_RANK)
+
+
+def _configured_scopes(state: State, provider: Provider, agent_id: str, quota: int) -> list[str]:
+    quotas = (throttle.QUOTA_PREFIX + state.quotas.names[row] for row in state.quotas.chain(quota))
+    scopes = (throttle.AGENT_PREFIX + agent_id, *quotas, throttle.PROVIDER_SCOPE)
+    return [scope for scope in scopes if provider.spec(scope).rates]

@@ -1,0 +1,51 @@
+"""Decide the operator's commands on rate limits."""
+
+from __future__ import annotations
+
+from raftalloc.core.decide.allocations import Decision
+from raftalloc.core.model import rejections
+from raftalloc.core.model.records import DONE, Outcome
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.throttle import (
+    LIMITS_MAX,
+    QUOTA_PREFIX,
+    DeleteRateLimit,
+    ResumeProvider,
+    SetRateLimit,
+    describe_limit,
+)
+from raftalloc.core.model.throttle_events import RateLimitDeleted, RateLimitSet
+from raftalloc.core.state.root import State
+from raftalloc.core.throttle import health
+
+
+def set_limit(state: State, command: SetRateLimit) -> Decision:
+    name, scope = command.name, command.scope
+    quota = scope.removeprefix(QUOTA_PREFIX)
+    if scope.startswith(QUOTA_PREFIX) and state.quotas.row(quota) < 0:
+        return Rejection(rejections.UNKNOWN_QUOTA, "limit.quota", quota)
+    is_new = not state.throttle.provider(name).spec(scope).rates
+    if is_new and state.throttle.limit_count >= LIMITS_MAX:
+        return Rejection(rejections.THROTTLE_FULL, "limit", name, (("limit", LIMITS_MAX),))
+    yield RateLimitSet(name, scope, command.spec)
+    yield from health.on_policy_changed(state.throttle.providers[name], state.now_ms)
+    return Outcome(DONE)
+
+
+def delete_limit(state: State, command: DeleteRateLimit) -> Decision:
+    if not state.throttle.provider(command.name).spec(command.scope).rates:
+        return unknown_limit(command.name, command.scope)
+    yield RateLimitDeleted(command.name, command.scope)
+    yield from health.on_policy_changed(state.throttle.providers[command.name], state.now_ms)
+    return Outcome(DONE)
+
+
+def resume_provider(state: State, command: ResumeProvider) -> Decision:
+    if command.name not in state.throttle.providers:
+        return unknown_limit(command.name)
+    yield from health.resume(state.throttle.providers[command.name])
+    return Outcome(DONE)
+
+
+def unknown_limit(name: str, scope: str = "") -> Rejection:
+    return Rejection(rejections.UNKNOWN_RATE_LIMIT, "name", describe_limit(name, scope))

@@ -1,0 +1,36 @@
+"""Expire holds, advance breakers and AIMD, and remove levels that no longer matter."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftalloc.core.model.throttle import DAY_MS, UNRESERVED_SCOPE
+from raftalloc.core.model.throttle_events import HoldExpired, RateLimitSwept, ThrottleEvent
+from raftalloc.core.state import deadlines
+from raftalloc.core.state.root import State
+from raftalloc.core.state.throttle import Provider, split_subject
+from raftalloc.core.throttle import health
+from raftalloc.core.throttle.buckets import current_limit
+from raftalloc.core.throttle.grants import reserved_rate
+
+SWEEP_MS: Final = 60_000
+
+
+def fire(state: State, timer_type: int, subject: str) -> ThrottleEvent:
+    name, key = split_subject(subject)
+    provider = state.throttle.providers[name]
+    if timer_type == deadlines.RATE_HOLD:
+        return HoldExpired(name, key, provider.holders[key].held)
+    if timer_type == deadlines.RATE_SWEEP:
+        return _sweep(state, provider, key)
+    return health.on_deadline(provider, state.now_ms)
+
+
+def _sweep(state: State, provider: Provider, scope: str) -> RateLimitSwept:
+    """Remove a deleted or derived limit once starting afresh would add no tokens."""
+    limit = current_limit(state, provider, scope, state.now_ms)
+    refill_ms = max((b.wait_ms(b.burst) for b in (*limit.buckets, *limit.retired)), default=0)
+    in_use = scope == UNRESERVED_SCOPE and provider.holders and reserved_rate(state, provider.name)
+    if not (refill_ms or limit.held or limit.leases or in_use):
+        return RateLimitSwept(provider.name, scope)
+    return RateLimitSwept(provider.name, scope, state.now_ms + min(SWEEP_MS + refill_ms, DAY_MS))

@@ -1,0 +1,222 @@
+"""Validate requests of the Throttle service and convert them to commands."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.core.model import throttle
+from raftalloc.core.model.throttle import COST_MAX, DAY_MS, DIMENSIONS
+from raftalloc.core.state.quotas import DEFAULT
+from raftalloc.core.throttle import fallback
+from raftalloc.errors import InvalidRequest
+from raftalloc.server import validation
+from raftalloc.server.convert.requests import (
+    infer_agent_type,
+    parse_priority,
+    reject_unknown_fields,
+)
+from raftalloc.server.validation import int_in_range, optional_name, required_name
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from google.protobuf.message import Message
+
+    from raftalloc.api.v1 import throttle_pb2 as pb
+    from raftalloc.core.model.quantities import Vector
+
+WAIT_MS_MAX: Final = 3_600_000
+HOLD_MS_MAX: Final = 600_000
+_HOLDER_BYTES_MAX: Final = 64
+_CALLS_MAX: Final = 10**9
+_COUNTER_MAX: Final = 1 << 62
+_FALLBACK_CLIENTS_DEFAULT: Final = 8
+_BREAKER_RANGES: Final = {
+    "failure_percent": (1, 100),
+    "minimum_calls": (1, _CALLS_MAX),
+    "window_ms": (100, DAY_MS),
+    "open_ms": (100, DAY_MS),
+    "probes": (1, 100),
+}
+_ADAPTIVE_RANGES: Final = {
+    "min_percent": (1, 100),
+    "decrease_percent": (1, 99),
+    "increase_percent": (1, 100),
+    "interval_ms": (100, DAY_MS),
+}
+
+
+def parse_key(
+    message: pb.RateLimit | pb.GetLimitRequest | pb.DeleteLimitRequest, prefix: str = ""
+) -> tuple[str, str]:
+    """Return the provider and scope that identify a limit."""
+    reject_unknown_fields(message)
+    name = required_name(f"{prefix}name", message.name)
+    quota = optional_name(f"{prefix}quota", message.quota)
+    agent_id = optional_name(f"{prefix}agent_id", message.agent_id)
+    if quota and agent_id:
+        raise InvalidRequest(
+            f"{prefix}agent_id", "cannot be combined with quota", "use a separate limit for each"
+        )
+    if quota:
+        return name, throttle.QUOTA_PREFIX + quota
+    return name, throttle.AGENT_PREFIX + agent_id if agent_id else throttle.PROVIDER_SCOPE
+
+
+def parse_set_limit(request: pb.SetLimitRequest) -> throttle.SetRateLimit:
+    reject_unknown_fields(request)
+    limit = request.limit
+    name, scope = parse_key(limit, "limit.")
+    for field, policy in (("limit.breaker", limit.breaker), ("limit.adaptive", limit.adaptive)):
+        if scope and policy.ByteSize():
+            remedy = "set it on the limit that has no quota or agent_id"
+            raise InvalidRequest(field, "applies to a whole provider", remedy)
+    breaker = _parse_settings("limit.breaker", limit.breaker, _BREAKER_RANGES)
+    adaptive = _parse_settings("limit.adaptive", limit.adaptive, _ADAPTIVE_RANGES)
+    spec = throttle.LimitSpec(
+        _parse_rates(limit),
+        *_parse_fallback(limit),
+        throttle.BreakerPolicy(limit.breaker.disabled, **breaker),
+        throttle.AdaptivePolicy(limit.adaptive.disabled, **adaptive),
+    )
+    for rate in fallback.share(spec):
+        if not rate.burst:
+            raise InvalidRequest(
+                "limit.fallback_percent",
+                f"leaves each of {spec.fallback_clients} clients a {rate.dimension} burst below 1",
+                "raise the percentage or the burst, or lower fallback_clients",
+            )
+    return throttle.SetRateLimit(name, scope, spec)
+
+
+def parse_delete_limit(request: pb.DeleteLimitRequest) -> throttle.DeleteRateLimit:
+    return throttle.DeleteRateLimit(*parse_key(request))
+
+
+def parse_resume(request: pb.ResumeProviderRequest) -> throttle.ResumeProvider:
+    reject_unknown_fields(request)
+    return throttle.ResumeProvider(required_name("name", request.name))
+
+
+def parse_draw(request: pb.DrawRequest) -> throttle.DrawRate:
+    reject_unknown_fields(request)
+    return throttle.DrawRate(
+        caller=parse_caller(request.caller),
+        holder=_parse_holder("holder", request.holder),
+        sequence=int_in_range("sequence", request.sequence, 1, _COUNTER_MAX),
+        used_total=_parse_cost("used_total", request.used_total, _COUNTER_MAX),
+        keep=_parse_cost("keep", request.keep),
+        need=_parse_cost("need", request.need),
+        want=_parse_cost("want", request.want),
+        wait=request.wait,
+        feedback=_parse_feedback(request.feedback),
+        fallback=request.fallback,
+        probe=int_in_range("probe", request.probe, throttle.NO_PROBE, throttle.PROBE_FAILED),
+    )
+
+
+def parse_acquire(request: pb.AcquireRequest, default_id: str) -> throttle.AcquirePermit:
+    reject_unknown_fields(request)
+    if request.hold_ms:
+        int_in_range("hold_ms", request.hold_ms, throttle.HOLD_MS, HOLD_MS_MAX)
+    return throttle.AcquirePermit(
+        caller=parse_caller(request.caller),
+        permit_id=_parse_holder("permit_id", request.permit_id or default_id),
+        cost=parse_call_cost(request.cost),
+        wait=int_in_range("wait_ms", request.wait_ms, 0, WAIT_MS_MAX) > 0,
+        hold_ms=request.hold_ms,
+    )
+
+
+def parse_settle(request: pb.SettleRequest) -> throttle.SettlePermit:
+    reject_unknown_fields(request)
+    return throttle.SettlePermit(
+        name=required_name("name", request.name),
+        permit_id=_parse_holder("permit_id", request.permit_id),
+        measured=request.HasField("used"),
+        used=_parse_cost("used", request.used),
+        feedback=_parse_feedback(request.feedback),
+    )
+
+
+def parse_caller(caller: pb.ThrottleCaller) -> throttle.Caller:
+    reject_unknown_fields(caller)
+    allocation_id = validation.optional_id("caller.allocation_id", caller.allocation_id)
+    name = (optional_name if allocation_id else required_name)("caller.name", caller.name)
+    agent_id = optional_name("caller.agent_id", caller.agent_id)
+    agent_type = optional_name("caller.agent_type", caller.agent_type) or infer_agent_type(agent_id)
+    priority = parse_priority(caller.priority)
+    return throttle.Caller(name, agent_id, agent_type or DEFAULT, priority, allocation_id)
+
+
+def parse_call_cost(cost: pb.Cost) -> Vector:
+    """Parse the cost of one call, which is at least one request."""
+    return throttle.max_costs(_parse_cost("cost", cost), ((throttle.REQUESTS, 1),))
+
+
+def _parse_cost(field: str, cost: pb.Cost, maximum: int = COST_MAX) -> Vector:
+    reject_unknown_fields(cost)
+    return tuple(
+        (dimension, int_in_range(f"{field}.{dimension}", amount, 0, maximum))
+        for dimension in DIMENSIONS
+        if (amount := getattr(cost, dimension))
+    )
+
+
+def _parse_holder(field: str, value: str) -> str:
+    if not 0 < len(value.encode()) <= _HOLDER_BYTES_MAX:
+        remedy = f"use a unique ID of 1 to {_HOLDER_BYTES_MAX} bytes"
+        raise InvalidRequest(field, "is too long" if value else "is required", remedy)
+    return required_name(field, value)
+
+
+def _parse_feedback(feedback: pb.Feedback) -> throttle.Feedback:
+    reject_unknown_fields(feedback)
+    return throttle.Feedback(
+        int_in_range("feedback.successes", feedback.successes, 0, _CALLS_MAX),
+        int_in_range("feedback.failures", feedback.failures, 0, _CALLS_MAX),
+        int_in_range("feedback.rate_limited", feedback.rate_limited, 0, _CALLS_MAX),
+        max(0, feedback.retry_after_ms),  # Providers have been known to send -1.
+        optional_name("feedback.billing_error", feedback.billing_error),
+    )
+
+
+def _parse_rates(limit: pb.RateLimit) -> tuple[throttle.Rate, ...]:
+    if not limit.rates:
+        raise InvalidRequest("limit.rates", "is required", "give at least one rate")
+    validation.max_items("limit.rates", limit.rates, throttle.RATES_MAX)
+    rates: dict[tuple[str, int], throttle.Rate] = {}
+    for position, message in enumerate(limit.rates):
+        reject_unknown_fields(message)
+        field = f"limit.rates[{position}]"
+        rate = throttle.Rate(
+            validation.one_of(f"{field}.dimension", message.dimension, DIMENSIONS),
+            int_in_range(f"{field}.amount", message.amount, 1, COST_MAX),
+            int_in_range(f"{field}.period_ms", message.period_ms, 1_000, DAY_MS),
+            int_in_range(f"{field}.burst", message.burst or message.amount, 1, COST_MAX),
+        )
+        if (rate.dimension, rate.period_ms) in rates:
+            problem = f"repeats a period for {rate.dimension}"
+            raise InvalidRequest(field, problem, "give one rate per dimension and period")
+        rates[rate.dimension, rate.period_ms] = rate
+    return tuple(rates.values())
+
+
+def _parse_fallback(limit: pb.RateLimit) -> tuple[int, int]:
+    percent = int_in_range("limit.fallback_percent", limit.fallback_percent, 0, 90)
+    clients = int_in_range("limit.fallback_clients", limit.fallback_clients, 0, 256)
+    if clients and not percent:
+        raise InvalidRequest("limit.fallback_clients", "has no effect", "set fallback_percent too")
+    return (percent, clients or _FALLBACK_CLIENTS_DEFAULT) if percent else (0, 0)
+
+
+def _parse_settings(
+    field: str, message: Message, ranges: Mapping[str, tuple[int, int]]
+) -> dict[str, int]:
+    """Return the settings that are not left at 0."""
+    reject_unknown_fields(message)
+    return {
+        name: int_in_range(f"{field}.{name}", value, low, high)
+        for name, (low, high) in ranges.items()
+        if (value := getattr(message, name))
+    }

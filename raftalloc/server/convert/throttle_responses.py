@@ -1,0 +1,123 @@
+"""Build the responses of the Throttle service."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+from raftalloc.api.v1 import throttle_pb2 as pb
+from raftalloc.core.model import throttle
+from raftalloc.core.model.rejections import NUMBER_MAX
+from raftalloc.core.query.throttle import describe, limit_statuses
+from raftalloc.core.state.throttle import MILLI
+from raftalloc.core.throttle import fallback
+from raftalloc.core.throttle.buckets import max_cost
+from raftalloc.core.throttle.grants import MINUTE_MS
+from raftalloc.server.convert.throttle_requests import parse_key
+
+if TYPE_CHECKING:
+    from raftalloc.core.model.records import Outcome
+    from raftalloc.core.model.throttle_events import RateDrawn
+    from raftalloc.core.query.throttle import LimitStatus
+    from raftalloc.core.state.root import State
+
+
+def set_limit_response(
+    request: pb.SetLimitRequest, outcome: Outcome, state: State
+) -> pb.SetLimitResponse:
+    name, scope = parse_key(request.limit)
+    found = limit_statuses(state, name, state.now_ms, (scope,))
+    status = status_to_proto(found[0]) if found else None
+    return pb.SetLimitResponse(status=status, index=outcome.index)
+
+
+def draw_response(state: State, record: RateDrawn, index: int) -> pb.DrawResponse:
+    stored = state.throttle.provider(record.name).limits
+    limits = [stored[scope] for scope in record.scopes if scope in stored]
+    largest: dict[str, int] = {}
+    for limit in limits:
+        for dimension, amount in max_cost(limit).items():
+            largest[dimension] = min(amount, largest.get(dimension, amount))
+    throttled = throttle.Throttled(
+        record.reason, record.retry_after_ms, record.limiting_scope, record.limiting_dimension
+    )
+    response = pb.DrawResponse(
+        granted=pb.Cost(**dict(record.granted)),
+        spend_ms=throttle.SPEND_MS,
+        hold_ms=throttle.HOLD_MS,
+        throttled=throttled_to_proto(state, record.name, throttled if record.reason else None),
+        fresh=record.fresh,
+        probe=record.probe and bool(record.granted),
+        max_cost=pb.Cost(**largest),
+        name=record.name,
+        index=index,
+    )
+    if record.fallback_until_ms:
+        response.fallback_ms = throttle.FALLBACK_MS
+        for limit in limits:
+            response.fallback.extend(map(_rate_to_proto, fallback.share(limit.leased_spec)))
+    return response
+
+
+def throttled_to_proto(
+    state: State, name: str, throttled: throttle.Throttled | None
+) -> pb.Throttled | None:
+    if throttled is None:
+        return None
+    return pb.Throttled(
+        reason=throttled.reason,
+        retry_after_ms=throttled.retry_after_ms,
+        message=describe(state, name, throttled),
+        scope=throttled.scope,
+        dimension=throttled.dimension,
+    )
+
+
+def status_to_proto(status: LimitStatus) -> pb.RateLimitStatus:
+    limit, health = status.limit, status.health
+    is_paused = health.paused_until_ms > limit.updated_ms
+    message = pb.RateLimitStatus(
+        limit=_limit_to_proto(status.name, limit.scope, limit.spec),
+        provider=pb.ProviderStatus(
+            breaker=health.breaker,
+            open_until_ms=health.open_until_ms,
+            rate_percent=health.percent,
+            paused_until_ms=health.paused_until_ms if is_paused else 0,
+            billing_error=health.billing_error,
+        ),
+        waiters=status.waiters,
+        fallback_leases=len(limit.leases),
+    )
+    for rate, bucket in zip(message.limit.rates, limit.buckets, strict=True):
+        reserved = status.reserved if rate.dimension == throttle.REQUESTS else 0
+        message.buckets.add(
+            rate=rate,
+            available=bucket.tokens - limit.held_in(bucket),
+            held=limit.held_in(bucket),
+            effective_amount=bucket.rate // MILLI,
+            reserved_amount=min(reserved * rate.period_ms // (MINUTE_MS * MILLI), NUMBER_MAX),
+        )
+    return message
+
+
+def _limit_to_proto(name: str, scope: str, spec: throttle.LimitSpec) -> pb.RateLimit:
+    message = pb.RateLimit(
+        name=name,
+        rates=map(_rate_to_proto, spec.rates),
+        fallback_percent=spec.fallback_percent,
+        fallback_clients=spec.fallback_clients,
+    )
+    if scope.startswith(throttle.QUOTA_PREFIX):
+        message.quota = scope.removeprefix(throttle.QUOTA_PREFIX)
+    elif scope.startswith(throttle.AGENT_PREFIX):
+        message.agent_id = scope.removeprefix(throttle.AGENT_PREFIX)
+    else:
+        message.breaker.CopyFrom(pb.BreakerPolicy(**asdict(spec.breaker)))
+        message.adaptive.CopyFrom(pb.AdaptivePolicy(**asdict(spec.adaptive)))
+    return message
+
+
+def _rate_to_proto(rate: throttle.Rate) -> pb.BucketRate:
+    return pb.BucketRate(
+        dimension=rate.dimension, amount=rate.amount, period_ms=rate.period_ms, burst=rate.burst
+    )

@@ -1,0 +1,144 @@
+"""The Throttle service. See protos/raftalloc/api/v1/throttle.proto."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.api.v1 import throttle_pb2 as pb
+from raftalloc.api.v1 import types_pb2
+from raftalloc.core.model import rejections
+from raftalloc.core.model.commands import PRIORITIES
+from raftalloc.core.model.rejections import Rejection
+from raftalloc.core.model.throttle import BILLING, POLL_MS
+from raftalloc.core.query.throttle import explain, limit_statuses
+from raftalloc.core.throttle.callers import provider_name
+from raftalloc.core.throttle.draws import throttled_by
+from raftalloc.core.throttle.limits import unknown_limit
+from raftalloc.server import validation
+from raftalloc.server.convert import throttle_requests as requests
+from raftalloc.server.convert import throttle_responses as responses
+from raftalloc.server.convert.requests import reject_unknown_fields
+from raftalloc.server.status import rejection_to_error
+
+if TYPE_CHECKING:
+    from raftalloc.ports import Clock, Rng
+    from raftalloc.server.rpc import Call
+    from raftalloc.server.servicers.writer import Writer
+    from raftalloc.service.fsm.clock import ClusterClock
+    from raftalloc.service.fsm.engine import Engine
+
+IN_FLIGHT_MAX: Final = 32
+"""Draws, and acquires of each priority, per log entry. Each scans the line of waiters."""
+_POLL_MS_MIN: Final = 20
+_REPLY_SECONDS: Final = 0.25
+"""The part of a call's deadline that is left for the last attempt and the reply."""
+_NO_KEY: Final = types_pb2.Idempotency()
+"""A holder's own record deduplicates its commands."""
+
+
+class ThrottleReads:
+    """The read methods, which the query worker also serves for past states."""
+
+    def __init__(self, *, engine: Engine, cluster_clock: ClusterClock) -> None:
+        self._engine, self._cluster_clock = engine, cluster_clock
+
+    async def GetLimit(self, request: pb.GetLimitRequest, call: Call) -> pb.GetLimitResponse:
+        name, scope = requests.parse_key(request)
+        found = limit_statuses(self._engine.state, name, self._now_ms(), (scope,))
+        if not found:
+            raise rejection_to_error(unknown_limit(name, scope))
+        status = responses.status_to_proto(found[0])
+        return pb.GetLimitResponse(status=status, index=self._engine.index)
+
+    async def ListLimits(self, request: pb.ListLimitsRequest, call: Call) -> pb.ListLimitsResponse:
+        reject_unknown_fields(request)
+        only = validation.optional_name("name", request.name)
+        state, now_ms = self._engine.state, self._now_ms()
+        names = [only] if only else sorted(state.throttle.providers)
+        found = [status for name in names for status in limit_statuses(state, name, now_ms)]
+        response = pb.ListLimitsResponse(index=self._engine.index)
+        for count, status in enumerate(found, 1):
+            response.limits.append(responses.status_to_proto(status))
+            if count % validation.PAGE_DEFAULT == 0:
+                await asyncio.sleep(0)
+        return response
+
+    async def ExplainThrottle(
+        self, request: pb.ExplainThrottleRequest, call: Call
+    ) -> pb.ExplainThrottleResponse:
+        reject_unknown_fields(request)
+        caller, cost = requests.parse_caller(request.caller), requests.parse_call_cost(request.cost)
+        state = self._engine.state
+        found = explain(state, caller, cost, call.principal, self._now_ms())
+        if isinstance(found, Rejection):
+            raise rejection_to_error(found)
+        return pb.ExplainThrottleResponse(
+            throttled=responses.throttled_to_proto(state, found.name, found.throttled),
+            limits=map(responses.status_to_proto, found.limits),
+            index=self._engine.index,
+        )
+
+    def _now_ms(self) -> int:
+        return max(self._engine.state.now_ms, self._cluster_clock.now_ms())
+
+
+class ThrottleServicer(ThrottleReads):
+    """The whole service. Simple writes are defined in `WRITE_RPCS`."""
+
+    def __init__(
+        self, *, engine: Engine, cluster_clock: ClusterClock, writer: Writer, clock: Clock, rng: Rng
+    ) -> None:
+        super().__init__(engine=engine, cluster_clock=cluster_clock)
+        self._writer, self._clock, self._rng = writer, clock, rng
+        self._draws = asyncio.Semaphore(IN_FLIGHT_MAX)
+        self._acquires = {priority: asyncio.Semaphore(IN_FLIGHT_MAX) for priority in PRIORITIES}
+        writer.add_handlers(self, "Throttle")
+
+    async def Draw(self, request: pb.DrawRequest, call: Call) -> pb.DrawResponse:
+        command = requests.parse_draw(request)
+        async with self._draws:
+            outcome = await self._writer.execute(command, _NO_KEY, call)
+        state = self._engine.state
+        name = provider_name(state, command.caller, command.holder)
+        record = state.throttle.provider(name).holders.get(command.holder)
+        if record is None or record.sequence != command.sequence:
+            raise rejection_to_error(Rejection(rejections.STALE_DRAW, "sequence", command.holder))
+        return responses.draw_response(state, record, outcome.index)
+
+    async def Acquire(self, request: pb.AcquireRequest, call: Call) -> pb.AcquireResponse:
+        """Poll on the caller's behalf. If it disconnects, its place in line lapses."""
+        command = requests.parse_acquire(request, self._rng.token(12).hex())
+        wait_seconds = request.wait_ms / 1000
+        if call.timeout_seconds is not None:
+            wait_seconds = min(wait_seconds, call.timeout_seconds - _REPLY_SECONDS)
+        deadline = self._clock.monotonic() + wait_seconds
+        # A caller whose wait is cut short keeps its place for its next call.
+        is_last, is_cut_short = not command.wait, wait_seconds < request.wait_ms / 1000
+        while True:
+            async with self._acquires[command.caller.priority]:
+                outcome = await self._writer.execute(command, _NO_KEY, call)
+            throttled = throttled_by(outcome)
+            if throttled is None or throttled.reason == BILLING or is_last:
+                break
+            delay = min(max(throttled.retry_after_ms, _POLL_MS_MIN), POLL_MS) / 1000
+            left = max(0.0, deadline - self._clock.monotonic())
+            is_last = delay >= left
+            command = replace(command, wait=is_cut_short or not is_last)
+            await self._clock.sleep(min(delay, left))
+        state = self._engine.state
+        name = provider_name(state, command.caller, command.permit_id)
+        return pb.AcquireResponse(
+            granted=throttled is None,
+            permit_id="" if throttled else command.permit_id,
+            throttled=responses.throttled_to_proto(state, name, throttled),
+            name=name,
+            index=outcome.index,
+        )
+
+    async def Settle(self, request: pb.SettleRequest, call: Call) -> pb.SettleResponse:
+        command = requests.parse_settle(request)
+        async with self._draws:
+            outcome = await self._writer.execute(command, _NO_KEY, call)
+        return pb.SettleResponse(settled=bool(outcome.count), index=outcome.index)
