@@ -183,14 +183,14 @@ def check_count(value: object, field: str, lowest: int) -> int:
     return int(value)
 
 
-def _parse_rates(dimension: str, value: Any) -> list[throttle_pb2.Rate]:
+def _parse_rates(dimension: str, value: Any) -> list[throttle_pb2.BucketRate]:
     """Parse one rate or a list of them, and return the shortest period first."""
     texts = value if isinstance(value, (list, tuple)) else [value]
     if not texts:
         raise InvalidRequest(dimension, "is an empty list", "omit it, or add a rate")
     rates = [parse_rate(text, field=dimension) for text in texts]
     return [
-        throttle_pb2.Rate(dimension=dimension, amount=rate.count, period_ms=rate.period_ms)
+        throttle_pb2.BucketRate(dimension=dimension, amount=rate.count, period_ms=rate.period_ms)
         for rate in sorted(rates, key=lambda rate: rate.period_ms)
     ]
 

@@ -83,7 +83,7 @@ class ThrottleService(Service):
             )
             # The server ends the wait at the deadline of the attempt, which may be earlier.
             request.wait_ms = int((deadline - loop_time()) * 1000)
-            if response.granted or not 0 < response.throttled.retry_after_ms <= request.wait_ms:
+            if response.granted or request.wait_ms <= 0 or response.throttled.reason == "BILLING":
                 return response
             await self._caller.backoff(0)
 

@@ -120,7 +120,7 @@ class Driver:
             _log.debug("draw on rate limit %s failed: %s", request.caller.name, error)
             with self.update() as state:
                 state.on_error(error, clock())
-        except Exception as error:  # A draw without a result would hang every waiter.
+        except Exception as error:  # noqa: BLE001 - a draw without a result would hang waiters
             _log.exception("draw on rate limit %s failed", request.caller.name)
             with self.update() as state:
                 state.on_error(Unavailable(repr(error)), clock())
