@@ -1,0 +1,87 @@
+"""Response bodies that show each decompressed chunk to a `Call` on its way to the SDK.
+
+They are iterators, not generators: openai iterates a finished stream a second time to drain it,
+and can reuse the connection only if that continues where the first iteration stopped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Final, Self
+
+import httpx2
+
+if TYPE_CHECKING:
+    from raftalloc.integrations.llm.call import Call
+
+READ_AHEAD_BYTES: Final = 64 << 10
+
+
+class MeteredBody(httpx2.SyncByteStream):
+    """The body of a synchronous response."""
+
+    def __init__(self, response: httpx2.Response, call: Call) -> None:
+        self._response = response
+        self._chunks = response.iter_bytes()
+        self._call = call
+        self._ahead = b""
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> bytes:
+        chunk, self._ahead = self._ahead or self._read(), b""
+        if not chunk:
+            raise StopIteration
+        return chunk
+
+    def read_ahead(self) -> None:
+        """Read a short body now, and keep it for the SDK."""
+        while len(self._ahead) < READ_AHEAD_BYTES and (chunk := self._read()):
+            self._ahead += chunk
+
+    def close(self) -> None:
+        self._call.settle()
+        self._response.close()
+
+    def _read(self) -> bytes:
+        with self._call.waiting():
+            chunk = next(self._chunks, b"")
+        self._call.on_chunk(chunk)
+        return chunk
+
+
+class AsyncMeteredBody(httpx2.AsyncByteStream):
+    """The body of an asynchronous response."""
+
+    def __init__(self, response: httpx2.Response, call: Call) -> None:
+        self._response = response
+        self._chunks = response.aiter_bytes()
+        self._call = call
+        self._ahead = b""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        chunk, self._ahead = self._ahead or await self._read(), b""
+        if not chunk:
+            raise StopAsyncIteration
+        return chunk
+
+    async def read_ahead(self) -> None:
+        """Read a short body now, and keep it for the SDK."""
+        while len(self._ahead) < READ_AHEAD_BYTES and (chunk := await self._read()):
+            self._ahead += chunk
+
+    async def aclose(self) -> None:
+        self._call.settle()
+        with contextlib.suppress(RuntimeError):  # another task is still reading
+            await self._chunks.aclose()
+        await self._response.aclose()
+
+    async def _read(self) -> bytes:
+        with self._call.waiting():
+            chunk = await anext(self._chunks, b"")
+        self._call.on_chunk(chunk)
+        return chunk

@@ -1,0 +1,32 @@
+"""Tolerant access to provider JSON: a malformed value reads as absent."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Final
+
+COUNT_MAX: Final = 100_000_000
+"""A larger token count for one call is treated as malformed."""
+
+JsonObject = dict[str, Any]
+
+
+def parse_object(data: bytes | bytearray) -> JsonObject:
+    """Parse a JSON object. Return an empty one for any other input."""
+    try:
+        return as_object(json.loads(data))
+    except (ValueError, RecursionError):
+        return {}
+
+
+def as_object(value: object) -> JsonObject:
+    return value if isinstance(value, dict) else {}
+
+
+def first_count(source: JsonObject, *keys: str) -> int | None:
+    """Return the first valid count stored under one of `keys`."""
+    for key in keys:
+        value = source.get(key)
+        if type(value) is int and 0 <= value <= COUNT_MAX:
+            return value
+    return None

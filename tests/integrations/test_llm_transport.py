@@ -1,0 +1,269 @@
+"""The real SDKs, sync and async, against the mock provider and a recording limiter."""
+
+import asyncio
+import gzip
+import importlib
+import socket
+import sys
+from unittest import mock
+
+import anthropic
+import httpx2
+import openai
+import pytest
+
+from examples.mock_provider import REPLY, Reply, error_reply, json_reply, stream_reply
+from raftalloc import CallOutcome, RateLimiter, SyncRateLimiter
+from raftalloc.errors import NoLeader
+from raftalloc.integrations.llm import Tokens, call, estimate_tokens, rate_limited
+from tests.integrations.support import (
+    CACHED_STREAM,
+    PROMPT,
+    ScriptedProvider,
+    collect,
+    connect,
+    first,
+    generate,
+    resolve,
+)
+from tests.waiting import until
+
+ESTIMATE = estimate_tokens("/v1/messages", PROMPT)
+each_sdk = pytest.mark.parametrize("sdk", [openai, anthropic])
+
+
+def recording(kind):
+    limiter = mock.Mock(spec=kind)
+    acquire = mock.AsyncMock if kind is RateLimiter else mock.Mock
+    limiter.acquire = acquire(return_value=mock.Mock())
+    return limiter
+
+
+def settled(limiter, fields=("input_tokens", "output_tokens", "outcome")):
+    calls = [each.kwargs for each in limiter.acquire.return_value.settle.call_args_list]
+    assert all(each["tokens"] == each["input_tokens"] + each["output_tokens"] for each in calls)
+    return [tuple(each[field] for field in fields) for each in calls]
+
+
+@pytest.fixture(params=[RateLimiter, SyncRateLimiter])
+def limiter(request):
+    return recording(request.param)
+
+
+@pytest.fixture
+def drive(provider, limiter):
+    """`drive(sdk, scenario)` runs `scenario(client)` and returns its result."""
+
+    async def main(sdk, scenario=generate, url=provider.url, **options):
+        async with connect(sdk, url, limiter, **options) as client:
+            return await scenario(client)
+
+    # Unlike the `run` fixture, this finalizes the generators that the SDKs leave suspended.
+    return lambda *args, **options: asyncio.run(main(*args, **options))
+
+
+async def read_stream(client, **options):
+    return await collect(await generate(client, stream=True, **options))
+
+
+@each_sdk
+def test_a_call_reserves_its_estimate_and_settles_its_usage(sdk, drive, limiter):
+    assert REPLY in str(drive(sdk, timeout=42))
+    limiter.acquire.assert_called_once_with(
+        tokens=sum(ESTIMATE), input_tokens=ESTIMATE.input, output_tokens=200, timeout=42
+    )
+    assert settled(limiter) == [(3, 5, CallOutcome.SUCCESS)]
+
+
+def test_openai_endpoints_settle_and_reuse_the_connection(drive, limiter, provider):
+    async def scenario(client):
+        request = {"model": "mock", "input": "a b"}
+        assert (await resolve(client.responses.create(**request))).output_text == REPLY
+        await collect(await resolve(client.responses.create(**request, stream=True)))
+        await resolve(client.embeddings.create(**request))
+        await read_stream(client, stream_options={"include_usage": True})
+        assert provider.connections == 1
+        assert len(await read_stream(client)) == 1
+
+    drive(openai, scenario)
+    costs = [(2, 5), (2, 5), (2, 0), (3, 5), ESTIMATE]
+    assert settled(limiter) == [(*cost, CallOutcome.SUCCESS) for cost in costs]
+
+
+def test_a_compressed_stream_is_settled(drive, limiter, provider):
+    reply = stream_reply(CACHED_STREAM)
+    reply.chunks = [bytes([byte]) for byte in gzip.compress(b"".join(reply.chunks))]
+    reply.headers["content-encoding"] = "gzip"
+    provider.script = lambda: reply
+    assert len(drive(anthropic, read_stream)) == len(CACHED_STREAM)
+    assert settled(limiter) == [(150, 70, CallOutcome.SUCCESS)]
+
+
+@each_sdk
+def test_every_retry_takes_a_permit(sdk, drive, limiter, provider):
+    replies = [error_reply(status, {"retry-after-ms": "1"}) for status in (429, 503)]
+    provider.script = iter([*replies, None]).__next__
+    drive(sdk)
+    assert limiter.acquire.call_count == 3
+    assert settled(limiter, ["outcome", "retry_after"]) == [
+        (CallOutcome.RATE_LIMITED, 0.001),
+        (CallOutcome.FAILURE, 0.001),
+        (CallOutcome.SUCCESS, None),
+    ]
+
+
+@each_sdk
+def test_a_billing_error_is_not_retried(sdk, drive, limiter, provider):
+    provider.script = lambda: error_reply(429, type="insufficient_quota", message="Add credit.")
+    with pytest.raises(sdk.RateLimitError, match="Add credit"):
+        drive(sdk)
+    assert settled(limiter) == [(*ESTIMATE, CallOutcome.BILLING_ERROR)]
+
+
+def test_a_long_malformed_error_reaches_the_sdk_intact(drive, limiter, provider):
+    provider.script = lambda: Reply(429, [b"<p>" * 1000] * 200, {"retry-after": "-1"})
+    with pytest.raises(openai.RateLimitError) as caught:
+        drive(openai, max_retries=0)
+    assert caught.value.response.content == b"<p>" * 200_000
+    assert settled(limiter, ["outcome", "retry_after"]) == [(CallOutcome.RATE_LIMITED, None)]
+
+
+def test_corrupt_compression_costs_the_estimate(drive, limiter, provider):
+    provider.script = lambda: Reply(200, [b"not gzip"], {"content-encoding": "gzip"})
+    with pytest.raises(openai.APIConnectionError):
+        drive(openai, max_retries=0)
+    assert settled(limiter) == [(*ESTIMATE, CallOutcome.UNKNOWN)]
+
+
+@each_sdk
+def test_an_error_event_is_a_failure(sdk, drive, limiter, provider):
+    event = {"type": "error", "error": {"type": "overloaded_error"}}
+    provider.script = lambda: stream_reply([event])
+    with pytest.raises(sdk.APIError):
+        drive(sdk, read_stream, max_retries=0)
+    assert settled(limiter) == [(*ESTIMATE, CallOutcome.FAILURE)]
+
+
+def test_a_timeout_is_a_failure(drive, limiter, provider):
+    provider.script = lambda: provider.resume.wait() and None
+    with pytest.raises(openai.APITimeoutError):
+        drive(openai, max_retries=0, timeout=httpx2.Timeout(60, read=0.01))
+    assert settled(limiter) == [(*ESTIMATE, CallOutcome.FAILURE)]
+
+
+def test_a_refused_connection_costs_no_tokens(drive, limiter):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        with pytest.raises(openai.APIConnectionError):
+            drive(openai, url=f"http://127.0.0.1:{closed.getsockname()[1]}", max_retries=0)
+    assert settled(limiter) == [(0, 0, CallOutcome.FAILURE)]
+
+
+@each_sdk
+def test_nothing_is_sent_while_the_cluster_is_unavailable(sdk, drive, limiter, provider):
+    limiter.acquire.side_effect = NoLeader("no leader")
+    with pytest.raises(sdk.APIStatusError, match="no leader") as caught:
+        drive(sdk)
+    assert (caught.value.status_code, limiter.acquire.call_count, provider.paths) == (503, 1, [])
+
+
+@each_sdk
+def test_closing_a_stream_settles_it(sdk, drive, limiter, provider):
+    async def scenario(client):
+        stream = await generate(client, stream=True)
+        await first(stream)
+        assert settled(limiter) == []
+        await resolve(stream.close())
+        assert settled(limiter) == [(150, 200, CallOutcome.UNKNOWN)]
+
+    provider.script = provider.stalled_stream
+    drive(sdk, scenario)
+
+
+@each_sdk
+def test_an_abandoned_stream_is_settled_and_stays_readable(
+    sdk, drive, limiter, provider, monkeypatch
+):
+    async def scenario(client):
+        stream = await generate(client, stream=True)
+        await first(stream)
+        await until(lambda: settled(limiter))
+        provider.resume.set()
+        assert len(await collect(stream)) == 3
+
+    monkeypatch.setattr(call, "SWEEP_SECONDS", 0.005)
+    provider.script = provider.stalled_stream
+    drive(sdk, scenario)
+    assert settled(limiter, ["output_tokens", "outcome"]) == [(200, CallOutcome.UNKNOWN)]
+
+
+def test_a_slow_provider_is_not_mistaken_for_an_abandoned_stream():
+    attempt = call.Call(mock.Mock(), ESTIMATE)
+    with attempt.waiting():
+        for _ in range(100):
+            attempt.on_sweep()
+    assert attempt.feedback is None
+
+
+@pytest.mark.parametrize("limiter", [RateLimiter], indirect=True)
+def test_cancelling_before_the_response_costs_the_estimate(drive, limiter, provider):
+    async def scenario(client):
+        task = asyncio.create_task(generate(client))
+        await until(lambda: provider.paths)
+        task.cancel()
+        await asyncio.wait([task])
+
+    provider.script = lambda: provider.resume.wait() and None
+    drive(openai, scenario)
+    assert settled(limiter) == [(*ESTIMATE, CallOutcome.UNKNOWN)]
+
+
+@each_sdk
+def test_proxy_variables_and_default_timeouts_apply(sdk, drive, limiter, provider, monkeypatch):
+    async def scenario(client):
+        assert client.timeout == sdk.DEFAULT_TIMEOUT
+        await generate(client)
+
+    with ScriptedProvider() as proxy:
+        proxy.script = lambda: json_reply({})
+        monkeypatch.setenv("HTTP_PROXY", proxy.url)
+        drive(sdk, scenario)
+    assert proxy.paths[0].startswith(provider.url)
+    assert (provider.paths, limiter.acquire.call_count) == ([], 1)
+
+
+def test_client_settings_apply_and_credentials_do_not_follow_redirects(provider):
+    sent = []
+    inner = openai.DefaultHttpxClient(
+        auth=("user", "secret"), headers={"x-team": "a"}, event_hooks={"request": [sent.append]}
+    )
+    with ScriptedProvider() as other, rate_limited(inner, recording(SyncRateLimiter)) as client:
+        provider.script = lambda: Reply(307, [], {"location": f"{other.url}/v1/messages"})
+        assert client.post(provider.url, json=PROMPT).status_code == 200
+    seen = [(each.headers["x-team"], "authorization" in each.headers) for each in sent]
+    assert seen == [("a", True), ("a", False)]
+
+
+def test_reads_are_free_and_uploads_use_the_custom_estimate(provider):
+    limiter, estimate = recording(SyncRateLimiter), mock.Mock(return_value=Tokens(8, 9))
+    inner = httpx2.Client(transport=httpx2.MockTransport(lambda _: httpx2.Response(200)))
+    with rate_limited(inner, limiter, estimate=estimate) as client:
+        client.get(f"{provider.url}/v1/models")
+        client.post(f"{provider.url}/v1/files", files={"file": b"data"})
+    estimate.assert_called_once_with("/v1/files", {})
+    assert settled(limiter) == [(8, 9, CallOutcome.SUCCESS)]
+
+
+def test_mismatched_arguments_name_the_remedy():
+    with httpx2.Client() as client, pytest.raises(TypeError, match="SyncResourceManager"):
+        rate_limited(client, recording(RateLimiter))
+    with pytest.raises(TypeError, match="DefaultHttpxClient"):
+        rate_limited("openai", recording(RateLimiter))
+
+
+def test_a_missing_extra_names_the_install_command(monkeypatch):
+    monkeypatch.setitem(sys.modules, "httpx2", None)
+    monkeypatch.delitem(sys.modules, "raftalloc.integrations.llm")
+    monkeypatch.delitem(sys.modules, "raftalloc.integrations.llm.transport")
+    with pytest.raises(ImportError, match=r"pip install 'raftalloc\[llm\]'"):
+        importlib.import_module("raftalloc.integrations.llm")
