@@ -352,6 +352,7 @@ async def set_queue(world, rng):
         preemption=rng.choice(["none", "lower_priority"]),
         reclaim=rng.choice(["none", "own", "fair"]),
         grace=rng.choice([0, 0.1]),
+        cpu_threshold=rng.choice([0, 80]),
         min_run=0,
     )
 

@@ -138,6 +138,7 @@ COMMANDS: tuple[Command, ...] = (
         initial=True, order=commands.FAIR_SHARE, ageing_ms=90_000, backfill=commands.EASY, depth=7,
         preemption=commands.LOWER_PRIORITY, grace_ms=5_000, min_run_ms=9_000, per_hour=3,
         half_life_ms=3_600_000, reset=1, past_weight=500, reclaim=commands.RECLAIM_FAIR,
+        cpu_threshold=80, memory_threshold=85,
     ),
 )  # fmt: skip
 
@@ -199,8 +200,11 @@ EVENTS: tuple[Event, ...] = (
         order=commands.FIFO, ageing_ms=90_000, backfill=commands.EASY, depth=7,
         preemption=commands.LOWER_PRIORITY, grace_ms=5_000, min_run_ms=9_000, per_hour=3,
         half_life_ms=3_600_000, reset=1, past_weight=500, reclaim=commands.RECLAIM_FAIR,
+        cpu_threshold=80, memory_threshold=85,
     ),
     events.Aged(7, 2),
+    events.NodeThrottled("n1", (("cpu", 80),), (("cpu", 900),)),
+    events.NodeUnthrottled("n1", (("cpu", 700),)),
     events.EntrySkipped("00112233445566778899aabbccddeeff"),
     events.Promised(
         7, 1_800_000_000_000, 1_800_000_060_000, held=True, members=1, demand=DEMAND, nodes=("n1",),

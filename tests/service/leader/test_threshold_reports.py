@@ -1,0 +1,35 @@
+"""Damping of load reports does not hide or invent a threshold crossing."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftalloc.core.model.commands import SetQueue, SwitchRules
+from raftalloc.service.leader import heartbeats
+from tests.core.support.commands import Talk, node
+
+
+@pytest.fixture
+def cluster():
+    cluster = Talk()
+    cluster.rig.judged = False
+    cluster.ask(1, SwitchRules(2), SetQueue(cpu_threshold=78), node("a", cpu=1), node("b", cpu=1))
+    return cluster
+
+
+def test_only_crossings_bypass_damping(cluster):
+    reports, logged = heartbeats.LoadReports(), []
+    for step, share in enumerate((779, 780, 781, 990, 703, 702, 100)):
+        reports.record(cluster.state, 1, "a", {"cpu": share})
+        for command in reports.pop_due(step * heartbeats.FLUSH_INTERVAL_SECONDS):
+            cluster.ask(1, command)
+            logged.append((share, bool(cluster.state.fleet.throttled)))
+    assert logged == [(779, False), (781, True), (702, False)]
+
+
+def test_crossings_go_first(cluster, monkeypatch):
+    monkeypatch.setattr(heartbeats, "REPORTS_MAX", 1)
+    reports = heartbeats.LoadReports()
+    reports.record(cluster.state, 1, "a", {"cpu": 100})
+    reports.record(cluster.state, 1, "b", {"cpu": 900})
+    assert [each.node_id for now in (0, 60) for each in reports.pop_due(now)] == ["b", "a"]
