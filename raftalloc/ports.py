@@ -377,7 +377,7 @@ class Consensus(Protocol):
 
     @property
     def leaderless_seconds(self) -> float:
-        """How long this replica has been running without a known leader; 0 if it has one."""
+        """How long this replica has been running without an active leader; 0 if it has one."""
 
     @property
     def leader_id(self) -> str:

@@ -176,6 +176,11 @@ class _SyncObjCore(TickMixin, SyncObj):
         return "" if leader is None else str(leader.id)
 
     @property
+    def has_active_leader(self) -> bool:
+        """Whether a leader was recently active. `leader_id` can name one that has failed."""
+        return self._has_active_leader()
+
+    @property
     def has_pending_work(self) -> bool:
         """Whether another tick would commit or apply entries without any new message."""
         durable, commit = self._journal.durable_index, self._SyncObj__raftCommitIndex

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftalloc.errors import NoLeader
 
@@ -11,6 +11,9 @@ if TYPE_CHECKING:
 
     from raftalloc.ports import Consensus
     from raftalloc.service.leader.ticker import Ticker
+
+LEADER_LOST_SECONDS: Final = 2.0
+"""How long a follower keeps forwarding to a silent leader, which may only be slow."""
 
 
 class Leadership:
@@ -60,6 +63,9 @@ class Leadership:
     @property
     def leader_address(self) -> str:
         """The leader's address, or "" if no leader is known."""
+        # Without a quorum no new term begins, so Raft goes on naming the failed leader.
+        if self._consensus.leaderless_seconds > LEADER_LOST_SECONDS:
+            return ""
         return self.member_address(self._consensus.leader_id)
 
     def member_address(self, replica_id: str) -> str:

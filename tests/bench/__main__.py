@@ -37,6 +37,7 @@ from tests.bench import (
     scale,
     steady,
     stream,
+    throttle,
     unary,
     watch,
     wire,
@@ -74,6 +75,7 @@ BENCHES: Final[dict[str, Bench]] = {
         queue,
         preemption,
         quota,
+        throttle,
         guard,
     )
 }

@@ -20,6 +20,7 @@ class RaftCore(Protocol):
     applied_index: int
     role: str
     leader_id: str
+    has_active_leader: bool
     is_raft_leader: bool
     is_ready_leader: bool
     has_pending_work: bool

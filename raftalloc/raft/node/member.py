@@ -383,7 +383,7 @@ class RaftNode:
 
     @property
     def leaderless_seconds(self) -> float:
-        """How long this replica has been running without a known leader; 0 if it has one."""
+        """How long this replica has been running without an active leader; 0 if it has one."""
         since = self._leaderless_since
         return 0.0 if since is None else self.clock.monotonic() - since
 
@@ -421,7 +421,7 @@ class RaftNode:
             core.extend_timeouts()
         core.tick()
         self._gossip(core)
-        if core.leader_id:
+        if core.is_raft_leader or core.has_active_leader:
             self._leaderless_since = None
         elif self._leaderless_since is None:
             self._leaderless_since = self.clock.monotonic()

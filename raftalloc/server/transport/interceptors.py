@@ -119,8 +119,8 @@ class CallInterceptor:
         if self._is_full(rank):
             self._metrics.record_shed(RANK_NAMES[rank])
             raise Overloaded(
-                f"this replica has {self._in_flight} concurrent calls, so {RANK_NAMES[rank]} work "
-                f"is being shed; try again in {RETRY_AFTER_MS} ms",
+                f"this replica is at its limit of {self._calls_max * CALL_SHARES[rank]:.0f} "
+                f"concurrent calls for {RANK_NAMES[rank]} work; try again in {RETRY_AFTER_MS} ms",
                 retry_after=RETRY_AFTER_MS / 1000,
             )
 

@@ -25,6 +25,7 @@ from raftalloc.core.model.commands import (
     Reserve,
     Resize,
 )
+from raftalloc.core.model.throttle import AcquirePermit
 
 if TYPE_CHECKING:
     import asyncio
@@ -65,6 +66,8 @@ def rank_commands(commands: Sequence[CommandEnvelope]) -> tuple[int, int]:
             command = envelope.command
             if isinstance(command, _PRIORITIZED):
                 ranks.append(command.priority)
+            elif isinstance(command, AcquirePermit):  # Never part of a columnar batch.
+                ranks.append(command.caller.priority)
             else:
                 ranks.append(MEDIUM if isinstance(command, _UNPRIORITIZED) else ESSENTIAL)
     lowest, highest = min(ranks), max(ranks)

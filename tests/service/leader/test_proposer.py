@@ -218,7 +218,7 @@ def test_a_follower_refuses_at_once_and_names_the_leader(run: Run):
 
 def test_too_much_waiting_is_shed_before_it_is_taken(run: Run):
     async def story() -> None:
-        replica = await Replica(queue_commands=3).open()
+        replica = await Replica(queue_commands=6).open()
         replica.consensus.gate.clear()
         tasks = [asyncio.create_task(replica.submit(ask())) for _ in range(3)]
         await settle()

@@ -17,8 +17,7 @@ from raftalloc.cli.commands.quota.file import (
     read_quota_file,
 )
 from raftalloc.cli.commands.quota.options import QuotaOptions, parse_pairs
-from raftalloc.cli.connection import read_command
-from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.model.adjustments import effective_limit
 from raftalloc.client.model.budgets import format_budgets, new_token, parse_unit_seconds
 from raftalloc.client.model.names import check_name

@@ -1,0 +1,108 @@
+"""Throttling: the rate limiter against `limits` on Redis, and a cluster under overload."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from raftalloc.cli.local_cluster import LocalCluster, free_ports
+from tests.bench import ours
+from tests.bench.figures import quantiles_ms
+from tests.bench.machine import cpu_seconds, resident_mb
+from tests.bench.peers import redis
+from tests.bench.peers.peer import process
+from tests.bench.registry import Bench, Context
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from tests.bench.figures import Figures
+
+NAME: Final = "throttle"
+OVERLOAD: Final = 3
+PEAK_CALLERS: Final = (4, 8, 16)
+"""The peak rate is the best of these numbers of batches in flight."""
+WARM_SECONDS: Final = 1.0
+
+
+async def measure(context: Context) -> None:
+    for run in range(context.runs):
+        context.say(f"run {run + 1} of {context.runs}")
+        async with ours.started(context.directory / f"throttle-{run}", kind=LocalCluster) as group:
+            await measure_limiters(context, group)
+            await measure_overload(context, group)
+
+
+async def measure_limiters(context: Context, group: ours.Group) -> None:
+    """Measure both limiters from the same process. Redis runs without persistence or TLS."""
+
+    async def record(name: str, servers: Sequence[int], **arguments: int) -> None:
+        await caller.ask(name, seconds=WARM_SECONDS, **arguments)
+        cpu, memory = sum(map(cpu_seconds, servers)), sum(map(resident_mb, servers))
+        totals = await caller.ask(name, seconds=context.seconds, **arguments)
+        cpu, memory = sum(map(cpu_seconds, servers)) - cpu, sum(map(resident_mb, servers)) - memory
+        add = partial(context.figures.add, NAME)
+        add(f"{name}_rate", totals["acquires"] / totals["seconds"], "acquires/s")
+        add(f"{name}_client_cpu", totals["cpu"] / totals["acquires"] * 1e6, "us/acquire")
+        add(f"{name}_server_cpu", cpu / totals["acquires"] * 1e6, "us/acquire")
+        add(f"{name}_client_growth", totals["growth_mb"], "MB")
+        add(f"{name}_server_growth", memory, "MB")
+        if "commands" in totals:
+            add(f"{name}_commands", totals["commands"] / totals["seconds"], "commands/s")
+
+    caller = await group.caller("limiter", module="tests.bench.limiter")
+    try:
+        await record("limiter", [group.group.pid(name) for name in group.group.replica_ids])
+        if reason := redis.PEER.missing():
+            context.say(f"limits was not measured: {reason}")
+            return
+        (port,) = free_ports(1)
+        command = [redis.PROGRAM, "--bind", redis.HOST, "--port", str(port), "--save", ""]
+        async with process(command, context.directory / "redis.log", port) as pid:
+            await record("limits", [pid], port=port)
+    finally:
+        await caller.stop()
+
+
+async def measure_overload(context: Context, group: ours.Group) -> None:
+    """Find the peak rate, then offer a multiple of it. The probe runs during both."""
+
+    async def run(command: str, seconds: float, **arguments: float):
+        return await asyncio.gather(
+            load.ask(command, seconds=seconds, **arguments), probe.ask("probe", seconds=seconds)
+        )
+
+    async with AsyncExitStack() as stack:
+        load = await group.caller("load", module="tests.bench.overload")
+        stack.push_async_callback(load.stop)
+        probe = await group.caller("probe", module="tests.bench.overload")
+        stack.push_async_callback(probe.stop)
+        while not group.decides_batches():
+            await load.ask("closed_loop", seconds=WARM_SECONDS, callers=1)
+        peak = 0.0
+        for callers in PEAK_CALLERS:
+            rates, _ = await run("closed_loop", context.seconds, callers=callers)
+            peak = max(peak, rates["goodput"])
+        assert peak, "no batch completed in time"
+        rates, probed = await run("open_loop", 4 * context.seconds, rate=OVERLOAD * peak)
+    add = partial(context.figures.add, NAME)
+    for name, rate in {"peak": peak, **rates}.items():
+        add(name, rate, "allocations/s")
+    p50, p99 = quantiles_ms(probed["latencies"])
+    add("critical_p50", p50, "ms")
+    add("critical_p99", p99, "ms (target: 100)")
+    add("leases_lost", probed["leases_lost"], "leases (target: 0)")
+
+
+def relate(figures: Figures) -> None:
+    for title, over, under in (
+        ("limiter / limits on Redis (target: 10)", "limiter_rate", "limits_rate"),
+        ("offered load / peak", "offered", "peak"),
+        ("goodput under overload / peak (target: 0.8)", "goodput", "peak"),
+    ):
+        figures.relate(title, (NAME, over), [(NAME, under, 1.0)])
+
+
+BENCH: Final = Bench(NAME, "the rate limiter, and a cluster at 3 times its peak", measure, relate)

@@ -1,0 +1,146 @@
+"""Retry delays, outages and batching lanes, in virtual time."""
+
+import asyncio
+from itertools import count, pairwise
+
+import pytest
+
+from raftalloc.api.ranks import CRITICAL, ESSENTIAL, LOW, rank_write
+from raftalloc.api.v1 import allocator_pb2 as pb
+from raftalloc.client.batching.columns import ROWS_MAX
+from raftalloc.client.batching.writes import WriteBatcher
+from raftalloc.client.rpc.retry import Caller, loop_time
+from raftalloc.client.rpc.routing import Router
+from raftalloc.client.rpc.streams import StreamRetry
+from raftalloc.errors import NoLeader, OutcomeUnknown, Overloaded, Unavailable
+from tests.service.support.fakes import settle
+from tests.simulation.loop import VirtualLoop
+
+SHED = Overloaded("full", retry_after=0.4)
+RENEW = pb.RenewRequest(allocation_id=1, fencing_token=1, agent_id="a")
+
+
+class Cluster:
+    """Fails each attempt with `error(seconds elapsed, attempt number)`, unless that is None."""
+
+    def __init__(self, error=lambda *_: None, latency=0):
+        self.loop = VirtualLoop()
+        self.caller = Caller(
+            Router("abc", lambda _: self, loop_time), timeout=10, attempt_timeout=2
+        )
+        self.requests, self.times = [], []
+        self._error, self._latency = error, latency
+        self._start, self._sessions = self.loop.now, count(1)
+
+    @property
+    def elapsed(self):
+        return self.loop.now - self._start
+
+    async def unary(self, method, request, response_type, **_):
+        if response_type is pb.OpenSessionResponse:
+            return response_type(session=next(self._sessions)), {}
+        self.requests.append(request)
+        self.times.append(self.elapsed)
+        await asyncio.sleep(self._latency)
+        if error := self._error(self.elapsed, len(self.requests)):
+            raise error
+        return response_type(), {}
+
+    def write(self, timeout=None, **fields):
+        request = pb.AllocateRequest(**fields)
+        self.loop.run(self.caller.write("m", request, pb.AllocateResponse, timeout=timeout))
+
+
+def test_the_retry_delay_is_honoured_with_jitter_until_the_deadline():
+    cluster = Cluster(lambda *_: SHED)
+    with pytest.raises(Overloaded) as caught:
+        cluster.write()
+    gaps = [round(later - earlier, 6) for earlier, later in pairwise(cluster.times)]
+    assert 0.4 <= min(gaps) < max(gaps) <= 0.8
+    assert cluster.elapsed == pytest.approx(10)
+    assert caught.value.retry_after == 0.4
+
+
+def test_a_stream_honours_the_retry_delay():
+    async def fail():
+        await StreamRetry(cluster.caller, None).handle_failure("a", SHED)
+
+    cluster = Cluster()
+    cluster.loop.run(fail())
+    assert 0.4 <= cluster.elapsed <= 0.8
+
+
+@pytest.mark.parametrize(
+    ("first_error", "idempotency", "sequences"),
+    [
+        (SHED, None, [1, 2, 3]),
+        (OutcomeUnknown("lost"), None, [1, 1, 1]),
+        (SHED, {"session": 9, "sequence": 5}, [5, 5, 5]),
+    ],
+)
+def test_a_retry_is_renumbered_only_when_that_is_safe(first_error, idempotency, sequences):
+    cluster = Cluster(lambda _, attempt: {1: first_error, 2: SHED}.get(attempt))
+    cluster.write(idempotency=idempotency)
+    assert [each.idempotency.sequence for each in cluster.requests] == sequences
+
+
+@pytest.mark.parametrize("timeout", [2, 10, 60])
+def test_a_call_rides_out_an_outage_shorter_than_its_timeout(timeout):
+    cluster = Cluster(lambda now, _: NoLeader(leaderless_for=now) if now < timeout - 0.5 else None)
+    cluster.write(timeout)
+    assert cluster.elapsed >= timeout - 0.5
+
+
+@pytest.mark.parametrize("kind", [Unavailable, OutcomeUnknown])
+def test_a_call_fails_early_in_a_long_outage(kind):
+    def error(_, attempt):
+        if attempt == 1:
+            return kind("lost")
+        return Unavailable("refused") if attempt % 3 else NoLeader(leaderless_for=30)
+
+    cluster = Cluster(error)
+    with pytest.raises(kind, match="no quorum"):
+        cluster.write()
+    assert cluster.elapsed < 2
+
+
+def test_an_isolated_replica_does_not_fail_a_call_while_the_others_elect():
+    cluster = Cluster(
+        lambda now, attempt: (
+            NoLeader(leaderless_for=now if attempt % 3 else 99) if now < 5 else None
+        )
+    )
+    cluster.write()
+    assert cluster.elapsed >= 5
+
+
+def send_unanswered(*waves, was_shed=False):
+    """Submit each wave of calls to a stalled cluster, and return the requests that it receives."""
+
+    async def scenario():
+        batcher, calls = WriteBatcher(cluster.caller), []
+        if was_shed:
+            cluster.caller.record_failure("a", SHED)
+        for wave in waves:
+            calls += [asyncio.create_task(batcher.write("m", each, None)) for each in wave]
+            await settle()
+        await batcher.close()
+        await asyncio.gather(*calls, return_exceptions=True)
+
+    cluster = Cluster(latency=3_600)
+    asyncio.run(scenario())
+    return cluster.requests
+
+
+@pytest.mark.parametrize("backlog", [2, 2 * ROWS_MAX])
+def test_urgent_calls_bypass_a_low_backlog_in_sessions_of_their_own(backlog):
+    low = [pb.AllocateRequest(priority=LOW)] * backlog
+    sent = send_unanswered(low, low, low, [pb.AllocateRequest(priority=CRITICAL), RENEW] * 2)
+    assert [rank_write(each) for each in sent] == [LOW, LOW, ESSENTIAL, CRITICAL]
+    assert [each.session[0] for each in sent] == [1, 1, 2, 3]
+
+
+def test_lanes_share_a_batch_until_a_call_is_shed():
+    calls = [pb.AllocateRequest(priority=LOW), RENEW]
+    assert len(send_unanswered(calls)) == 1
+    assert [rank_write(each) for each in send_unanswered(calls, was_shed=True)] == [ESSENTIAL, LOW]

@@ -1,0 +1,129 @@
+"""Shedding and priority order in the leader's queue."""
+
+import asyncio
+
+import pytest
+
+from raftalloc.core.encoding.blocks import CommandColumns
+from raftalloc.core.model.commands import (
+    CRITICAL,
+    HIGH,
+    LOW,
+    MEDIUM,
+    CommandEnvelope,
+    OpenSession,
+    Release,
+    Renew,
+    Resize,
+    Tick,
+)
+from raftalloc.core.model.throttle import SettlePermit
+from raftalloc.errors import Overloaded
+from raftalloc.service.leader.backlog import ESSENTIAL, FIFO_INTERVAL, rank_commands, should_shed
+from tests.service.support.fakes import Replica, ask, node, settle
+
+RENEW, RELEASE = Renew(1, 1, "a"), Release(1, 1, "a")
+
+
+@pytest.mark.parametrize("encode", [tuple, CommandColumns.from_envelopes])
+@pytest.mark.parametrize(
+    ("commands", "rank", "lane"),
+    [
+        ([ask(priority=LOW)], LOW, LOW),
+        ([ask(priority=LOW), ask()], MEDIUM, MEDIUM),
+        ([Resize(1, 1, "a", ())], MEDIUM, MEDIUM),
+        ([RELEASE, ask(priority=LOW)], CRITICAL, HIGH),
+        ([RELEASE, ask(priority=CRITICAL)], CRITICAL, CRITICAL),
+        (
+            [RENEW, RELEASE, SettlePermit("p", "id"), Tick(), OpenSession(), node()],
+            ESSENTIAL,
+            ESSENTIAL,
+        ),
+    ],
+)
+def test_rank_and_lane(encode, commands, rank, lane):
+    assert rank_commands(encode([CommandEnvelope(each) for each in commands])) == (rank, lane)
+
+
+def test_an_empty_queue_admits_a_low_batch_up_to_the_whole_limit():
+    assert not should_shed(LOW, count=100, pending=0, limit=100)
+    assert should_shed(LOW, count=100, pending=1, limit=100)
+
+
+async def stalled(**limits):
+    replica = await Replica(**limits).open()
+    await replica.submit(node())
+    replica.consensus.gate.clear()
+    return replica
+
+
+async def enqueue(replica, command, stream=""):
+    task = asyncio.create_task(replica.submitter.submit([CommandEnvelope(command)], stream=stream))
+    await settle()
+    return task
+
+
+async def finish(replica, tasks):
+    replica.consensus.gate.set()
+    await asyncio.gather(*tasks)
+    await replica.close()
+
+
+def test_low_is_shed_first_and_renewals_last(run):
+    async def scenario():
+        shed, admitted, backlogs = [], [], []
+        replica = await stalled(queue_commands=8, on_shed=shed.append)
+        for command in [*(ask(priority=each) for each in (LOW, MEDIUM, HIGH, CRITICAL)), RENEW]:
+            while not (task := await enqueue(replica, command)).done():
+                admitted.append(task)
+            assert isinstance(task.exception(), Overloaded)
+            backlogs.append(len(admitted))
+        assert shed == ["LOW", "MEDIUM", "HIGH", "CRITICAL", "ESSENTIAL"]
+        assert backlogs == [2, 4, 6, 8, 16]
+        await finish(replica, admitted)
+        assert len(replica.asked_agents()) == 8
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("waited", "delay"), [(0, 0.05), (0.25, 0.25), (60, 1)])
+def test_slowness_lengthens_the_retry_delay_but_sheds_nothing(run, waited, delay):
+    async def scenario():
+        replica, low = await stalled(queue_commands=12), ask(priority=LOW)
+        tasks = [await enqueue(replica, low) for _ in range(2)]
+        await replica.clock.advance(waited)
+        tasks.append(await enqueue(replica, low))
+        assert (await enqueue(replica, low)).exception().retry_after == delay
+        await finish(replica, tasks)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("limits", "stream", "order"),
+    [
+        ({"batch_commands": 1}, "", "acb"),
+        ({"batch_bytes": 1}, "", "acb"),
+        ({"batch_commands": 1}, "s", "abc"),
+        ({"batch_bytes": 1}, "s", "abc"),
+        ({}, "", "abc"),
+    ],
+)
+def test_critical_overtakes_except_within_a_stream_or_entry(run, limits, stream, order):
+    async def scenario():
+        replica = await stalled(**limits)
+        commands = ask("a"), ask("b", priority=LOW), ask("c", priority=CRITICAL)
+        await finish(replica, [await enqueue(replica, each, stream) for each in commands])
+        assert "".join(replica.asked_agents()) == order
+
+    run(scenario())
+
+
+def test_admitted_low_work_does_not_starve(run):
+    async def scenario():
+        replica = await stalled(batch_commands=1)
+        commands = ask(), ask("low", priority=LOW), *[ask(priority=CRITICAL)] * 20
+        await finish(replica, [await enqueue(replica, each) for each in commands])
+        assert 1 < replica.asked_agents().index("low") <= FIFO_INTERVAL
+
+    run(scenario())
