@@ -103,6 +103,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "allocation": CommandSpec("allocation", "app", "Manage allocations and pending requests."),
         "node": CommandSpec("node", "app", "Manage nodes and cluster-wide providers."),
         "quota": CommandSpec("quota.main", "app", "Manage quotas and budgets."),
+        "limit": CommandSpec("limit", "app", "Manage rate limits and circuit breakers."),
         "queue": CommandSpec("queue", "app", "List pending requests and configure scheduling."),
         "reservation": CommandSpec(
             "reservation", "app", "Reserve capacity for a future time window."

@@ -10,6 +10,7 @@ import typer
 
 from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.cli import arguments, output
+from raftalloc.cli.commands import limit_events
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.client.model.adjustments import format_change, format_reasons
 from raftalloc.errors import InvalidRequest
@@ -38,14 +39,14 @@ IncludeAll = Annotated[
     bool,
     typer.Option(
         "--all",
-        help="Include session and idempotency events, which are hidden unless named by --type.",
+        help="Include session, idempotency and rate limiter bookkeeping, which is hidden unless named by --type.",
     ),
 ]
 Index = Annotated[
     int, typer.Option("--from", metavar="INDEX", min=0, help="Log index to start at.")
 ]
-BOOKKEEPING = frozenset(("SessionOpened", "SessionsExpired", "Answered"))
-"""Idempotency events. They accompany every request, so they are hidden by default."""
+BOOKKEEPING = frozenset(("SessionOpened", "SessionsExpired", "Answered", *limit_events.BOOKKEEPING))
+"""Events that accompany every request or rate-limited call, and so are hidden by default."""
 EVENT_LABELS = {
     "Aged": "priority raised by ageing",
     "Answered": "result saved for retries",
@@ -293,6 +294,8 @@ def show_event(event: events_pb2.Event, *, as_json: bool) -> None:
 def format_details(event: events_pb2.Event) -> str:
     """Summarize the type-specific fields of an event."""
     detail = json.loads(event.detail_json)
+    if text := limit_events.describe_event(event.type, detail):
+        return text
     amounts = detail.get("demand") or detail.get("capacity") or detail.get("limits") or {}
     parts = [str(detail[name]) for name in ("quota", "name") if detail.get(name)]
     parts += [output.format_amounts(amounts)] if amounts else []
@@ -302,6 +305,12 @@ def format_details(event: events_pb2.Event) -> str:
         parts.append(f"retry at {output.format_time(detail['retry_ms'])}")
     parts += _quota_details(event.type, detail)
     parts += [str(detail[name]) for name in ("reason", "code", "replica_id") if detail.get(name)]
+    if event.type == "NodeThrottled":
+        parts += [
+            f"({kind} threshold {percent}%)" for kind, percent in detail["thresholds"].items()
+        ]
+    if event.type == "RulesSwitched":
+        parts.append(f"version {detail['version']}")
     if event.type == "NodeStateChanged":
         parts.append(output.enum_name(fleet_pb2.Node.State.Name(detail["state"])))
     return " ".join(parts)

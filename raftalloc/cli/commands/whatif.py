@@ -23,6 +23,7 @@ from typer.main import get_command
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, reservations_pb2, simulation_pb2, usage_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.at_option import AtOptions
+from raftalloc.cli.commands import limit_events
 from raftalloc.cli.commands.events import EVENT_LABELS, format_details
 from raftalloc.cli.commands.explain import print_blockers
 from raftalloc.cli.commands.node import parse_capacity
@@ -46,6 +47,7 @@ EVENTS_SHOWN = 12
 _HIDDEN_EVENTS: Final = (
     *("Answered", "Refused", "Queued", "Sought", "Unpromised"),
     *("WeightsSet", "WorkloadSet", "SessionOpened", "SessionsExpired"),
+    *limit_events.BOOKKEEPING,
 )
 """Event types that repeat a step's outcome or are only bookkeeping."""
 

@@ -1,0 +1,72 @@
+"""One-line descriptions of throttling events."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from raftalloc.cli import output
+from raftalloc.client.model.rates import Rate
+from raftalloc.core.model.throttle import describe_limit
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    Detail = Mapping[str, Any]
+
+BOOKKEEPING: Final = ("RateDrawn", "HoldExpired", "CallsReported", "RateLimitSwept")
+"""Events of normal operation. An active limiter causes several per second."""
+
+_CAUSES: Final = {
+    "FAILURES": "too many calls failed",
+    "TIMEOUT": "ready to probe",
+    "PROBE_FAILED": "a probe failed",
+    "PROBES_SUCCEEDED": "the probes succeeded",
+    "OPERATOR": "reset by an operator",
+    "RATE_LIMITED": "the provider returned 429",
+    "RECOVERY": "recovering",
+}
+
+
+def describe_event(event_type: str, detail: Detail) -> str:
+    """Describe a rate limiting event. Return an empty string for any other type."""
+    if event_type not in _FORMATTERS:
+        return ""
+    limit = describe_limit(detail["name"], detail.get("scope", ""))
+    text = f"{limit} {_FORMATTERS[event_type](detail)}".rstrip()
+    if detail.get("until_ms"):
+        text += f" until {output.format_time(detail['until_ms'])}"
+    if cause := detail.get("cause"):
+        text += f": {_CAUSES.get(cause, cause)}"
+    return text
+
+
+def _format_rates(detail: Detail) -> str:
+    return ", ".join(
+        f"{rate['dimension']}={Rate(rate['amount'], rate['period_ms'])} burst {rate['burst']}"
+        for rate in detail["spec"]["rates"]
+    )
+
+
+def _format_hold(detail: Detail) -> str:
+    parts = [detail.get("agent") or detail["holder"]]
+    for key in ("granted", "charged", "held"):
+        if cost := detail.get(key):
+            amounts = " ".join(f"{name}={amount}" for name, amount in cost.items())
+            parts.append(f"{key} {amounts}")
+    if detail.get("reason"):
+        parts.append(f"throttled ({detail['reason']})")
+    return ", ".join(parts)
+
+
+_FORMATTERS: Final[dict[str, Callable[[Detail], str]]] = {
+    "RateLimitSet": _format_rates,
+    "RateLimitDeleted": lambda _: "",
+    "RateLimitSwept": lambda detail: "kept" if detail["next_ms"] else "removed",
+    "RateDrawn": _format_hold,
+    "HoldExpired": _format_hold,
+    "CallsReported": "{successes} succeeded, {failures} failed".format_map,
+    "BreakerChanged": lambda detail: detail["state"].replace("_", "-"),
+    "RateAdapted": "at {percent}% of its rate".format_map,
+    "ProviderPaused": lambda _: "",
+    "ProviderBlocked": "billing error {error!r}".format_map,
+}

@@ -1,0 +1,149 @@
+"""Text output for rate limits."""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING
+
+from raftalloc.cli import output
+from raftalloc.client.model.rates import Rate
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from raftalloc.api.v1 import throttle_pb2
+
+
+def format_scope(quota: str, agent_id: str) -> str:
+    """Name the callers that a limit covers."""
+    if quota:
+        return f"quota {quota}"
+    return f"agent {agent_id}" if agent_id else "all callers"
+
+
+def print_limits(statuses: Sequence[throttle_pb2.RateLimitStatus]) -> None:
+    """Print one row per rate."""
+    if not statuses:
+        output.print_line(
+            "no rate limits", note="add one with `raftalloc limit set NAME requests=600/min`"
+        )
+        return
+    rows = (
+        (
+            status.limit.name,
+            format_scope(status.limit.quota, status.limit.agent_id),
+            _format_rate(bucket.rate),
+            f"{bucket.available}/{bucket.rate.burst}",
+            str(bucket.held),
+            str(status.waiters),
+            _format_state(status.provider, bucket),
+        )
+        for status in statuses
+        for bucket in status.buckets
+    )
+    columns = ("NAME", "SCOPE", "RATE", "AVAILABLE#", "HELD#", "WAITING#", "STATE")
+    output.console().print(output.table("", columns, rows))
+
+
+def print_limit(status: throttle_pb2.RateLimitStatus) -> None:
+    """Print a limit's levels, its settings and the reasons that it throttles callers."""
+    limit, provider = status.limit, status.provider
+    output.print_line(
+        f"{limit.name} for {format_scope(limit.quota, limit.agent_id)}, {status.waiters} waiting"
+    )
+    rows = (
+        (
+            _format_rate(bucket.rate),
+            str(Rate(bucket.effective_amount, bucket.rate.period_ms)),
+            str(Rate(bucket.reserved_amount, bucket.rate.period_ms))
+            if bucket.reserved_amount
+            else "-",
+            str(bucket.rate.burst),
+            str(bucket.available),
+            str(bucket.held),
+        )
+        for bucket in status.buckets
+    )
+    columns = ("RATE", "EFFECTIVE#", "ALLOCATED#", "BURST#", "AVAILABLE#", "HELD#")
+    output.console().print(output.table("", columns, rows))
+    output.print_line(
+        f"breaker: {provider.breaker.replace('_', '-')}", note=_describe_breaker(limit.breaker)
+    )
+    output.print_line(
+        f"adaptive rate: {provider.rate_percent}%", note=_describe_adaptive(limit.adaptive)
+    )
+    if limit.fallback_percent:
+        shares = f"{status.fallback_leases} of {limit.fallback_clients} shares taken"
+        output.print_line(f"fallback: {limit.fallback_percent}% set aside", note=shares)
+    for reason in _throttling_reasons(status):
+        output.print_line(f"throttled: {reason}")
+
+
+def print_explanation(response: throttle_pb2.ExplainThrottleResponse) -> None:
+    """Print the verdict on a call, then the limits that apply to it."""
+    if response.HasField("throttled"):
+        delay_ms = response.throttled.retry_after_ms
+        note = f"retry in {output.format_duration(delay_ms)}" if delay_ms else ""
+        output.print_line(f"throttled: {response.throttled.message}", note=note)
+    else:
+        output.print_line("the call would be admitted now")
+    if response.limits:
+        print_limits(response.limits)
+
+
+def _format_rate(rate: throttle_pb2.BucketRate) -> str:
+    return f"{rate.dimension}={Rate(rate.amount, rate.period_ms)}"
+
+
+def _format_state(provider: throttle_pb2.ProviderStatus, bucket: throttle_pb2.BucketStatus) -> str:
+    states = (
+        ("billing error", provider.billing_error),
+        (f"breaker {provider.breaker.replace('_', '-')}", provider.breaker != "closed"),
+        ("paused", provider.paused_until_ms),
+        (f"slowed to {provider.rate_percent}%", provider.rate_percent < 100),
+        ("empty", bucket.available <= 0),
+    )
+    return ", ".join(label for label, applies in states if applies) or "ok"
+
+
+def _describe_breaker(policy: throttle_pb2.BreakerPolicy) -> str:
+    if policy.disabled:
+        return "disabled"
+    if not policy.probes:  # Only a provider-wide limit has settings.
+        return ""
+    return (
+        f"opens for {output.format_duration(policy.open_ms)} when {policy.failure_percent}% of at least "
+        f"{policy.minimum_calls} calls fail in {output.format_duration(policy.window_ms)}; "
+        f"{output.pluralize(policy.probes, 'probe')}"
+    )
+
+
+def _describe_adaptive(policy: throttle_pb2.AdaptivePolicy) -> str:
+    if policy.disabled:
+        return "disabled"
+    if not policy.interval_ms:
+        return ""
+    return (
+        f"a 429 cuts it by {policy.decrease_percent}%, down to {policy.min_percent}%; "
+        f"recovers {policy.increase_percent}% every {output.format_duration(policy.interval_ms)}"
+    )
+
+
+def _throttling_reasons(status: throttle_pb2.RateLimitStatus) -> Iterator[str]:
+    provider, name = status.provider, shlex.quote(status.limit.name)
+    if provider.billing_error:
+        yield f"billing error {provider.billing_error!r}; fix it, then run `raftalloc limit resume {name}`"
+    if provider.breaker == "open":
+        yield f"too many calls failed; probes start at {output.format_time(provider.open_until_ms)}"
+    elif provider.breaker == "half_open":
+        yield "only probe calls are admitted until the breaker closes"
+    if provider.paused_until_ms:
+        yield f"the provider asked for a pause until {output.format_time(provider.paused_until_ms)}"
+    for bucket in status.buckets:
+        if bucket.available <= 0:
+            held = f"; clients hold {bucket.held}" if bucket.held else ""
+            yield f"{_format_rate(bucket.rate)} is used up{held}"
+        if 0 < bucket.effective_amount <= bucket.reserved_amount:
+            yield f"all of {_format_rate(bucket.rate)} is granted to allocations"
+    if status.waiters:
+        yield f"callers are waiting in line; see `raftalloc limit explain {name}`"

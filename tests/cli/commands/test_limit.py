@@ -1,0 +1,136 @@
+"""`raftalloc limit`, and the display of throttling events."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from raftalloc.api.v1 import events_pb2
+from raftalloc.api.v1 import throttle_pb2 as pb
+from raftalloc.core.model import throttle_events as events
+from raftalloc.core.model.throttle import LimitSpec, Rate
+from raftalloc.server.convert.events import detail_json
+
+RATE = pb.BucketRate(dimension="requests", amount=600, period_ms=60_000, burst=50)
+
+
+def status(available=43, waiters=0, **provider):
+    return pb.RateLimitStatus(
+        limit=pb.RateLimit(name="openai", rates=[RATE]),
+        buckets=[pb.BucketStatus(rate=RATE, available=available, held=7, effective_amount=600)],
+        provider=pb.ProviderStatus(**{"breaker": "closed", "rate_percent": 100, **provider}),
+        waiters=waiters,
+    )
+
+
+def test_set_sends_rates_and_policies(group, raftalloc):
+    group.answer("SetLimit", pb.SetLimitResponse(status=status()))
+    command = "limit set openai requests=9000/day requests=600/min --burst requests=50"
+    result = raftalloc(
+        *command.split(),
+        "--breaker",
+        "open_for=5s",
+        "--breaker",
+        "probes=3",
+        "--adaptive",
+        "off",
+        "--json",
+    )
+    assert json.loads(result.stdout)["status"]["buckets"][0]["available"] == 43
+    assert group.only("SetLimit").limit == pb.RateLimit(
+        name="openai",
+        rates=[RATE, pb.BucketRate(dimension="requests", amount=9000, period_ms=86_400_000)],
+        breaker=pb.BreakerPolicy(open_ms=5000, probes=3),
+        adaptive=pb.AdaptivePolicy(disabled=True),
+    )
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("600/min", "requests=600/min"),
+        ("calls=1/s", "unknown dimension"),
+        ("requests=0/s", "out of range"),
+        ("requests=1/s --burst tokens=5", "tokens has no rate"),
+        ("requests=1/s --burst requests=many", "not an integer"),
+        ("requests=1/s --burst requests=1 --burst requests=2", "twice"),
+        ("requests=1/s --breaker colour=1", "failure_percent"),
+    ],
+)
+def test_invalid_limits_are_not_sent(group, raftalloc, words, message):
+    result = raftalloc("limit", "set", "openai", *words.split())
+    assert result.exit_code == 2
+    assert message in result.stderr
+    assert not group.asked
+
+
+@pytest.mark.parametrize(
+    ("state", "listed", "shown"),
+    [
+        ({}, "43/50", "breaker: closed"),
+        ({"available": 0}, "empty", "used up; clients hold 7"),
+        ({"waiters": 12}, "12", "waiting in line"),
+        ({"rate_percent": 50}, "slowed to 50%", "adaptive rate: 50%"),
+        ({"breaker": "open", "open_until_ms": 1}, "breaker open", "probes start at 1970"),
+        ({"paused_until_ms": 1}, "paused", "pause until 1970"),
+        ({"billing_error": "[red]\x1b\n"}, "billing error", r"'[red]\x1b\n'"),
+    ],
+)
+def test_list_and_show_report_the_state(group, raftalloc, state, listed, shown):
+    group.answer("ListLimits", pb.ListLimitsResponse(limits=[status(**state)]))
+    group.answer("GetLimit", pb.GetLimitResponse(status=status(**state)))
+    assert listed in raftalloc("limit", "list").stdout
+    assert shown in raftalloc("limit", "show", "openai").stdout
+
+
+def test_explain_reports_the_reason_and_delay(group, raftalloc):
+    throttled = pb.Throttled(message="too few tokens", retry_after_ms=2500)
+    group.answer("ExplainThrottle", pb.ExplainThrottleResponse(throttled=throttled))
+    result = raftalloc("limit", "explain", "openai", "tokens=1200", "--agent", "a_1")
+    assert "too few tokens (retry in 2.5s)" in result.stdout
+    request = group.only("ExplainThrottle")
+    assert (request.caller.agent_id, request.cost.tokens) == ("a_1", 1200)
+
+
+def test_delete_and_resume_name_their_target(group, raftalloc):
+    group.answer("DeleteLimit", pb.DeleteLimitResponse())
+    group.answer("ResumeProvider", pb.ResumeProviderResponse())
+    assert raftalloc("limit", "delete", "openai", "--quota", "team").exit_code == 0
+    assert raftalloc("limit", "resume", "openai").exit_code == 0
+    assert group.only("DeleteLimit").quota == "team"
+    assert group.only("ResumeProvider").name == "openai"
+
+
+@pytest.mark.parametrize(
+    ("event", "text", "hidden"),
+    [
+        (
+            events.RateLimitSet("p", "quota:q", LimitSpec((Rate("tokens", 9, 1000, 5),))),
+            "p (quota q) tokens=9/s burst 5",
+            False,
+        ),
+        (events.RateLimitDeleted("p", "agent:a"), "p (agent a)", False),
+        (events.BreakerChanged("p", "half_open", "TIMEOUT"), "p half-open: ready to probe", False),
+        (
+            events.RateAdapted("p", 50, "RATE_LIMITED"),
+            "50% of its rate: the provider returned 429",
+            False,
+        ),
+        (events.ProviderPaused("p", 1, "local"), "p until 1970", False),
+        (events.ProviderBlocked("p", "no\ncredit", "local"), r"billing error 'no\ncredit'", False),
+        (
+            events.RateDrawn("p", "h", "local", 1, 1, granted=(("requests", 3),)),
+            "h, granted requests=3",
+            True,
+        ),
+        (events.HoldExpired("p", "h", (("tokens", 4),)), "h, charged tokens=4", True),
+        (events.CallsReported("p", 3, 1), "3 succeeded, 1 failed", True),
+        (events.RateLimitSwept("p", ""), "p removed", True),
+    ],
+)
+def test_events_are_described_and_bookkeeping_is_hidden(group, raftalloc, event, text, hidden):
+    message = events_pb2.Event(type=type(event).__name__, detail_json=detail_json(event))
+    group.answer("Read", events_pb2.ReadResponse(events=[message]))
+    assert text in raftalloc("events", "read", "--all").stdout
+    assert (raftalloc("events", "read").stdout == "") == hidden
