@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import signal
 import sys
 from typing import TYPE_CHECKING
@@ -16,6 +15,7 @@ from raftalloc.cli.commands.demo import collect, oracle
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
+from raftalloc.client.model.rate_limits import build_set_rate_limit_request
 from raftalloc.errors import Rejected
 from tests.cluster import wheels
 from tests.cluster.test_group import more_than, register, worker
@@ -32,7 +32,7 @@ OLD, NEW = "0.0.1", "9.9.9"
 
 
 def built(path: Path) -> dict[str, Path]:
-    """Interpreters by version. The new one knows rules that the old one does not: there must be some to raise."""
+    """Return interpreters for the release (rules 1) and the working tree (rules 2)."""
     if not wheels.has_commit(RELEASE):
         missing = f"the repository does not contain the release, commit {RELEASE}"
         if os.environ.get("CI") == "true":
@@ -40,9 +40,6 @@ def built(path: Path) -> dict[str, Path]:
         pytest.skip(missing)
     old = wheels.source_of(RELEASE, path / "old-source", version=OLD)
     new = wheels.source_of("", path / "new-source", version=NEW)
-    definition = re.compile(r"^(RULES_VERSION(?:: Final)? = )\d+$", re.MULTILINE)
-    (module,) = (file for file in new.rglob("*.py") if definition.search(file.read_text()))
-    module.write_text(definition.sub(r"\g<1>2", module.read_text()))
     return {
         OLD: wheels.installed(old, path / "old"),
         NEW: wheels.installed(new, path / "new"),
@@ -110,9 +107,13 @@ def test_a_group_is_upgraded_one_replica_at_a_time_and_its_rules_by_hand(
                     await mixed.upgrade(replica_id)
                     count = await more_than(told, count + 20)
                 assert set((await mixed.versions()).values()) == {(NEW, 1)}
+                limit = build_set_rate_limit_request("openai", requests="600/min")
+                with pytest.raises(Rejected, match="requires rules version 2"):
+                    await client.throttle.set_limit(limit)
                 async with asyncio.timeout(PATIENCE_S):
                     while not await _raised(client, two):  # noqa: ASYNC110 - gossip has no event
                         await asyncio.sleep(0.2)
+                await client.throttle.set_limit(limit)
                 await more_than(told, count + 20)
                 ended.set()
                 await asyncio.gather(*work)

@@ -13,7 +13,7 @@ from raftalloc.core.evolve import dispatch
 from raftalloc.core.model.commands import SwitchRules
 from raftalloc.core.state import root
 from raftalloc.errors import DataDirectoryError, InvalidRequest, Rejected, ReplicaFailed
-from raftalloc.server.servicers import admin
+from raftalloc.server.wiring import components
 from raftalloc.service.peers import gossip
 from tests.server.test_cluster import group
 from tests.service.support.fakes import Replica, entry_of
@@ -29,9 +29,15 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def newer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A build that knows the next rules."""
-    for module in (root, decide_admin, dispatch, admin, gossip):
-        monkeypatch.setattr(module, "RULES_VERSION", root.GENESIS_RULES + 1)
+    """Start clusters on rules 1, as if an older build had created them."""
+    monkeypatch.setattr(components, "RULES_VERSION", root.GENESIS_RULES)
+
+
+@pytest.fixture
+def older(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the state machine support only rules 1."""
+    for module in (root, decide_admin, dispatch):
+        monkeypatch.setattr(module, "RULES_VERSION", root.GENESIS_RULES)
 
 
 def test_rules_are_raised_once_every_replica_has_said_that_it_knows_them(
@@ -49,10 +55,12 @@ def test_rules_are_raised_once_every_replica_has_said_that_it_knows_them(
                 name = next(iter(peers))
                 told = peers[name]
                 peers[name] = gossip.PeerVersion(told.version, 1)
-                with pytest.raises(Rejected, match=f"not known to {name}") as refused:
+                with pytest.raises(
+                    Rejected, match=f"no support for rules version 2 reported by {name}"
+                ) as refused:
                     await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=2))
                 assert refused.value.code == "RULES_UNKNOWN"
-                with pytest.raises(Rejected, match="rules version 3 is not known"):
+                with pytest.raises(Rejected, match="no support for rules version 3"):
                     await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=3))
                 with pytest.raises(InvalidRequest, match="version"):
                     await client.admin.raise_rules(admin_pb2.RaiseRulesRequest())
@@ -64,7 +72,7 @@ def test_rules_are_raised_once_every_replica_has_said_that_it_knows_them(
                 for _ in range(2):
                     raised = await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=2))
                     assert raised.rules_version == 2
-                with pytest.raises(Rejected, match="the group decides by 2"):
+                with pytest.raises(Rejected, match="the cluster uses version 2"):
                     await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=1))
             engines = [member.replica._engine for member in members.members]
             await until(lambda: {engine.state.rules_version for engine in engines} == {2})
@@ -72,16 +80,18 @@ def test_rules_are_raised_once_every_replica_has_said_that_it_knows_them(
     run(story(), timeout=60)
 
 
+@pytest.mark.usefixtures("older")
 def test_a_build_that_does_not_know_the_rules_stops_at_their_entry_and_says_what_to_do(run: Run):
     async def story() -> None:
         replica = await Replica(MemoryStore()).open()
-        with pytest.raises(ReplicaFailed, match=r"rules 2 from here on.*install the version"):
+        with pytest.raises(ReplicaFailed, match=r"uses rules version 2.*install the version"):
             replica.engine.apply(3, entry_of(SwitchRules(2)))
         await replica.close()
 
     run(story())
 
 
+@pytest.mark.usefixtures("older")
 def test_a_build_that_does_not_know_the_rules_of_its_event_store_does_not_start(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ):
@@ -93,7 +103,7 @@ def test_a_build_that_does_not_know_the_rules_of_its_event_store_does_not_start(
             replica = await Replica(store).open()
             replica.engine.apply(3, entry_of(SwitchRules(2)))
             await replica.close()
-        with pytest.raises(DataDirectoryError, match=r"rules 2 from here on.*install the version"):
+        with pytest.raises(DataDirectoryError, match=r"uses rules version 2.*install the version"):
             await Replica(store).open()
 
     run(story())

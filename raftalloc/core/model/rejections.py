@@ -539,7 +539,7 @@ SPECS: Final = (
     RejectionSpec(
         code=RULES_UNKNOWN,
         category="FAILED_PRECONDITION",
-        meaning="The rules version is older than the current one or is not supported by every replica.",
+        meaning="A feature needs newer rules, or the requested rules version is outdated or unsupported.",
         message="cannot switch to rules version {subject}: the cluster uses version {now}",
         remedy="choose a newer version that every replica supports",
     ),

@@ -22,7 +22,7 @@ def _fields_after(command_type: type[Command], name: str) -> tuple[Field[Any], .
 
 
 _COMMANDS: Final = get_args(Command)
-_RULES_2_COMMANDS: Final = frozenset(_COMMANDS[_COMMANDS.index(ReturnBudget) + 1 :])
+_RULES_2_COMMANDS: Final = _COMMANDS[_COMMANDS.index(ReturnBudget) + 1 :]
 _RULES_2_FIELDS: Final[dict[type[Command], tuple[Field[Any], ...]]] = {
     SetQueue: _fields_after(SetQueue, "reclaim"),
 }

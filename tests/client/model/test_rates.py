@@ -119,7 +119,7 @@ def test_ten_hourly_requests_fit_a_daily_quota(run, tmp_path):
                 resources={"api_quota": "1000/hour"},
                 duration=3600,
             )
-            allocations = [await manager.allocate(request) for _ in range(11)]
+            allocations = [await manager.allocate_resources(request) for _ in range(11)]
             assert [each.granted for each in allocations] == [True] * 10 + [False]
             (budget,) = (await manager.get_quota_usage("analyzer")).api_quota.budgets
             assert budget.budget == "10000/day"

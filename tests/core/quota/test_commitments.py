@@ -129,6 +129,7 @@ def test_delegated_use_is_counted_once():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("budget", [DAILY, HOURLY])
 def test_restored_replicas_decide_alike(budget):
     talk, dice, now_ms, held = capped(budget), SeededDice(1), 1, []
