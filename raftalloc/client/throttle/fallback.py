@@ -42,7 +42,9 @@ class Fallback:
         self._buckets: list[_Bucket] = []
         self._expires_at = -math.inf
 
-    def renew(self, rates: Sequence[throttle_pb2.BucketRate], expires_at: float, now: float) -> None:
+    def renew(
+        self, rates: Sequence[throttle_pb2.BucketRate], expires_at: float, now: float
+    ) -> None:
         """Extend the lease. A new share starts empty: its last holder may have just spent it."""
         if now >= self._expires_at or list(rates) != self._rates:
             self._rates = list(rates)

@@ -49,6 +49,7 @@ _PROBE_RESULTS: Final = {
 class _Draw:
     need: Cost
     feedback: Feedback
+    non_waiting: list[Waiter]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +83,7 @@ class LimiterState:
 
         self._draw: _Draw | None = None
         self._sequence = 0
+        self._is_in_line = False
         self._sent_at = -math.inf
         self._paced_until = -math.inf
         self._report_at = math.inf  # When to tell the cluster about local changes.
@@ -135,8 +137,13 @@ class LimiterState:
             self._fallback.charge(costs.excess(actual, estimate), now)
         else:
             self._hold.settle(source.epoch, estimate, actual)
-        if self._refusal is not None and not self._refusal.halts and self._queue.head is None:
-            self._refusal = None  # The refund may be enough for the next call.
+        if (
+            self._refusal is not None
+            and not self._refusal.halts
+            and actual != estimate
+            and self._queue.head is None
+        ):
+            self._refusal = None  # A refund may be enough for the next call.
 
         report_at = self._sent_at + REPORT_INTERVAL_S
         if source.is_probe and source.epoch == self._hold.epoch:
@@ -211,14 +218,7 @@ class LimiterState:
             self._report_soon()
         if response.HasField("throttled"):
             self._refusal = DrawRefusal(response.throttled, draw.need, now)
-
-        self._fallback.paused_until = -math.inf
-        if self._stopped is not None:
-            self._halt(math.inf)
-        if self._feedback.halts_until > now:  # The cluster has yet to hear of this.
-            self._halt(self._feedback.halts_until)
-        if self._refusal is not None and self._refusal.halts:
-            self._halt(self._refusal.retry_at)
+        self._update_halts(now)
 
         self._max_cost = tuple(each or COUNT_MAX for each in costs.from_proto(response.max_cost))
         self._queue.fail_above(
@@ -227,10 +227,12 @@ class LimiterState:
         if response.probe and any(granted):
             self._admit_probe(now)
         self._serve(now)
-        if self._refusal is not None:
-            for waiter in list(
-                self._queue if self._refusal.fails_fast else self._queue.non_waiting
-            ):
+        if any(granted):
+            for waiter in draw.non_waiting:  # More draws for these would amount to waiting.
+                self.time_out(waiter, now)
+        elif self._refusal is not None:
+            candidates = self._queue if self._refusal.fails_fast else self._queue.non_waiting
+            for waiter in list(candidates):
                 if self._is_refused(waiter, now):
                     self.time_out(waiter, now)
 
@@ -289,6 +291,15 @@ class LimiterState:
             self._queue.resolve(head, Source(self._hold.epoch, is_probe=True))
         self._halt(math.inf)
 
+    def _update_halts(self, now: float) -> None:
+        self._fallback.paused_until = -math.inf
+        if self._stopped is not None:
+            self._halt(math.inf)
+        if self._feedback.halts_until > now:  # The cluster has yet to hear of this.
+            self._halt(self._feedback.halts_until)
+        if self._refusal is not None and self._refusal.halts:
+            self._halt(self._refusal.retry_at)
+
     def _halt(self, until: float) -> None:
         """Give back the stock, and suspend the fallback rate until then or the next response."""
         self._hold.trim(ZERO)
@@ -328,6 +339,8 @@ class LimiterState:
             if self._refusal is None or not self._refusal.covers(head.cost) or not all_fit:
                 return self._paced_until
             due = min(due, self._refusal.recheck_at)
+        elif self._is_in_line and self._refusal is not None and not self._refusal.halts:
+            return self._paced_until  # Leave the line, so that no tokens are kept for this limiter.
         return max(due, self._paced_until)
 
     def _start_draw(self, now: float) -> DrawRequest:
@@ -348,7 +361,8 @@ class LimiterState:
             probe=self._probe,
             fallback=self._stopped is None,
         )
-        self._draw = _Draw(need, self._feedback)
+        self._draw = _Draw(need, self._feedback, list(self._queue.non_waiting))
+        self._is_in_line = request.wait
         self._feedback = Feedback()
         if self._probe != DrawRequest.PROBE_RUNNING:
             # A repeated result could be credited to a probe whose grant was lost.

@@ -1,0 +1,213 @@
+"""Run real limiters against the real core, on a virtual clock and network."""
+
+import heapq
+import itertools
+import math
+
+from raftalloc import CallOutcome, Priority, RateLimit, Unavailable
+from raftalloc.api.v1.throttle_pb2 import ThrottleCaller
+from raftalloc.client.model.rate_limits import build_set_rate_limit_request
+from raftalloc.client.throttle.state import DRAW_TIMEOUT_S, LimiterState
+from raftalloc.client.throttle.waiters import Source, Waiter
+from raftalloc.core import machine
+from raftalloc.core.codec.entries import decode_state, encode_state
+from raftalloc.core.model.commands import CommandEnvelope, Entry, SwitchRules, TakeLead, Tick
+from raftalloc.core.query.throttle import limit_statuses
+from raftalloc.core.state.root import State
+from raftalloc.server.convert.throttle_requests import parse_draw, parse_set_limit
+from raftalloc.server.convert.throttle_responses import draw_response, status_to_proto
+from raftalloc.server.status import rejection_to_error
+
+NAME = "provider"
+START_MS = 1_800_000_000_000
+
+
+class Cluster:
+    """One limit and its clients. While `frozen`, only the clients' clocks advance."""
+
+    def __init__(self, *, frozen=False, **limit):
+        self.now = self.cluster_time = 0.0
+        self.frozen = frozen
+        self.has_quorum = True
+        self.state = State.genesis()
+        self.clients = []
+        self._index = 0
+        self._timers = []
+        self._order = itertools.count()
+        self.apply(SwitchRules(2))
+        self.set_limit(**limit)
+
+    def set_limit(self, **limit):
+        assert not self.apply(
+            parse_set_limit(build_set_rate_limit_request(NAME, **limit))
+        ).rejection
+
+    def client(self, priority=Priority.MEDIUM):
+        self.clients.append(Client(self, f"agent_{len(self.clients)}", priority))
+        return self.clients[-1]
+
+    def after(self, delay, action):
+        self.at(self.now + delay, action)
+
+    def at(self, time, action):
+        heapq.heappush(self._timers, (max(time, self.now), next(self._order), action))
+
+    def run(self, seconds):
+        end = self.now + seconds
+        self.at(end, lambda: None)
+        while self._timers and self._timers[0][0] <= end:
+            self.step()
+
+    def step(self):
+        time, _, action = heapq.heappop(self._timers)
+        self.cluster_time += 0 if self.frozen else time - self.now
+        self.now = time
+        action()
+
+    def fail_over(self, seconds):
+        """Lose the quorum for a while, then continue from a snapshot under a new leader."""
+        self.has_quorum = False
+        self.run(seconds)
+        self.state = decode_state(encode_state(self.state))
+        self._append(TakeLead("r1", round(seconds * 1000)), self._now_ms())
+        self.has_quorum = True
+
+    def apply(self, command):
+        while 0 < (due := machine.next_due_ms(self.state)) < self._now_ms():
+            self._append(Tick(), max(due, self.state.now_ms))
+        return self._append(command, self._now_ms())
+
+    def draw(self, request):
+        if rejection := self.apply(parse_draw(request)).rejection:
+            return rejection_to_error(rejection)
+        record = self.state.throttle.provider(NAME).holders[request.holder]
+        return draw_response(self.state, record, self._index)
+
+    def limit(self):
+        self.apply(Tick())
+        return RateLimit.of(status_to_proto(limit_statuses(self.state, NAME, self._now_ms())[0]))
+
+    def available(self):
+        return [bucket.available for bucket in self.limit().buckets]
+
+    def admitted(self, start=0, end=math.inf):
+        return sum(client.admitted(start, end) for client in self.clients)
+
+    def assert_bound(self, rate, burst, dimension=0):
+        """Replay the admissions through an ideal bucket. The cluster's clock has 1 ms steps."""
+        level, previous = burst, 0
+        for time, cost in sorted(call for client in self.clients for call in client.calls):
+            level = min(burst, level + (time - previous) * rate) - cost[dimension]
+            previous = time
+            assert level >= -rate / 1000, f"the bound is exceeded at {time}"
+
+    def _now_ms(self):
+        return START_MS + round(self.cluster_time * 1000)
+
+    def _append(self, command, at_ms):
+        self._index += 1
+        entry = Entry(at_ms, "r1", (CommandEnvelope(command),))
+        return machine.apply(self.state, entry, self._index).outcomes[0]
+
+
+class Client:
+    """Drives one `LimiterState`. Each client's clock has a different origin."""
+
+    def __init__(self, cluster, name, priority):
+        caller = ThrottleCaller(name=NAME, agent_id=name, priority=priority)
+        self.state = LimiterState(caller, name, outage_timeout=10)
+        self.cluster = cluster
+        self.alive = self.connected = True
+        self.reply_delay = 0.002
+        self.loses_replies = False
+        self.calls, self.draws = [], []
+        self._offset = 3600 * len(cluster.clients)
+        self._poll_at = math.inf
+
+    @property
+    def now(self):
+        return self.cluster.now + self._offset
+
+    def admitted(self, start=0, end=math.inf):
+        return sum(start <= time < end for time, _ in self.calls)
+
+    def start(self, requests=1, tokens=0, *, timeout=None, then=lambda call: None):
+        def notify():
+            if passed(call):
+                self.calls.append((self.cluster.now, call.cost))
+            self.cluster.after(0, lambda: then(call))
+
+        call = Waiter((requests, tokens, 0, 0), self.now, timeout, notify)
+        call.result = self.state.admit(call.cost, self.now)
+        if call.result:
+            notify()
+        else:
+            self.state.enqueue(call, self.now)
+            self.wake()
+        return call
+
+    def acquire(self, *args, **kwargs):
+        call = self.start(*args, **kwargs)
+        while call.result is None:
+            assert self.now - call.since < 100, "the call hangs"
+            self.cluster.step()
+        return call
+
+    def settle(self, call, tokens=None, outcome=CallOutcome.SUCCESS, **feedback):
+        actual = call.cost if tokens is None else (call.cost[0], tokens, 0, 0)
+        if self.state.settle(call.result, call.cost, actual, self.now, outcome, **feedback):
+            self.wake()
+
+    def loop(self, tokens=0, duration=0.0):
+        """Make one call after another, as fast as the limiter allows."""
+
+        def finish(call):
+            if passed(call):
+                self.settle(call)
+            self.loop(tokens, duration)
+
+        def then(call):
+            self.cluster.after(duration if passed(call) else 0.1, lambda: finish(call))
+
+        if self.alive:
+            self.start(tokens=tokens, then=then)
+
+    def offer(self, rate):
+        """Start calls at a fixed rate, whether or not earlier ones are still waiting."""
+        self.start(then=self.settle)
+        self.cluster.after(1 / rate, lambda: self.offer(rate))
+
+    def wake(self):
+        # The nanosecond absorbs the rounding of the offset.
+        due = max(self.state.next_poll(self.now) - self._offset + 1e-9, self.cluster.now)
+        if due < self._poll_at:
+            self._poll_at = due
+            self.cluster.at(due, self._poll)
+
+    def _poll(self):
+        if self.alive and self.cluster.now >= self._poll_at:
+            self._poll_at = math.inf
+            if (request := self.state.poll(self.now)) is not None:
+                self.draws.append(self.cluster.now)
+                self._send(request)
+            self.wake()
+
+    def _send(self, request):
+        reachable = self.connected and self.cluster.has_quorum
+        result = self.cluster.draw(request) if reachable else None
+        if result is None or self.loses_replies:
+            self.cluster.after(DRAW_TIMEOUT_S, lambda: self._receive(Unavailable("no reply")))
+        else:
+            self.cluster.after(self.reply_delay, lambda: self._receive(result))
+
+    def _receive(self, result):
+        if self.alive:
+            handle = (
+                self.state.on_error if isinstance(result, Exception) else self.state.on_response
+            )
+            handle(result, self.now)
+            self.wake()
+
+
+def passed(call):
+    return isinstance(call.result, Source)
