@@ -87,7 +87,7 @@ def group(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeGroup:
 
     transport: Any = Transport()
 
-    def open_client(_: object, timeout: float) -> Client:
+    def open_client(_: object, timeout: float, *, stale: bool = False) -> Client:
         return Client(transport=transport, timeout=timeout)
 
     monkeypatch.setattr(connection, "open_client", open_client)

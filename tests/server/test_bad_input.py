@@ -187,7 +187,7 @@ def test_hostile_sizes_are_refused_at_little_cost(tmp_path: Path, run: Run):
                 assert caught.value.field == field
                 assert len(str(caught.value)) < 500
             page = await ask(to, "Events/Read", events_pb2.ReadRequest())
-            assert {event.type for event in page.events} == {"LeaderTook"}
+            assert {event.type for event in page.events} == {"LeaderTook", "RulesSwitched"}
 
     run(scene())
 

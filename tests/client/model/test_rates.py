@@ -120,7 +120,7 @@ def test_ten_hourly_requests_fit_a_daily_quota(run, tmp_path):
                 duration=3600,
             )
             allocations = [await manager.allocate_resources(request) for _ in range(11)]
-            assert [each.granted for each in allocations] == [True] * 10 + [False]
+            assert [each.success for each in allocations] == [True] * 10 + [False]
             (budget,) = (await manager.get_quota_usage("analyzer")).api_quota.budgets
             assert budget.budget == "10000/day"
             assert budget.spent + budget.committed == pytest.approx(10_000, rel=0.01)
