@@ -171,9 +171,12 @@ def _error_response(error: RaftallocError) -> httpx2.Response:
     """
     status = 503 if isinstance(error, Unavailable | OutcomeUnknown) else 400
     headers = dict(_NO_RETRY)
-    details = {"type": "raftalloc_error", "code": type(error).__name__, "message": str(error)}
-    if isinstance(error, Rejected):
-        details |= {"code": error.code, "remedy": error.remedy}
+    code = error.code if isinstance(error, Rejected) else type(error).__name__
+    # The SDKs display only the message, and it must not be mistaken for the provider's.
+    message = f"raftalloc {code}: {error}"
+    if isinstance(error, Rejected) and error.remedy not in message:
+        message += f"; {error.remedy}"
+    details = {"type": "raftalloc_error", "code": code, "message": message}
     if isinstance(error, RateLimited):
         status = 429
         if error.retry_after:
