@@ -98,7 +98,7 @@ def test_essential_calls_pass_while_all_new_work_is_shed(tmp_path, run, monkeypa
             with pytest.raises(Overloaded, match="LOW"):
                 await ask(transport, "Throttle/Acquire", acquire)
             await ask(transport, "Allocator/OpenSession", pb.OpenSessionRequest())
-            await ask(transport, "Fleet/Heartbeat", fleet_pb2.HeartbeatRequest(node_id="n1"))
+            await ask(transport, "Fleet/Heartbeat", fleet_pb2.HeartbeatRequest(node_ids=["n1"]))
             await ask(transport, "Allocator/Renew", pb.RenewRequest(**lease))
             await ask(transport, "Allocator/Apply", pack([pb.ReleaseRequest(**lease)]))
 
