@@ -1015,7 +1015,9 @@ class DrawResponse(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     spend_ms: _builtins.int
-    """The time for which `granted` may be spent, counted from when this draw was first sent."""
+    """The time for which `granted` and the kept tokens may be spent, counted from when this draw was
+    first sent.
+    """
     hold_ms: _builtins.int
     """The time within which the hold must be renewed."""
     fresh: _builtins.bool

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.throttle import (
     ALLOCATION_PREFIX,
@@ -25,6 +23,15 @@ from raftalloc.core.throttle.grants import MINUTE_MS, granted_rates, reserved_ra
 def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> Limit:
     """Return a scope's state, refilled up to `now_ms`."""
     limit = provider.limits.get(scope) or Limit(scope, updated_ms=now_ms)
+    if limit.leased_spec.rates and limit.leased_spec != limit.spec:
+        # An earlier set-aside returns to the buckets when its last lease ends.
+        end_ms = max((until_ms for _, until_ms in limit.leases), default=limit.updated_ms)
+        limit = _refill(state, provider, limit, min(end_ms, now_ms))
+    return _refill(state, provider, limit, now_ms)
+
+
+def _refill(state: State, provider: Provider, limit: Limit, now_ms: int) -> Limit:
+    scope = limit.scope
     if scope == UNRESERVED_SCOPE:
         initial = _unreserved_buckets(state, provider, now_ms)
     elif scope.startswith(ALLOCATION_PREFIX):
@@ -44,7 +51,7 @@ def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> 
     return limit._replace(
         updated_ms=now_ms,
         buckets=buckets,
-        retired=_worth_keeping(limit, retired),
+        retired=tuple(bucket for bucket in retired if not bucket.is_full),
         leases=leases,
         leased_spec=limit.leased_spec if leases else NO_LIMIT_SPEC,
     )
@@ -59,12 +66,17 @@ def reconfigure(provider: Provider, limit: Limit, spec: LimitSpec) -> Limit:
     limit = limit._replace(spec=spec)
     old = {_key(bucket): bucket for bucket in (*limit.retired, *limit.buckets)}
     pairs = [(new, old.pop(_key(new), None)) for new in _configured_buckets(provider, limit)]
-    retired = _worth_keeping(limit, list(old.values()))
+    removed = [bucket for bucket in old.values() if not bucket.is_full or limit.held_in(bucket)]
     buckets = []
     for new, same in pairs:
-        replaced = [each.tokens for each in retired if each.dimension == new.dimension]
+        replaced = [each.tokens for each in removed if each.dimension == new.dimension]
         inherited = min(replaced, default=new.burst)
         buckets.append(new.with_level(same.level) if same else new.with_tokens(inherited))
+    # A retired bucket sees no settlements, so it is charged for the current holds now.
+    retired = tuple(
+        bucket.charge(limit.held_in(bucket)) if bucket in limit.buckets else bucket
+        for bucket in removed
+    )
     return limit._replace(buckets=tuple(buckets), retired=retired[-2 * RATES_MAX :])
 
 
@@ -74,11 +86,8 @@ def settle_hold(limit: Limit, *, released: Vector, charged: Vector, held: Vector
     if not charged:
         return limit._replace(held=total)
     amounts = dict(charged)
-    buckets, retired = (
-        tuple(bucket.charge(amounts.get(bucket.dimension, 0)) for bucket in group)
-        for group in (limit.buckets, limit.retired)
-    )
-    return limit._replace(held=total, buckets=buckets, retired=retired)
+    buckets = tuple(bucket.charge(amounts.get(bucket.dimension, 0)) for bucket in limit.buckets)
+    return limit._replace(held=total, buckets=buckets)
 
 
 def max_cost(limit: Limit) -> dict[str, int]:
@@ -94,10 +103,6 @@ def max_cost(limit: Limit) -> dict[str, int]:
 
 def _key(bucket: Bucket) -> tuple[str, int]:
     return bucket.dimension, bucket.period_ms
-
-
-def _worth_keeping(limit: Limit, retired: Sequence[Bucket]) -> tuple[Bucket, ...]:
-    return tuple(bucket for bucket in retired if not bucket.is_full or limit.held_in(bucket))
 
 
 def _configured_buckets(provider: Provider, limit: Limit) -> list[Bucket]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftalloc.core.codec.entries import Block, encode_entry, encode_events, next_chain
 from raftalloc.core.machine import apply
-from raftalloc.core.model import commands, events
+from raftalloc.core.model import commands, events, throttle, throttle_events
 from raftalloc.core.model.adjustments import (
     FLEET,
     LIMIT,
@@ -95,6 +95,14 @@ ALLOWANCE = QuotaSpec(
     grace_ms=60_000, burst=1500, burst_ms=3_600_000, burst_priority=3, adjustments=(ADJUSTMENT,),
 )  # fmt: skip
 
+RATE_LIMIT = throttle.LimitSpec(
+    (throttle.Rate("requests", 600, 60_000, 50),), 10, 2,
+    throttle.BreakerPolicy(True, 40, 5, 1000, 2000, 3), throttle.AdaptivePolicy(True, 20, 30, 5, 900),
+)  # fmt: skip
+CALLER = throttle.Caller("llm", "a_1", "a", 3, 7)
+FEEDBACK = throttle.Feedback(1, 2, 3, 4000, "insufficient_quota")
+COSTS = [(("requests", n), ("tokens", 100 * n)) for n in range(1, 6)]
+
 COMMANDS: tuple[Command, ...] = (
     commands.Allocate(
         "agent_7", "agent", "audit", commands.HIGH, DEMAND, ("A100", "T4"), CONSTRAINTS, 3, gang=True,
@@ -140,6 +148,12 @@ COMMANDS: tuple[Command, ...] = (
         half_life_ms=3_600_000, reset=1, past_weight=500, reclaim=commands.RECLAIM_FAIR,
         cpu_threshold=80, memory_threshold=85,
     ),
+    throttle.SetRateLimit("llm", "quota:team", RATE_LIMIT),
+    throttle.DeleteRateLimit("llm", "agent:a_1"),
+    throttle.ResumeProvider("llm"),
+    throttle.DrawRate(CALLER, "h", 2, *COSTS[:4], True, FEEDBACK, True, throttle.PROBE_FAILED),
+    throttle.AcquirePermit(CALLER, "p", COSTS[0], True, 60_000),
+    throttle.SettlePermit("llm", "p", True, COSTS[1], FEEDBACK),
 )  # fmt: skip
 
 EVENTS: tuple[Event, ...] = (
@@ -228,6 +242,20 @@ EVENTS: tuple[Event, ...] = (
     ),
     DelegationEnded(7, EXPIRED, "agent_7", (("gpu", 1),)),
     BudgetRenewed("team", "gpu", ROLLING, 18_000_000, 180_000_001, 999, 1_800_000_000_000),
+    throttle_events.RateLimitSet("llm", "quota:team", RATE_LIMIT),
+    throttle_events.RateLimitDeleted("llm", "agent:a_1"),
+    throttle_events.RateLimitSwept("llm", "agent:a_1", 61_000),
+    throttle_events.RateDrawn(
+        "llm", "h", "alice", 2, 11_000, ("agent:a_1", ""), "a_1", *COSTS[:4], 3, 500, 400, COSTS[4],
+        1, 2000, "RATE", 100, "agent:a_1", "tokens", True, 311_000, True, True, True,
+    ),
+    throttle_events.HoldExpired("llm", "h", COSTS[0]),
+    throttle_events.CallsReported("llm", 1, 2),
+    throttle_events.BreakerChanged("llm", "open", "FAILURES", 31_000),
+    throttle_events.RateAdapted("llm", 50, "RATE_LIMITED", 7000, 3000),
+    throttle_events.ProviderPaused("llm", 2000, "alice"),
+    throttle_events.ProviderBlocked("llm", "insufficient_quota", "alice"),
+    throttle_events.ProviderResumed("llm"),
 )  # fmt: skip
 
 

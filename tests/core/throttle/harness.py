@@ -1,0 +1,126 @@
+"""A state machine on a manual clock, and minimal clients of the draw protocol."""
+
+from itertools import count
+
+from raftalloc.core import machine
+from raftalloc.core.codec import entries
+from raftalloc.core.invariants import check
+from raftalloc.core.model import throttle
+from raftalloc.core.model.commands import MEDIUM, CommandEnvelope, Entry, Origin, SwitchRules, Tick
+from raftalloc.core.model.records import DONE, REJECTED
+from raftalloc.core.query.throttle import explain, limit_statuses
+from raftalloc.core.state.root import State
+from raftalloc.core.throttle.draws import throttled_by
+
+NAME = "llm"
+SECOND, MINUTE, DAY = 1_000, 60_000, 86_400_000
+
+
+def cost(requests=0, **amounts):
+    return tuple(sorted(pair for pair in {"requests": requests, **amounts}.items() if pair[1]))
+
+
+def rate(amount, period_ms=SECOND, burst=0, dimension="requests"):
+    return throttle.Rate(dimension, amount, period_ms, burst or amount)
+
+
+def caller(agent="a", team="default", priority=MEDIUM, allocation=0, name=NAME):
+    return throttle.Caller(name, agent, team, priority, allocation)
+
+
+class Cluster:
+    def __init__(self, *rates, **settings):
+        self.state = State.genesis()
+        self.now_ms = 1_000_000
+        self.log = []
+        self.ids = map(str, count())
+        self.submit(SwitchRules(2))
+        if rates:
+            self.set(*rates, **settings)
+
+    def submit(self, command, principal="local"):
+        entry = Entry(self.now_ms, "r1", (CommandEnvelope(command, Origin(principal)),))
+        applied = machine.apply(self.state, entry, self.state.index + 1)
+        self.log.append((entry, applied.events))
+        return applied.outcomes[0]
+
+    def advance(self, duration_ms):
+        until_ms = self.now_ms + duration_ms
+        while 0 < (due_ms := machine.next_due_ms(self.state)) <= until_ms:
+            self.now_ms = max(self.now_ms, due_ms)
+            self.submit(Tick())
+        self.now_ms = until_ms
+
+    def restart(self):
+        """Continue from a snapshot, as a new leader might."""
+        self.state = entries.decode_state(entries.encode_state(self.state))
+        assert check(self.state) == []
+
+    def assert_replays(self):
+        """Check that deciding the log again, and folding its events, both give this state."""
+        decided, folded = State.genesis(), State.genesis()
+        for index, (entry, events) in enumerate(self.log, 1):
+            decoded = entries.decode_entry(entries.encode_entry(entry))
+            data = entries.encode_events(machine.apply(decided, decoded, index).events)
+            assert entries.decode_events(data) == events
+            machine.fold(folded, events, index=index, at_ms=entry.at_ms)
+        assert len({entries.encode_state(each) for each in (decided, folded, self.state)}) == 1
+        assert check(decided) == []
+
+    def events(self, kind):
+        return [each.event for _, events in self.log for each in events if type(each.event) is kind]
+
+    def set(self, *rates, scope="", **settings):
+        return self.submit(
+            throttle.SetRateLimit(NAME, scope, throttle.LimitSpec(rates, **settings))
+        )
+
+    def delete(self, scope=""):
+        return self.submit(throttle.DeleteRateLimit(NAME, scope))
+
+    def free(self, scope=""):
+        limit = limit_statuses(self.state, NAME, self.now_ms, (scope,))[0].limit
+        return [bucket.tokens - limit.held_in(bucket) for bucket in limit.buckets]
+
+    def acquire(self, requests=1, tokens=0, *, who=None, permit="", **options):
+        amounts = cost(requests, tokens=tokens)
+        return self.submit(
+            throttle.AcquirePermit(who or caller(), permit or next(self.ids), amounts, **options)
+        )
+
+    def admits(self, *amounts, **options):
+        outcome = self.acquire(*amounts, **options)
+        assert outcome.status != REJECTED, outcome
+        return throttled_by(outcome) is None
+
+    def exhaust(self, who=None):
+        """Return the number of calls that are admitted now."""
+        return next(n for n in range(1_000) if not self.admits(who=who))
+
+    def why(self, tokens=0, who=None):
+        amounts = cost(1, tokens=tokens)
+        return explain(self.state, who or caller(), amounts, "local", self.now_ms).throttled
+
+
+class Holder:
+    def __init__(self, cluster, who=None):
+        self.cluster, self.id = cluster, next(cluster.ids)
+        self.caller = who or caller(f"agent{self.id}")
+        self.sequence, self.used_total = 0, ()
+
+    def command(self, used=(), **fields):
+        self.sequence += 1
+        self.used_total = throttle.add_costs(self.used_total, used)
+        return throttle.DrawRate(self.caller, self.id, self.sequence, self.used_total, **fields)
+
+    def draw(self, **fields):
+        outcome = self.cluster.submit(self.command(**fields))
+        assert outcome.status == DONE, outcome
+        return self.record
+
+    def report(self, **feedback):
+        return self.draw(feedback=throttle.Feedback(**feedback))
+
+    @property
+    def record(self):
+        return self.cluster.state.throttle.provider(NAME).holders[self.id]

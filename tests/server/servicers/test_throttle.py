@@ -1,0 +1,163 @@
+"""The Throttle service on an embedded replica."""
+
+import asyncio
+
+import pytest
+
+from raftalloc.api.v1 import simulation_pb2
+from raftalloc.api.v1 import throttle_pb2 as pb
+from raftalloc.client.client import Client
+from raftalloc.core.model.commands import WORST_FIT
+from raftalloc.core.query.throttle import sample_providers
+from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.replay.counterfactual.runner import Overrides, evaluate
+from raftalloc.replay.counterfactual.source import ClusterSource
+from raftalloc.telemetry.metrics import Metrics
+from tests.core.throttle.harness import Cluster, Holder, cost, rate
+from tests.server.support.calls import allocate_request, ask, opened, register
+
+CALLER = {"name": "llm", "agent_id": "a_1"}
+DAILY = {"dimension": "tokens", "amount": 1_000, "period_ms": 86_400_000}
+LIMIT = {"name": "llm", "rates": [DAILY]}
+DRAW = {"caller": CALLER, "holder": "h", "sequence": 1}
+
+
+async def call(to, method, **fields):
+    return await ask(to, f"Throttle/{method}", getattr(pb, f"{method}Request")(**fields))
+
+
+@pytest.fixture
+def serve(tmp_path, run):
+    async def with_limit(scene):
+        async with opened(tmp_path) as to:
+            await call(to, "SetLimit", limit=LIMIT)
+            await scene(to)
+
+    return lambda scene: run(with_limit(scene))
+
+
+async def available(to, **at):
+    return (await call(to, "GetLimit", name="llm", **at)).status.buckets[0].available
+
+
+def test_acquire_settle_and_explain_across_a_restart(serve):
+    async def before(to):
+        permit = await call(
+            to, "Acquire", caller=CALLER, cost={"tokens": 900}, hold_ms=60_000, permit_id="p"
+        )
+        assert permit.granted
+        refused = await call(to, "Acquire", caller=CALLER, cost={"tokens": 200}, wait_ms=30)
+        assert (refused.granted, refused.throttled.reason) == (False, "RATE")
+        explained = await call(to, "ExplainThrottle", caller=CALLER, cost={"tokens": 200})
+        assert explained.throttled.message == "rate limit llm has too few tokens left"
+        assert explained.limits[0].waiters == 0
+
+    async def after(to):
+        assert await available(to) == 100
+        assert (await call(to, "Settle", name="llm", permit_id="p", used={"tokens": 50})).settled
+        assert await available(to) == 950
+
+    serve(before)
+    serve(after)
+
+
+def test_waiters_are_admitted_or_fail_when_the_limit_is_deleted(serve):
+    async def scene(to):
+        def wait():
+            return call(to, "Acquire", caller=CALLER, wait_ms=60_000)
+
+        fast = {"dimension": "requests", "amount": 50, "period_ms": 1_000, "burst": 1}
+        await call(to, "SetLimit", limit={**LIMIT, "rates": [fast]})
+        assert all(each.granted for each in await asyncio.gather(*(wait() for _ in range(8))))
+        await call(to, "Draw", **DRAW, feedback={"retry_after_ms": 300})
+        failure, _ = await asyncio.gather(
+            wait(), call(to, "DeleteLimit", name="llm"), return_exceptions=True
+        )
+        assert failure.code == "UNKNOWN_RATE_LIMIT"
+
+    serve(scene)
+
+
+def test_a_billing_block_ends_a_wait_and_names_the_remedy(serve):
+    async def scene(to):
+        await call(to, "Draw", **DRAW, feedback={"billing_error": "{quota}"})
+        throttled = (await call(to, "Acquire", caller=CALLER, wait_ms=60_000)).throttled
+        assert "'{quota}'" in throttled.message
+        assert "raftalloc limit resume llm" in throttled.message
+        await call(to, "ResumeProvider", name="llm")
+        assert (await call(to, "Acquire", caller=CALLER)).granted
+
+    serve(scene)
+
+
+def test_bad_input_names_its_field_and_changes_nothing(serve):
+    bad_rates = [
+        ("amount", 0),
+        ("amount", 1 << 62),
+        ("period_ms", 999),
+        ("burst", -1),
+        ("dimension", "token"),
+    ]
+    bad_limits = [
+        *(({"rates": [{**DAILY, key: value}]}, f"rates[0].{key}") for key, value in bad_rates),
+        ({"name": "a\nb"}, "name"),
+        ({"rates": []}, "rates"),
+        ({"rates": [DAILY] * 2}, "rates[1]"),
+        ({"quota": "q", "agent_id": "a"}, "agent_id"),
+        ({"agent_id": "a", "breaker": {"probes": 1}}, "breaker"),
+        ({"adaptive": {"min_percent": 101}}, "adaptive.min_percent"),
+        ({"fallback_clients": 2}, "fallback_clients"),
+        ({"fallback_percent": 1, "fallback_clients": 11}, "fallback_percent"),
+    ]
+    cases = [
+        *(("SetLimit", {"limit": {**LIMIT, **bad}}, f"limit.{field}") for bad, field in bad_limits),
+        ("Draw", {**DRAW, "sequence": 0}, "sequence"),
+        ("Draw", {**DRAW, "holder": "x" * 65}, "holder"),
+        ("Draw", {**DRAW, "used_total": {"tokens": -1}}, "used_total.tokens"),
+        ("Acquire", {}, "caller.name"),
+        ("Acquire", {"caller": CALLER, "wait_ms": -1}, "wait_ms"),
+        ("Settle", {"name": "llm", "permit_id": "p", "used": {"tokens": -5}}, "used.tokens"),
+    ]
+
+    async def scene(to):
+        for method, fields, field in cases:
+            with pytest.raises(InvalidRequest) as caught:
+                await call(to, method, **fields)
+            assert caught.value.field == field
+        with pytest.raises(Rejected, match="quota nope"):
+            await call(to, "SetLimit", limit={**LIMIT, "quota": "nope"})
+        assert await available(to) == 1_000
+
+    serve(scene)
+
+
+@pytest.mark.slow
+def test_history_what_if_and_policy_evaluation(serve):
+    async def scene(to):
+        await register(to)
+        first = await call(to, "Draw", **DRAW, need={"tokens": 100})
+        await ask(to, "Allocator/Allocate", allocate_request())
+        await call(to, "Acquire", caller=CALLER, cost={"tokens": 300})
+        assert (await available(to, at_index=first.index), await available(to)) == (900, 600)
+        later = simulation_pb2.WhatIfRequest(steps=[{"advance_ms": 60_000}])
+        assert "HoldExpired" in str(await ask(to, "Simulation/WhatIf", later))
+        source = ClusterSource(Client(transport=to))
+        assert (await evaluate(source, Overrides()))["same"]
+        assert (await evaluate(source, Overrides(policy=WORST_FIT)))["diverged_at"] > first.index
+
+    serve(scene)
+
+
+def test_metrics_count_use_and_throttling():
+    cluster = Cluster(rate(10))
+    Holder(cluster).draw(need=cost(4))
+    cluster.advance(10_000)
+    cluster.acquire(3)
+    Holder(cluster).report(rate_limited=1)
+    metrics = Metrics(replica_id="r1", cluster_id="c", version="0")
+    for _, events in cluster.log:
+        metrics.record_entry(1, events)
+    text = metrics.render().decode()
+    assert 'raftalloc_rate_limit_charged_total{dimension="requests",provider="llm"} 7.0' in text
+    assert 'raftalloc_rate_limit_throttled_total{provider="llm",reason="PAUSED"} 1.0' in text
+    assert [sample.percent for sample in sample_providers(cluster.state)] == [50]
