@@ -7,17 +7,20 @@ import subprocess
 import sys
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import AsyncMock
 
 import pytest
 
 from raftalloc import (
     CallOutcome,
     InvalidRequest,
+    NoLeader,
     RateLimited,
     Rejected,
     ResourceManager,
     ResourceRequest,
     SyncResourceManager,
+    Unavailable,
 )
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.throttle.registry import RECENT_MAX
@@ -285,3 +288,28 @@ with SyncResourceManager(data_dir=sys.argv[1]) as manager:
 def test_forked_child_cannot_spend_the_parents_tokens(tmp_path):
     output = subprocess.check_output([sys.executable, "-c", FORK, tmp_path / "data"], timeout=60)
     assert b"after forking" in output
+
+
+def test_only_a_limit_with_a_fallback_admits_during_an_outage(manager, name, monkeypatch):
+    manager.set_rate_limit(name, requests="100/s", fallback_percent=50, fallback_clients=1)
+    manager.set_rate_limit("no_fallback", requests="100/s")
+    limiter = manager.rate_limiter(name)
+    limiter.acquire()
+    monkeypatch.setattr(manager.client.throttle, "draw", AsyncMock(side_effect=NoLeader("down")))
+    assert all(limiter.acquire(timeout=30) for _ in range(5))
+    with pytest.raises(Unavailable, match="down"):
+        manager.rate_limiter("no_fallback").try_acquire()
+
+
+def test_allocation_limiter_follows_a_migration(manager, name):
+    manager.register_node(name, {"api_quota.moving": 6000}, provider=True)
+    for node in ("left", "right"):
+        manager.register_node(node, {"cpu": 1})
+    request = ResourceRequest(agent_id="a", resources={"cpu": 1, "api_quota.moving": 600})
+    with manager.allocate_resources(request) as allocation:
+        limiter = allocation.rate_limiter()
+        limiter.acquire()
+        manager.migrate(allocation.id)
+        allocation.wait_moved()
+        allocation.finish_move()
+        assert limiter.acquire(timeout=30)

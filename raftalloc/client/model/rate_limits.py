@@ -61,6 +61,7 @@ class RateBucket:
 
     @classmethod
     def of(cls, message: throttle_pb2.BucketStatus) -> RateBucket:
+        """Convert the protobuf message."""
         return cls(
             dimension=message.rate.dimension,
             rate=str(Rate(message.rate.amount, message.rate.period_ms)),
@@ -108,6 +109,7 @@ class RateLimit:
 
     @classmethod
     def of(cls, message: throttle_pb2.RateLimitStatus) -> RateLimit:
+        """Convert the protobuf message."""
         limit, provider = message.limit, message.provider
         return cls(
             name=limit.name,

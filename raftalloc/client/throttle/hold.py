@@ -16,15 +16,14 @@ class Hold:
     """The tokens that the cluster has set aside for one limiter.
 
     Attributes:
-        stock: Unspent tokens.
         admitted: The cumulative estimates of admitted calls.
         epoch: Incremented whenever the calls in flight have been charged in full.
     """
 
     def __init__(self) -> None:
-        self.stock = ZERO
         self.admitted = ZERO
         self.epoch = 0
+        self._ceiling = ZERO  # `admitted` plus the stock.
         self._ended = ZERO  # The part of `admitted` that is no longer in flight.
         self._used = ZERO
         self._overrun = ZERO  # Use above the estimates that no draw has confirmed.
@@ -33,12 +32,17 @@ class Hold:
         self._next_expiry = math.inf
 
     @property
+    def stock(self) -> Cost:
+        """The unspent tokens."""
+        return subtract(self._ceiling, self.admitted)
+
+    @property
     def in_flight(self) -> Cost:
         """The token estimates of unsettled calls. Requests count as used on admission."""
         return (0, *subtract(self.admitted, self._ended)[1:])
 
     def add_grant(self, granted: Cost, expires_at: float) -> None:
-        self.stock = add(self.stock, granted)
+        self._ceiling = add(self._ceiling, granted)
         self._grants.append((expires_at, granted))
         self._next_expiry = self._grants[0][0]
 
@@ -46,10 +50,10 @@ class Hold:
         """Take a call's estimate from the stock, if it is all there."""
         if now >= self._next_expiry:
             self.expire(now)
-        if not fits(cost, self.stock):
+        admitted = add(self.admitted, cost)
+        if not fits(admitted, self._ceiling):
             return False
-        self.stock = subtract(self.stock, cost)
-        self.admitted = add(self.admitted, cost)
+        self.admitted = admitted
         return True
 
     def settle(self, epoch: int, estimate: Cost, actual: Cost) -> None:
@@ -71,7 +75,7 @@ class Hold:
 
     def trim(self, limit: Cost) -> None:
         """Give back the stock above `limit`."""
-        self.stock = minimum(self.stock, limit)
+        self._ceiling = minimum(self._ceiling, add(self.admitted, limit))
 
     def report(self) -> tuple[Cost, Cost]:
         """Return the cumulative use and the amount to keep, for a draw."""
@@ -95,5 +99,4 @@ class Hold:
 
     def _start_epoch(self) -> None:
         self.epoch += 1
-        self.stock = ZERO
-        self._ended = self.admitted
+        self._ceiling = self._ended = self.admitted

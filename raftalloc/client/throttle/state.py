@@ -151,10 +151,13 @@ class LimiterState:
             outcome = CallOutcome.UNKNOWN if self._probe else outcome
             self._refusal = None
             report_at = now
-        self._feedback.record(outcome, retry_after, reason, now)
-        if (retry_after or outcome is not SUCCESS) and self._feedback.halts_until > now:
-            self._halt(self._feedback.halts_until)
-            report_at = now
+        if outcome is SUCCESS and not retry_after:
+            self._feedback.successes += 1
+        else:
+            self._feedback.record(outcome, retry_after, reason, now)
+            if self._feedback.halts_until > now:
+                self._halt(self._feedback.halts_until)
+                report_at = now
         if report_at >= self._report_at:
             return False
         self._report_at = report_at
