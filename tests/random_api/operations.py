@@ -30,6 +30,7 @@ from raftalloc.api.v1 import (
     queue_pb2,
     quotas_pb2,
     simulation_pb2,
+    throttle_pb2,
 )
 
 NODES = [f"node{number}" for number in range(6)]
@@ -355,6 +356,39 @@ async def set_queue(world, rng):
         cpu_threshold=rng.choice([0, 80]),
         min_run=0,
     )
+
+
+@operation(emits="RateLimitSet")
+async def set_rate_limit(world, rng):
+    scope = rng.choice([{}, {}, {"quota": rng.choice(TEAMS)}, {"agent_id": agent(rng)}])
+    await world.manager.set_rate_limit(
+        "api_quota", requests=rng.choice(["5/s", "900/min"]), tokens="9000/min", **scope
+    )
+
+
+@operation(1)
+async def delete_rate_limit(world, rng):
+    await world.manager.delete_rate_limit("api_quota", quota=rng.choice(["", *TEAMS]))
+
+
+@operation(4, emits="RateDrawn")
+async def call_provider(world, rng):
+    ids = [allocation.id for allocation in recent(rng, world.allocations)]
+    caller = {
+        "name": "api_quota",
+        "agent_id": agent(rng),
+        "allocation_id": rng.choice([0, 0, *ids]),
+    }
+    permit = await world.client.throttle.acquire(
+        throttle_pb2.AcquireRequest(caller=caller, cost={"tokens": 500}, wait_ms=30, hold_ms=10_000)
+    )
+    if permit.granted:
+        feedback = rng.choice([{"successes": 1}, {"failures": 9}, {"rate_limited": 1}])
+        await world.client.throttle.settle(
+            throttle_pb2.SettleRequest(
+                name=permit.name, permit_id=permit.permit_id, feedback=feedback
+            )
+        )
 
 
 @operation(1)
