@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftalloc.core.model.quantities import Vector
-from raftalloc.core.state.agent_usage import AgentUsage as Holding
+from raftalloc.core.state.agent_usage import AgentUsage as AgentTotals
 from raftalloc.core.state.root import State
 
 Rows = NDArray[np.int64]
@@ -42,10 +42,10 @@ class AgentUsage:
 class _UsageTotals:
     """Usage by `(agent ID, quota row)`, in insertion order."""
 
-    by_leaf: dict[tuple[str, int], Holding] = field(default_factory=dict)
+    by_leaf: dict[tuple[str, int], AgentTotals] = field(default_factory=dict)
 
-    def entry(self, agent_id: str, row: int) -> Holding:
-        return self.by_leaf.setdefault((agent_id, row), Holding())
+    def entry(self, agent_id: str, row: int) -> AgentTotals:
+        return self.by_leaf.setdefault((agent_id, row), AgentTotals())
 
 
 def list_agent_usage(state: State, under: str, *, limit: int) -> tuple[list[AgentUsage], int]:
@@ -103,7 +103,7 @@ def _add_reservations(state: State, subtree: dict[int, None], totals: _UsageTota
             amounts[column] = amounts.get(column, 0) + reservation.remaining[kind]
 
 
-def _build_usage(state: State, agent_id: str, row: int, holding: Holding) -> AgentUsage:
+def _build_usage(state: State, agent_id: str, row: int, holding: AgentTotals) -> AgentUsage:
     quotas, names = state.quotas, state.kinds.names
     chain = list(quotas.chain(row))
     agent_limits = list(quotas.agent_usage.effective_limits(chain))

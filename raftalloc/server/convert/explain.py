@@ -18,7 +18,7 @@ from raftalloc.core.query.explain_migration import explain_move
 from raftalloc.core.quota import checks
 from raftalloc.core.state.quotas import ROOT
 from raftalloc.server.convert import responses
-from raftalloc.service.reads.decisions import explain_decision as decision
+from raftalloc.service.reads import decisions
 
 if TYPE_CHECKING:
     from raftalloc.core.model.commands import Allocate, Migrate
@@ -89,7 +89,7 @@ def explain_decision(state: State, block: bytes, sequence: int) -> bytes:
 
     `state` is the state before the block, and is modified. Raises InvalidRequest.
     """
-    record = decision(state, decode_block(block), sequence)
+    record = decisions.explain_decision(state, decode_block(block), sequence)
     response = build_response(record.explanation, record.blockers, record.index)
     response.decision.CopyFrom(_decision_to_proto(record))
     return response.SerializeToString()
