@@ -36,7 +36,7 @@ class MemoryLog(list[ENTRY]):
     first_index = 1
     base_members = b""
     promise = b""
-    mark = durable_mark = 0
+    change_sequence = durable_sequence = 0
 
     @property
     def durable_index(self) -> int:
@@ -57,7 +57,7 @@ class MemoryLog(list[ENTRY]):
     def add(self, command: bytes, index: int, term: int) -> None:
         self.append((command, index, term))
 
-    def take(self, entries: list[ENTRY]) -> None:
+    def append_entries(self, entries: list[ENTRY]) -> None:
         self.extend(entries)
 
     def setRaftCommitIndex(self, commit: int) -> None:  # noqa: N802 - pysyncobj's name

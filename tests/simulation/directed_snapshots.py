@@ -20,9 +20,9 @@ from raftalloc.service.fsm.engine import Engine
 from raftalloc.service.peers.divergence import SnapshotVerifier
 from raftalloc.system import SystemClock
 from tests.simulation.bench import A, B, C, Peer, _Base, seats_of
-from tests.simulation.dice import Dice
 from tests.simulation.directed import SCHEDULES
 from tests.simulation.disk import SimulatedDisk
+from tests.simulation.rng import Dice
 from tests.storage.memory_store import MemoryStore
 
 _LOG: Any = syncobj._SyncObjCore
@@ -48,7 +48,7 @@ class SnapshotBench(InterimLeaderMixin, _Base):
             timing=Timing(tail_entries=0),
             log_disk=SimulatedDisk(Dice(0, "aside")),
             directory="/raft",
-            driver=SimpleNamespace(kick=lambda: None),
+            driver=SimpleNamespace(schedule_tick=lambda: None),
             spawn=self._spawn,
         )
         super().__init__([0, 1], (B, C), 1, A)
@@ -98,11 +98,11 @@ class _Machine:
         self.story: list[str] = []
         self.may_keep = asyncio.Event()
 
-    async def keep(self, image: RaftSnapshot) -> None:
+    async def persist_snapshot(self, image: RaftSnapshot) -> None:
         self.story.append(f"keeps {image.index}")
         await self.may_keep.wait()
 
-    def adopt(self, image: RaftSnapshot) -> None:
+    def restore_snapshot(self, image: RaftSnapshot) -> None:
         self.story.append(f"adopts {image.index}")
         self.index = image.index
 
@@ -116,7 +116,7 @@ class InstallingBench(SnapshotBench):
 
     def __init__(self, count: int) -> None:
         super().__init__(count)
-        self._is_held = False
+        self._is_apply_blocked = False
         self._SyncObj__commandsWaitingCommit: dict[int, list[Any]] = {}
         self._journal: Journal = self._SyncObj__raftLog
         self._journal.on_durable = self._wake_durable_waiters
@@ -127,7 +127,7 @@ class InstallingBench(SnapshotBench):
     def _spawn(self, work: Any) -> None:
         self.installing = asyncio.get_running_loop().create_task(work)
 
-    def _deliver(self, index: int, command: bytes) -> None:
+    def _apply_entry(self, index: int, command: bytes) -> None:
         self.machine.apply(index)
 
     def _fail_proposals_through(self, index: int) -> None:
@@ -271,17 +271,17 @@ def a_state_is_sent_once_it_is_vouched_for() -> None:
     """The alarm: a leader that errs must not make others like itself. Found as seed 242 of flips."""
     digests: Any = SimpleNamespace(
         is_verified=lambda index: index <= 40,
-        is_in_doubt=False,
-        wanted_second=0,
-        want=lambda second: None,
+        is_disputed=False,
+        requested_second=0,
+        request_checkpoint=lambda second: None,
     )
     leader = SnapshotBench(100)
-    vouching = SnapshotVerifier(
+    verifier = SnapshotVerifier(
         detector=digests,
         engine=SimpleNamespace(state=SimpleNamespace(now_ms=0)),  # type: ignore[arg-type]  # all that it asks
         clock=SimpleNamespace(monotonic=leader.now),
     )
-    leader._owner.machine = vouching
+    leader._owner.machine = SimpleNamespace(can_send_snapshot=verifier.can_send)
     leader._SyncObj__raftState = 2
     parcel = EncodedSnapshot.encode(RaftSnapshot(50, 1, b"", b"manifest", b"state"))
     leader._snapshot_transfers[B] = SnapshotTransfer(1, 50, leader.time, parcel, parcel.index)

@@ -14,7 +14,7 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, Protocol
 
 from raftalloc.errors import DataDirectoryError
-from tests.simulation.dice import Dice
+from tests.simulation.rng import Dice
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -11,9 +11,9 @@ from tests.simulation.network import Weather
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tests.simulation.dice import Dice
     from tests.simulation.member import Life
     from tests.simulation.network import SimNetwork
+    from tests.simulation.rng import Dice
 
 KILL = "kill"
 KILL_ALL = "kill-all"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from raftalloc.core.state.root import State
-    from tests.simulation.dice import Dice
+    from tests.simulation.rng import Dice
 
 
 @dataclass(slots=True)

@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
     from raftalloc.service.peers.divergence import Divergence
     from tests.simulation.clock import ReplicaClock
-    from tests.simulation.dice import Dice
     from tests.simulation.disk import SimulatedDisk
     from tests.simulation.faults import Mix
     from tests.simulation.network import SimNetwork
+    from tests.simulation.rng import Dice
 
 CLUSTER = "simulation"
 TIMING = Timing(heartbeat_ms=50, election_min_ms=300, election_max_ms=600)

@@ -18,7 +18,7 @@ from raftalloc.core.model.commands import (
     Release,
     Uncordon,
 )
-from tests.simulation.dice import Dice
+from tests.simulation.rng import Dice
 from tests.simulation.workload import Caller
 
 if TYPE_CHECKING:

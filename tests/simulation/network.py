@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
     from raftalloc.raft.transport.memory import LocalTransport
     from tests.simulation.clock import ReplicaClock
-    from tests.simulation.dice import Dice
     from tests.simulation.loop import VirtualLoop
+    from tests.simulation.rng import Dice
 
 FAST_SECONDS = (0.0002, 0.002)
 FRAME_BYTES_MAX = 64 << 20

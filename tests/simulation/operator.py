@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from raftalloc.ports import RaftMember
-    from tests.simulation.dice import Dice
     from tests.simulation.member import Life
+    from tests.simulation.rng import Dice
 
 ATTEMPT_SECONDS = 1.5
 VOTERS_MAX = 6

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -126,6 +127,7 @@ def test_a_correction_that_is_taken_away_is_missed(mutant: str):
     assert report["found_after_seeds"] <= 12
     violation = report["violations"][0]
     assert violation["oracle"] in BY_SWARM[mutant]
+    assert not re.search("AttributeError|NameError|TypeError", told), "the mutant itself is broken"
     assert f"--start {violation['seed']} " in violation["replay"]
     assert violation["replay"] in told
 

@@ -43,8 +43,8 @@ from raftalloc.errors import OutcomeUnknown, Overloaded, RaftallocError, Unavail
 if TYPE_CHECKING:
     from raftalloc.core.model.records import Outcome
     from raftalloc.service.leader.proposer import ProposalResult
-    from tests.simulation.dice import Dice
     from tests.simulation.member import Life
+    from tests.simulation.rng import Dice
 
 ATTEMPT_SECONDS = 1.5
 CPU_PER_NODE = 6_000

@@ -12,7 +12,6 @@ from raftalloc.core.model.commands import Cordon, Origin
 from raftalloc.errors import DataDirectoryError, RaftallocError
 from tests.simulation import faults
 from tests.simulation.clock import CURRENT, ReplicaClock
-from tests.simulation.dice import Dice
 from tests.simulation.disk import new_disk
 from tests.simulation.flips import Flipped, flip
 from tests.simulation.loop import START_SECONDS, TimeStandsStill, new_loop
@@ -21,6 +20,7 @@ from tests.simulation.mover import callers_of
 from tests.simulation.network import SimNetwork, Weather
 from tests.simulation.operator import Operator
 from tests.simulation.oracles import LogOracle, RaftOracle, Violated
+from tests.simulation.rng import Dice
 from tests.simulation.verdict import Verdict
 from tests.simulation.watch import watch_leaders
 from tests.simulation.workload import Caller, Reader, register_fleet
