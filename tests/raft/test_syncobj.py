@@ -285,7 +285,7 @@ def test_leadership_is_not_handed_to_nobody_to_a_stranger_or_to_itself(tmp_path:
     async def story() -> None:
         alone = Group(tmp_path / "one", 1)
         await alone.start()
-        assert "alone" in await _refused(alone.replicas["a"], "")
+        assert "no other voter" in await _refused(alone.replicas["a"], "")
         await alone.stop()
         group = Group(tmp_path / "three", 3)
         await group.start()
@@ -335,7 +335,7 @@ def test_a_damaged_journal_is_refused(tmp_path: Path, run: Run):
         data = bytearray(path.read_bytes())
         data[data.index(b"entry 1")] ^= 0x40
         path.write_bytes(bytes(data))
-        with pytest.raises(DataDirectoryError, match=r"\.wal: offset \d+: damaged"):
+        with pytest.raises(DataDirectoryError, match=r"\.wal: offset \d+: corrupt batch"):
             await group.start()
 
     run(story())
@@ -345,9 +345,9 @@ def test_a_damaged_journal_is_refused(tmp_path: Path, run: Run):
     ("host", "says"),
     [
         ("10.0.0.1", "loopback"),
-        ("0.0.0.0", "no address of a machine"),
-        ("localhost", "use 127.0.0.1"),
-        ("example.com", "use 127.0.0.1"),
+        ("0.0.0.0", "wildcard or multicast"),
+        ("localhost", "such as 127.0.0.1"),
+        ("example.com", "such as 127.0.0.1"),
     ],
 )
 def test_a_raft_address_beyond_this_machine_is_refused_without_tls(
@@ -365,7 +365,7 @@ def test_members_are_told_where_each_other_is_and_not_anywhere(tmp_path: Path, h
     group.peers["b"] = ("10.0.0.1", 2)
     group.make("a")
     group.peers["b"] = (host, 2)
-    with pytest.raises(ConfigError, match="the address that the others reach it at"):
+    with pytest.raises(ConfigError, match="an address that the other replicas can connect to"):
         group.make("a")
 
 

@@ -42,7 +42,7 @@ def test_who_may_not_apply_takes_no_more_than_it_may_owe_and_goes_on_when_it_may
         await write(leader, 300)
         await group.agree([leader.replica_id, fast])
         assert follower.commit_index <= before + 15
-        assert follower._log._journal.last_index <= before + 20
+        assert follower._core._journal.last_index <= before + 20
         await CLOCK.sleep(1.0)
         assert leader.is_leader
         assert follower.leader_id == leader.replica_id, "it hears and is heard all the while"

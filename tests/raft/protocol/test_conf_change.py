@@ -335,7 +335,7 @@ def test_changes_differ_by_one_vote():
     assert membership.voter_ids(again) == set("ac")
     assert [seat.replica_id for seat in again] == ["a", "b", "c"]
     assert again[1].incarnation == b""
-    with pytest.raises(InvalidRequest, match=r"127.0.0.1:2 is already an address of b"):
+    with pytest.raises(InvalidRequest, match=r"127.0.0.1:2 is already used by b"):
         membership.add_learner(SEATS, newcomer("d", "127.0.0.1:2"))
     seven = tuple(RaftMember(str(n), "", "", "", is_voter=True, incarnation=b"") for n in range(7))
     with pytest.raises(Rejected) as refused:

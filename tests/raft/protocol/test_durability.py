@@ -218,7 +218,7 @@ def test_a_leader_whose_disk_fails_stops_and_the_others_go_on(tmp_path: Path, ru
             await first.propose(b"perhaps")
         await until(lambda: group.fatal)
         assert [name for name, _ in group.fatal] == [first.replica_id]
-        assert "cannot be written" in str(group.fatal[0][1])
+        assert "cannot write the Raft log" in str(group.fatal[0][1])
         with pytest.raises(ReplicaFailed):
             await first.propose(b"never")
         await group.stop(first.replica_id)

@@ -134,7 +134,7 @@ def test_a_log_that_ends_before_the_state_beside_it_is_refused(tmp_path: Path, r
         await group.stop()
         group.applied["a"].append((last + 1, b"acknowledged"))
         with pytest.raises(
-            DataDirectoryError, match=f"ends at index {last}, .* ends at {last + 1}"
+            DataDirectoryError, match=f"ends at index {last}, but the state is at index {last + 1}"
         ):
             await group.start("a")
 
@@ -172,7 +172,7 @@ def test_a_parcel_is_what_was_put_in_and_damage_is_seen():
     image = RaftSnapshot(7, 3, b"members", b"manifest", b"state")
     parcel = EncodedSnapshot.encode(image)
     assert parcel.decode() == image
-    with pytest.raises(ValueError, match="begins at"):
+    with pytest.raises(ValueError, match="state offset"):
         replace(parcel, content=parcel.content[:12]).decode()
     with pytest.raises(ValueError, match="of 3 bytes"):
         replace(parcel, content=b"abc").decode()

@@ -338,7 +338,7 @@ def test_a_second_opener_is_told_who_holds_it(tmp_path: Path):
 
 def test_the_file_of_the_library_is_refused_by_name(tmp_path: Path):
     (tmp_path / "journal").write_bytes(b"PYSYNCOBJ")
-    with pytest.raises(DataDirectoryError, match="journal: written by a raftalloc before"):
+    with pytest.raises(DataDirectoryError, match="journal: unsupported log format"):
         Journal(SystemLogDisk(), str(tmp_path), OURS, token=os.urandom)
     assert os.listdir(tmp_path) == ["journal"]
 
@@ -429,7 +429,7 @@ def test_a_disk_without_room_is_a_refusal_with_a_remedy(tmp_path: Path, run: Run
         journal.sync()
         error = await failed
         assert "No space left on device" in str(error)
-        assert "make room on the disk" in str(error)
+        assert "free disk space" in str(error)
         assert journal.durable_index == 0
         journal.close()
 

@@ -58,7 +58,7 @@ def refused(disk: SimulatedDisk) -> str:
     after = {name: bytes(inode.content) for name, inode in disk.files.items()}
     after.pop(f"{DIRECTORY}/lock", None)
     assert after == before
-    assert "if a majority of the group is well" in str(refusal.value)
+    assert "if a majority of the cluster is healthy" in str(refusal.value)
     return str(refusal.value)
 
 
@@ -91,14 +91,14 @@ def test_a_bent_byte_inside_is_refused_with_file_offset_and_what_to_do():
     data[at] ^= 4
     text = refused(disk)
     assert text.startswith(f"{path_of(1)}: offset ")
-    assert "what was written later is well" in text
+    assert "followed by a valid batch" in text
 
 
 def test_a_bent_byte_in_the_last_batch_is_not_taken_for_a_torn_one():
     disk = filled()
     data = content_of(disk, 1)
     data[data.index(command(111)) + 5] ^= 4
-    assert "every sector of it was written" in refused(disk)
+    assert "every sector was written" in refused(disk)
 
 
 @pytest.mark.parametrize("size", [60, 900])
@@ -165,7 +165,7 @@ def test_a_log_without_its_newest_segments_is_refused(gone: int):
         del disk.files[path_of(sequence)]
     said = refused(disk)
     assert said.startswith(f"{path_of(count - gone)}: offset ")
-    assert f"segment {count - gone + 1}, which follows it, is missing" in said
+    assert f"next segment, {count - gone + 1}, is missing" in said
 
 
 def test_a_log_of_a_version_without_seals_has_one_from_the_next_start_on():
@@ -181,7 +181,7 @@ def test_a_log_of_a_version_without_seals_has_one_from_the_next_start_on():
     disk.cut_power()
     assert content(disk) == right
     del disk.files[path_of(count)]
-    assert f"segment {count}, which follows it, is missing" in refused(disk)
+    assert f"next segment, {count}, is missing" in refused(disk)
 
 
 def test_a_segment_of_another_name_is_refused():
@@ -201,7 +201,9 @@ def test_a_newer_format_is_refused_by_its_number():
     data = content_of(disk, 1)
     prefix = struct.pack("<8sII", MAGIC, 9, 100)
     data[:20] = prefix + struct.pack("<I", value(prefix))
-    with pytest.raises(DataDirectoryError, match=r"format 9, this build knows 1.*newer raftalloc"):
+    with pytest.raises(
+        DataDirectoryError, match=r"format 9, but this build supports format 1.*newer raftalloc"
+    ):
         open_journal(disk)
 
 
@@ -209,13 +211,13 @@ def test_a_newer_format_is_refused_by_its_number():
 def test_a_segment_without_a_whole_header_is_refused(left: int):
     disk = filled()
     del content_of(disk, 1)[left:]
-    assert "shorter than a segment's header" in refused(disk)
+    assert "truncated segment header" in refused(disk)
 
 
 def test_a_foreign_file_under_a_segments_name_is_refused():
     disk = filled()
     content_of(disk, 1)[:8] = b"notalog!"
-    assert "no segment of a Raft log" in refused(disk)
+    assert "not a Raft log segment" in refused(disk)
 
 
 def test_an_unfinished_segment_is_removed():

@@ -65,8 +65,8 @@ def test_a_skip_goes_with_its_entry(tmp_path: Path):
     ("index", "reason", "problem"),
     [
         (9, "x", "is not in this log, which holds 1..5"),
-        (3, " ", "say why"),
-        (3, "x" * 501, "say why"),
+        (3, " ", "give a reason"),
+        (3, "x" * 501, "give a reason"),
     ],
 )
 def test_what_cannot_be_skipped_is_refused_and_nothing_written(
@@ -83,5 +83,5 @@ def test_an_entry_of_raft_itself_cannot_be_skipped(tmp_path: Path):
     journal = opened(tmp_path)
     journal.add(b"\x01", 1, 1)
     journal.close()
-    with pytest.raises(InvalidRequest, match="Raft's own"):
+    with pytest.raises(InvalidRequest, match="internal to Raft"):
         skip_entry(str(tmp_path), 1, at_ms=1, reason="x", token=os.urandom)
