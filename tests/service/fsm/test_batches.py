@@ -69,18 +69,18 @@ def both():
 
 
 def test_they_are_found_under_the_same_keys(both):
-    assert any(isinstance(batched.happened, EventColumns) for _, batched in both)
+    assert any(isinstance(batched.events, EventColumns) for _, batched in both)
     for alone, batched in both:
-        assert build_index_keys(batched.happened) == build_index_keys(alone.happened)
+        assert build_index_keys(batched.events) == build_index_keys(alone.events)
 
 
 def test_they_are_counted_the_same(both):
     for alone, batched in both:
         for event, name in ((Granted, "agent_type"), (Ended, "reason"), (Refused, "code")):
-            assert count_by(batched.happened, event, name) == count_by(alone.happened, event, name)
+            assert count_by(batched.events, event, name) == count_by(alone.events, event, name)
         wanted = (Refused, Ended)
-        assert [*filter_by_type(batched.happened, *wanted)] == [
-            *filter_by_type(alone.happened, *wanted)
+        assert [*filter_by_type(batched.events, *wanted)] == [
+            *filter_by_type(alone.events, *wanted)
         ]
 
 
@@ -99,7 +99,7 @@ class Ear(Subscription):
 
 def test_each_watcher_hears_what_it_wants_of_either_and_nothing_else(both):
     granted = [
-        one.event for alone, _ in both for one in alone.happened if isinstance(one.event, Granted)
+        one.event for alone, _ in both for one in alone.events if isinstance(one.event, Granted)
     ]
     agents = {event.agent_id for event in granted}
     flows = {event.workflow_id for event in granted}
@@ -118,18 +118,18 @@ def test_each_watcher_hears_what_it_wants_of_either_and_nothing_else(both):
             for ear in ears:
                 audience.add(ear)
             for index, applied in enumerate(both, 1):
-                happened = applied[part].happened
+                happened = applied[part].events
                 audience.publish(AppliedEntry(index, 7, "r1", (), happened, (), NO_GRANTS))
             for ear in ears:
                 expected = [
                     seen
                     for index, (alone, _) in enumerate(both, 1)
-                    for seen in filter_events(index, 7, alone.happened, ear.event_filter)
+                    for seen in filter_events(index, 7, alone.events, ear.event_filter)
                 ]
                 assert ear.kept == expected
                 audience.remove(ear)
             assert not any(
-                audience.find_matches(index, 7, applied[part].happened)
+                audience.find_matches(index, 7, applied[part].events)
                 for index, applied in enumerate(both, 1)
             )
     assert any(ear.kept for ear in ears)

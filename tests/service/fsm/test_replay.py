@@ -122,7 +122,7 @@ def test_a_damaged_batch_is_named(run: Run, part: str):
         data = getattr(block, part)
         damaged = data[:-1] + bytes([data[-1] ^ 1])
         store._blocks[9] = encode_block(replace(block, **{part: damaged}))
-        with pytest.raises(DataDirectoryError, match="index 9: its chain does not continue"):
+        with pytest.raises(DataDirectoryError, match="index 9: the hash chain is broken"):
             await Replica(store).open()
 
     run(story())

@@ -98,9 +98,7 @@ def test_an_entry_that_a_majority_has_applied_cannot_be_skipped_any_more():
     skips.receive("n3", {}, range(1, 7))
     assert not skips.may_apply(7)
     skips.receive("n3", {}, range(1, 9))
-    with pytest.raises(
-        DataDirectoryError, match=r"n2, n3 have gone beyond it and do not skip it.*replace"
-    ):
+    with pytest.raises(DataDirectoryError, match=r"n2, n3 have already applied it.*replace"):
         skips.may_apply(7)
 
 

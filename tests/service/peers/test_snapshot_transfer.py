@@ -162,7 +162,7 @@ def test_a_stream_is_ended_when_the_state_is_replaced(run: Run):
             following = asyncio.create_task(anext(stream))
             await settle()
             await take(follower, await image_of(leader))
-            with pytest.raises(Unavailable, match="go on there"):
+            with pytest.raises(Unavailable, match="resume on another replica"):
                 await following
 
     play(run, story)
@@ -314,7 +314,7 @@ def test_a_snapshot_of_another_group_is_refused(run: Run):
         ).latest_snapshot(0)
         assert image is not None
         follower = await ahead(1)
-        with pytest.raises(DataDirectoryError, match="is of cluster 'another'"):
+        with pytest.raises(DataDirectoryError, match="belongs to cluster 'another'"):
             await images_of(follower).persist_snapshot(image)
 
     play(run, story)
@@ -334,6 +334,6 @@ def test_the_log_hears_of_a_snapshot_once_it_was_looked_at(run: Run):
         with pytest.raises(Exception, match="has stopped"):
             await replica.engine.snapshot()
         assert heard == [10]
-        assert "another block at index 12" in str(replica.fatal[0])
+        assert "block at index 12 does not match" in str(replica.fatal[0])
 
     play(run, story)

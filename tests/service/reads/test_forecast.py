@@ -162,7 +162,7 @@ def test_victims_that_are_told_end_and_no_other_is_preempted():
     state = state_of((0, [serve, *old]), (61_000, young), (62_000, high))
     found = forecast(state)
     assert found.starts == {3: START_MS + 67_000, 4: START_MS + 961_000}
-    assert found.assumptions[-1].startswith("nobody is preempted")
+    assert found.assumptions[-1].startswith("no new preemptions start")
 
 
 def test_of_who_did_not_wait_nothing_is_known():

@@ -81,7 +81,7 @@ def test_of_an_id_whose_events_are_gone_it_is_not_said_that_there_never_was_one(
         assert await queries.find(over.allocation_id) is None
         gone = await queries.reject_unknown_id("id", over.allocation_id)
         assert gone.numbers == (("lowest_index", later.index),)
-        assert f"ended before index {later.index}" in describe(gone)
+        assert f"history before index {later.index}" in describe(gone)
         assert (await queries.reject_unknown_id("id", 999)).numbers == ()
         await replica.close()
 

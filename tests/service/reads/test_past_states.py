@@ -149,7 +149,7 @@ def test_damage_in_the_store_is_an_error_and_no_state(run: Run):
         del store._blocks[5]
         store._indices.remove(5)
         past, _ = past_of(replica, store)
-        with pytest.raises(DataDirectoryError, match="nothing leads to the block at index 6"):
+        with pytest.raises(DataDirectoryError, match="blocks are missing before index 6"):
             await past.query(LogPosition(8), "digest")
         await past.close()
         await replica.close()

@@ -162,7 +162,7 @@ def test_who_finds_nothing_far_back_hears_how_far_the_stream_is(
         for _ in range(12):
             await replica.submit(ask("a0"))
         await replica.engine.wait_stored(replica.engine.index)
-        many = Many(watches_of(replica, life_seconds=0), 1, EventFilter(agent_id="nobody"))
+        many = Many(watches_of(replica, keepalive_seconds=0), 1, EventFilter(agent_id="nobody"))
         await until(lambda: many.got and many.got[-1].index == replica.engine.index)
         assert many.got[0].index < replica.engine.index
         await many.stop()
@@ -192,9 +192,9 @@ def test_what_is_dropped_is_heard_no_more(run: Run):
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (FilterChange(dropped=[1, 1]), r"dropped\[1\]: 1 is the number of no filter"),
-        (FilterChange(dropped=[7]), r"dropped\[0\]: 7 is the number of no filter"),
-        (FilterChange([EventFilter()] * 2), "added: makes more than 3 filters"),
+        (FilterChange(dropped=[1, 1]), r"dropped\[1\]: this stream has no filter number 1"),
+        (FilterChange(dropped=[7]), r"dropped\[0\]: this stream has no filter number 7"),
+        (FilterChange([EventFilter()] * 2), "added: exceeds the limit of 3 filters"),
     ],
 )
 def test_a_change_that_cannot_be_made_ends_the_stream(

@@ -220,7 +220,7 @@ def test_there_are_only_so_many_streams(run: Run):
         watches = watches_of(replica, watchers_max=1)
         reader = Reader(watches, 0)
         await settle()
-        with pytest.raises(Overloaded, match="no more are allowed"):
+        with pytest.raises(Overloaded, match="watchers has been reached"):
             await anext(watches.watch(0, ANY))
         await reader.stop()
         again = Reader(watches, 0)
