@@ -48,10 +48,16 @@ def test_what_was_written_is_read_in_order(tmp_path: Path):
 def test_nothing_is_overwritten_and_nothing_unfinished_is_taken_for_a_backup(tmp_path: Path):
     path = written(tmp_path / "b")
     before = path.read_bytes()
-    with pytest.raises(DataDirectoryError, match="nothing is overwritten"), BackupWriter(path):
+    with (
+        pytest.raises(DataDirectoryError, match="already exists; choose another"),
+        BackupWriter(path),
+    ):
         """It is refused before it begins."""
     (tmp_path / "c.part").write_bytes(b"")
-    with pytest.raises(DataDirectoryError, match="cut short"), BackupWriter(tmp_path / "c"):
+    with (
+        pytest.raises(DataDirectoryError, match="running or was interrupted"),
+        BackupWriter(tmp_path / "c"),
+    ):
         """Somebody else may be at it."""
     with pytest.raises(ZeroDivisionError):
         cut_short(tmp_path / "d")
@@ -61,7 +67,7 @@ def test_nothing_is_overwritten_and_nothing_unfinished_is_taken_for_a_backup(tmp
 
 def test_who_came_first_keeps_the_name(tmp_path: Path):
     path = tmp_path / "b"
-    with pytest.raises(DataDirectoryError, match="nothing is overwritten"):
+    with pytest.raises(DataDirectoryError, match="already exists; choose another"):
         overtaken(path)
     assert path.read_bytes() == b"another's"
 
@@ -72,7 +78,7 @@ def test_damage_is_refused_with_its_place(tmp_path: Path, at: int):
     data = bytearray(path.read_bytes())
     data[at] ^= 1
     path.write_bytes(data)
-    with pytest.raises(DataDirectoryError, match=r"damaged at offset|no backup"):
+    with pytest.raises(DataDirectoryError, match=r"damaged at offset|not a raftalloc backup"):
         list(read_backup(path))
 
 
@@ -90,16 +96,16 @@ def test_a_frame_that_was_taken_out_is_missed(tmp_path: Path):
     at = data.index(b"\x92\xa5state") - 8
     size = len(b"\x92\xa5state\xc4\x05state") + 8
     path.write_bytes(data[:at] + data[at + size :])
-    with pytest.raises(DataDirectoryError, match="digest is wrong"):
+    with pytest.raises(DataDirectoryError, match="digest mismatch"):
         list(read_backup(path))
 
 
 @pytest.mark.parametrize("content", [{}, {**dict.fromkeys(("a", "b"), 1)}, []])
 def test_a_head_of_something_else_is_refused(content: Any):
-    with pytest.raises(DataDirectoryError, match="head of the backup"):
+    with pytest.raises(DataDirectoryError, match="invalid backup header"):
         parse_header(content)
 
 
 def test_a_file_that_is_not_there_is_named(tmp_path: Path):
-    with pytest.raises(DataDirectoryError, match="there is no such file"):
+    with pytest.raises(DataDirectoryError, match="no such file"):
         list(read_backup(tmp_path / "nowhere"))

@@ -88,7 +88,7 @@ def test_a_directory_whose_raft_log_was_taken_away_is_refused_untouched(tmp_path
     opened(tmp_path).close()
     (tmp_path / "raft").rmdir()
     before = contents(tmp_path)
-    with pytest.raises(DataDirectoryError, match=r"Raft log .* is gone"):
+    with pytest.raises(DataDirectoryError, match=r"Raft log .* is missing"):
         opened(tmp_path)
     assert contents(tmp_path).keys() == before.keys()
     assert not (tmp_path / "raft").exists()
@@ -117,7 +117,7 @@ def test_a_new_directory_on_a_disk_that_is_nearly_full_is_refused_and_can_be_use
     opened(tmp_path / "old").close()
     with monkeypatch.context() as patch:
         patch.setattr(os, "posix_fallocate", full)
-        with pytest.raises(DataDirectoryError, match=r"less than 4 MiB left.*make room"):
+        with pytest.raises(DataDirectoryError, match=r"at least 4 MiB.*free some space"):
             opened(tmp_path / "new")
         assert os.listdir(tmp_path / "new") == ["lock"]
         opened(tmp_path / "old").close()

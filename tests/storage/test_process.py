@@ -27,7 +27,7 @@ def test_a_store_process_that_dies_is_noticed_and_nothing_more_is_taken(tmp_path
         await store.append(1, b"kept", [])
         await store.sync()
         os.kill(store.pid, signal.SIGKILL)
-        with pytest.raises(ReplicaFailed, match="has gone"):
+        with pytest.raises(ReplicaFailed, match="exited"):
             await store.read(1, 1)
         with pytest.raises(ReplicaFailed):
             await store.append(2, b"lost", [])

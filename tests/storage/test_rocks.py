@@ -63,7 +63,7 @@ def test_damage_inside_rocksdbs_log_is_refused_with_a_remedy(tmp_path: Path, run
         data = bytearray(log.read_bytes())
         data[len(data) // 3] ^= 0x10
         log.write_bytes(bytes(data))
-        with pytest.raises(DataDirectoryError, match="made again from the journal"):
+        with pytest.raises(DataDirectoryError, match="rebuild it from the Raft log"):
             open_store(path)
 
     run(story())
