@@ -123,12 +123,12 @@ def test_files_that_went_bad_are_complained_of_once_and_taken_up_when_they_are_g
 def test_a_missing_file_is_named_with_the_remedy(tmp_path: Path, missing: str):
     files = Authority(tmp_path, "g").replica("n1")
     (tmp_path / missing).unlink()
-    with pytest.raises(ConfigError, match=rf"{missing}: there is no such file; make certificates"):
+    with pytest.raises(ConfigError, match=rf"{missing}: no such file; create certificates"):
         TlsContexts(files)
 
 
 def test_a_file_that_is_no_pem_is_named(tmp_path: Path):
     files = Authority(tmp_path, "g").replica("n1")
     (tmp_path / "ca.pem").write_bytes(b"hello")
-    with pytest.raises(ConfigError, match=r"ca.pem: is no PEM file"):
+    with pytest.raises(ConfigError, match=r"ca.pem: not a valid PEM file"):
         PemReloader(TlsFiles(files.ca, files.certificate, files.key))
