@@ -27,7 +27,7 @@ def written(style: str, level: str = "info") -> io.StringIO:
 def test_json_is_one_object_a_line_with_replica_request_and_fields():
     stream = written("json")
     logs.bind_request(request_id="r7", principal="local")
-    logs.get_logger("service.engine").info("snapshot written", index=3, text="a\nb")
+    logs.get_logger("service.fsm.engine").info("snapshot written", index=3, text="a\nb")
     record = json.loads(stream.getvalue())
     timestamp = record.pop("timestamp")
     assert timestamp.endswith("Z")
