@@ -167,7 +167,7 @@ def test_the_leaders_refusals_come_through_a_follower_whole(
             follower = (await all_three.followers())[0].transport
             with pytest.raises(InvalidRequest) as invalid:
                 await ask(follower, "Allocator/Allocate", allocate_request(agent_id=""))
-            assert (invalid.value.field, invalid.value.problem) == ("agent_id", "is missing")
+            assert (invalid.value.field, invalid.value.problem) == ("agent_id", "is required")
             assert invalid.value.remedy
             release = allocator_pb2.ReleaseRequest(allocation_id=77, fencing_token=1, agent_id="a")
             with pytest.raises(Rejected) as rejected:
@@ -377,7 +377,7 @@ def test_the_lead_is_handed_over_on_request(
             assert answer.leader_id == wanted
             await until(lambda: follower.replica.sample().is_leader)
             unknown = admin_pb2.TransferLeadershipRequest(to_replica_id="n9")
-            with pytest.raises(InvalidRequest, match="there are n"):
+            with pytest.raises(InvalidRequest, match="use one of: n"):
                 await ask(follower.transport, "Admin/TransferLeadership", unknown)
 
     run(scene())
@@ -397,7 +397,7 @@ def test_a_watcher_of_a_replica_that_goes_down_hears_that_it_may_go_on_elsewhere
             )
             assert (await anext(stream)).events
             follower.replica.end_streams()
-            with pytest.raises(Unavailable, match="goes down"):
+            with pytest.raises(Unavailable, match="is shutting down"):
                 await drained(stream)
 
     run(scene())

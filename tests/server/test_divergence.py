@@ -38,7 +38,7 @@ def test_a_leader_whose_state_lost_a_bit_stands_back_for_good(
                     if old.replica.unhealthy_reason():
                         break
                     await asyncio.sleep(0.1)
-                assert "differs from the others" in old.replica.unhealthy_reason()
+                assert "diverged from its peers" in old.replica.unhealthy_reason()
                 assert old.replica.not_ready_reason() == old.replica.unhealthy_reason()
                 assert old.replica.sample().divergence_index > 0
                 await until(lambda: any(member.replica.sample().is_leader for member in others))
@@ -47,7 +47,7 @@ def test_a_leader_whose_state_lost_a_bit_stands_back_for_good(
                 assert answer.granted.allocations[0].fencing_token < 1 << 10
                 status = await client.admin.status(endpoint=old.address)
                 assert status.divergence
-            with pytest.raises(Unavailable, match="ask another"):
+            with pytest.raises(Unavailable, match="try another"):
                 await ask(old.transport, "Allocator/Allocate", allocate_request())
             assert not any(member.replica.unhealthy_reason() for member in others)
 

@@ -118,7 +118,7 @@ def test_what_does_not_fit_waits_is_explained_and_can_be_cancelled(tmp_path: Pat
                 to, "Allocator/Explain", allocator_pb2.ExplainRequest(request_id=number)
             )
             assert why.verdict == allocator_pb2.ExplainResponse.VERDICT_MUST_WAIT
-            assert "1 of cpu asked, 0 cores available" in why.blockers[0].message
+            assert "1 of cpu requested, 0 cores available" in why.blockers[0].message
             listed = await ask(
                 to, "Allocator/List", allocator_pb2.ListRequest(state=Allocation.STATE_WAITING)
             )
@@ -296,7 +296,8 @@ def test_quotas_are_set_charged_listed_and_deleted(tmp_path: Path, run: Run):
             assert (cpu.entitled, cpu.entitlement, cpu.used) == (True, 1_000, 1_000)
             assert (shown["a"].allowance, shown["a"].version) == (own, shown["root"].version)
             answer = await ask(to, "Allocator/Allocate", allocate_request())
-            assert "quota a has 0.5 of cpu" in answer.rejected.message
+            assert "quota a exceeded for cpu" in answer.rejected.message
+            assert "nominal quota 0.5 cores" in answer.rejected.message
             delete = quotas_pb2.DeleteQuotaRequest(agent_type="a")
             assert (await rejected(to, "Quotas/DeleteQuota", delete)).code == "QUOTA_IN_USE"
             unknown = quotas_pb2.GetQuotaUsageRequest(agent_type="b")

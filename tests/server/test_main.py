@@ -115,6 +115,7 @@ def test_kill_9_loses_nothing_that_was_acknowledged(
 
 
 @pytest.mark.cluster
+@pytest.mark.slow
 def test_a_second_process_is_told_who_has_the_directory(
     tmp_path: Path, free_ports: Callable[[int], list[int]]
 ):
@@ -164,7 +165,7 @@ def test_bad_configuration_is_said_in_one_line(
     config = configured(tmp_path, free_ports(3))
     code, problem = said(capsys, "--config", str(config), "--replica", "n2")
     assert code == EXIT_CONFIG
-    assert problem == f"raftallocd: {config}: there is no replica 'n2'; there are n1\n"
+    assert problem == f"raftallocd: {config}: replica 'n2' not found; use one of: n1\n"
     config.write_text("[cluster\n")
     code, problem = said(capsys, "--config", str(config), "--replica", "n1", "--check")
     assert code == EXIT_CONFIG
@@ -189,6 +190,7 @@ def test_the_directory_of_another_group_is_refused_untouched(
 
 
 @pytest.mark.cluster
+@pytest.mark.slow
 def test_what_is_left_of_a_directory_is_refused(
     tmp_path: Path,
     free_ports: Callable[[int], list[int]],
@@ -210,9 +212,9 @@ def test_what_is_left_of_a_directory_is_refused(
         process.terminate()
         process.wait(10)
     for gone, says in (
-        ("identity.json", "and no identity.json"),
+        ("identity.json", "but no identity.json"),
         ("raft/*.wal", "there is no Raft log"),
-        ("raft", "its Raft log (raft/) is gone"),
+        ("raft", "the Raft log (raft/) is missing"),
     ):
         left = tmp_path / "left"
         shutil.copytree(data, left)
@@ -235,6 +237,7 @@ def test_checking_a_configuration_starts_nothing(
     assert os.listdir(tmp_path) == ["cluster.toml"]
 
 
+@pytest.mark.slow
 def test_it_does_not_run_without_assertions(tmp_path: Path):
     started = subprocess.run(
         [sys.executable, "-O", "-m", "raftalloc.server.start", "--config", "x", "--replica", "n1"],

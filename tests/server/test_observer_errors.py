@@ -19,8 +19,8 @@ from tests.telemetry.test_metrics import values
 FAULTS = [
     ("metrics", Histogram, "observe"),
     ("metrics", RunningReplica, "sample"),
-    ("watch", SubscriptionIndex, "tell"),
-    ("estimates", LiveEstimator, "_decided"),
+    ("watch", SubscriptionIndex, "publish"),
+    ("estimates", LiveEstimator, "_on_applied"),
 ]
 
 
@@ -69,7 +69,7 @@ def test_replica_survives_and_watchers_miss_nothing(
 
 @pytest.mark.parametrize(
     ("strict", "owner", "method"),
-    [(True, SubscriptionIndex, "tell"), (False, DivergenceDetector, "_follow")],
+    [(True, SubscriptionIndex, "publish"), (False, DivergenceDetector, "_on_applied")],
     ids=["observer in tests", "divergence check in production"],
 )
 def test_error_stops_the_replica(run, tmp_path, monkeypatch, strict, owner, method):

@@ -56,7 +56,7 @@ def test_it_says_so_and_who_reads_or_watches_there_goes_elsewhere(
                 for _ in range(4):
                     answer = await client.usage.utilization(stale=True)
                     assert answer.nodes_total == 1
-                with pytest.raises(Unavailable, match="was removed from the group; ask another"):
+                with pytest.raises(Unavailable, match="was removed from the cluster; try another"):
                     await ask(gone.transport, "Usage/Utilization", usage_pb2.UtilizationRequest())
                 with pytest.raises(Unavailable, match="was removed"):
                     await asyncio.wait_for(to_the_end(watch), 20)

@@ -55,9 +55,9 @@ def block(index: int, chain: bytes) -> tuple[int, bytes]:
 @pytest.mark.parametrize(
     ("head", "blocks", "problem"),
     [
-        (replace(HEAD, state_bytes=7), [], "no whole state"),
-        (replace(HEAD, index=5), [], "state is of another index"),
-        (HEAD, [block(3, b"a" * 32)], "do not lead to its state"),
+        (replace(HEAD, state_bytes=7), [], "snapshot is incomplete"),
+        (replace(HEAD, index=5), [], "snapshot index does not match"),
+        (HEAD, [block(3, b"a" * 32)], "events do not match the snapshot"),
         (HEAD, [block(3, b"a" * 32), block(9, b"b" * 32)], "before index 9 are missing"),
         (HEAD, [(3, b"rubbish")], "events at index 3"),
     ],
@@ -81,5 +81,5 @@ def test_a_directory_that_holds_anything_is_refused_untouched(tmp_path: Path):
     assert [each.name for each in used.iterdir()] == ["identity.json"]
     (used / "identity.json").unlink()
     (tmp_path / "data" / "n1.restoring").mkdir()
-    with pytest.raises(DataDirectoryError, match="cut short"):
+    with pytest.raises(DataDirectoryError, match="interrupted restore"):
         restore(tmp_path / "backup", config)

@@ -49,10 +49,12 @@ def test_rules_are_raised_once_every_replica_has_said_that_it_knows_them(
                 name = next(iter(peers))
                 told = peers[name]
                 peers[name] = gossip.PeerVersion(told.version, 1)
-                with pytest.raises(Rejected, match=f"not known to {name}") as refused:
+                with pytest.raises(
+                    Rejected, match=f"no support for rules version 2 reported by {name}"
+                ) as refused:
                     await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=2))
                 assert refused.value.code == "RULES_UNKNOWN"
-                with pytest.raises(Rejected, match="rules version 3 is not known"):
+                with pytest.raises(Rejected, match="no support for rules version 3"):
                     await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=3))
                 with pytest.raises(InvalidRequest, match="version"):
                     await client.admin.raise_rules(admin_pb2.RaiseRulesRequest())
@@ -64,7 +66,7 @@ def test_rules_are_raised_once_every_replica_has_said_that_it_knows_them(
                 for _ in range(2):
                     raised = await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=2))
                     assert raised.rules_version == 2
-                with pytest.raises(Rejected, match="the group decides by 2"):
+                with pytest.raises(Rejected, match="the cluster uses version 2"):
                     await client.admin.raise_rules(admin_pb2.RaiseRulesRequest(version=1))
             engines = [member.replica._engine for member in members.members]
             await until(lambda: {engine.state.rules_version for engine in engines} == {2})
@@ -75,7 +77,7 @@ def test_rules_are_raised_once_every_replica_has_said_that_it_knows_them(
 def test_a_build_that_does_not_know_the_rules_stops_at_their_entry_and_says_what_to_do(run: Run):
     async def story() -> None:
         replica = await Replica(MemoryStore()).open()
-        with pytest.raises(ReplicaFailed, match=r"rules 2 from here on.*install the version"):
+        with pytest.raises(ReplicaFailed, match=r"uses rules version 2.*install the version"):
             replica.engine.apply(3, entry_of(SwitchRules(2)))
         await replica.close()
 
@@ -93,7 +95,7 @@ def test_a_build_that_does_not_know_the_rules_of_its_event_store_does_not_start(
             replica = await Replica(store).open()
             replica.engine.apply(3, entry_of(SwitchRules(2)))
             await replica.close()
-        with pytest.raises(DataDirectoryError, match=r"rules 2 from here on.*install the version"):
+        with pytest.raises(DataDirectoryError, match=r"uses rules version 2.*install the version"):
             await Replica(store).open()
 
     run(story())

@@ -45,9 +45,9 @@ def test_every_exception_of_ours_has_the_status_that_its_tree_says():
             continue
         line = next(line for line in documented.splitlines() if f" {kind.__name__} " in line)
         code = next(code for known, code in status.STATUS_BY_ERROR if issubclass(kind, known))
-        expected = StatusCode.INTERNAL.name if "(no RPC)" in line else code.name
+        expected = StatusCode.INTERNAL.name if "(local only)" in line else code.name
         assert code.name == expected, kind
-        if "(no RPC)" not in line:
+        if "(local only)" not in line:
             assert code.name in line, f"{kind.__name__} is {code.name}, its tree says: {line}"
 
 

@@ -50,19 +50,21 @@ def test_what_is_taken_is_shown_the_same_with_its_cooldown():
 
 
 BAD = {
-    "name": (Rule(), "is missing"),
-    "target": (Rule(name="x"), "is missing"),
+    "name": (Rule(), "is required"),
+    "target": (Rule(name="x"), "is missing or invalid"),
     "conditions": (Rule(name="x", target=Rule.TARGET_LIMIT), "is empty"),
-    "conditions[1].measure": (rule(conditions=[Rule.Condition()]), "is missing"),
-    "conditions[1].amount": (rule(conditions=[Rule.Condition(measure=Rule.MEASURE_FLEET, amount=-1)]), "out of bounds"),
-    "conditions[1].kind": (rule(conditions=[Rule.Condition(measure=Rule.MEASURE_FLEET, kind="x")]), "no resource kind"),
-    "by": (rule(by=20_000), "out of bounds"),
-    "kind": (Rule(name="x", conditions=rule().conditions, target=Rule.TARGET_LIMIT, by=1), "is missing"),
-    "lasts_ms": (rule(lasts_ms=9_999), "out of bounds"),
-    "cooldown_ms": (rule(cooldown_ms=1), "out of bounds"),
-    "expires_ms": (rule(expires_ms=-1), "out of bounds"),
-    "bounds.x": (rule(bounds={"x": 1}), "no kind of resource"),
-    "bounds": (rule("waits>5m: weight+1", bounds={"cpu": 1}), "names a kind"),
+    "conditions[1].measure": (rule(conditions=[Rule.Condition()]), "is missing or invalid"),
+    "conditions[1].amount": (rule(conditions=[Rule.Condition(measure=Rule.MEASURE_FLEET, amount=-1)]), "out of range"),
+    "conditions[1].kind": (
+        rule(conditions=[Rule.Condition(measure=Rule.MEASURE_FLEET, kind="x")]), "not a valid resource kind",
+    ),
+    "by": (rule(by=20_000), "out of range"),
+    "kind": (Rule(name="x", conditions=rule().conditions, target=Rule.TARGET_LIMIT, by=1), "is required"),
+    "lasts_ms": (rule(lasts_ms=9_999), "out of range"),
+    "cooldown_ms": (rule(cooldown_ms=1), "out of range"),
+    "expires_ms": (rule(expires_ms=-1), "out of range"),
+    "bounds.x": (rule(bounds={"x": 1}), "not a valid resource kind"),
+    "bounds": (rule("waits>5m: weight+1", bounds={"cpu": 1}), "cannot have per-kind bounds"),
 }  # fmt: skip
 
 
@@ -77,9 +79,9 @@ def test_it_is_refused_by_its_field(field):
 
 def test_what_is_not_set_cannot_be_changed_nor_two_rules_have_one_name():
     for text in ("waits>5m: limit.gpu+1", "waits>5m: borrowing_limit+20%"):
-        with pytest.raises(InvalidRequest, match="to change"):
+        with pytest.raises(InvalidRequest, match="to adjust"):
             quotas.parse_apply_quotas(node(rule(text)))
-    with pytest.raises(InvalidRequest, match="stands there twice"):
+    with pytest.raises(InvalidRequest, match="appears more than once"):
         quotas.parse_apply_quotas(node(rule(), rule("waits>1m: limit+1%")))
-    with pytest.raises(InvalidRequest, match="has 17 items"):
+    with pytest.raises(InvalidRequest, match=r"too many items \(17\)"):
         quotas.parse_apply_quotas(node(*[rule()] * 17))

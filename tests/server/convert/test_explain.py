@@ -65,7 +65,7 @@ def test_a_grant_a_wait_and_a_refusal_are_explained_by_what_the_decision_saw(
             assert (why.verdict, why.position) == (MUST_WAIT, 1)
             assert [change.what for change in why.changes] == ["FREE"]
             assert why.changes[0].amount == 3_000
-            assert "give 3 of cpu" in why.changes[0].message
+            assert "release 3 of cpu" in why.changes[0].message
 
             page = await ask(
                 transport,
@@ -130,37 +130,38 @@ def test_who_was_preempted_is_told_for_whom_and_why_that_could_not_start(run: Ru
             (("cpu", 4000),),
             QuotaSpec(agent_limits=(("cpu", 2000),)),
             "agent",
-            "raise what the quota lim allows each agent by 1 of cpu (cores)",
-            "quota lim allows each agent 2 of cpu (cores); this one has 0, 3 asked",
+            "raise the per-agent limit of quota lim by 1 of cpu (cores)",
+            "per-agent limit of quota lim exceeded for cpu: 3 cores requested, 0 cores in use,"
+            " limit 2 cores",
         ),
         (
             (),
             QuotaSpec(allocations_max=1),
             "allocations",
-            "let the quota lim have 1 allocation more at a time",
+            "raise the allocation limit of quota lim by 1 allocation",
             "",
         ),
         (
             (),
             QuotaSpec(agent_allocations_max=1),
             "agent_allocations",
-            "let each agent of the quota lim have 1 allocation more at a time",
+            "raise the per-agent allocation limit of quota lim by 1 allocation",
             "",
         ),
         (
             (),
             QuotaSpec(borrowing=(("cpu", 2000),)),
             "borrowing",
-            "let the quota lim borrow 1 of cpu (cores) more",
-            "quota lim has 0 of cpu (cores) for all below it, 0 of it used, and nobody lends it more than"
-            " leaves 2; 3 asked",
+            "raise the borrowing limit of quota lim by 1 of cpu (cores)",
+            "quota lim exceeded for cpu, even with borrowing: 3 cores requested, 2 cores available"
+            " (nominal quota 0 cores, 0 cores in use)",
         ),
         (
             (("cpu", 2000),),
             QuotaSpec(),
             "limit",
             "raise the quota lim by 1 of cpu (cores)",
-            "quota lim allows 2 of cpu (cores), 0 used, 3 asked",
+            "quota lim exceeded for cpu: 3 cores requested, 0 cores in use, limit 2 cores",
         ),
     ],
 )
@@ -292,7 +293,7 @@ def test_who_waits_is_told_when_it_would_start_and_afterwards_how_wrong_that_was
 
             estimate = await estimate_of(queued)
             assert (estimate.start_ms, estimate.unknown) == (first.ends_ms, "")
-            assert "nobody else asks for anything" in list(estimate.assumptions)
+            assert "no new requests arrive" in list(estimate.assumptions)
             estimate = await estimate_of(never)
             assert (estimate.start_ms, estimate.unknown) == (0, "WAIT_ENDS_FIRST")
             assert estimate.message

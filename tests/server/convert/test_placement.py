@@ -110,9 +110,9 @@ def test_terms_that_could_never_be_meant_are_refused_with_their_field(terms, fie
 
 
 def test_terms_of_gangs_are_for_gangs():
-    with pytest.raises(InvalidRequest, match="is for gangs"):
+    with pytest.raises(InvalidRequest, match="applies only to gangs"):
         command_of(Terms(gang_min=1), count=1)
-    with pytest.raises(InvalidRequest, match="is for gangs"):
+    with pytest.raises(InvalidRequest, match="applies only to gangs"):
         command_of(Terms(gang_layout=GangLayout.PACK), gang=False)
 
 

@@ -100,50 +100,58 @@ def test_the_agent_type_is_the_id_without_its_number(agent_id: str, agent_type: 
 IN = Constraint.OPERATOR_IN
 REQUEUE = allocator_pb2.AllocateRequest.ON_PREEMPT_REQUEUE
 BAD_REQUESTS = [
-    (request(agent_id=""), "agent_id", "is missing"),
+    (request(agent_id=""), "agent_id", "is required"),
     (request(agent_id="a\x00b"), "agent_id", "control character U+0000 at position 1"),
     (request(agent_id="a\x85"), "agent_id", "control character U+0085"),
     (request(workflow_id="\n"), "workflow_id", "control character U+000A"),
     (request(agent_type="\x7f"), "agent_type", "control character U+007F"),
-    (request(agent_id="x" * 257), "agent_id", "257 characters long"),
-    (request(agent_id="ü" * 129), "agent_id", "129 characters long"),
+    (request(agent_id="x" * 257), "agent_id", "too long (257 characters)"),
+    (request(agent_id="ü" * 129), "agent_id", "too long (129 characters)"),
     (request(resources={}), "resources", "is empty"),
-    (request(resources={"cpus": 1}), "resources.cpus", "'cpus' is no kind"),
-    (request(resources={"": 1}), "resources.", "'' is no kind"),
-    (request(resources={"cp\x1b\nu": 1}), "resources.cp??u", r"'cp\x1b\nu' is no kind"),
-    (request(resources={"CPU": 1}), "resources.CPU", "'CPU' is no kind"),
-    (request(resources={"gpu.a100": 1}), "resources.gpu.a100", "gpu has no dotted types"),
-    (request(resources={"disk.": 1}), "resources.disk.", "malformed"),
-    (request(resources={"disk.NVMe": 1}), "resources.disk.NVMe", "malformed"),
-    (request(resources={"cpu": 0}), "resources.cpu", "0 is not above 0"),
-    (request(resources={"cpu": -5}), "resources.cpu", "-5 is not above 0"),
-    (request(resources={"cpu": AMOUNT_MAX + 1}), "resources.cpu", "too much"),
-    (request(resources={"cpu": (1 << 63) - 1}), "resources.cpu", "too much"),
-    (request(resources={f"disk.t{n}": 1 for n in range(9)}), "resources", "has 9 kinds"),
-    (request(resources={"gpu": 1500}), "resources.gpu", "neither a share of one device nor"),
-    (request(gpu_models=["A100"]), "gpu_models", "no gpu is asked for"),
-    (request(resources={"gpu": 1}, gpu_models=[""]), "gpu_models[0]", "is missing"),
-    (request(resources={"gpu": 1}, gpu_models=["x"] * 17), "gpu_models", "has 17 items"),
-    (request(count=-1), "count", "-1 is out of bounds"),
-    (request(count=10_001), "count", "10001 is out of bounds"),
-    (request(duration_ms=-1), "duration_ms", "-1 is out of bounds"),
-    (request(duration_ms=DURATION_MS_MAX + 1), "duration_ms", "out of bounds"),
-    (request(lease_ttl_ms=99), "lease_ttl_ms", "99 is out of bounds"),
-    (request(wait_ms=-1), "wait_ms", "-1 is out of bounds"),
-    (request(reservation_id=-1), "reservation_id", "-1 is no id"),
-    (request(priority=9), "priority", "9 is not known"),
-    (request(policy=9), "policy", "9 is not known"),
-    (request(constraints=[Constraint()] * 17), "constraints", "has 17 items"),
-    (request(constraints=[Constraint(key="k")]), "constraints[0].operator", "is missing"),
+    (request(resources={"cpus": 1}), "resources.cpus", "'cpus' is not a valid resource kind"),
+    (request(resources={"": 1}), "resources.", "'' is not a valid resource kind"),
+    (
+        request(resources={"cp\x1b\nu": 1}),
+        "resources.cp??u",
+        r"'cp\x1b\nu' is not a valid resource kind",
+    ),
+    (request(resources={"CPU": 1}), "resources.CPU", "'CPU' is not a valid resource kind"),
+    (request(resources={"gpu.a100": 1}), "resources.gpu.a100", "gpu has no subtypes"),
+    (request(resources={"disk.": 1}), "resources.disk.", "invalid subtype"),
+    (request(resources={"disk.NVMe": 1}), "resources.disk.NVMe", "invalid subtype"),
+    (request(resources={"cpu": 0}), "resources.cpu", "0 is not positive"),
+    (request(resources={"cpu": -5}), "resources.cpu", "-5 is not positive"),
+    (request(resources={"cpu": AMOUNT_MAX + 1}), "resources.cpu", "too large"),
+    (request(resources={"cpu": (1 << 63) - 1}), "resources.cpu", "too large"),
+    (
+        request(resources={f"disk.t{n}": 1 for n in range(9)}),
+        "resources",
+        "too many resource kinds (9)",
+    ),
+    (request(resources={"gpu": 1500}), "resources.gpu", "not a valid number of GPUs"),
+    (request(gpu_models=["A100"]), "gpu_models", "the request has no gpu"),
+    (request(resources={"gpu": 1}, gpu_models=[""]), "gpu_models[0]", "is required"),
+    (request(resources={"gpu": 1}, gpu_models=["x"] * 17), "gpu_models", "too many items (17)"),
+    (request(count=-1), "count", "-1 is out of range"),
+    (request(count=10_001), "count", "10001 is out of range"),
+    (request(duration_ms=-1), "duration_ms", "-1 is out of range"),
+    (request(duration_ms=DURATION_MS_MAX + 1), "duration_ms", "out of range"),
+    (request(lease_ttl_ms=99), "lease_ttl_ms", "99 is out of range"),
+    (request(wait_ms=-1), "wait_ms", "-1 is out of range"),
+    (request(reservation_id=-1), "reservation_id", "-1 is negative"),
+    (request(priority=9), "priority", "9 is not a valid priority"),
+    (request(policy=9), "policy", "9 is not a valid policy"),
+    (request(constraints=[Constraint()] * 17), "constraints", "too many items (17)"),
+    (request(constraints=[Constraint(key="k")]), "constraints[0].operator", "is required"),
     (
         request(constraints=[Constraint(key="k", operator=Constraint.Operator.ValueType(77))]),
         "constraints[0].operator",
-        "77 is not known",
+        "77 is not a valid operator",
     ),
     (
         request(constraints=[Constraint(operator=IN, values=["x"])]),
         "constraints[0].key",
-        "is missing",
+        "is required",
     ),
     (
         request(constraints=[Constraint(key="k", operator=IN)]),
@@ -165,7 +173,7 @@ BAD_REQUESTS = [
     (
         request(constraints=[Constraint(key="k", operator=Constraint.OPERATOR_GT, values=["3.5"])]),
         "constraints[0].values",
-        "'3.5' is not a whole number",
+        "'3.5' is not a valid integer",
     ),
     (
         request(
@@ -175,16 +183,20 @@ BAD_REQUESTS = [
             ]
         ),
         "constraints",
-        "no value of 'zone' satisfies all",
+        "the constraints on 'zone' contradict each other",
     ),
-    (request(on_preempt=9), "on_preempt", "9 is no choice"),
-    (request(on_preempt=REQUEUE), "on_preempt", "may not wait"),
+    (request(on_preempt=9), "on_preempt", "9 is not a valid choice"),
+    (request(on_preempt=REQUEUE), "on_preempt", "requires a wait time"),
     (
         request(on_preempt=REQUEUE, wait_ms=1, non_preemptible=True),
         "on_preempt",
-        "never preempted",
+        "reserved or non-preemptible",
     ),
-    (request(on_preempt=REQUEUE, wait_ms=1, reservation_id=3), "on_preempt", "never preempted"),
+    (
+        request(on_preempt=REQUEUE, wait_ms=1, reservation_id=3),
+        "on_preempt",
+        "reserved or non-preemptible",
+    ),
 ]
 
 
@@ -229,7 +241,7 @@ class Endless(Mapping[str, int]):
 
 
 def test_the_number_of_kinds_is_refused_before_any_is_looked_at():
-    with pytest.raises(InvalidRequest, match="has 100000 kinds; give at most 8"):
+    with pytest.raises(InvalidRequest, match=r"too many resource kinds \(100000\); use at most 8"):
         validation.vector("resources", Endless(), 8, 1)
 
 
@@ -267,8 +279,8 @@ def test_a_batch_names_the_request_that_is_wrong():
 def test_a_batch_has_one_to_ten_thousand_requests_and_members():
     for batch, problem in (
         ([], "is empty"),
-        ([request()] * 10_001, "has 10001 items"),
-        ([request(count=9_999), request(count=2)], "adds up to 10001 members"),
+        ([request()] * 10_001, r"too many items \(10001\)"),
+        ([request(count=9_999), request(count=2)], "add up to 10001 allocations"),
     ):
         with pytest.raises(InvalidRequest, match=problem):
             RequestCache(1).parse_batch(batch, "p")

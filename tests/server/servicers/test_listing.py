@@ -38,7 +38,9 @@ def states(seed: int) -> State:
 
 
 @pytest.mark.parametrize("is_hashing_bad", [False, True])
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))]
+)
 def test_columns_say_what_messages_say(
     seed: int, is_hashing_bad: bool, monkeypatch: pytest.MonkeyPatch
 ):

@@ -69,6 +69,7 @@ def streams(members: Group) -> int:
     return sum(each.replica._watches.watchers for each in members.members)
 
 
+@pytest.mark.slow
 def test_every_watcher_hears_what_it_wants_once_also_where_replicas_are_lost(
     tmp_path: Path, run: Run, free_ports: Callable[[int], list[int]]
 ):

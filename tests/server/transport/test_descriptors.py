@@ -87,6 +87,7 @@ def is_over(stranger: socket.socket) -> bool:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("port", ["grpc", "http"])
+@pytest.mark.slow
 def test_strangers_who_say_nothing_stop_no_replica(tmp_path: Path, run: Run, port: str):
     settings = {"raft": {"segment_bytes": 64 << 10}}
     group = LocalCluster.create(tmp_path, replicas=1, any_ports=True, settings=settings)

@@ -97,7 +97,7 @@ def test_calls_above_the_limit_are_shed_before_anything_is_done(run: Run):
         here = Scene()
         open_calls = [asyncio.create_task(here.gate.unary(RPC, Call(), never)) for _ in range(2)]
         await asyncio.sleep(0)
-        with pytest.raises(Overloaded, match="2 calls are under way"):
+        with pytest.raises(Overloaded, match="limit of 2 concurrent calls"):
             await here.gate.unary(RPC, Call(), at_once)
         for each in open_calls:
             each.cancel()

@@ -155,7 +155,7 @@ def test_all_stop_at_the_entry_and_go_on_once_a_majority_skips_it(
                 assert done.exit_code == 0, done.output
                 assert "Allocate*1" in done.output
             again = skip(group.directory(dead[0]), str(index), "--reason", "bug 17")
-            assert "skipped already" in again.output
+            assert "already skipped" in again.output
 
             await group.start(*names)
             leader = await group.leader()
@@ -178,12 +178,13 @@ def test_all_stop_at_the_entry_and_go_on_once_a_majority_skips_it(
             assert group.fatal == {}
         for name in names:
             dumped = CliRunner().invoke(app, ["log", "dump", group.directory(name)])
-            assert f"entry {index} is skipped since" in dumped.stdout
+            assert f"entry {index} skipped at" in dumped.stdout
             assert "bug 17 on n" in dumped.stdout
 
     run(story(), timeout=110)
 
 
+@pytest.mark.slow
 def test_what_was_not_skipped_by_a_majority_stops_the_replica_again(
     run: Run, tmp_path: Path, free_ports: Callable[[int], list[int]], bug: None
 ):
@@ -201,7 +202,7 @@ def test_what_was_not_skipped_by_a_majority_stops_the_replica_again(
             await until(lambda: group.fatal.keys() == {other})
             alone = group.running[one]
             assert alone.unhealthy_reason() == ""
-            await until(lambda: "not yet by a majority" in alone.not_ready_reason())
+            await until(lambda: "waiting for a majority" in alone.not_ready_reason())
             assert alone._engine.index < index, (
                 "with the votes of the others it must not go on alone"
             )
@@ -211,6 +212,7 @@ def test_what_was_not_skipped_by_a_majority_stops_the_replica_again(
     run(story(), timeout=60)
 
 
+@pytest.mark.slow
 def test_what_the_others_have_applied_is_not_skipped_and_the_replica_says_so(
     run: Run,
     tmp_path: Path,

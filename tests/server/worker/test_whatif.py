@@ -128,7 +128,10 @@ def test_of_a_quota_only_what_is_given_is_changed(run: Run, tmp_path: Path):
             answer = await what_if(transport, free, much, little, little)
             assert all(each.allocated.HasField("granted") for each in answer.outcomes[1:])
 
-            for field, problem in (("version", "is no rule"), ("soap", "is no rule")):
+            for field, problem in (
+                ("version", "is not a quota field"),
+                ("soap", "is not a quota field"),
+            ):
                 with pytest.raises(InvalidRequest, match=problem):
                     await what_if(transport, changed(field))
 
@@ -424,6 +427,7 @@ def kinds_of(events: Any) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("name", "given", "call"), VERBS, ids=lambda each: str(each)[:24])
+@pytest.mark.slow
 def test_of_every_verb_the_fork_tells_what_then_happens_now_and_from_the_past(
     run: Run, tmp_path: Path, name: str, given: Any, call: str
 ):
