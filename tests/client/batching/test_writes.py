@@ -223,7 +223,7 @@ def test_who_gives_up_is_not_waited_for_and_holds_nobody_up(tmp_path: Path, run:
             )
             await asyncio.sleep(0.01)
             gone.cancel()
-            with pytest.raises(OutcomeUnknown, match="no answer in time"):
+            with pytest.raises(OutcomeUnknown, match="timed out waiting for a response"):
                 await short
             assert not long.done()
             wire.held.set()
@@ -377,7 +377,7 @@ def test_columns_that_do_not_fit_each_other_are_refused_whole(tmp_path: Path, ru
                     await ask(to, "Allocator/Apply", allocator_pb2.ApplyRequest(**packed))
                 assert caught.value.field == field
             big = allocator_pb2.ApplyRequest(forms=[allocate_request(count=6_000)], form=[1, 1])
-            with pytest.raises(InvalidRequest, match="adds up to 12000 members"):
+            with pytest.raises(InvalidRequest, match="add up to 12000 allocations"):
                 await ask(to, "Allocator/Apply", big)
 
     run(scene())

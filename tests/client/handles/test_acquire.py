@@ -213,6 +213,6 @@ def test_what_cannot_be_taken_back_is_said_and_does_not_hold_the_caller(
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert "could not be taken back" in caplog.text
+        assert "could not clean up a cancelled request" in caplog.text
 
     run(scene())

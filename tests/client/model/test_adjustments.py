@@ -54,24 +54,24 @@ def test_it_is_read_as_it_is_meant():
 
 
 BAD = {
-    "": "is no rule",
-    "waits>5m": "is no rule",
-    "waits: limit+1%": "'waits' is no condition",
-    "waits>5: limit+1%": "'5' is no length of time",
-    "waits.gpu>5m: limit+1%": "names a kind",
-    "waiting>x: limit+1%": "has no whole number",
-    "waits>5m fleet<70%: limit+1%": "is no condition",
-    "fleet<70: limit+1%": "has no percentage",
-    "fleet.gpus<70%: limit+1%": "gpus is no resource kind",
-    "load>5: limit+1%": "'load>5' is no condition",
-    "waits>5m: limit": "'limit' is no change",
-    "waits>5m: limits+1%": "'limits+1%' is no change",
-    "waits>5m: limit+4": "says not of which kind",
-    "waits>5m: limit.cpu+x": "x is no decimal number",
-    "waits>5m: weight.cpu+1": "names a kind",
-    "waits>5m: limit+1%, forever": "'forever' is not known",
-    "waits>5m: limit+1%, for=x": "'x' is no length of time",
-    "waits>5m: limit+1%, until=tomorrow": "is no ISO 8601 time",
+    "": "is not a valid rule",
+    "waits>5m": "is not a valid rule",
+    "waits: limit+1%": "'waits' is not a valid condition",
+    "waits>5: limit+1%": "'5' is not a valid duration",
+    "waits.gpu>5m: limit+1%": "cannot take a resource kind",
+    "waiting>x: limit+1%": "needs an integer",
+    "waits>5m fleet<70%: limit+1%": "is not a valid condition",
+    "fleet<70: limit+1%": "needs a percentage",
+    "fleet.gpus<70%: limit+1%": "gpus is not a valid resource kind",
+    "load>5: limit+1%": "'load>5' is not a valid condition",
+    "waits>5m: limit": "'limit' is not a valid change",
+    "waits>5m: limits+1%": "'limits+1%' is not a valid change",
+    "waits>5m: limit+4": "needs a resource kind",
+    "waits>5m: limit.cpu+x": "x is not a decimal number",
+    "waits>5m: weight.cpu+1": "cannot take a resource kind",
+    "waits>5m: limit+1%, forever": "unknown option 'forever'",
+    "waits>5m: limit+1%, for=x": "'x' is not a valid duration",
+    "waits>5m: limit+1%, until=tomorrow": "is not a valid ISO 8601 time",
 }
 
 
@@ -89,9 +89,9 @@ def test_what_an_event_changed_is_told_in_whole_units():
     limit = {"target": Rule.TARGET_LIMIT, "before": {"memory": 1024}, "after": {"memory": 1536}}
     assert format_change(weight) == "weight 1 -> 1.5"
     assert format_change(limit) == "limit memory 1 -> 1.5"
-    assert format_change({**limit, "before": {}, "after": {}}) == "limit stays so"
+    assert format_change({**limit, "before": {}, "after": {}}) == "limit unchanged"
 
 
 def test_a_rule_without_a_name_is_refused():
-    with pytest.raises(InvalidRequest, match="is no mapping of names"):
+    with pytest.raises(InvalidRequest, match="must be a mapping of names"):
         parse_adjustments(["waits>5m: limit+1%"], field="adjustments")

@@ -49,25 +49,25 @@ def test_an_amount_is_converted_exactly(kind: str, amount: Any, units: int) -> N
         (float("nan"), "not finite"),
         (float("inf"), "not finite"),
         (Decimal("sNaN"), "not finite"),
-        (-1, "too little"),
-        (0, "too little"),
-        (0.0, "too little"),
-        (True, "no number"),
-        (None, "no number"),
-        ([4], "no number"),
-        (1 + 2j, "no number"),
-        ("four", "no decimal"),
-        ("1_000", "no decimal"),
-        ("\u0664", "no decimal"),
-        ("inf", "no decimal"),
-        ("1" * 100, "no decimal"),
-        (0.0001, "no multiple"),
-        (Fraction(1, 3), "no multiple"),
-        (1e300, "out of all bounds"),
-        (Decimal("1e-999999"), "out of all bounds"),
-        (Decimal("1e999999"), "out of all bounds"),
-        pytest.param(10**5000, "too much", id="huge"),
-        (AMOUNT_MAX, "too much"),
+        (-1, "too small"),
+        (0, "too small"),
+        (0.0, "too small"),
+        (True, "not a number"),
+        (None, "not a number"),
+        ([4], "not a number"),
+        (1 + 2j, "not a number"),
+        ("four", "not a decimal"),
+        ("1_000", "not a decimal"),
+        ("\u0664", "not a decimal"),
+        ("inf", "not a decimal"),
+        ("1" * 100, "not a decimal"),
+        (0.0001, "not a multiple"),
+        (Fraction(1, 3), "not a multiple"),
+        (1e300, "out of range"),
+        (Decimal("1e-999999"), "out of range"),
+        (Decimal("1e999999"), "out of range"),
+        pytest.param(10**5000, "too large", id="huge"),
+        (AMOUNT_MAX, "too large"),
     ],
 )
 def test_what_is_no_exact_positive_amount_is_refused_by_name_and_with_a_remedy(
@@ -83,16 +83,16 @@ def test_what_is_no_exact_positive_amount_is_refused_by_name_and_with_a_remedy(
 def test_an_inexact_amount_is_answered_with_its_neighbours() -> None:
     with pytest.raises(InvalidRequest) as caught:
         parse_amount("memory", 0.1, field="resources.memory")
-    assert caught.value.remedy == "nothing is rounded: write 0.099609375 or 0.1005859375"
+    assert caught.value.remedy == "amounts are not rounded: use 0.099609375 or 0.1005859375"
 
 
 def test_the_nearest_amount_is_never_one_that_would_be_refused_too():
     with pytest.raises(InvalidRequest) as caught:
         parse_amount("cpu", 0.0001, field="resources.cpu")
-    assert caught.value.remedy == "nothing is rounded: write 0.001"
+    assert caught.value.remedy == "amounts are not rounded: use 0.001"
     with pytest.raises(InvalidRequest) as caught:
         parse_amount("cpu", 0.0001, field="limits.cpu", allow_zero=True)
-    assert caught.value.remedy == "nothing is rounded: write 0 or 0.001"
+    assert caught.value.remedy == "amounts are not rounded: use 0 or 0.001"
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_the_nearest_amount_is_never_one_that_would_be_refused_too():
     ],
 )
 def test_a_kind_that_cannot_be_is_refused_without_repeating_it_at_length(kind: Any) -> None:
-    with pytest.raises(InvalidRequest, match="no resource kind") as caught:
+    with pytest.raises(InvalidRequest, match="not a valid resource kind") as caught:
         parse_resources({kind: 1})
     assert len(str(caught.value)) < 400
     assert str(caught.value).isprintable()
@@ -118,16 +118,16 @@ def test_a_kind_that_cannot_be_is_refused_without_repeating_it_at_length(kind: A
 def test_a_request_names_between_one_and_eight_kinds() -> None:
     with pytest.raises(InvalidRequest, match="empty"):
         parse_resources({})
-    with pytest.raises(InvalidRequest, match="100000 kinds"):
+    with pytest.raises(InvalidRequest, match="100000 resource kinds"):
         parse_resources({f"disk.t{i}": 1 for i in range(100_000)})
-    with pytest.raises(InvalidRequest, match="no mapping"):
+    with pytest.raises(InvalidRequest, match="must be a mapping"):
         parse_resources([("cpu", 1)])  # type: ignore[arg-type]  # what the test is about
 
 
 def test_a_limit_may_be_zero_and_there_may_be_none() -> None:
     assert parse_limits({"cpu": 0}) == {"cpu": 0}
     assert parse_limits({}) == {}
-    with pytest.raises(InvalidRequest, match="too little"):
+    with pytest.raises(InvalidRequest, match="too small"):
         parse_limits({"cpu": -1})
 
 

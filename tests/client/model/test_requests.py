@@ -132,7 +132,7 @@ def test_a_malformed_field_is_refused_by_name_before_anything_is_sent(
 def test_gpus_are_a_share_of_one_or_whole() -> None:
     for amount in (0.25, 1, 8):
         ResourceRequest(agent_id="a", resources={"gpu": amount}).to_message()
-    with pytest.raises(InvalidRequest, match=r"1\.5 is neither a share"):
+    with pytest.raises(InvalidRequest, match=r"1\.5 is neither a fraction"):
         ResourceRequest(agent_id="a", resources={"gpu": 1.5}).to_message()
 
 

@@ -89,7 +89,7 @@ def test_a_no_after_a_lost_answer_is_not_taken_for_not_done(
     async def scene() -> None:
         async with replicas(1) as group, Client(addresses(group)) as client:
             group[0].answers[ALLOCATE] = in_turn(fail, OutcomeUnknown("lost"), Forbidden("now"))
-            with pytest.raises(OutcomeUnknown, match="earlier attempt may have been carried out"):
+            with pytest.raises(OutcomeUnknown, match="earlier attempt may have been applied"):
                 await client.allocator.allocate(REQUEST)
             group[0].answers[ALLOCATE] = in_turn(fail, NoLeader("none"), Forbidden("now"))
             with pytest.raises(Forbidden):
@@ -211,7 +211,7 @@ def test_a_stream_that_gives_up_says_unknown_if_something_was_sent_before(
 
         async with replicas(1) as group, Client(addresses(group)) as client:
             group[0].answers[STREAM] = breaks
-            with pytest.raises(OutcomeUnknown, match="may have been carried out"):
+            with pytest.raises(OutcomeUnknown, match="may have been applied"):
                 async for _ in client.allocator.allocate_stream(requests(), timeout=0.5):
                     pass
             with pytest.raises(NoLeader):

@@ -46,7 +46,7 @@ def test_a_port_at_which_nobody_listens_is_said_so_in_a_few_words():
     )
     error = from_rpc_error(failed(StatusCode.UNAVAILABLE, said), "127.0.0.1:1")
     assert isinstance(error, Unavailable)
-    assert str(error) == "127.0.0.1:1: nobody listens there"
+    assert str(error) == "127.0.0.1:1: connection refused"
 
 
 def test_what_never_reached_a_replica_was_not_done():

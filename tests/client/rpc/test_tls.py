@@ -34,8 +34,11 @@ def test_a_certificate_for_another_address_ends_the_call_with_what_would_help(
         await server.start()
         try:
             for host, says in (
-                ("localhost", f"not for the name localhost; use 127.0.0.1:{port}"),
-                ("127.0.0.1", "not for this address; there: raftalloc certs issue --force"),
+                ("localhost", f"not valid for localhost; use 127.0.0.1:{port}"),
+                (
+                    "127.0.0.1",
+                    "not valid for this address; on the server, run: raftalloc certs issue --force",
+                ),
             ):
                 async with Client(
                     [f"{host}:{port}"], tls=authority.client("a"), timeout=60
