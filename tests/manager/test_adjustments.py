@@ -33,7 +33,7 @@ def test_a_quota_grows_while_somebody_waits_and_is_as_it_was_without_its_rule(ru
             assert (busy.steps, busy.until) == (1, None)
             assert busy.fired_at is not None
             assert (await manager.remove_quota_rule("grows", "busy")).cpu.limit == 1
-            with pytest.raises(InvalidRequest, match="it has none"):
+            with pytest.raises(InvalidRequest, match="the quota has no rules"):
                 await manager.remove_quota_rule("grows", "busy")
 
     run(story())

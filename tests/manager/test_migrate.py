@@ -22,7 +22,7 @@ def test_the_replacement_is_there_before_the_old_one_ends(run: Run, embedded: Ma
             held = await manager.allocate_resources(
                 ResourceRequest(agent_id="a", resources={"cpu": 3}, lease_ttl="30s")
             )
-            with pytest.raises(Rejected, match="no feasible node") as refused:
+            with pytest.raises(Rejected, match="free on one eligible node") as refused:
                 await manager.migrate(held.id)
             assert refused.value.numbers["asked.cpu"] == 3000
             await manager.register_node("n2", {"cpu": 4})
@@ -85,7 +85,7 @@ def test_a_migration_that_is_tried_in_vain_says_what_is_in_its_way(
             assert outcome.rejected.code == "NO_CAPACITY"
             (blockers,) = [each.blockers for each in outcome.why.sets]
             assert [each.code for each in blockers] == ["ELSEWHERE", "NO_CAPACITY"]
-            assert blockers[0].message.startswith("n1 is the node that it leaves")
+            assert blockers[0].message.startswith("n1 is the source node")
             assert [each.what for each in outcome.why.changes] == ["GROW"]
             # The log's own refusal is explained in the same way.
             with pytest.raises(Rejected):

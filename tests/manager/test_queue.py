@@ -26,11 +26,11 @@ def test_settings_are_set_for_all_and_what_is_left_out_stays(run: Run, embedded:
             assert (after.half_life, after.reset, after.past_weight) == (0, "none", 0)
             kept = await manager.set_queue(order="fair_tree", reset="monthly", past_weight=0.5)
             assert (kept.order, kept.reset, kept.past_weight) == ("fair_tree", "monthly", 0.5)
-            with pytest.raises(InvalidRequest, match="so is half_life_ms"):
+            with pytest.raises(InvalidRequest, match="cannot be combined with half_life_ms"):
                 await manager.set_queue(half_life="7d", reset="weekly")
             with pytest.raises(InvalidRequest, match="half_life_ms"):
                 await manager.set_queue(half_life="1m")
-            with pytest.raises(InvalidRequest, match="is not known"):
+            with pytest.raises(InvalidRequest, match="unknown value 'lifo'"):
                 await manager.set_queue(order="lifo")
 
     run(scene())
@@ -46,15 +46,17 @@ def test_a_live_allocation_is_resized_where_it_is(run: Run, embedded: Make) -> N
             await allocation.resize({"cpu": 3, "memory": 1})
             assert allocation.allocated_resources == {"cpu": 3, "memory": 1}
             assert allocation.fencing_token == token
-            with pytest.raises(Rejected, match=r"1 more of cpu .* where the allocation is") as no:
+            with pytest.raises(
+                Rejected, match="in place: 2 cores more requested, 1 core free"
+            ) as no:
                 await allocation.resize({"cpu": 5, "memory": 1})
             assert "migrate" in no.value.remedy
             await manager.set_quota("a", {"cpu": 3})
-            with pytest.raises(Rejected, match="quota a allows 3") as no:
+            with pytest.raises(Rejected, match=r"quota a exceeded .* limit 3 cores") as no:
                 await allocation.resize({"cpu": 4, "memory": 1})
-            assert no.value.remedy == "release something, or raise the quota"  # it cannot wait
+            assert no.value.remedy == "release allocations or raise the quota"  # it cannot wait
             refused = await manager.allocate_resources(request)
-            assert "let it wait" in refused.reason
+            assert "set `wait` to queue the request" in refused.reason
             assert (await manager.get_quota_usage("a")).cpu.used == 3
             await allocation.release()
 

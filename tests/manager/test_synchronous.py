@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 def test_the_synchronous_face_does_the_same_without_a_loop(make: Make) -> None:
     with make().sync as manager:
         manager.run(furnish(manager.asynchronous))
-        with pytest.raises(InvalidRequest, match="devices: str is no list"):
+        with pytest.raises(InvalidRequest, match="devices: must be a list, not str"):
             manager.register_node("gpu-2", {"cpu": 1}, devices="A100")
         with manager.allocate_resources(asks("plain", lease_ttl=5)) as allocation:
             assert allocation.success, allocation.reason
@@ -116,7 +116,7 @@ def test_ctrl_c_during_a_synchronous_wait_withdraws_the_request(tmp_path: Path) 
 def test_a_manager_in_use_by_a_loop_has_no_synchronous_face(run: Run, embedded: Make) -> None:
     async def scene() -> None:
         async with embedded() as manager:
-            with pytest.raises(InvalidRequest, match="in use by an event loop"):
+            with pytest.raises(InvalidRequest, match="already bound to an event loop"):
                 _ = manager.sync
 
     run(scene())

@@ -80,7 +80,7 @@ def test_an_earlier_stretch_is_what_it_was_then(run: Run, tmp_path: Path):
             await manager.register_node("n1", {"cpu": 16})
             again = await manager.usage_report("kind", until=first.until)
             assert again.lines == first.lines
-            with pytest.raises(InvalidRequest, match="not come yet"):
+            with pytest.raises(InvalidRequest, match="is in the future"):
                 await manager.usage_report("kind", until="2100-01-01T00:00:00Z")
 
     run(story())

@@ -62,7 +62,7 @@ def test_the_tree_of_quotas_is_told_of_now_and_of_then(run: Run, tmp_path: Path)
             assert (agent.gpu.used, agent.quota, agent.allocations_max) == (0, "a", None)
             then = await manager.get_quota_tree("team", at=before.index)
             assert [(each.cpu.used, each.cpu.left) for each in then] == [(0, 4), (0, 4)]
-            with pytest.raises(Rejected, match="no quota nobody"):
+            with pytest.raises(Rejected, match="quota nobody not found"):
                 await manager.get_quota_tree("nobody")
 
     run(story())
@@ -86,7 +86,7 @@ def test_a_long_list_of_quotas_is_made_beside_the_leader_and_is_the_same(
             assert beside.index > here.index
             one = await manager.get_quota_tree("d")
             assert [quota.cpu.limit for quota in one] == [4]
-            with pytest.raises(Rejected, match="no quota nobody"):
+            with pytest.raises(Rejected, match="quota nobody not found"):
                 await manager.client.quotas.list_quotas(
                     quotas_pb2.ListQuotasRequest(under="nobody", with_entitlements=True)
                 )
@@ -141,10 +141,10 @@ def test_a_request_is_explained_by_its_id_or_before_it_is_made_and_as_it_was(
             granted = await manager.allocate_resources(request)
             assert (await manager.explain(granted.id)).decision.node_id == "n1"
             now = await manager.explain(request)
-            assert now.changes[0].message == "give 4 of cpu (cores) back on n1"
+            assert now.changes[0].message == "release 4 of cpu (cores) on n1"
             then = await manager.explain(request, at=before.index)
             assert then.verdict == ExplainResponse.VERDICT_FITS_NOW
-            with pytest.raises(Rejected, match="there was never"):
+            with pytest.raises(Rejected, match="999 not found"):
                 await manager.explain(999)
 
     run(story())

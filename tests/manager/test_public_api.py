@@ -129,7 +129,7 @@ def test_a_bare_laptop_says_no_with_the_numbers(run: Run, embedded: Make) -> Non
             ResourceRequest(agent_id="a", resources={"cpu": 1_000_000})
         )
         assert not more.success
-        assert "1000000 of cpu" in more.reason
+        assert "cpu capacity: 1000000 cores requested" in more.reason
         assert more.refusal is not None
         numbers = more.refusal.numbers
         assert numbers["asked.cpu"] == 1_000_000_000
@@ -167,7 +167,9 @@ def test_a_malformed_request_is_refused_before_it_is_sent(run: Run, embedded: Ma
                 )
             with pytest.raises(InvalidRequest, match=r"resources\.cpus"):
                 await manager.set_quota("a", {"cpus": 1})
-            with pytest.raises(InvalidRequest, match=r"devices: str is no list; write \['A100'\]"):
+            with pytest.raises(
+                InvalidRequest, match=r"devices: must be a list, not str; use \['A100'\]"
+            ):
                 await manager.register_node("n", {"cpu": 1}, devices="A100")
             with pytest.raises(InvalidRequest, match="time zone"):
                 await manager.reserve_resources("w", "2030-01-01T00:00:00", 60, {"cpu": 1})
@@ -181,12 +183,12 @@ def test_a_malformed_request_is_refused_before_it_is_sent(run: Run, embedded: Ma
 
 
 def test_a_manager_goes_to_one_place() -> None:
-    with pytest.raises(InvalidRequest, match="two places"):
+    with pytest.raises(InvalidRequest, match="conflicting connection options"):
         ResourceManager("cluster.toml", endpoints=["127.0.0.1:7001"])
 
 
 def test_an_address_alone_is_no_list_of_them(run: Run) -> None:
-    with pytest.raises(InvalidRequest, match="endpoints: give a sequence of addresses"):
+    with pytest.raises(InvalidRequest, match="endpoints: specify either a list of addresses"):
         run(ResourceManager(endpoints="127.0.0.1:7001").initialize())
 
 
@@ -205,7 +207,7 @@ def test_where_nobody_answers_initialize_says_so(
     async def scene() -> None:
         endpoints = [f"127.0.0.1:{port}" for port in free_ports(3)]
         manager = ResourceManager(endpoints=endpoints, timeout=0.5)
-        with pytest.raises(Unavailable, match="no answer"):
+        with pytest.raises(Unavailable, match="gave up after"):
             await manager.initialize()
 
     run(scene())
@@ -221,6 +223,7 @@ def test_a_configuration_names_the_group(run: Run, group: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize("number", range(7))
+@pytest.mark.slow
 def test_the_examples_of_the_python_page_run(number: int, tmp_path: Path) -> None:
     page = (Path(__file__).parents[2] / "docs/guides/python.md").read_text(encoding="utf-8")
     examples = re.findall(r"```python\n(.*?)```", page, re.DOTALL)

@@ -44,6 +44,7 @@ async def left_of(manager: ResourceManager) -> list[str]:
     return [each.node_id for each in await manager.allocations_of("a", keep_alive=False)]
 
 
+@pytest.mark.slow
 def test_who_has_a_lease_follows_with_the_next_renewal(run: Run, make: Make) -> None:
     async def scene() -> None:
         async with make() as manager:
@@ -81,6 +82,7 @@ def test_nobody_has_to_wait_for_it(run: Run, embedded: Make) -> None:
     run(scene())
 
 
+@pytest.mark.slow
 def test_a_deadline_that_is_over_before_the_next_renewal_is_no_loss(
     run: Run, embedded: Make
 ) -> None:
@@ -139,6 +141,7 @@ def test_a_release_gives_back_what_it_was_moved_to_as_well(
     run(scene())
 
 
+@pytest.mark.slow
 def test_a_move_that_comes_to_nothing_leads_back(run: Run, embedded: Make) -> None:
     async def scene() -> None:
         async with embedded() as manager:

@@ -51,7 +51,7 @@ def test_what_has_no_end_is_not_extended(run: Run, make: Make) -> None:
         async with make() as manager:
             await furnish(manager)
             async with await manager.allocate_resources(asks("endless")) as allocation:
-                with pytest.raises(InvalidRequest, match="has no end to extend"):
+                with pytest.raises(InvalidRequest, match="has no duration to extend"):
                     await allocation.renew(extension=60)
 
     run(scene())
@@ -101,6 +101,7 @@ def test_a_restarted_agent_takes_its_grants_up_again(run: Run, make: Make) -> No
     run(scene())
 
 
+@pytest.mark.slow
 def test_a_lease_lives_on_while_the_manager_does_and_no_longer(run: Run, make: Make) -> None:
     async def scene() -> None:
         async with make() as manager:
@@ -184,6 +185,7 @@ def test_the_same_idempotency_key_is_the_same_grant(run: Run, make: Make) -> Non
 
 
 @pytest.mark.cluster
+@pytest.mark.slow
 def test_when_the_leader_is_killed_the_manager_goes_on_and_leases_with_it(
     run: Run, group: LocalCluster
 ) -> None:

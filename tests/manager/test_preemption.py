@@ -56,6 +56,7 @@ def urgent() -> ResourceRequest:
 
 
 @pytest.mark.parametrize("held_by", [{}, {"lease_ttl": 30}, {"duration": 600}])
+@pytest.mark.slow
 def test_a_victim_hears_when_it_ends_and_then_why(
     run: Run, make: Make, held_by: dict[str, int]
 ) -> None:
@@ -150,6 +151,7 @@ def test_of_an_array_the_first_victim_is_told(run: Run, embedded: Make) -> None:
     run(scene())
 
 
+@pytest.mark.slow
 def test_the_end_of_a_duration_is_heard_without_a_lease(run: Run, make: Make) -> None:
     async def scene() -> None:
         async with make() as manager, preempting(manager, grace=0):
