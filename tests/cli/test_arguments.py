@@ -98,12 +98,12 @@ def test_what_looks_back_takes_lengths_and_times(text):
 
 @pytest.mark.parametrize("text", ["+1h", "2026-12-01T09:00:00Z"])
 def test_what_looks_back_does_not_look_ahead(text):
-    with pytest.raises(InvalidRequest, match=r"since: .* is still to come"):
+    with pytest.raises(InvalidRequest, match=r"since: .* is in the future"):
         arguments.parse_past_time(text, field="since", now_ms=1_000_000_000)
 
 
 def test_a_moment_that_means_nothing_is_refused():
-    with pytest.raises(InvalidRequest, match="start: 'tomorrow' is no time"):
+    with pytest.raises(InvalidRequest, match="start: 'tomorrow' is not a valid time"):
         arguments.parse_time("tomorrow", field="start", now_ms=0)
 
 

@@ -94,4 +94,4 @@ def test_what_is_gone_says_what_is_left(group, raftalloc):
     group.answer("ListNodes", Compacted(5, 900))
     shown = raftalloc("at", "nodes", "--index", "5")
     assert shown.exit_code == Exit.FAILURE
-    assert "the lowest kept is 900" in shown.stderr
+    assert "the oldest available index is 900" in shown.stderr

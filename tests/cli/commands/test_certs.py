@@ -88,12 +88,12 @@ def test_what_will_not_do_is_pointed_out_and_replaced_by_force_only(here: Path):
     (here / "cluster.toml").write_text(TOML.replace("10.0.0.1", "10.0.0.9"))
     answer = certs("issue", code=1)
     assert whats(answer) == ["stale", "kept"]
-    assert answer["certificates"][0]["why"] == "it is not for 10.0.0.9"
+    assert answer["certificates"][0]["why"] == "not valid for 10.0.0.9"
     assert whats(certs("issue", "--replica", "n1", "--force")) == ["made"]
     certs("init", "--force")
     assert whats(certs("issue")) == ["kept", "kept"]
     assert certs("init", "--forget-old")["forgotten"] == 1
-    assert certs("issue", code=1)["certificates"][0]["why"] == "it is of another CA"
+    assert certs("issue", code=1)["certificates"][0]["why"] == "signed by another CA"
 
 
 def test_without_a_ca_or_its_key_the_remedy_is_named(here: Path):
@@ -101,20 +101,18 @@ def test_without_a_ca_or_its_key_the_remedy_is_named(here: Path):
     assert "raftalloc certs init" in said
     certs("init")
     (here / "certs" / "ca-key.pem").unlink()
-    assert "bring the CA's key back" in certs("issue", code=2)["error"]["message"]
+    assert "restore the CA key" in certs("issue", code=2)["error"]["message"]
 
 
 @pytest.mark.parametrize("name", ["", "a/b", "../x", "ä", "x" * 65])
 def test_a_client_is_named_plainly(here: Path, name: str):
     certs("init")
-    assert "is no name" in certs("issue", "--client", name, code=2)["error"]["message"]
+    assert "is not a valid name" in certs("issue", "--client", name, code=2)["error"]["message"]
 
 
 def test_an_unknown_replica_is_refused(here: Path):
     certs("init")
-    assert (
-        "there is no replica 'n9'" in certs("issue", "--replica", "n9", code=2)["error"]["message"]
-    )
+    assert "replica 'n9' not found" in certs("issue", "--replica", "n9", code=2)["error"]["message"]
 
 
 def test_a_local_group_renews_by_itself_what_ends_soon(tmp_path: Path):
@@ -144,26 +142,26 @@ def test_a_replica_refuses_files_that_no_other_would_take(tmp_path: Path):
     authority.ensure_valid(REPLICAS)
     own = TlsFiles.of_client(tmp_path, "n1")
     assert check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now) == ""
-    assert "ends in 5 days" in check_replica_certificate(
+    assert "expires in 5 days" in check_replica_certificate(
         own, "g", "n1", REPLICAS["n1"], now + 360 * DAY_SECONDS
     )
     with pytest.raises(ConfigError, match="has expired"):
         check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now + 366 * DAY_SECONDS)
-    with pytest.raises(ConfigError, match="is for spiffe://raftalloc/g/replica/n1, not for"):
+    with pytest.raises(ConfigError, match="issued to spiffe://raftalloc/g/replica/n1, expected"):
         check_replica_certificate(own, "g", "n2", (), now)
-    with pytest.raises(ConfigError, match="is for spiffe://raftalloc/g/client/local, not for"):
+    with pytest.raises(ConfigError, match="issued to spiffe://raftalloc/g/client/local, expected"):
         check_replica_certificate(TlsFiles.of_client(tmp_path), "g", "client", (), now)
-    with pytest.raises(ConfigError, match=r"is not for 10\.0\.0\.9"):
+    with pytest.raises(ConfigError, match=r"not valid for 10\.0\.0\.9"):
         check_replica_certificate(own, "g", "n1", ("10.0.0.9",), now)
     authority.init(force=True)
     authority.remove_old_cas()
-    with pytest.raises(ConfigError, match="is of another CA"):
+    with pytest.raises(ConfigError, match="not signed by a CA in"):
         check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now)
     mixed = TlsFiles(own.ca, own.certificate, str(tmp_path / "client-key.pem"))
-    with pytest.raises(ConfigError, match="must be a certificate and its key"):
+    with pytest.raises(ConfigError, match="provide a certificate and its matching"):
         check_replica_certificate(mixed, "g", "n1", REPLICAS["n1"], now)
     (tmp_path / "n1-key.pem").unlink()
-    with pytest.raises(ConfigError, match="there is no such file; make certificates with"):
+    with pytest.raises(ConfigError, match="no such file; create certificates with"):
         check_replica_certificate(own, "g", "n1", REPLICAS["n1"], now)
 
 
@@ -183,7 +181,7 @@ def test_the_group_that_runs_is_the_one_that_is_meant(running: LocalCluster):
     assert {each["cluster_id"] for each in made} == {"local"}
     assert "replica n1 of local" in CliRunner().invoke(app, ["certs", "show"]).output
     said = CliRunner().invoke(app, ["certs", "issue", "--force"]).output
-    assert said.count("group local, good until") == 2
+    assert said.count("cluster local, valid until") == 2
     own = TlsFiles.of_client(running.config.tls.directory, "n1")
     assert check_replica_certificate(own, "local", "n1", ("127.0.0.1",), now_s()) == ""
 
@@ -194,6 +192,6 @@ def test_certificates_of_another_group_do_not_replace_those_of_one_that_runs(
     before = (here / "local" / "certs" / "client.pem").read_bytes()
     for verb in ("init", "issue"):
         said = certs(verb, "--config", "cluster.toml", "--force", code=2)["error"]["message"]
-        assert "holds the certificates of group local, which runs" in said
+        assert "holds the certificates of running cluster local" in said
     assert (here / "local" / "certs" / "client.pem").read_bytes() == before
     certs("init", "--config", "cluster.toml", "--directory", "elsewhere")

@@ -132,7 +132,7 @@ def test_a_run_without_a_verdict_is_kept_too(tmp_path, monkeypatch, raftalloc):
     play(monkeypatch, Unavailable("no leader"))
     shown = raftalloc("demo")
     assert shown.exit_code == Exit.UNAVAILABLE
-    assert "no verdict" in shown.stdout
+    assert "the demo did not finish" in shown.stdout
     assert len(kept(tmp_path)) == 1
 
 

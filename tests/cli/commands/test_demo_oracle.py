@@ -152,7 +152,7 @@ def test_a_node_that_gives_more_than_it_has_is_over_capacity():
     messages = over_capacity(
         registered("n1", {"cpu": 4000}), granted(1, {"cpu": 3000}), granted(2, {"cpu": 1001})
     )
-    assert messages == ["n1 gives 4001 of cpu and has 4000"]
+    assert messages == ["n1 has 4001 of cpu allocated, above its capacity of 4000"]
 
 
 def test_overcommitment_is_found_even_where_it_was_given_back_at_once():
@@ -166,7 +166,7 @@ def test_a_provider_that_gives_more_than_it_has_is_over_capacity():
         registered("llm", {"api_quota": 10}),
         granted(1, {"api_quota": 11, "cpu": 1}, suppliers={"api_quota": "llm"}),
     )
-    assert messages == ["llm gives 11 of api_quota and has 10"]
+    assert messages == ["llm has 11 of api_quota allocated, above its capacity of 10"]
 
 
 def test_a_kind_that_the_row_does_not_offer_is_over_capacity():
@@ -174,7 +174,9 @@ def test_a_kind_that_the_row_does_not_offer_is_over_capacity():
 
 
 def test_a_row_that_is_not_there_gives_nothing():
-    assert over_capacity(granted(1, {"cpu": 1})) == ["n1 gives cpu and is not there"]
+    assert over_capacity(granted(1, {"cpu": 1})) == [
+        "cpu was allocated on unregistered supplier n1"
+    ]
 
 
 def test_a_removed_node_gives_nothing():
@@ -189,7 +191,7 @@ def test_a_device_shared_beyond_one_whole_is_over_capacity():
         granted(1, {"gpu": 600}, devices={"0": 600}),
         granted(2, {"gpu": 600}, devices={"0": 600}),
     )
-    assert messages == ["n1 gives 1200 of device 0"]
+    assert messages == ["n1 has 1200 units allocated on device 0"]
 
 
 def test_a_device_that_is_not_there_is_over_capacity():
@@ -211,7 +213,7 @@ def test_a_row_made_smaller_under_its_holders_is_no_fault_until_it_grants_again(
 
 
 def test_an_end_of_what_was_not_live_is_reported():
-    assert over_capacity(ended(9)) == ["allocation 9 ended and was not live"]
+    assert over_capacity(ended(9)) == ["allocation 9 ended but was not active"]
 
 
 def test_a_quota_holds_for_its_children_together():
@@ -224,7 +226,7 @@ def test_a_quota_holds_for_its_children_together():
         granted(1, {"cpu": 2}, agent_type="auditor"),
         granted(2, {"cpu": 2}, agent_type="analyzer"),
     )
-    assert messages == ["quota compliance has 4 of cpu and allows 3"]
+    assert messages == ["quota compliance uses 4 of cpu, above its limit of 3"]
 
 
 def test_logs_that_differ_in_one_field_disagree():

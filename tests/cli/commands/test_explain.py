@@ -23,14 +23,17 @@ def test_the_proof_and_the_least_change_are_shown(group, raftalloc):
     shown = raftalloc("explain", "7", "--index", "9")
     assert shown.exit_code == Exit.FAILURE
     assert (group.only("Explain").request_id, group.only("Explain").at_index) == (7, 9)
-    assert "proof 1: the fleet: 3 asked (enough by itself)" in shown.stdout
-    assert "the least that would let it start: give 1 of cpu back on n1" in shown.stdout
+    assert "blocker set 1: the fleet: 3 asked (blocks the request on its own)" in shown.stdout
+    assert "smallest change that would let it start: give 1 of cpu back on n1" in shown.stdout
 
 
 def test_what_never_fits_is_told_with_its_cause(group, raftalloc):
     cause = types_pb2.Rejection(message="quota lim allows each agent 2 of cpu")
     group.answer("Explain", Response(verdict=Response.VERDICT_NEVER_FITS, never=cause))
-    assert "it never fits: quota lim allows each agent 2 of cpu" in raftalloc("explain", "7").stdout
+    assert (
+        "the request can never fit: quota lim allows each agent 2 of cpu"
+        in raftalloc("explain", "7").stdout
+    )
 
 
 def test_which_alternative_is_spoken_of_is_shown(group, raftalloc):
@@ -42,11 +45,11 @@ def test_which_alternative_is_spoken_of_is_shown(group, raftalloc):
     )
     group.answer("Explain", answer)
     shown = raftalloc("explain", "7").stdout
-    assert "proof 1, as alternative 2: 3 asked" in shown
+    assert "blocker set 1, as alternative 2: 3 asked" in shown
     assert "let it start, as alternative 2: give 1 back" in shown
     fits = Response(verdict=Response.VERDICT_FITS_NOW, chosen_node_id="n1", alternative=1)
     group.answer("Explain", fits)
-    assert "it would go to n1, as alternative 1" in raftalloc("explain", "7").stdout
+    assert "it would be placed on n1, as alternative 1" in raftalloc("explain", "7").stdout
 
 
 def test_a_decision_is_shown_with_what_it_saw(group, raftalloc):
@@ -72,7 +75,7 @@ def test_a_decision_is_shown_with_what_it_saw(group, raftalloc):
     asked = group.only("Explain")
     assert (asked.event_index, asked.event_sequence) == (41, 2)
     assert "Granted 7: cpu=4 for a_1 on n1 after 1m 30s" in shown.stdout
-    assert "without n1 it would have been n2" in shown.stdout
+    assert "runner-up to n1: n2" in shown.stdout
     for words in ("4711", "cpu=25 %", "cpu=80 %", "cpu=70 %"):
         assert words in shown.stdout
 
@@ -80,8 +83,8 @@ def test_a_decision_is_shown_with_what_it_saw(group, raftalloc):
 @pytest.mark.parametrize(
     ("code", "words"),
     [
-        ("QUOTA_EXCEEDED", "since quota team held more than its rules allow"),
-        ("BUDGET_EXCEEDED", "since quota team has spent a budget"),
+        ("QUOTA_EXCEEDED", "because quota team exceeded its limits"),
+        ("BUDGET_EXCEEDED", "because quota team exhausted a budget"),
     ],
 )
 def test_who_ends_for_a_quota_is_shown_with_the_reason(code, words, group, raftalloc):
@@ -98,7 +101,7 @@ def test_a_burst_is_shown(group, raftalloc):
     burst = allocator_pb2.Burst(quota="team", until_ms=1_700_000_000_000)
     group.answer("Explain", Response(verdict=Response.VERDICT_FITS_NOW, bursts=[burst]))
     shown = raftalloc("explain", "cpu=1").stdout
-    assert "it passes the limits of quota team by a burst, until 2023-11-14" in shown
+    assert "it bursts above the limits of quota team, until 2023-11-14" in shown
 
 
 def test_what_adjusts_a_quota_is_shown(group, raftalloc):
@@ -109,18 +112,18 @@ def test_what_adjusts_a_quota_is_shown(group, raftalloc):
     group.answer("Explain", Response(verdict=Response.VERDICT_MUST_WAIT, rules=rules))
     shown = raftalloc("explain", "7").stdout
     assert "rule busy of quota team fires at 2023-11-14" in shown
-    assert "rule busy of quota team adjusts it, and fires at 2023-11-14" in shown
+    assert "rule busy of quota team is active, and fires at 2023-11-14" in shown
 
 
 def test_an_estimate_is_shown_with_what_it_takes_for_granted(group, raftalloc):
     known = types_pb2.StartEstimate(start_ms=1_700_000_000_000, index=8, assumptions=["a", "b"])
     group.answer("Explain", Response(verdict=Response.VERDICT_MUST_WAIT, estimate=known))
     shown = raftalloc("explain", "7").stdout
-    assert "it would start at 2023-11-14" in shown
-    assert "as of index 8, if a; b" in shown
+    assert "estimated start: 2023-11-14" in shown
+    assert "as of index 8, assuming a; b" in shown
     unknown = types_pb2.StartEstimate(unknown="NOTHING_ENDS", message="nothing ends")
     group.answer("Explain", Response(verdict=Response.VERDICT_MUST_WAIT, estimate=unknown))
-    assert "unknown, because nothing ends" in raftalloc("explain", "7").stdout
+    assert "start time unknown: nothing ends" in raftalloc("explain", "7").stdout
 
 
 @pytest.mark.parametrize(
@@ -129,7 +132,7 @@ def test_an_estimate_is_shown_with_what_it_takes_for_granted(group, raftalloc):
         (1_700_000_000_000, 90_000, "it started 1m 30s later than estimated"),
         (1_700_000_000_000, -90_000, "it started 1m 30s earlier than estimated"),
         (1_700_000_000_000, 0, "it started as estimated"),
-        (0, 0, "its start was unknown, because nothing ends"),
+        (0, 0, "start time was unknown when queued: nothing ends"),
     ],
 )
 def test_a_grant_is_shown_beside_its_estimate(start_ms, error_ms, words, group, raftalloc):

@@ -74,13 +74,13 @@ def test_dump_shows_every_record_in_its_order(data: Path):
     assert result.exit_code == 0
     told = [line.split("  (batch")[0].split(" (batch")[0] for line in result.stdout.splitlines()]
     assert told[0] == "term 1, vote for n1"
-    assert told[1] == "entry 1 term 1: Raft's own"
+    assert told[1] == "entry 1 term 1: Raft internal"
     assert told[2].startswith("entry 2 term 1: Cordon*2 Tick*1 (")
     assert told[3].startswith("entry 3 term 1: not decodable")
     assert told[4:] == [
-        "entries above 2 cut off: in conflict with the leader's",
-        "term 3, vote for nobody",
-        "entry 3 term 3: Raft's own",
+        "entries above 2 truncated: conflict with the leader's log",
+        "term 3, vote for none",
+        "entry 3 term 3: Raft internal",
         "commit 2",
     ]
 
@@ -105,7 +105,7 @@ def test_dump_of_one_entry_shows_that_entry_and_what_became_of_it(data: Path):
     ]
     missing = call("dump", str(data), "--from", "9", "-n", "1")
     assert missing.exit_code == 1
-    assert "no entry from 9 on: the log holds 1..3" in missing.stderr
+    assert "no entries at or after index 9: the log holds 1..3" in missing.stderr
 
 
 def test_a_damaged_log_is_said_to_be_so_with_exit_code_1(data: Path):
@@ -134,7 +134,7 @@ def test_a_log_whose_newest_file_is_gone_is_damaged(data: Path):
     assert result.exit_code == 1
     said = " ".join(result.stderr.split())
     assert f"{first}: offset " in said
-    assert "segment 2, which follows it, is missing" in said
+    assert "the next segment, 2, is missing" in said
     assert "raftalloc replica replace" in said
 
 
@@ -150,7 +150,7 @@ def test_an_unfinished_write_is_no_damage_and_is_left_where_it_is(data: Path):
     result = call("verify", str(data))
     assert result.exit_code == 0
     assert "entries 1..3" in result.stdout
-    assert "was not finished; the next start cuts it off" in result.stdout
+    assert "at the end; the next start truncates it" in result.stdout
     assert path.read_bytes() == content
 
 
@@ -166,5 +166,5 @@ def test_a_directory_without_a_log_is_refused(tmp_path: Path):
     for path in (tmp_path, tmp_path / "nowhere"):
         result = call("dump", str(path))
         assert result.exit_code == 6
-        assert "holds no Raft log" in result.stderr
+        assert "no Raft log found" in result.stderr
     assert os.listdir(tmp_path) == []

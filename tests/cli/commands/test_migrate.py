@@ -25,7 +25,7 @@ def test_an_allocation_is_migrated_and_its_successor_shown(group, raftalloc):
 def test_a_drain_says_what_moves_and_may_move_nothing(group, raftalloc):
     group.answer("Drain", fleet_pb2.NodeChangeResponse(moving_count=3, staying_count=1))
     shown = raftalloc("node", "drain", "n-1", "--in-place")
-    assert "3 move, 1 stay" in shown.stdout
+    assert "3 migrating, 1 remaining" in shown.stdout
     assert group.only("Drain").in_place
 
 
@@ -35,8 +35,8 @@ def test_who_ends_a_drain_is_told_what_still_moves_and_how_to_keep_it(group, raf
     group.answer("List", listed)
     group.answer("Uncordon", fleet_pb2.NodeChangeResponse(moving_count=1))
     shown = raftalloc("node", "uncordon", "n-1").stdout
-    assert "1 move goes on" in shown
-    assert "7 moves to 9, and ends 2026-12-01" in shown
+    assert "1 migration still in progress" in shown
+    assert "7 is migrating to 9, and ends 2026-12-01" in shown
     assert "to keep 7: `raftalloc allocation release 9`" in " ".join(shown.split())
     assert group.only("List").node_id == "n-1"
 
@@ -48,8 +48,8 @@ def test_a_drain_is_followed_until_nothing_is_left(group, raftalloc, monkeypatch
     group.answer("ListNodes", fleet_pb2.ListNodesResponse(nodes=[cordoned]))
     shown = raftalloc("node", "drain", "n-1", "--follow")
     assert shown.exit_code == Exit.OK
-    assert "2 move" in shown.stderr
-    assert "drained: 0 move, 0 stay" in shown.stdout
+    assert "2 migrating" in shown.stderr
+    assert "drained: 0 migrating, 0 remaining" in shown.stdout
 
 
 def test_a_plan_to_rebalance_is_shown_tried_first_and_applied_only_when_asked(group, raftalloc):

@@ -21,7 +21,7 @@ def test_what_a_node_measures_is_told_and_shown(group, raftalloc):
     )
     group.answer("ListNodes", fleet_pb2.ListNodesResponse(nodes=[node]))
     shown = raftalloc("node", "show", "n-1").stdout
-    for words in ("MEASURED", "62.5 %", "counts until 2026-12-01 09:00:00"):
+    for words in ("MEASURED", "62.5 %", "valid until 2026-12-01 09:00:00"):
         assert words in shown
     group.answer("ListNodes", fleet_pb2.ListNodesResponse(nodes=[node]))
     assert "cpu=62.5 %" in raftalloc("node", "list").stdout
@@ -37,7 +37,7 @@ def test_a_share_in_use_that_cannot_be_is_named(group, raftalloc, word):
 def test_a_share_in_use_is_of_one_node(group, raftalloc):
     shown = raftalloc("node", "heartbeat", "a", "b", "--measure", "cpu=1")
     assert shown.exit_code == Exit.USAGE
-    assert "name one node" in shown.stderr
+    assert "pass one node" in shown.stderr
 
 
 def test_events_of_a_node_say_how_much_is_in_use_and_when_a_drain_tries_again(group, raftalloc):
@@ -53,5 +53,5 @@ def test_events_of_a_node_say_how_much_is_in_use_and_when_a_drain_tries_again(gr
     group.answer("Read", events_pb2.ReadResponse(events=events, next_index=5, head_index=4))
     shown = raftalloc("events", "read").stdout
     assert "n1 cpu=62.5 %" in shown
-    assert "again at 2026-12-01 09:00:00" in shown
+    assert "retry at 2026-12-01 09:00:00" in shown
     assert "NodeStateChanged n1 LOST" in shown

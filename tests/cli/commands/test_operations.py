@@ -61,7 +61,7 @@ def test_what_only_providers_have_is_refused_with_the_option_that_is_meant(group
         "add --provider: of providers" in raftalloc("node", "register", "x", "api_quota=3").stderr
     )
     shown = raftalloc("node", "register", "x", "cpu=3", "--provider")
-    assert "leave out --provider" in shown.stderr
+    assert "omit --provider" in shown.stderr
 
 
 def test_a_node_does_not_become_a_provider(group, raftalloc):
@@ -69,7 +69,7 @@ def test_a_node_does_not_become_a_provider(group, raftalloc):
     group.answer("ListNodes", fleet_pb2.ListNodesResponse(nodes=[known]))
     shown = raftalloc("node", "register", "n1", "api_quota=3", "--provider")
     assert shown.exit_code == Exit.USAGE
-    assert "n1 is a node" in shown.stderr
+    assert "n1 is already registered as a node" in shown.stderr
     assert not group.requests("RegisterNode")
 
 
@@ -355,7 +355,7 @@ def test_status_with_digests_that_differ_is_a_no(group, raftalloc):
     group.answer("Status", lambda _: next(answers))
     shown = raftalloc("status", "--digest")
     assert shown.exit_code == Exit.FAILURE
-    assert "DIFFER" in shown.stderr
+    assert "DIVERGED" in shown.stderr
 
 
 def test_status_with_a_broken_law_is_a_no(group, raftalloc):
@@ -408,7 +408,7 @@ def test_top_goes_on_showing_replicas_while_nobody_leads(group, raftalloc):
 def test_admin_commands_reach_the_replicas(group, raftalloc):
     group.answer("TransferLeadership", admin_pb2.TransferLeadershipResponse(leader_id="n2"))
     group.answer("Snapshot", admin_pb2.SnapshotResponse(index=9, path="/x", bytes=10))
-    assert "n2 leads" in raftalloc("admin", "transfer", "n2").stdout
+    assert "n2 is the leader" in raftalloc("admin", "transfer", "n2").stdout
     assert group.only("TransferLeadership").to_replica_id == "n2"
     assert "index 9" in raftalloc("admin", "snapshot").stdout
 
@@ -451,7 +451,7 @@ def test_past_use_is_set_and_told(group, raftalloc):
     group.answer("SetQueue", queue_pb2.SetQueueResponse(settings=settings))
     arguments = ("--order", "fair_tree", "--half-life", "7d", "--past-weight", "0.5")
     shown = raftalloc("queue", "set", *arguments)
-    assert "past use counts half after 7d, and 0.5 times beside what is held" in shown.stdout
+    assert "half-life of 7d, with fair-share weight 0.5 relative to current usage" in shown.stdout
     asked = group.only("SetQueue")
     assert (asked.half_life_ms, asked.past_weight, asked.reset) == (604_800_000, 500, 0)
     assert raftalloc("queue", "set", "--past-weight", "-1").exit_code == Exit.USAGE

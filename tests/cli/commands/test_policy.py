@@ -39,7 +39,7 @@ def test_without_another_setting_the_log_is_the_same(run: Run, tmp_path: Path, r
     assert report["lived"] == report["other"]
     assert (report["lived"]["granted"], report["lived"]["waiting"]) == (2, 2)
     drawn = raftalloc("policy", "evaluate", "--directory", directory)
-    assert "the same log to the last byte" in drawn.stdout
+    assert "matches the log byte for byte" in drawn.stdout
 
 
 def test_since_may_count_back_from_the_end_of_the_log(run: Run, tmp_path: Path, raftalloc):
@@ -58,7 +58,14 @@ def test_with_others_both_runs_are_shown(run: Run, tmp_path: Path, raftalloc):
         *("--policy", "worst_fit", "--queue-policy", "fifo", "--ageing", "30m"),
     )
     assert shown.exit_code == Exit.OK, shown.output
-    for words in ("another way", "worst_fit", "fifo", "Jain's index", "share of a0", "assumed:"):
+    for words in (
+        "the replay diverges",
+        "worst_fit",
+        "fifo",
+        "Jain's index",
+        "share of a0",
+        "assumed:",
+    ):
         assert words in shown.stdout, words
 
 
@@ -67,4 +74,4 @@ def test_what_cannot_be_evaluated_says_so(run: Run, tmp_path: Path, raftalloc):
     assert nowhere.exit_code == Exit.USAGE
     late = raftalloc("policy", "evaluate", "--directory", lived(run, tmp_path), "--since", "999999")
     assert late.exit_code == Exit.USAGE
-    assert "above the last index" in late.stderr
+    assert "beyond the last index" in late.stderr

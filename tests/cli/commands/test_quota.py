@@ -88,7 +88,7 @@ def test_who_sets_a_time_is_told_where_nobody_ends_by_it(
     group.answer("GetQueue", queue_pb2.GetQueueResponse(settings=settings))
     shown = raftalloc("quota", "set", "auditor", *option)
     assert shown.exit_code == Exit.OK, shown.output
-    assert ("the queue does not reclaim: nobody is ended" in shown.stdout) == is_told
+    assert ("reclaim is off: over-quota allocations will not be ended" in shown.stdout) == is_told
 
 
 def test_a_quota_that_is_not_there_is_made_under_root(group, raftalloc):
@@ -109,15 +109,15 @@ def test_a_name_alone_makes_a_group(group, raftalloc):
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("auditor",), "nothing is to be set"),
+        (("auditor",), "no settings specified"),
         (("auditor", "cpu"), "'cpu' has no amount"),
         (("auditor", "--nominal", "cpu=x"), "--nominal cpu: "),
-        (("auditor", "--allocations", "-1"), "'-1' is no number"),
+        (("auditor", "--allocations", "-1"), "'-1' is not a valid count"),
         (("auditor", "--weight", "heavy"), "weight"),
-        (("auditor", "--burst", "2"), "--burst-for: is absent"),
-        (("auditor", "--burst", "0.5", "--burst-for", "1h"), "less than the limits themselves"),
-        (("auditor", "--budget", "cpu=1h/fortnight"), "day, week, month, or a length such as 5h"),
-        (("auditor", "--nominal", "cpu=1", "--nominal", "cpu=2"), "is given twice"),
+        (("auditor", "--burst", "2"), "--burst-for: is required"),
+        (("auditor", "--burst", "0.5", "--burst-for", "1h"), "is less than 1"),
+        (("auditor", "--budget", "cpu=1h/fortnight"), "day, week, month or a duration such as 5h"),
+        (("auditor", "--nominal", "cpu=1", "--nominal", "cpu=2"), "is specified twice"),
     ],
 )
 def test_a_rule_that_says_nothing_names_itself(words, said, group, raftalloc):
@@ -193,10 +193,10 @@ def test_a_quota_file_is_compared_shown_and_applied_for_what_was_seen(group, raf
 def test_a_quota_file_that_says_what_is_not_known_names_the_key(group, raftalloc, tmp_path):
     for text, field in (
         ("[quotas.a]\nlimit = 3", "quotas.a.limit"),
-        ("[quotas.a]\nlimits = {cpu = -1}", "tree.toml:2: quotas.a.limits.cpu: -1 is too little"),
+        ("[quotas.a]\nlimits = {cpu = -1}", "tree.toml:2: quotas.a.limits.cpu: -1 is too small"),
         ("[quotas.a]\nweight = 1.2345", "tree.toml:2: quotas.a.weight: "),
-        ("[quota.a]\nweight = 1", "tree.toml:1: quota: is not known; did you mean quotas?"),
-        ("deleted = 'a'", "tree.toml:1: deleted: is no list"),
+        ("[quota.a]\nweight = 1", "tree.toml:1: quota: unknown key; did you mean quotas?"),
+        ("deleted = 'a'", "tree.toml:1: deleted: must be a list"),
     ):
         (tmp_path / "tree.toml").write_text(text)
         refused = raftalloc("quota", "diff", "tree.toml")
@@ -222,7 +222,7 @@ def test_a_cluster_toml_is_a_quota_file_too(group, raftalloc, tmp_path):
     for command in ("diff", "apply"):
         shown = raftalloc("quota", command, "cluster.toml")
         assert shown.exit_code == Exit.OK, shown.output
-        assert "nothing would change: cluster.toml names no quotas" in shown.stdout
+        assert "no changes: cluster.toml defines no quotas" in shown.stdout
     assert not group.requests("ApplyQuotas")
 
 
@@ -258,4 +258,4 @@ def test_what_is_handed_on_of_a_budget_is_shown_with_the_quota(group, raftalloc)
     group.answer("GetQuotaUsage", quotas_pb2.GetQuotaUsageResponse(quota=usage))
     rows = [line.split() for line in raftalloc("quota", "show", "auditor").stdout.splitlines()]
     assert ["7", "auditor", "boss_1", "gpu", "2h", "1h", "0", "-"] in rows
-    assert ["9", "7", "boss_1", "gpu", "2h", "0h", "0", "over"] in rows
+    assert ["9", "7", "boss_1", "gpu", "2h", "0h", "0", "ended"] in rows

@@ -56,7 +56,7 @@ def test_one_is_removed_and_one_that_is_not_there_is_not(group, raftalloc):
     assert [rule.name for rule in node.allowance.adjustments] == ["idle"]
     missing = raftalloc("quota", "rule", "remove", "risk", "lazy")
     assert missing.exit_code == Exit.USAGE
-    assert "there is busy, idle" in missing.stderr
+    assert "use one of busy, idle" in missing.stderr
 
 
 def test_rules_are_listed_with_what_is_in_force(group, raftalloc):
@@ -66,13 +66,13 @@ def test_rules_are_listed_with_what_is_in_force(group, raftalloc):
     assert BUSY in listed
     assert "6 (set: 4)" in raftalloc("quota", "show", "risk").stdout
     group.answer("ListQuotas", quotas_pb2.ListQuotasResponse())
-    assert "there are no rules" in raftalloc("quota", "rule", "list").stdout
+    assert "no rules found" in raftalloc("quota", "rule", "list").stdout
 
 
 def test_a_rule_that_cannot_be_read_asks_nothing(group, raftalloc):
     shown = raftalloc("quota", "rule", "add", "risk", "busy", "waits>1m")
     assert shown.exit_code == Exit.USAGE
-    assert "write waits>5m, fleet<70%: nominal+20%, for=10m" in shown.stderr
+    assert "for example, waits>5m, fleet<70%: nominal+20%, for=10m" in shown.stderr
     assert not group.requests("GetQuotaUsage")
 
 
@@ -108,7 +108,7 @@ def test_a_rule_is_tried_on_the_log_of_a_directory(run: Run, tmp_path: Path, raf
     assert "waiting 1" in drawn.stdout
     missing = raftalloc(*words[:3], "nonesuch", *words[4:], *directory)
     assert missing.exit_code == Exit.FAILURE
-    assert "there is no quota nonesuch" in missing.stderr
+    assert "quota nonesuch does not exist in this log" in missing.stderr
 
 
 def test_a_rule_is_not_tried_on_a_quota_that_the_group_does_not_have(group, raftalloc):

@@ -69,12 +69,12 @@ def test_an_array_is_released_in_a_few_calls(group, raftalloc):
     words = ("allocation", "release", *(str(number) for number in range(1, 3001)), "--yes")
     shown = raftalloc(*words)
     assert shown.exit_code == Exit.OK, shown.stderr
-    assert "2,998 released, 2 were over already" in shown.stdout
+    assert "2,998 released, 2 already ended" in shown.stdout
     assert not fleet.live
     assert len(group.asked) < 10
     again = raftalloc(*words)
     assert again.exit_code == Exit.OK
-    assert "0 released, 3,000 were over already" in again.stdout
+    assert "0 released, 3,000 already ended" in again.stdout
 
 
 def test_what_matches_is_released(group, raftalloc):

@@ -46,15 +46,15 @@ def test_whoever_leads_without_a_vote_is_not_shown_as_if_all_were_well(
 ):
     leads = admin_pb2.Member(replica_id="n2", leader=True, match_index=9)
     group.answer("ListReplicas", members(leads, VOTER))
-    assert "leader, no vote" in raftalloc("replica", "list").stdout
+    assert "leader, non-voter" in raftalloc("replica", "list").stdout
     replicas = [admin_pb2.Replica(replica_id=each, learner=each == "n2") for each in ("n1", "n2")]
     leads_too = admin_pb2.StatusResponse(
         replica_id="n2", role="leader", leader_id="n2", replicas=replicas
     )
     group.answer("Status", leads_too)
     told = raftalloc("status")
-    assert "leader, no vote" in told.stdout
-    assert "without a vote yet: n2; of the 1 that vote 1 must be up" in told.stderr
+    assert "leader, non-voter" in told.stdout
+    assert "learners: n2; a quorum is 1 of 1 voters" in told.stderr
     assert json.loads(raftalloc("status", "--json").stdout)["learners"] == ["n2"]
 
 
@@ -64,13 +64,13 @@ def test_one_with_an_emptied_disk_is_not_shown_as_if_it_counted(
     lost = admin_pb2.Member(replica_id="n3", voter=True, stranger=True, heard_ms=90_000)
     group.answer("ListReplicas", members(N1, lost))
     told = raftalloc("replica", "list")
-    assert "voter, EMPTIED" in told.stdout
+    assert "voter, DATA LOST" in told.stdout
     assert "raftalloc replica replace n3" in told.output
     group.answer(
         "Status", admin_pb2.StatusResponse(replica_id="n3", without_seat=True, leader_id="n1")
     )
     told = raftalloc("status")
-    assert "NO SEAT" in told.stdout
+    assert "NOT A MEMBER" in told.stdout
     assert "raftalloc replica replace n3" in told.output
 
 
@@ -80,8 +80,8 @@ def test_whoever_adds_a_replica_waits_until_it_votes(group: FakeGroup, raftalloc
     group.answer("ListReplicas", lambda _: answers.pop(0))
     done = raftalloc("replica", "add", "n4", *ADDRESSES)
     assert done.exit_code == 0
-    assert "n4 has caught up, and votes" in done.stdout
-    assert done.stderr.count("n4 learns, and has no vote until it has caught up") == 1
+    assert "n4 has caught up and is a voter" in done.stdout
+    assert done.stderr.count("n4 is a learner until it has caught up") == 1
     assert answers == []
     asked = group.only("AddReplica")
     assert (asked.replica_id, asked.raft_address) == ("n4", "127.0.0.1:7104")
@@ -91,7 +91,7 @@ def test_whoever_does_not_wait_is_told_how_far_it_is(group: FakeGroup, raftalloc
     group.answer("ReplaceReplica", admin_pb2.ReplaceReplicaResponse(index=7))
     group.answer("ListReplicas", members(N1, LEARNER))
     told = raftalloc("replica", "replace", "n4", "--wait", "0").stdout
-    assert "n4 learns: it has 5 of 9" in told
+    assert "n4 is a learner at index 5 of 9" in told
 
 
 def test_a_refusal_says_what_would_help(group: FakeGroup, raftalloc: Raftalloc):
@@ -120,5 +120,5 @@ def test_one_that_was_removed_and_still_runs_is_shown_and_not_counted(
     group.answer("Status", gone)
     told = raftalloc("status")
     assert "removed" in told.stdout
-    assert "n3 was removed from the group, and serves nobody: stop it" in told.output
+    assert "n3 was removed from the cluster; stop its process" in told.output
     assert "replica replace" not in told.output

@@ -108,7 +108,7 @@ def test_submit_exits_with_its_own_code_when_it_waits(group, raftalloc):
     group.answer("Allocate", queued())
     shown = raftalloc("submit", "cpu=4", "--wait", "1m")
     assert shown.exit_code == Exit.QUEUED
-    assert "number 3 in the queue" in shown.stdout
+    assert "queued at position 3" in shown.stdout
 
 
 def test_submit_follow_needs_wait(group, raftalloc):
@@ -311,7 +311,7 @@ def test_renew_asks_for_an_extension_of_what_has_an_end(group, raftalloc):
     group.answer("Get", allocator_pb2.GetResponse(allocation=endless))
     refused = raftalloc("allocation", "renew", "7", "--extend", "30m")
     assert refused.exit_code == Exit.USAGE
-    assert "--extend: allocation 7 has no end to extend" in refused.stderr
+    assert "--extend: allocation 7 has no duration to extend" in refused.stderr
     assert not group.requests("Renew")
     group.answer("Get", allocator_pb2.GetResponse(allocation=allocation(7, ends_ms=9)))
     group.answer("Renew", allocator_pb2.RenewResponse(allocation=allocation(7)))
@@ -322,5 +322,5 @@ def test_renew_asks_for_an_extension_of_what_has_an_end(group, raftalloc):
 def test_cancel_is_done_in_the_name_of_the_one_who_asked(group, raftalloc):
     group.answer("Get", allocator_pb2.GetResponse(allocation=allocation(7)))
     group.answer("Cancel", allocator_pb2.CancelResponse(cancelled_count=2))
-    assert "2 withdrawn" in raftalloc("allocation", "cancel", "7").stdout
+    assert "2 cancelled" in raftalloc("allocation", "cancel", "7").stdout
     assert group.only("Cancel").agent_id == "auditor_01"

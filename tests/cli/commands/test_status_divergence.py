@@ -32,7 +32,7 @@ def test_it_is_marked_in_the_table(capsys: pytest.CaptureFixture[str]):
     statuses = {"a:1": status("n1"), "a:2": status("n2", divergence="why")}
     output.console().print(replicas_table(statuses))
     rows = capsys.readouterr().out.splitlines()
-    assert ["DIFFERS" in row for row in rows if " n1" in row or " n2" in row] == [False, True]
+    assert ["DIVERGED" in row for row in rows if " n1" in row or " n2" in row] == [False, True]
 
 
 def test_a_group_at_one_is_no_complaint():

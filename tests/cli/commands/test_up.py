@@ -82,6 +82,7 @@ def test_a_session_at_the_command_line(one_replica, raftalloc):
 
 @pytest.mark.usefixtures("one_replica")
 @pytest.mark.parametrize("page", ["concepts/scheduling.md", "concepts/quotas.md"])
+@pytest.mark.slow
 def test_the_commands_of_a_page_can_be_pasted_in_their_order(page: str):
     text = (Path(__file__).parents[3] / "docs" / page).read_text(encoding="utf-8")
     blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
@@ -92,6 +93,7 @@ def test_the_commands_of_a_page_can_be_pasted_in_their_order(page: str):
     assert shown.returncode == 0, shown.stderr
 
 
+@pytest.mark.slow
 def test_up_again_does_nothing_and_other_replica_counts_are_refused(one_replica, raftalloc):
     again = raftalloc("up", "--replicas", "1", "--detach", "--json")
     assert json.loads(again.stdout)["replicas"] == one_replica["replicas"]
@@ -107,9 +109,10 @@ def test_a_directory_keeps_its_number_of_replicas(tmp_path, monkeypatch, raftall
     LocalCluster.create(tmp_path / "local", replicas=1, any_ports=True)
     shown = raftalloc("up", "--replicas", "3", "--detach")
     assert shown.exit_code == Exit.LOCAL
-    assert "a group of 1" in shown.stderr
+    assert "a cluster of size 1" in shown.stderr
 
 
+@pytest.mark.slow
 def test_where_a_port_is_in_use_free_ones_can_be_had(tmp_path, monkeypatch, raftalloc):
     monkeypatch.chdir(tmp_path)
     group = LocalCluster.create(tmp_path / "local", replicas=1, any_ports=True)
@@ -148,6 +151,7 @@ def is_running(pid: int) -> bool:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.slow
 def test_up_in_the_foreground_ends_its_replicas_with_ctrl_c(tmp_path, number):
     words = ["up", "--replicas", "1", "--any-ports"]
     with subprocess.Popen(
@@ -155,7 +159,7 @@ def test_up_in_the_foreground_ends_its_replicas_with_ctrl_c(tmp_path, number):
     ) as process:
         assert process.stdout is not None
         first = process.stdout.readline()
-        assert "leads" in first, first
+        assert "leader" in first, first
         record = json.loads((tmp_path / "local" / "run.json").read_text())
         pid = record["replicas"]["n1"]["pid"]
         assert is_running(pid)

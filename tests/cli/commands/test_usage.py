@@ -132,7 +132,7 @@ def test_until_when_one_may_hold_more_stands_beside_its_name(group, raftalloc):
     group.answer("ListQuotas", quotas_pb2.ListQuotasResponse(quotas=quotas))
     shown = raftalloc("quota", "tree").stdout
     assert "bursting (bursts until 1970-01-01 00:01:00.000Z)" in shown
-    assert "lowered (some of it ends at 1970-01-01 00:01:30.000Z)" in shown
+    assert "lowered (preemption starts at 1970-01-01 00:01:30.000Z)" in shown
 
 
 @pytest.mark.parametrize(("name", "is_typo"), [("reprot", True), ("research", False)])

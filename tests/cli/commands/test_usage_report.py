@@ -37,7 +37,7 @@ def clock(group):
 def test_a_report_of_what_is_still_to_come_is_refused(group, raftalloc):
     shown = raftalloc("usage", "report", "--since", "+1h")
     assert shown.exit_code == Exit.USAGE
-    assert "--since: +1h is still to come" in shown.stderr
+    assert "--since: +1h is in the future" in shown.stderr
     assert group.requests("Report") == []
 
 

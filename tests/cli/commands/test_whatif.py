@@ -94,14 +94,14 @@ def test_every_verb_is_read_as_the_command_of_its_name_would_be():
     [
         ("frobnicate n1", "No such command"),
         ("submit", "Missing argument"),
-        ("submit cpu=x", "no decimal number"),
+        ("submit cpu=x", "not a decimal number"),
         ("submit cpu=1 --frob", "No such option"),
         ("release seven", "ID"),
         ("release 0", "ID"),
         ("lose n1 n2", "unexpected extra argument"),
-        ("advance soon", "no length of time"),
+        ("advance soon", "not a valid duration"),
         ('lose "n1', "quotation"),
-        ("lose --help", "asks for help"),
+        ("lose --help", "--help is not a step"),
     ],
 )
 def test_a_step_that_cannot_be_meant_is_named_by_its_number(line: str, problem: str, capsys):
@@ -146,9 +146,9 @@ def test_a_file_is_tried_and_what_came_of_each_line_is_shown(group, raftalloc, t
         "1. lose n1",
         "NodeStateChanged n1",
         "granted 9 on n2",
-        "refused: there is no quota compliance",
-        "request 10 waits at place 2: full",
-        "40 events more",
+        "rejected: there is no quota compliance",
+        "request 10 queued at position 2: full",
+        "40 more events",
         "+4",
     ):
         assert words in shown.stdout, words
