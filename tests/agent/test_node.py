@@ -147,7 +147,7 @@ def test_an_agent_outlives_an_outage_and_says_so_once(
         fleet.faults = [NoLeader("none")] * 20
         await fleet.heard(2)
         await agent.stop()
-        assert len([each for each in caplog.records if "no heartbeat" in each.message]) == 1
+        assert len([each for each in caplog.records if "heartbeat for node" in each.message]) == 1
 
     run(scene())
 
@@ -206,10 +206,10 @@ def test_show_prints_what_would_be_registered(capsys: pytest.CaptureFixture[str]
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (["--show", "--capacity", "disk"], "write --capacity key=value"),
-        (["--show", "--capacity", "disks=4"], "no resource kind"),
-        (["--show", "--capacity", "cpu=-4"], "too little"),
-        (["--endpoints", "nowhere"], "no address"),
+        (["--show", "--capacity", "disk"], "use --capacity key=value"),
+        (["--show", "--capacity", "disks=4"], "not a valid resource kind"),
+        (["--show", "--capacity", "cpu=-4"], "too small"),
+        (["--endpoints", "nowhere"], "not a valid address"),
     ],
 )
 def test_wrong_arguments_are_named(
@@ -220,6 +220,7 @@ def test_wrong_arguments_are_named(
 
 
 @pytest.mark.cluster
+@pytest.mark.slow
 def test_the_agent_as_a_process_keeps_its_node_ready_until_it_is_told_to_stop(
     run: Run, tmp_path: Path
 ) -> None:
