@@ -96,7 +96,7 @@ class EventsServicer(object):
 
     def ReadBlocks(self, request, context):
         """Reads a page of stored log blocks, for replay and audit. A block holds one entry's commands and
-        events in the log format, which `raftalloc.core.codec` decodes. Its chain digest covers all
+        events in the log format, which `raftalloc.core.codec.entries` decodes. Its chain digest covers all
         blocks up to and including it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

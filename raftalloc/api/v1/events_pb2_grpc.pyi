@@ -52,7 +52,7 @@ class EventsStub:
     """Reads a page of events by log index."""
     ReadBlocks: _grpc.UnaryUnaryMultiCallable[_events_pb2.ReadBlocksRequest, _events_pb2.ReadBlocksResponse]
     """Reads a page of stored log blocks, for replay and audit. A block holds one entry's commands and
-    events in the log format, which `raftalloc.core.codec` decodes. Its chain digest covers all
+    events in the log format, which `raftalloc.core.codec.entries` decodes. Its chain digest covers all
     blocks up to and including it.
     """
     History: _grpc.UnaryUnaryMultiCallable[_events_pb2.HistoryRequest, _events_pb2.HistoryResponse]
@@ -80,7 +80,7 @@ class EventsAsyncStub(EventsStub):
     """Reads a page of events by log index."""
     ReadBlocks: _aio.UnaryUnaryMultiCallable[_events_pb2.ReadBlocksRequest, _events_pb2.ReadBlocksResponse]  # type: ignore[assignment]
     """Reads a page of stored log blocks, for replay and audit. A block holds one entry's commands and
-    events in the log format, which `raftalloc.core.codec` decodes. Its chain digest covers all
+    events in the log format, which `raftalloc.core.codec.entries` decodes. Its chain digest covers all
     blocks up to and including it.
     """
     History: _aio.UnaryUnaryMultiCallable[_events_pb2.HistoryRequest, _events_pb2.HistoryResponse]  # type: ignore[assignment]
@@ -129,7 +129,7 @@ class EventsServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_events_pb2.ReadBlocksResponse, _abc.Awaitable[_events_pb2.ReadBlocksResponse]]:
         """Reads a page of stored log blocks, for replay and audit. A block holds one entry's commands and
-        events in the log format, which `raftalloc.core.codec` decodes. Its chain digest covers all
+        events in the log format, which `raftalloc.core.codec.entries` decodes. Its chain digest covers all
         blocks up to and including it.
         """
 
