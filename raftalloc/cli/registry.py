@@ -48,7 +48,7 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
         "demo": CommandSpec(
             "demo.command",
             "demo",
-            "Start three replicas, let agents work, kill the leader, and account for every grant.",
+            "Run a workload on three replicas, kill the leader, and verify every grant.",
         ),
         "backup": CommandSpec(
             "backup",
