@@ -18,6 +18,7 @@ from raftalloc.core.state.root import State
 from tests.core.oracle.budgets import start_of
 from tests.core.support.choices import SeededDice
 from tests.core.support.walk import START_MS, Walk
+from tests.marks import slow_after_first
 
 
 def by_hand(log, from_ms: int, until_ms: int) -> Counter:
@@ -90,7 +91,7 @@ def ledger_of(log, by: str, from_ms: int, until_ms: int, level: int = 1) -> Ledg
     return ledger
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", slow_after_first(range(6)))
 def test_debits_equal_credits_equal_capacity_times_time_over_any_stretch_of_any_log(seed: int):
     log, end_ms = walked(seed, 120)
     middle = START_MS + (end_ms - START_MS) // 3
@@ -111,6 +112,7 @@ PLENTY = QuotaSpec(budgets=tuple(Budget(kind, 10**14, MONTH, warnings=()) for ki
 TREE = (("org", "root"), ("team", "org"), ("t0", "team"), ("t1", "team"), ("t2", "org"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_what_a_budget_says_is_spent_is_what_the_ledger_debits(seed: int):
     walk, dice = Walk(judged=False), SeededDice(seed)
@@ -142,6 +144,7 @@ def test_what_a_budget_says_is_spent_is_what_the_ledger_debits(seed: int):
     assert total == spent, "those below a node together spend what it spends"
 
 
+@pytest.mark.slow
 def test_a_stretch_cut_anywhere_is_the_sum_of_its_parts():
     log, end_ms = walked(11, 100)
     cut_ms = START_MS + (end_ms - START_MS) // 2
@@ -167,6 +170,7 @@ def test_a_mistake_on_either_side_shows():
     assert ledger.discrepancies() == {key[2]: -1}
 
 
+@pytest.mark.slow
 def test_beyond_so_many_groups_the_rest_shares_a_line(monkeypatch):
     monkeypatch.setattr(ledgers, "GROUPS_MAX", 1)
     log, end_ms = walked(4, 80)

@@ -108,4 +108,4 @@ def test_leaders_and_removed_nodes_are_seen_and_the_rest_is_passed_over():
 
 
 def test_missing_are_the_grants_that_no_event_speaks_of():
-    assert tally_of((10, [granted(1), granted(2)])).missing(range(1, 5)) == 2
+    assert tally_of((10, [granted(1), granted(2)])).count_missing(range(1, 5)) == 2

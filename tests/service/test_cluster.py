@@ -149,6 +149,7 @@ def keyed(number: int) -> CommandEnvelope:
     return CommandEnvelope(ask(f"agent_{number}", cpu=1), Origin(key=f"{number:032x}"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3, 5])
 def test_replicas_decide_the_same_and_come_back_as_they_were(tmp_path: Path, run: Run, size: int):
     async def story() -> None:
@@ -207,6 +208,7 @@ def test_nothing_acknowledged_is_lost_or_doubled_when_leaders_go_and_come_back(
     run(story(), timeout=60)
 
 
+@pytest.mark.slow
 def test_leases_run_on_over_a_change_of_leaders(tmp_path: Path, run: Run):
     async def story() -> None:
         group = Group(tmp_path, 3)

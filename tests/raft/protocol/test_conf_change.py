@@ -108,6 +108,7 @@ def test_a_change_that_may_yet_be_undone_is_not_said_to_be_so(tmp_path: Path, ru
     run(story())
 
 
+@pytest.mark.slow
 def test_a_leader_that_is_removed_hands_over_and_disturbs_nobody(tmp_path: Path, run: Run):
     async def story() -> None:
         group = Group(tmp_path, 4)
@@ -247,6 +248,7 @@ def test_who_lost_its_disk_counts_for_nothing_until_it_is_replaced(tmp_path: Pat
     run(story())
 
 
+@pytest.mark.slow
 def test_a_group_does_not_begin_before_all_its_first_replicas_are_there(tmp_path: Path, run: Run):
     async def story() -> None:
         group = Group(tmp_path, 3)

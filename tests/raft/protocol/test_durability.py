@@ -109,6 +109,7 @@ def test_a_leader_sends_while_it_syncs_but_counts_itself_only_then(tmp_path: Pat
     run(story())
 
 
+@pytest.mark.slow
 def test_a_leader_whose_disk_hangs_makes_room_for_another_and_follows_when_it_moves_again(
     tmp_path: Path, run: Run
 ):
@@ -136,6 +137,7 @@ def test_a_leader_whose_disk_hangs_makes_room_for_another_and_follows_when_it_mo
     run(story())
 
 
+@pytest.mark.slow
 def test_a_disk_that_hangs_for_a_moment_costs_no_lead(tmp_path: Path, run: Run):
     async def story() -> None:
         group = Frail(tmp_path, 3)
@@ -235,6 +237,7 @@ def test_a_leader_whose_disk_fails_stops_and_the_others_go_on(tmp_path: Path, ru
     run(story())
 
 
+@pytest.mark.slow
 def test_power_cuts_of_all_replicas_at_once_take_nothing_that_was_answered(
     tmp_path: Path, run: Run
 ):

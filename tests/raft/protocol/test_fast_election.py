@@ -103,6 +103,7 @@ def test_a_cut_link_between_two_of_three_deposes_nobody(tmp_path: Path, run: Run
     assert (leader, term) == (still, term_after)
 
 
+@pytest.mark.slow
 def test_when_the_leader_is_gone_another_leads_long_before_a_timeout(tmp_path: Path, run: Run):
     timing = Timing(heartbeat_ms=50, election_min_ms=2_500, election_max_ms=3_000)
 

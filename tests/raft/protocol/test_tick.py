@@ -8,6 +8,8 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING
 
+import pytest
+
 from tests.raft.support.replicas import CLOCK, TIMING, Group
 
 if TYPE_CHECKING:
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
     from tests.conftest import Run
 
 
+@pytest.mark.slow
 def test_a_heartbeat_and_its_answer_cost_no_turn(tmp_path: Path, run: Run):
     turns: Counter[str] = Counter()
 
@@ -68,6 +71,7 @@ def test_one_entry_alone_costs_two_turns_of_the_leader_and_one_of_a_follower(
     run(story())
 
 
+@pytest.mark.slow
 def test_a_long_log_is_applied_without_holding_up_the_event_loop(tmp_path: Path, run: Run):
     async def story() -> None:
         group = Group(tmp_path, 1)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
+
 from raftalloc.ports import RaftMember
 from raftalloc.raft import membership
 from raftalloc.raft.transport.accept_limits import ELECTION_TYPES, NON_MEMBERS_MAX, NonMemberPeers
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from tests.conftest import Ports, Run
 
 
+@pytest.mark.slow
 def test_a_member_that_was_away_is_led_by_one_that_it_does_not_know(
     tmp_path: Path, run: Run, free_ports: Ports
 ):

@@ -48,6 +48,7 @@ GARBAGE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("head", "reason"), GARBAGE)
 def test_garbage_of_a_member_is_dropped_and_counted_and_its_link_stays(
     head: bytes, reason: str, tmp_path: Path, run: Run, free_ports: Ports
@@ -147,6 +148,7 @@ def test_a_member_that_does_not_read_loses_its_link_and_takes_no_memory(
     run(story())
 
 
+@pytest.mark.slow
 def test_a_silent_member_loses_its_link(
     tmp_path: Path, run: Run, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
 ):
@@ -165,6 +167,7 @@ def test_a_silent_member_loses_its_link(
     run(story())
 
 
+@pytest.mark.slow
 def test_members_who_have_nothing_to_say_keep_their_link(
     tmp_path: Path, run: Run, free_ports: Ports, monkeypatch: pytest.MonkeyPatch
 ):

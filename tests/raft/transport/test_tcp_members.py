@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+import pytest
+
 from raftalloc.raft.transport import tcp
 from raftalloc.raft.transport.tcp import TcpTransport
 from raftalloc.security.contexts import TlsContexts
@@ -128,6 +130,7 @@ def test_the_larger_id_that_is_no_member_any_more_is_refused(
     run(story())
 
 
+@pytest.mark.slow
 def test_a_member_that_is_down_is_tried_again_and_again_but_not_without_a_pause(
     tmp_path: Path, run: Run, free_ports: Ports
 ):

@@ -77,6 +77,7 @@ def files_of(group: Group, who: str) -> TlsFiles | None:
     return authority.replica(who)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("who", "data", "reason"),
     [
@@ -111,6 +112,7 @@ def test_who_is_no_member_hears_nothing_and_is_counted(
     run(story())
 
 
+@pytest.mark.slow
 def test_a_replica_that_is_no_member_deposes_no_leader_and_hears_nothing_of_the_log(
     tmp_path: Path, run: Run, free_ports: Ports
 ):
@@ -157,6 +159,7 @@ def test_who_speaks_no_tls_is_closed_on(data: bytes, tmp_path: Path, run: Run, f
     run(story())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("half", [None, b"", b"\x16\x03\x01", hello()[:20]])
 def test_half_a_frame_for_ever_ends_with_the_time_for_a_handshake(
     half: bytes | None, tmp_path: Path, run: Run, free_ports: Ports, monkeypatch: pytest.MonkeyPatch

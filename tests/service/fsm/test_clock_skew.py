@@ -9,6 +9,7 @@ import pytest
 from raftalloc.core.model.commands import CommandEnvelope, OpenSession, Origin
 from raftalloc.core.model.records import DONE, GRANTED
 from raftalloc.system import SystemClock
+from tests.marks import slow_after_first
 from tests.service.support.fakes import ask, node
 from tests.service.test_cluster import CLOCK, Group
 
@@ -47,6 +48,7 @@ async def allocated(group: Group, session: int) -> ProposalResult:
     return await group.submit(CommandEnvelope(ask("a", cpu=1, lease_ttl_ms=20_000), origin))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jump_ms", [HOUR_MS, -HOUR_MS])
 def test_a_wall_clock_that_jumps_by_an_hour_changes_nothing(tmp_path: Path, run: Run, jump_ms: int):
     async def story() -> None:
@@ -73,7 +75,7 @@ def test_a_wall_clock_that_jumps_by_an_hour_changes_nothing(tmp_path: Path, run:
     run(story())
 
 
-@pytest.mark.parametrize("jump_ms", [HOUR_MS, -HOUR_MS])
+@pytest.mark.parametrize("jump_ms", slow_after_first([HOUR_MS, -HOUR_MS]))
 def test_a_whole_group_that_starts_cold_on_wrong_clocks_ends_no_lease_and_forgets_no_session(
     tmp_path: Path, run: Run, jump_ms: int
 ):

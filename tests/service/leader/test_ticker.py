@@ -222,6 +222,7 @@ def test_removed_nodes_are_forgotten(run: Run):
     run(story())
 
 
+@pytest.mark.slow
 def test_a_drain_without_room_is_tried_again_by_ticks_less_and_less_often(run: Run):
     async def story() -> None:
         replica = await Ticking().open()

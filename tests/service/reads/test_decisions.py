@@ -23,6 +23,7 @@ from raftalloc.core.model.rejections import (
 from raftalloc.core.state.root import State
 from raftalloc.errors import InvalidRequest
 from raftalloc.service.reads.decisions import DECISION_EVENTS, explain_decision
+from tests.marks import slow_after_first
 from tests.service.support.past_states import walked
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ def decisions(seed: int) -> Sequence[tuple[Event, int, bytes, entries.Block]]:
     return found
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", slow_after_first([1, 2]))
 def test_every_grant_and_every_no_of_a_log_is_explained_as_it_was_decided(seed: int):
     told = 0
     for event, sequence, before, block in decisions(seed):

@@ -49,6 +49,7 @@ def log(seed: int) -> tuple[bytes, ...]:
     return tuple(walked(seed))
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(seed=st.integers(1, 4), share=st.integers(0, 100), now_ms=st.sampled_from((0, 1, 5_000)))
 def test_a_fork_answers_what_happens_when_the_same_is_then_done(seed: int, share: int, now_ms: int):

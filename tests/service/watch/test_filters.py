@@ -13,6 +13,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.service.watch import subscriptions
 from raftalloc.service.watch.subscriptions import EventFilter, FilterChange
 from tests.core.support.choices import SeededDice
+from tests.marks import slow_after_first
 from tests.service.support.fakes import Replica, ask, node, settle
 from tests.service.watch.test_streams import Reader, SlowStore, watches_of
 from tests.waiting import until
@@ -70,7 +71,7 @@ class Many:
         await asyncio.wait([self.task])
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", slow_after_first(range(6)))
 @pytest.mark.parametrize("from_index", [0, 1])
 def test_each_filter_hears_what_a_stream_of_its_own_does(
     run: Run, seed: int, from_index: int, monkeypatch: pytest.MonkeyPatch
