@@ -79,5 +79,5 @@ def test_a_quota_that_there_never_was_is_refused(run: Run):
     lived = Lived()
     lived.ask(0, *fleet(16))
     lived.ask(1, request("b"))
-    with pytest.raises(Rejected, match="there is no quota a in this log"):
+    with pytest.raises(Rejected, match="quota a does not exist in this log"):
         tried(run, lived, "fleet<100%: weight+10%")

@@ -46,6 +46,7 @@ from raftalloc.server.wiring import components
 from raftalloc.service.fsm.retention import Retention
 from raftalloc.storage.snapshots import SnapshotStore
 from raftalloc.system import SystemDisk
+from tests.marks import slow_after_first
 from tests.server.support.calls import allocate_request, ask, opened, register
 from tests.service.support.past_states import walked
 
@@ -126,7 +127,7 @@ def release_of(applied: machine.ApplyResult, row: int = 0) -> Release:
     return Release(outcome.subject, outcome.token, "a")
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", slow_after_first([1, 2, 3]))
 def test_the_same_settings_give_the_same_log_to_the_last_byte(run: Run, seed: int):
     lived = of_walk(seed)
     report = run(evaluate(lived, Overrides()))
@@ -174,7 +175,7 @@ def test_it_may_begin_anywhere(run: Run, share: float):
         run(evaluate(lived, Overrides(), index=len(lived.log)))
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3, 4])
+@pytest.mark.parametrize("seed", slow_after_first([1, 2, 3, 4]))
 @pytest.mark.parametrize(
     "change",
     [

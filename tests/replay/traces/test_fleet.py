@@ -59,7 +59,9 @@ def test_a_uniform_fleet_that_means_nothing_is_refused(given):
 
 def test_a_node_twice_is_named_with_both_lines(trace_file):
     path = trace_file("n1,1,1,0,", "n1,2,2,0,", header=HEADER)
-    with pytest.raises(InvalidRequest, match=r"line 3, column node_id: n1 is on line 2 too"):
+    with pytest.raises(
+        InvalidRequest, match=r"line 3, column node_id: n1 is already defined on line 2"
+    ):
         read_fleet(path)
 
 

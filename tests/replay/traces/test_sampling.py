@@ -62,5 +62,5 @@ def test_submissions_come_closer_together_until_the_load_is_as_asked(percent):
 
 
 def test_a_load_beyond_all_tasks_at_once_is_refused():
-    with pytest.raises(InvalidRequest, match="all at once"):
+    with pytest.raises(InvalidRequest, match="this trace offers at most"):
         scale_to_load(TASKS, TWO_CORES, 200)

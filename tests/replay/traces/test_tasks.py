@@ -163,7 +163,7 @@ def test_a_share_is_more_than_nothing_and_no_more_than_a_device(trace_file, shar
 
 def test_a_row_with_a_cell_too_many_is_named_by_its_line(trace_file):
     path = trace_file(GOOD, GOOD + ",more")
-    with pytest.raises(InvalidRequest, match="line 3: 14 cells under a header of 13"):
+    with pytest.raises(InvalidRequest, match="line 3: expected 13 cells, got 14"):
         list(read_trace(path))
 
 
@@ -179,7 +179,7 @@ def test_a_header_without_a_column_names_it(trace_file):
 
 
 def test_a_column_twice_is_refused(trace_file):
-    with pytest.raises(InvalidRequest, match="column count stands there twice"):
+    with pytest.raises(InvalidRequest, match="duplicate column count"):
         list(
             read_trace(
                 trace_file(
