@@ -20,9 +20,10 @@ COMMANDS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)  # mypy without a cache, on a slow machine
-@pytest.mark.parametrize("name", COMMANDS)
+@pytest.mark.parametrize(
+    "name", ["import contracts", "ruff", "format", pytest.param("types", marks=pytest.mark.slow)]
+)
 def test_tool_has_no_complaint(name):
     program, *arguments = COMMANDS[name]
     result = subprocess.run(

@@ -110,53 +110,56 @@ def test_variables_of_others_with_our_prefix_are_left_alone(tmp_path: Path):
         ("[cluster\n", "FILE:1: "),
         (ONE + "[limits]\nwatchers = 1 2\n", "FILE:9: "),
         (ONE + "[limits]\nwatchers = 1\nwatchers = 2\n", "FILE:10: "),
-        (ONE + "\n[limts]\n", "FILE:9: limts: is not known; did you mean limits?"),
+        (ONE + "\n[limts]\n", "FILE:9: limts: unknown key; did you mean limits?"),
         (
             ONE + "[limits]\n\nmesage_bytes = 1\n",
-            "FILE:10: limits.mesage_bytes: is not known; did you mean message_bytes?",
+            "FILE:10: limits.mesage_bytes: unknown key; did you mean message_bytes?",
         ),
         (
             ONE + "[limits]\nwatchers = 0\n",
-            "FILE:9: limits.watchers: 0 is out of bounds; write 1 to 65536",
+            "FILE:9: limits.watchers: 0 is out of range; use 1 to 65536",
         ),
-        (ONE + "[limits]\nwatchers = true\n", "FILE:9: limits.watchers: True is not a whole"),
-        (ONE + "[limits]\nwatchers = 1.5\n", "FILE:9: limits.watchers: 1.5 is not a whole"),
-        (ONE + "[limits]\nwatchers = [\n 1,\n]\n", "FILE:9: limits.watchers: [1] is not a whole"),
+        (ONE + "[limits]\nwatchers = true\n", "FILE:9: limits.watchers: True is not an integer"),
+        (ONE + "[limits]\nwatchers = 1.5\n", "FILE:9: limits.watchers: 1.5 is not an integer"),
+        (
+            ONE + "[limits]\nwatchers = [\n 1,\n]\n",
+            "FILE:9: limits.watchers: [1] is not an integer",
+        ),
         (ONE + 'limits.watchers = "x"\n', "FILE:8: "),
         (
             ONE + '[placement]\npolicy = "best"\n',
-            "FILE:9: placement.policy: 'best' is not known; did you mean best_fit?",
+            "FILE:9: placement.policy: 'best' is not a valid choice; did you mean best_fit?",
         ),
         (
             ONE + '[placement]\npolicy = "fgd=2,sprad=1"\n',
-            "FILE:9: placement.policy: 'sprad' is not known; did you mean spread?",
+            "FILE:9: placement.policy: 'sprad' is not a valid choice; did you mean spread?",
         ),
         (
             ONE + '[placement]\npolicy = "fgd=2,spread=0"\n',
-            "FILE:9: placement.policy: spread has no weight of 1 to 100; ",
+            "FILE:9: placement.policy: spread needs a weight from 1 to 100; ",
         ),
         (
             ONE + '[placement]\npolicy = "fgd=2,fgd=1"\n',
-            "FILE:9: placement.policy: 'fgd=2,fgd=1' has a policy twice; add them up",
+            "FILE:9: placement.policy: 'fgd=2,fgd=1' repeats a policy; list each policy once",
         ),
-        (ONE + '[logging]\nlevel = ""\n', "FILE:9: logging.level: '' is not a text"),
+        (ONE + '[logging]\nlevel = ""\n', "FILE:9: logging.level: '' is not a valid string"),
         (
             ONE + "[raft]\nelection_max_ms = 200\n",
-            "FILE:9: raft.election_max_ms: 200 is not above election_min_ms, 300",
+            "FILE:9: raft.election_max_ms: 200 must be greater than election_min_ms (300)",
         ),
         (
             ONE + "[raft]\nheartbeat_ms = 100\n",
-            "FILE:8: raft.election_min_ms: 300 is not above three heartbeats of 100",
+            "FILE:8: raft.election_min_ms: 300 must be more than 3 times heartbeat_ms (100)",
         ),
-        (ONE.replace('id = "c"', ""), "FILE:1: cluster: has no id"),
-        (ONE.replace('"c"', '"c/../d"'), "FILE:2: cluster.id: 'c/../d' is not a plain name"),
+        (ONE.replace('id = "c"', ""), "FILE:1: cluster: id is required"),
+        (ONE.replace('"c"', '"c/../d"'), "FILE:2: cluster.id: 'c/../d' is not a valid name"),
         (
             ONE.replace("1003", "1002"),
             "FILE:7: replicas.n1.http: 127.0.0.1:1002 is already the raft address of n1",
         ),
         (
             ONE.replace("127.0.0.1:1002", "0.0.0.0:1002"),
-            "FILE:6: replicas.n1.raft: 0.0.0.0 is no address of a machine",
+            "FILE:6: replicas.n1.raft: 0.0.0.0 is a wildcard or multicast address",
         ),
         (
             ONE.replace("127.0.0.1:1002", "10.0.0.1:1002") + '[tls]\nmode = "off"\n',
@@ -172,16 +175,16 @@ def test_variables_of_others_with_our_prefix_are_left_alone(tmp_path: Path):
         ),
         (
             ONE.replace("replicas.n1", "replicas.client"),
-            "FILE:4: replicas.client: client is what another certificate is called",
+            "FILE:4: replicas.client: the name client is reserved",
         ),
         (
             ONE.replace("127.0.0.1:1002", "localhost:1002"),
             "FILE:6: replicas.n1.raft: host 'localhost' is not an IP address",
         ),
-        (ONE.replace(":1002", ":0"), "FILE:6: replicas.n1.raft: port 0 is out of bounds"),
-        (ONE.replace(":1002", ""), "FILE:6: replicas.n1.raft: '127.0.0.1' is not an address"),
+        (ONE.replace(":1002", ":0"), "FILE:6: replicas.n1.raft: port 0 is out of range"),
+        (ONE.replace(":1002", ""), "FILE:6: replicas.n1.raft: '127.0.0.1' is not a valid address"),
         (ONE.replace('http = "127.0.0.1:1003"', ""), "FILE:4: replicas.n1: has no http address"),
-        (ONE.replace("http", "htp"), "FILE:7: replicas.n1.htp: is not known; did you mean http?"),
+        (ONE.replace("http", "htp"), "FILE:7: replicas.n1.htp: unknown key; did you mean http?"),
         (ONE.replace("replicas.n1", 'replicas."n 1"'), "FILE:4: replicas.n 1: 'n 1' is not a"),
         ('[cluster]\nid = "c"\n', "FILE:1: replicas: has 0 replicas"),
         ('replicas = 3\n[cluster]\nid = "c"\n', "FILE:1: replicas: is not a table"),
@@ -196,19 +199,19 @@ def test_what_is_wrong_is_named_with_its_line(tmp_path: Path, text: str, expecte
 def test_more_replicas_than_may_vote_are_refused(tmp_path: Path):
     one = ONE.partition("\n\n")[2]
     more = [one.replace("n1", f"n{n}").replace(":100", f":{n}00") for n in range(2, 9)]
-    assert "has 8 replicas; name 1 to 7" in refusal(tmp_path, ONE + "\n".join(more))
+    assert "has 8 replicas; configure 1 to 7" in refusal(tmp_path, ONE + "\n".join(more))
 
 
 def test_a_bad_variable_is_named(tmp_path: Path):
     problem = refusal(tmp_path, ONE, {"RAFTALLOC_LIMITS_WATCHERS": "many"})
-    assert problem.startswith("environment: RAFTALLOC_LIMITS_WATCHERS: 'many' is not a whole")
+    assert problem.startswith("environment: RAFTALLOC_LIMITS_WATCHERS: 'many' is not an integer")
     problem = refusal(tmp_path, ONE, {"RAFTALLOC_LIMITS_WACHERS": "3"})
-    assert problem.endswith("is not known; did you mean RAFTALLOC_LIMITS_WATCHERS?")
+    assert problem.endswith("unknown variable; did you mean RAFTALLOC_LIMITS_WATCHERS?")
 
 
 def test_a_variable_that_does_not_go_with_the_rest_is_named(tmp_path: Path):
     problem = refusal(tmp_path, ONE, {"RAFTALLOC_RAFT_ELECTION_MAX_MS": "200"})
-    assert problem.startswith("environment: RAFTALLOC_RAFT_ELECTION_MAX_MS: 200 is not above")
+    assert problem.startswith("environment: RAFTALLOC_RAFT_ELECTION_MAX_MS: 200 must be greater")
 
 
 def test_a_file_that_cannot_be_read_is_named(tmp_path: Path):
@@ -228,7 +231,7 @@ def test_bytes_that_are_no_text_are_named_with_their_line(tmp_path: Path):
 def test_a_file_of_any_size_is_not_read(tmp_path: Path):
     path = tmp_path / "cluster.toml"
     path.write_bytes(b"#" * (2 << 20))
-    with pytest.raises(ConfigError, match="is above 1048576 bytes"):
+    with pytest.raises(ConfigError, match="is larger than 1048576 bytes"):
         load_config(path, {})
 
 
@@ -238,13 +241,13 @@ def test_embedded_takes_defaults_and_variables(tmp_path: Path):
     assert config.storage.data_dir == str(tmp_path / "d")
     assert config.storage.snapshot_entries == 5
     with pytest.raises(
-        ConfigError, match="environment: RAFTALLOC_RAFT_HEARTBEAT_MS: 1 is out of bounds"
+        ConfigError, match="environment: RAFTALLOC_RAFT_HEARTBEAT_MS: 1 is out of range"
     ):
         embedded_config(tmp_path, {"RAFTALLOC_RAFT_HEARTBEAT_MS": "1"})
 
 
 def test_an_unknown_replica_is_named_with_those_there_are(tmp_path: Path):
-    with pytest.raises(ConfigError, match="there is no replica 'n9'; there are n1"):
+    with pytest.raises(ConfigError, match="replica 'n9' not found; use one of: n1"):
         load_config(written(tmp_path, ONE), {}).replica("n9")
 
 
@@ -284,7 +287,7 @@ def test_a_client_finds_certificates_in_the_environment_or_in_the_local_group(
     assert find_client_tls(here, {"RAFTALLOC_TLS_DIRECTORY": "d"}) == TlsFiles.of_client("d")
     single = {"RAFTALLOC_TLS_CA": "a", "RAFTALLOC_TLS_CERTIFICATE": "b", "RAFTALLOC_TLS_KEY": "c"}
     assert find_client_tls(here, single) == TlsFiles("a", "b", "c")
-    with pytest.raises(ConfigError, match="RAFTALLOC_TLS_CERTIFICATE: is missing"):
+    with pytest.raises(ConfigError, match="RAFTALLOC_TLS_CERTIFICATE: is required"):
         find_client_tls(here, {"RAFTALLOC_TLS_CA": "a"})
     with pytest.raises(ConfigError, match="set RAFTALLOC_TLS_DIRECTORY"):
         find_client_tls(here, {"RAFTALLOC_TLS_MODE": "mutual"})

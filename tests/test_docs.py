@@ -100,7 +100,6 @@ def test_python_examples_parse(path):
         ast.parse(block)
 
 
-@pytest.mark.slow
 def test_the_readme_example_runs(tmp_path):
     command = [sys.executable, "-W", "error", "-c", code_blocks(README, "python")[0]]
     result = subprocess.run(

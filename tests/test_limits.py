@@ -105,27 +105,31 @@ def test_they_hold_from_the_first_entry_and_are_asked_for_once(tmp_path: Path):
 
 
 REFUSED = {
-    "[limits.globle]\nmax_cpu = 1": "FILE:8: limits.globle: is not known; did you mean global?",
-    "[limits.global]\nmax_cpus = 1": "FILE:9: limits.global.max_cpus: cpus is no resource kind; kinds are",
-    "[limits.global]\nmax_cpu = -1": "FILE:9: limits.global.max_cpu: -1 is too little; ask for 0 or more",
-    "[limits.global]\nmax_cpu = 'x'": "FILE:9: limits.global.max_cpu: x is no decimal number",
+    "[limits.globle]\nmax_cpu = 1": "FILE:8: limits.globle: unknown key; did you mean global?",
+    "[limits.global]\nmax_cpus = 1": "FILE:9: limits.global.max_cpus: cpus is not a valid resource kind; use one of",
+    "[limits.global]\nmax_cpu = -1": "FILE:9: limits.global.max_cpu: -1 is too small; use 0 or more",
+    "[limits.global]\nmax_cpu = 'x'": "FILE:9: limits.global.max_cpu: x is not a decimal number",
     "[limits.global]\nmax_cpu = 1\nmax_memory_per_agent = 0.0001": "FILE:10: limits.global.max_memory_per_agent:",
-    "[limits.global]\nmax_allocations = 1.5": "FILE:9: limits.global.max_allocations: 1.5 is no number",
-    "[limits.global]\nfavour = 1": "FILE:9: limits.global.favour: is not known; there are parent",
-    "[limits.global]\nenforcement = 'firm'": "FILE:9: limits.global.enforcement: 'firm' is not known; write strict",
-    "[limits.global]\nunknown_agent_types = 'no'": "limits.global.unknown_agent_types: 'no' is not known",
-    "[limits.global]\nborrowing_limits = {cpu = 1}": "limits.global.borrowing_limits: root has nobody",
-    "[limits.global]\nmax_cpu = 1\nlimits = {cpu = 2}": "FILE:10: limits.global.limits: says limits again",
-    "[limits.global]\nlimits = {cpu = 2}\nmax_cpu = 1": "FILE:10: limits.global.max_cpu: says limits.cpu again",
-    "[limits.global]\nmax_api_quota.openai = 1": 'max_api_quota: is a table; put quotes: "max_api_quota.openai"',
+    "[limits.global]\nmax_allocations = 1.5": (
+        "FILE:9: limits.global.max_allocations: 1.5 is not a valid allocation count"
+    ),
+    "[limits.global]\nfavour = 1": "FILE:9: limits.global.favour: is not a quota setting; use one of parent",
+    "[limits.global]\nenforcement = 'firm'": "FILE:9: limits.global.enforcement: unknown value 'firm'; use strict",
+    "[limits.global]\nunknown_agent_types = 'no'": "limits.global.unknown_agent_types: 'no' is not a valid choice",
+    "[limits.global]\nborrowing_limits = {cpu = 1}": "limits.global.borrowing_limits: the root quota cannot borrow",
+    "[limits.global]\nmax_cpu = 1\nlimits = {cpu = 2}": "FILE:10: limits.global.limits: sets limits a second time",
+    "[limits.global]\nlimits = {cpu = 2}\nmax_cpu = 1": "FILE:10: limits.global.max_cpu: sets limits.cpu a second time",
+    "[limits.global]\nmax_api_quota.openai = 1": 'max_api_quota: is a table; quote the key: "max_api_quota.openai"',
     "[limits.agent_types]\na = 3": "FILE:9: limits.agent_types.a: is not a table",
     "[limits.agent_types.a]\nweight = 'heavy'": "FILE:9: limits.agent_types.a.weight:",
-    "[limits.agent_types.a]\nnominal = 3": "FILE:9: limits.agent_types.a.nominal: is no mapping",
-    "[limits.agent_types.a]\nparent = 'b'": "FILE:9: limits.agent_types.a.parent: there is no node 'b'",
-    "[limits.agent_types.a]\nparent = 'a'": "limits.agent_types.a.parent: a would stand above itself",
-    "[limits.teams.a]\nparent = 'b'\n[limits.teams.b]\nparent = 'a'": "limits.teams.a.parent: a would stand above",
-    "[limits.teams.a]\n[limits.agent_types.a]": "limits.agent_types.a: is in [limits.teams.a] already",
-    "[limits.agent_types.a]\nrefuse_unknown = true": "limits.agent_types.a.refuse_unknown: says nothing of",
+    "[limits.agent_types.a]\nnominal = 3": "FILE:9: limits.agent_types.a.nominal: must be a mapping",
+    "[limits.agent_types.a]\nparent = 'b'": "FILE:9: limits.agent_types.a.parent: parent quota 'b' not found",
+    "[limits.agent_types.a]\nparent = 'a'": "limits.agent_types.a.parent: the ancestors of a form a cycle",
+    "[limits.teams.a]\nparent = 'b'\n[limits.teams.b]\nparent = 'a'": (
+        "limits.teams.a.parent: the ancestors of a form a cycle"
+    ),
+    "[limits.teams.a]\n[limits.agent_types.a]": "limits.agent_types.a: is already defined in [limits.teams.a]",
+    "[limits.agent_types.a]\nrefuse_unknown = true": "limits.agent_types.a.refuse_unknown: cannot be set on quota",
     '[limits.agent_types."a\\nb"]': "FILE:8: limits.agent_types",
 }  # fmt: skip
 

@@ -15,11 +15,11 @@ from tests.bench.machine import resident_mb
 PROGRAM = """
 import sys
 import llvmlite.binding
-from raftalloc.memory import let_go
+from raftalloc.memory import evict_library_pages
 from tests.bench.machine import resident_mb
 import os
 before = resident_mb(os.getpid())
-told = let_go("llvmlite")
+told = evict_library_pages("llvmlite")
 print(told, before, resident_mb(os.getpid()))
 llvmlite.binding.parse_assembly("define i32 @f() { ret i32 1 }").verify()
 """

@@ -48,6 +48,7 @@ def test_a_line_that_is_not_understood_fails():
         play("# A node.\nat 1 node n1 cpu=1 colour=blue\n----\n")
 
 
+@pytest.mark.slow
 def test_every_process_and_hash_seed_gives_the_same_bytes():
     command = [sys.executable, "-m", "tests.scenarios.stage"]
     digests = {

@@ -16,7 +16,7 @@ from tests.cluster.test_quotas import prepare, read
 if TYPE_CHECKING:
     from tests.conftest import Run
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
 
 WAITS_MS, LASTS_MS = 10_000, 20_000
 RULE = f"waits>{WAITS_MS}ms: limit+100%, for={LASTS_MS}ms, cooldown=1h"

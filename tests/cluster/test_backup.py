@@ -16,12 +16,12 @@ from raftalloc.cli.commands.demo import collect
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
-from tests.cluster.test_group import more_than, register, worker
+from tests.cluster.test_local_cluster import more_than, register, worker
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(180)]
 SHORT: dict[str, dict[str, int | str]] = {
     "storage": {"data_dir": "data", "snapshot_entries": 40},
     "raft": {"tail_entries": 20},
@@ -64,7 +64,7 @@ async def written_to(group: LocalCluster, file: Path) -> tuple[dict[str, Any], i
     assert code == 0, (report, said)
     again, refusal, _ = await raftalloc(group, "backup", file, "--endpoint", endpoints)
     assert again != 0
-    assert "nothing is overwritten" in str(refusal)
+    assert "already exists" in str(refusal)
     return report, last.granted.allocations[0].fencing_token
 
 

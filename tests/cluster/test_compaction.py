@@ -12,13 +12,13 @@ from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.raft.offline import find_log_directory, inspect_log
-from tests.cluster.test_group import more_than, register, worker
+from tests.cluster.test_local_cluster import more_than, register, worker
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
 SHORT: dict[str, dict[str, int | str]] = {
     "storage": {"data_dir": "data", "snapshot_entries": 40},
     "raft": {"tail_entries": 20, "segment_bytes": 65_536},
@@ -85,7 +85,7 @@ def test_who_was_away_for_too_long_comes_back_by_a_snapshot_and_nothing_is_lost(
             assert len({len(log) for log in logs.values()}) == 1
             for replica_id in group.replica_ids:
                 assert log_bytes(tmp_path / "data" / replica_id) < 10 * 65_536
-            assert "took the state of another replica" in "".join(
+            assert "installed snapshot from another replica" in "".join(
                 group.log(name).read_text() for name in group.replica_ids
             )
             await group.stop()

@@ -25,7 +25,7 @@ from raftalloc.system import SystemDisk
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(180)]
 
 
 async def allocate(client: Client, agent_id: str) -> None:
@@ -101,12 +101,12 @@ def test_a_replica_whose_store_was_falsified_is_found_out_and_made_anew(tmp_path
                 assert "chain digest" in why
                 assert "majority" in why
                 assert page(group, victim, "/readyz")[0] == 503
-                assert "differs from the others" in page(group, victim, "/readyz")[1]
+                assert "has diverged" in page(group, victim, "/readyz")[1]
                 metrics = page(group, victim, "/metrics")[1]
                 assert "raftalloc_divergence_index 0.0" not in metrics
                 assert "raftalloc_divergence_index" in metrics
                 transport = group.transport(victim)
-                with pytest.raises(Unavailable, match="differs from the others"):
+                with pytest.raises(Unavailable, match="has diverged"):
                     await transport.unary(
                         "/raftalloc.api.v1.Allocator/List",
                         allocator_pb2.ListRequest(),
@@ -118,7 +118,7 @@ def test_a_replica_whose_store_was_falsified_is_found_out_and_made_anew(tmp_path
 
                 await group.kill(victim)
                 group.start(victim)
-                with pytest.raises(GroupError, match="must be made anew"):
+                with pytest.raises(GroupError, match="to rebuild its state"):
                     await group.wait_responsive(victim, seconds=30)
 
                 (data / DIVERGED).unlink()

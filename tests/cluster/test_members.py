@@ -14,14 +14,14 @@ from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.local_cluster import HOST, LocalCluster, free_ports
 from raftalloc.client.client import Client
 from raftalloc.errors import Rejected, Unavailable
-from tests.cluster.test_group import more_than, register, worker
+from tests.cluster.test_local_cluster import more_than, register, worker
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
 
 Members = dict[str, admin_pb2.Member]
 

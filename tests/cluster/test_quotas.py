@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from tests.conftest import Run
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
 
 GRACE_MS = 20_000
 HOUR_S = 3_600
@@ -199,8 +199,10 @@ def test_limits_of_the_file_are_taken_once_and_then_changed_by_who_saw_the_diffe
         said = b""
         if answer is not None:
             assert told.stdout is not None
-            while b"Apply this?" not in said:
-                said += await told.stdout.read(1000)
+            while b"Apply these changes?" not in said:
+                chunk = await told.stdout.read(1000)
+                assert chunk, f"exited without a prompt: {said!r}"
+                said += chunk
             assert (await asks("quota", "set", "compliance", "cpu=48"))[0] == Exit.OK
         rest, _ = await told.communicate(answer.encode() if answer else None)
         assert told.returncode is not None
@@ -238,7 +240,7 @@ def test_limits_of_the_file_are_taken_once_and_then_changed_by_who_saw_the_diffe
 
             code, said = await asks("quota", "apply", str(file), answer="y\n")
             assert code == Exit.FAILURE
-            assert "compliance is at version" in said
+            assert "version conflict on quota compliance" in said
             assert await limit() == 48
             assert (await asks("quota", "apply", str(file), "--yes"))[0] == Exit.OK
             assert await limit() == 32

@@ -155,10 +155,14 @@ def forged(group: LocalCluster, directory: Path, who: str) -> TlsFiles | None:
 @pytest.mark.parametrize(
     ("who", "kind", "says"),
     [
-        ("plaintext", Unavailable, "probably wants TLS"),
-        ("other CA", Unavailable, r"probably does not take .*eve.pem"),
-        ("expired", Unavailable, r"probably does not take .*eve.pem"),
-        ("other group", Unauthenticated, "spiffe://raftalloc/others/client/eve; this is group"),
+        ("plaintext", Unavailable, "probably requires TLS"),
+        ("other CA", Unavailable, r"probably rejected .*eve.pem"),
+        ("expired", Unavailable, r"probably rejected .*eve.pem"),
+        (
+            "other group",
+            Unauthenticated,
+            "spiffe://raftalloc/others/client/eve; use one issued for cluster",
+        ),
     ],
 )
 def test_who_is_not_let_in_hears_why(
@@ -180,12 +184,15 @@ def test_a_client_with_another_ca_does_not_trust_the_replica(
         ca = tmp_path / "ca.pem"
         ca.write_bytes(create_ca("others", now_s=now_s(), days=1).certificate)
         wrong = TlsFiles(str(ca), own.certificate, own.key)
-        with pytest.raises(Unavailable, match=r"its certificate is not of the CA in .*ca.pem"):
+        with pytest.raises(
+            Unavailable, match=r"the server certificate is not signed by the CA in .*ca.pem"
+        ):
             await principal_at(group, "n1", wrong)
 
     run(story())
 
 
+@pytest.mark.slow
 def test_strangers_who_say_nothing_are_closed_on_and_calls_go_on(group: LocalCluster, run: Run):
     async def story() -> None:
         host, port = group.endpoint("n1").rsplit(":", 1)
@@ -208,6 +215,7 @@ async def certificate_at(address: str, ca: bytes, tls: TlsFiles) -> bytes:
     return ca
 
 
+@pytest.mark.slow
 def test_a_new_ca_and_new_certificates_are_taken_up_without_a_restart_and_nothing_is_lost(
     group: LocalCluster, run: Run
 ):

@@ -18,7 +18,7 @@ from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.errors import Rejected
 from tests.cluster import wheels
-from tests.cluster.test_group import more_than, register, worker
+from tests.cluster.test_local_cluster import more_than, register, worker
 from tests.waiting import PATIENCE_S
 
 if TYPE_CHECKING:

@@ -122,6 +122,7 @@ def test_a_group_is_found_again_by_its_directory_and_ended_from_there(tmp_path, 
     run(story(), timeout=90)
 
 
+@pytest.mark.slow
 def test_state_is_there_again_after_a_clean_restart_and_after_a_kill(tmp_path, run):
     async def story() -> None:
         async with LocalCluster.create(tmp_path, replicas=1, any_ports=True) as group:
@@ -164,7 +165,7 @@ def test_a_replica_that_cannot_start_is_named_with_the_end_of_its_log(tmp_path, 
             # A file stands where the data directory is to be made.
             (tmp_path / "data").write_text("in the way")
             group.start()
-            with pytest.raises(GroupError, match="replica n1 ended with exit code"):
+            with pytest.raises(GroupError, match="replica n1 exited with exit code"):
                 await group.wait_leader(seconds=30)
 
     run(story(), timeout=60)
@@ -186,5 +187,5 @@ def test_a_pid_that_belongs_to_another_process_by_now_is_left_alone(tmp_path, ru
 
 def test_a_damaged_record_is_refused_with_a_remedy(tmp_path):
     (tmp_path / "run.json").write_text("{")
-    with pytest.raises(DataDirectoryError, match="remove it if no replica"):
+    with pytest.raises(DataDirectoryError, match="remove it if none of its replicas"):
         LocalCluster.find(tmp_path)
