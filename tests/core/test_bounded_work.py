@@ -34,9 +34,9 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
         monkeypatch.setattr(module, name, counted)
 
-    count(timeline, "row_at")
+    count(timeline, "project_row")
     count(ordering.QueueRank, "is_behind")
-    count(ordering, "next_of")
+    count(ordering, "next_slot")
     count(backfill, "earliest_start")
     return calls
 
@@ -63,8 +63,8 @@ def test_a_grant_past_a_queue_looks_at_the_lines_it_protects_and_at_its_own_row(
         counts.clear()
         assert ask(state, 1002, allocate("b", cpu=100, duration_ms=2 * HOUR_MS)) == GRANTED
         assert counts["is_behind"] <= DEPTH + 4
-        assert counts["row_at"] <= 4
-        assert counts["next_of"] <= 2
+        assert counts["project_row"] <= 4
+        assert counts["next_slot"] <= 2
         assert not counts["earliest_start"]
 
 

@@ -18,6 +18,7 @@ from tests.core.support import specimens
 from tests.core.support.choices import SeededDice
 from tests.core.support.replay_log import replay
 from tests.core.support.walk import Walk
+from tests.marks import slow_after_first
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -44,7 +45,7 @@ def log(walk):
     return [entries.encode_entry(entry) for entry in walk.rig.log]
 
 
-@pytest.mark.parametrize("hash_seed", ["0", "1", "random"])
+@pytest.mark.parametrize("hash_seed", slow_after_first(["0", "1", "random"]))
 def test_another_process_decides_the_same(log, walk, hash_seed, tmp_path):
     file = tmp_path / "log"
     file.write_bytes(msgpack.packb(log))

@@ -176,7 +176,7 @@ def test_a_command_with_a_field_of_a_newer_build_is_refused(record):
     columns = len(next(iter(msgpack.unpackb(newer, strict_map_key=False)[4][1].values()))) - 1
     for _ in range(len(fields) + 1 - columns):
         newer = with_one_more_column(newer, 4)
-    with pytest.raises(ValueError, match="fields that this build does not know"):
+    with pytest.raises(ValueError, match="fields that this build does not support"):
         entries.decode_entry(newer)
 
 
@@ -200,18 +200,18 @@ def test_a_field_that_is_not_used_leaves_no_trace():
 def test_a_command_and_an_event_of_a_newer_build_are_refused():
     entry = msgpack.unpackb(entries.encode_entry(specimens.entry()), strict_map_key=False)
     entry[4] = [bytes([200]), {200: [1]}]
-    with pytest.raises(ValueError, match="record type 200 is not known to this build"):
+    with pytest.raises(ValueError, match="record type 200 is not supported by this build"):
         entries.decode_entry(msgpack.packb(entry))
     happened = msgpack.unpackb(entries.encode_events(specimens.happened()), strict_map_key=False)
     happened[2] = [bytes([99]), {99: [1]}]
-    with pytest.raises(ValueError, match="record type 99 is not known to this build"):
+    with pytest.raises(ValueError, match="record type 99 is not supported by this build"):
         entries.decode_events(msgpack.packb(happened))
 
 
 def test_a_state_of_newer_rules_is_refused():
     state = specimens.state()
     state.rules_version = 99
-    with pytest.raises(ValueError, match="decides by rules 99; this build knows"):
+    with pytest.raises(ValueError, match="uses rules version 99; this build supports"):
         entries.decode_state(entries.encode_state(state))
 
 

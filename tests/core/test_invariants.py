@@ -45,11 +45,11 @@ def tampered(name, state):
             fleet.matrix.free[0, cpu] += 1
         case "score":
             fleet.matrix.score[0] += 1
-        case "counts":
+        case "allocation count":
             fleet.allocations[0] += 1
         case "total of cpu":
             fleet.totals[cpu] += 1
-        case "capacity on the wrong sort of row":
+        case "node or provider scope":
             fleet.is_node[0] = False
         case "device 0 of n1: used":
             fleet.device_used[0, 0] -= 1
@@ -57,59 +57,60 @@ def tampered(name, state):
             fleet.device_held[0, 1] += 1
         case "device 1 of n1: free":
             fleet.device_free[0, 1] += 1
-        case "given out beyond":
+        case "allocated beyond":
             columns["device_amount"][0] = 1500
         case "devices do not add up":
             columns["devices"][0] = 3
-        case "quota a: counts":
+        case "quota a: allocation count":
             state.quotas.allocations[state.quotas.row("a")] += 1
         case "quota root cpu: used":
             state.quotas.used[0, cpu] += 1
         case "quota a cpu: held":
             state.quotas.held[state.quotas.row("a"), cpu] += 1
-        case "its row says":
+        case "does not point to its row":
             columns["id"][0] = 77
-        case "is not its own":
+        case "is duplicated":
             columns["token"][0] = columns["token"][1]
         case "not below the next id":
             state.next_id = 3
-        case "its lease outlives its end":
+        case "lease expires after the end":
             columns["expires_ms"][0] = columns["ends_ms"][0] + 1
-        case "its reservation is gone":
+        case "reservation does not exist":
             columns["reservation_id"][0] = 99
         case "charged to root":
             columns["quota"][0] = 0
         case "from row":
             columns["amounts"][0, 0] = 0
-        case "rows that no id leads to":
+        case "differ in size":
             state.allocations.table.add()
-        case "another shape's line":
+        case "wrong bucket":
             line = next(iter(state.queue.buckets.by_key.values()))
             line.requests = OrderedDict({4242: None})
-        case "started in part":
+        case "partially started":
             waiting.started = 1
         case "of 2 started":
             waiting.started = 2
-        case "stands in the order as":
+        case "stale sort keys":
             state.queue.buckets.level[0] += 1
-        case "another agent type":
+        case "wrong agent type":
             state.queue.buckets.agent_type[0] = 0
         case "does not add up to":
             reservation.remaining["cpu"] += 1
-        case "more cpu was drawn than booked":
+        case "more cpu is allocated than reserved":
             reservation.remaining["cpu"] = -1
         case "the first deadline is":
             state.deadlines.clear()
 
 
 NAMES = [
-    "used", "held", "free", "score", "counts", "total of cpu", "capacity on the wrong sort of row",
-    "device 0 of n1: used", "device 1 of n1: held", "device 1 of n1: free", "given out beyond",
-    "devices do not add up", "quota a: counts", "quota root cpu: used", "quota a cpu: held", "its row says",
-    "is not its own", "not below the next id", "its lease outlives its end", "its reservation is gone",
-    "charged to root", "from row", "rows that no id leads to", "another shape's line", "started in part",
-    "of 2 started", "stands in the order as", "another agent type", "does not add up to",
-    "more cpu was drawn than booked", "the first deadline is",
+    "used", "held", "free", "score", "allocation count", "total of cpu", "node or provider scope",
+    "device 0 of n1: used", "device 1 of n1: held", "device 1 of n1: free", "allocated beyond",
+    "devices do not add up", "quota a: allocation count", "quota root cpu: used", "quota a cpu: held",
+    "does not point to its row",
+    "is duplicated", "not below the next id", "lease expires after the end", "reservation does not exist",
+    "charged to root", "from row", "differ in size", "wrong bucket", "partially started",
+    "of 2 started", "stale sort keys", "wrong agent type", "does not add up to",
+    "more cpu is allocated than reserved", "the first deadline is",
 ]  # fmt: skip
 
 

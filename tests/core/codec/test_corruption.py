@@ -128,7 +128,7 @@ def test_random_bytes_are_refused_or_read(data):
     "sample", [b"", b"\xc1", b"\x00", b"\x90", b"\x91\x00", b"\x93\x00\x00\x00"]
 )
 def test_what_is_no_such_encoding_is_refused(name, sample):
-    with pytest.raises(ValueError, match=r"this is no|damaged"):
+    with pytest.raises(ValueError, match=r"^(invalid|corrupt) "):
         DECODERS[name](sample)
 
 

@@ -21,7 +21,7 @@ def test_the_bytes_are_the_same_however_little_is_done_at_a_time(seed, monkeypat
     state = walk.rig.state
     before, steps = entries.encode_state(state), sum(1 for _ in entries.SnapshotWriter(state))
     assert state.allocations.table.high_water > 8
-    for name in ("ROWS_A_STEP", "RECORDS_A_STEP", "VALUES_A_STEP"):
+    for name in ("ROWS_PER_STEP", "RECORDS_PER_STEP", "VALUES_PER_STEP"):
         monkeypatch.setattr(snapshot_writer, name, 3)
     assert entries.encode_state(state) == before
     assert sum(1 for _ in entries.SnapshotWriter(state)) > steps + 100

@@ -89,7 +89,7 @@ def test_any_bytes_are_read_or_refused_as_by_protobuf(data: bytes) -> None:
     try:
         expected = ApplyRequest.FromString(unparsed.ApplyRequest(form=[data]).SerializeToString())
     except DecodeError:
-        with pytest.raises(ValueError, match="no end"):
+        with pytest.raises(ValueError, match="truncated or overlong"):
             varints.read(data)
     else:
         assert varints.read(data).tolist() == expected.form

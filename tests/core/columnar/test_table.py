@@ -79,7 +79,7 @@ def test_a_column_that_older_bytes_lack_stays_zero():
     "columns", [{}, {"id": [bytes(8)]}, {"id": [0, 0]}, {"id": [0], "kinds": [0, 0]}]
 )
 def test_columns_of_another_length_are_refused(columns):
-    with pytest.raises(ValueError, match=r"rows|bytes for a column|width"):
+    with pytest.raises(ValueError, match=r"rows|invalid size for a column|width"):
         Table(WIDTHS).restore(2, [0, b""], columns)
 
 
@@ -104,9 +104,9 @@ def test_a_large_table_keeps_what_it_holds_and_has_room_for_millions():
 
 def test_numbers_that_no_row_can_hold_are_refused():
     table = Table(WIDTHS, narrow=("kinds",))
-    with pytest.raises(ValueError, match="speaks of"):
+    with pytest.raises(ValueError, match="out of range"):
         table.restore(2, [0, b""], {"id": [1], "kinds": [0, 0, 1 << 31]})
-    with pytest.raises(ValueError, match="speaks of"):
+    with pytest.raises(ValueError, match="out of range"):
         Table(WIDTHS).restore(2, [1, 2], {"id": [1]})
 
 

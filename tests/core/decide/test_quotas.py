@@ -127,6 +127,7 @@ def test_a_tree_too_large_is_refused(talk, monkeypatch):
     assert code_of(talk.ask(2000, apply(*many))) == "LIMIT_REACHED"
 
 
+@pytest.mark.slow
 def test_of_a_million_nodes_those_beyond_the_limit_leave_nothing_behind():
     state, statuses, at_once = State.genesis(), [], 16_000
     for index, first in enumerate(range(0, 6 * at_once, at_once), 1):

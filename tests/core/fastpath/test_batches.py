@@ -33,19 +33,22 @@ from tests.core.support.choices import SeededDice
 from tests.core.support.commands import allocate
 from tests.core.support.rig import in_batches
 from tests.core.support.walk import Walk
+from tests.marks import slow_after_first
 
 KNOWN = {
     State: {
-        "asks", "budgets", "covered", "deadlines", "delegations", "fleet", "fragments", "freed", "hopeless", "index",
-        "kinds", "labelled", "leases", "names", "next_id", "now_ms", "possible", "preemptions", "profiles", "promises",
-        "queue", "quotas", "reservations", "rules_version", "sessions", "shares", "token", "weighed_version",
-        "workload",
+        "allocations", "backfill_cache_key", "budgets", "deadlines", "delegations", "demand_cache",
+        "demand_mix", "feasibility_cache", "fleet", "fragmentation_cache", "freed", "index",
+        "kinds", "label_index", "next_id", "now_ms", "planned_starts", "preemptions", "queue",
+        "quotas", "reservations", "rules_version", "sessions", "shares", "strings",
+        "timeline_cache", "token", "unplannable", "weights_fleet_version",
     },
     Quotas: {
-        "_held_cells", "_places", "_rows", "_used_cells", "allocations", "allocations_max", "allowances", "below",
-        "children", "free_rows", "held", "holders", "implicit", "lending", "limit", "names", "parents", "past",
-        "soft", "used", "version", "versions", "weights", "overruns", "bursts", "bursting", "unchecked",
-        "adjustments",
+        "_chain_offsets", "_held_cells", "_rows", "_used_cells", "adjustments", "agent_usage",
+        "allocations", "allocations_max", "burstable", "bursts", "child_counts", "child_rows",
+        "free_rows", "held", "history", "implicit", "lending", "limit", "names",
+        "needs_overrun_check", "overruns", "parents", "soft", "specs", "used", "version",
+        "versions", "weights",
     },
 }  # fmt: skip
 """Parts of the state that `core/fastpath/eligibility.py` has an answer for."""
@@ -53,7 +56,7 @@ KNOWN = {
 
 @pytest.mark.parametrize("part", KNOWN, ids=lambda part: part.__name__)
 def test_a_new_part_of_the_state_is_thought_of(part):
-    """Does it have a say in a plain Allocate or Release? Then `plain.is_plain` is to exclude it; then put it here."""
+    """If new state affects Allocate or Release, handle it in `eligibility`, then list it here."""
     assert set(vars(part())) == KNOWN[part]
 
 
@@ -72,12 +75,13 @@ def bounds(request, monkeypatch):
         monkeypatch.setattr(sessions, "SEQUENCE_WINDOW", 24)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", slow_after_first(range(4)))
 @pytest.mark.usefixtures("bounds")
 def test_a_busy_fleet_is_the_same_in_batches(seed):
     assert busy_walk(seed, 60, Walk.rush).rig.together > 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 4])
 @pytest.mark.usefixtures("bounds")
 def test_renewals_are_the_same_in_batches(seed):
@@ -109,7 +113,7 @@ def test_renewals_are_the_same_in_batches(seed):
     assert renewed > 60
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", slow_after_first(range(3)))
 def test_a_fleet_of_many_nodes_is_filled_the_same_in_batches(seed, monkeypatch):
     """So many that they stand in several leaves, which fill up and are spread anew; by compiled code as well.
 

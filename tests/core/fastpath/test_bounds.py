@@ -92,6 +92,7 @@ def test_requests_that_wait_in_great_number_start_between_renewals(twice):
     assert twice.alone.live_count() == 2600
 
 
+@pytest.mark.slow
 def test_attempts_that_come_late_are_done_and_push_nobody_out(twice):
     """A session remembers the latest WINDOW sequences, in whichever order they come: a client relies on it."""
 

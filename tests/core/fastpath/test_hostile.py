@@ -31,6 +31,7 @@ from tests.core.fastpath.test_queue_guard import told
 from tests.core.fastpath.test_quota_guard import cpu, window
 from tests.core.support.choices import Dice, SeededDice
 from tests.core.support.commands import allocate, node, quota
+from tests.marks import slow_after_first
 
 SEEDS = int(os.environ.get("HOSTILE_SEEDS", "30"))
 TREE = {"p": "root", "a": "p", "b": "p", "c": "root"}
@@ -126,7 +127,7 @@ def of_an_operator(dice: Dice, now_ms: int) -> Command:
     return dice.choice(choices)
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", slow_after_first(range(SEEDS)))
 def test_whatever_a_batch_asks_it_is_decided_as_one_by_one(seed: int):
     dice, twice, now_ms = SeededDice(seed), Twice(), MIDNIGHT_MS - 6000
     tree = tuple(

@@ -19,6 +19,7 @@ from tests.core.support.choices import Dice, SeededDice
 from tests.core.support.commands import allocate, node, provider, quota, vector
 from tests.core.support.rig import in_batches
 from tests.core.support.walk import Walk
+from tests.marks import slow_after_first
 
 COUNTS = (1, 1, 1, 2, 3, 7, 12, 40)
 
@@ -48,7 +49,7 @@ def crowd(walk: Walk, dice: Dice) -> None:
     walk.flush()
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", slow_after_first(range(3)))
 def test_arrays_in_a_busy_fleet_are_the_same_in_batches(seed):
     """Where quotas and nodes are full some members start, or none; attempts are repeated."""
     assert busy_walk(seed, 30, crowd).rig.together > 60
@@ -81,7 +82,7 @@ def test_of_an_array_that_is_too_large_those_start_that_fit(twice, agent, wait_m
         event for event in filter_by_type(applied.events, Granted) if isinstance(event, Granted)
     ]
     assert [event.request_id for event in told].count(granted.subject) == fit
-    assert twice.alone.waiting_count() == (wait_ms > 0)
+    assert twice.alone.pending_count() == (wait_ms > 0)
     again = twice.ask(3, [*between, CommandEnvelope(array, Origin("local", 1, 1))]).outcomes[-1]
     assert (again.subject, again.count, again.replayed) == (granted.subject, fit, True)
 

@@ -48,6 +48,7 @@ def over_quota(walk: Walk, dice: Dice) -> None:
     walk.ask(dice, allocate(name, cpu=30, wait_ms=600_000))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [commands.FIFO, commands.PRIORITY_WITH_FAIRSHARE])
 @pytest.mark.parametrize("seed", [7, 8])
 def test_others_go_on_in_batches_beside_those_who_wait(seed, order):
@@ -96,7 +97,7 @@ def test_what_a_quota_gets_back_starts_who_waits_for_it(twice):
     between = [allocate("b", cpu=1)] * 5
     applied = twice.ask(3, [*between, release(held[0], "few"), *between])
     assert len(told(applied, Granted)) == 11
-    assert twice.together.waiting_count() == 0
+    assert twice.together.pending_count() == 0
 
 
 def test_what_is_promised_is_left_to_who_waits_for_it(twice):
@@ -109,7 +110,7 @@ def test_what_is_promised_is_left_to_who_waits_for_it(twice):
     granted = told(twice.ask(3, [allocate(cpu=1)] * 6), Granted)
     assert {event.node_id for event in granted} == {"n2"}
     twice.ask(1001, [])
-    assert twice.together.waiting_count() == 0
+    assert twice.together.pending_count() == 0
 
 
 def promised(twice, *waits):
@@ -179,10 +180,10 @@ def test_who_falls_behind_by_what_it_is_granted_lets_others_past(twice):
     )
     twice.ask(2, [allocate("a", cpu=10, wait_ms=9000)])
     twice.ask(3, [allocate("b", cpu=5, wait_ms=9000)])
-    assert twice.together.waiting_count() == 2
+    assert twice.together.pending_count() == 2
     stir(twice, 4)
     twice.ask(4, [allocate("a", api_quota=50, priority=commands.CRITICAL)] * 6)
-    assert twice.together.waiting_count() == 1
+    assert twice.together.pending_count() == 1
 
 
 def test_who_is_yet_to_be_looked_at_is_not_passed(twice, monkeypatch):

@@ -344,6 +344,7 @@ def test_nobody_is_told_to_wait_for_more_than_a_quota_ever_allows(talk, wait_ms)
     assert "wait" not in suggest_remedy(spent, may_wait=True)
 
 
+@pytest.mark.slow
 def test_whatever_is_refused_on_a_walk_is_a_sentence():
     walk, dice = Walk(judged=False), SeededDice(11)
     walk.begin(dice)

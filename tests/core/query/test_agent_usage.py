@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from raftalloc.core.model import commands
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
@@ -37,6 +39,7 @@ def as_told(uses: list[AgentUsage]) -> dict[tuple[str, str], Counter[str]]:
     }
 
 
+@pytest.mark.slow
 def test_it_is_what_the_grants_say_on_random_walks():
     seen = 0
     for seed in range(1, 5):

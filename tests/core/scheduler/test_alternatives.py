@@ -220,6 +220,7 @@ wanted = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(steps=st.lists(st.tuples(st.integers(0, 4_000), wanted), min_size=4, max_size=14))
 def test_every_state_decides_the_same_about_them(steps: list[tuple[int, dict[str, Any]]]):

@@ -12,6 +12,7 @@ from raftalloc.core.model.placement_spec import PlacementSpec
 from raftalloc.core.query import views
 from raftalloc.core.state import queue
 from tests.core.support.commands import Talk, allocate, node, there
+from tests.marks import slow_after_first
 
 GRACE_MS = 5_000
 
@@ -31,7 +32,7 @@ def places(made: Talk) -> dict[str, int]:
     return {w.agent_id: w.position for w in views.pending_requests(made.rig.state)}
 
 
-@pytest.mark.parametrize("order", commands.ORDERS)
+@pytest.mark.parametrize("order", slow_after_first(commands.ORDERS))
 def test_a_victim_stands_behind_its_preemptor_while_that_waits(order: int):
     made = talk(order=order, ageing_ms=2_000)
     made.ask(2_000, allocate("poor", cpu=4000, priority=LOW, wait_ms=900_000, requeue=True))

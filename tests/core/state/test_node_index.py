@@ -15,9 +15,10 @@ from raftalloc.core.state import node_index
 from raftalloc.core.state.root import State
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import allocate, node
+from tests.marks import slow_after_first
 
 
-@pytest.mark.parametrize("demands", [6, 30, 50], ids="{} demands".format)
+@pytest.mark.parametrize("demands", slow_after_first([6, 30, 50]), ids="{} demands".format)
 def test_a_fleet_fills_and_empties_as_if_all_nodes_were_looked_at(demands, monkeypatch):
     """Leaves of four, so that they are split, and spread anew, again and again."""
     assert KERNEL.load()

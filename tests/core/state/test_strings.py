@@ -150,5 +150,5 @@ def test_releasing_more_often_than_acquiring_is_a_bug():
     names = StringPool()
     number = names.acquire("a")
     names.release(number)
-    with pytest.raises(AssertionError, match="released more often than acquired"):
+    with pytest.raises(AssertionError, match="reference count underflow"):
         names.release(number)
