@@ -11,7 +11,7 @@ from __future__ import annotations
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
-from tests.bench import beside, floor, ours
+from tests.bench import comparison, floor, ours
 from tests.bench.job import WARM_SECONDS, record
 from tests.bench.peers import BATCHES
 from tests.bench.registry import Bench, Context
@@ -48,8 +48,8 @@ async def measure(context: Context) -> None:
         if not context.quick:
             await _measure_large(context, run)
         if context.peers:
-            cases = [beside.Case(f"{size}", UNDER_WAY, size) for size in SIZES]
-            await beside.measure(context, NAME, run, cases)
+            cases = [comparison.Case(f"{size}", UNDER_WAY, size) for size in SIZES]
+            await comparison.measure(context, NAME, run, cases)
 
 
 async def _measure_large(context: Context, run: int) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from tests.bench.registry import Bench, Context
-from tests.chaos import course, etcd
-from tests.chaos.course import Plan
+from tests.chaos import etcd, runner
 from tests.chaos.report import Report
+from tests.chaos.runner import Plan
 
 if TYPE_CHECKING:
     from tests.bench.figures import Figures
@@ -24,7 +24,7 @@ async def measure(context: Context) -> None:
     rounds, agents = (QUICK_ROUNDS, QUICK_AGENTS) if context.quick else (ROUNDS, AGENTS)
     plan, report = Plan(("kill",), rounds, 1, agents), Report(1)
     directory = context.directory / "failover"
-    await course.run(plan, directory, report, context.say)
+    await runner.run(plan, directory, report, context.say)
     for violation in report.violations:
         raise AssertionError(f"a bench of something that loses writes: {violation}")
     for gap in report.failovers_ms:

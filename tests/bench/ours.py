@@ -267,7 +267,9 @@ class Group:
     def decides_batches(self) -> bool:
         """Whether every replica has said that it has compiled code for batches, or cannot: that comes with many."""
         logs = (self.group.log(name).read_text() for name in self.group.replica_ids)
-        return all("batches are decided" in log for log in logs)
+        return all(
+            "fast path is enabled" in log or "batches use the slow path" in log for log in logs
+        )
 
     async def wait_compiled(self) -> None:
         """Until then: compiling takes a processor."""

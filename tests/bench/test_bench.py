@@ -43,6 +43,7 @@ def test_a_quick_run_measures_the_engine_beside_the_floor(tmp_path):
     assert list((tmp_path / "local").iterdir()) == [], "data is removed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["queue", "preemption", "quota", "scale"])
 def test_a_bench_of_the_core_runs(name, tmp_path):
     done = subprocess.run(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import astuple
 from typing import TYPE_CHECKING, Final
 
-from tests.bench import beside, floor, ours
+from tests.bench import comparison, floor, ours
 from tests.bench.children import Child
 from tests.bench.job import record
 from tests.bench.peers import PEERS
@@ -28,8 +28,8 @@ async def measure(context: Context) -> None:
                 context.say(f"run {run + 1} of {context.runs}: {name}")
                 await _measure(context, group, name)
         if context.peers:
-            cases = [beside.Case(str(callers), callers) for callers in CALLERS]
-            await beside.measure(context, NAME, run, cases)
+            cases = [comparison.Case(str(callers), callers) for callers in CALLERS]
+            await comparison.measure(context, NAME, run, cases)
 
 
 async def _measure(context: Context, group: ours.Group, name: str) -> None:

@@ -18,9 +18,9 @@ from raftalloc.cli.output import Exit
 from raftalloc.cli.signals import run_until_signal
 from raftalloc.errors import RaftallocError
 from tests.chaos import etcd, power
-from tests.chaos.course import Plan, run
 from tests.chaos.faults import FAULTS
 from tests.chaos.report import Report, table
+from tests.chaos.runner import Plan, run
 from tests.reporting import say, write
 
 ROUNDS: Final = 20

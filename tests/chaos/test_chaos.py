@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from raftalloc.errors import Unavailable
-from tests.chaos import course, etcd
-from tests.chaos.course import Plan
+from tests.chaos import etcd, runner
 from tests.chaos.power import NoPowerDisk, why_not
 from tests.chaos.probe import until_written
 from tests.chaos.report import Report, Round, figures, table
+from tests.chaos.runner import Plan
 
 ROOT = Path(__file__).resolve().parents[2]
 in_processes = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -31,7 +31,7 @@ def marked(function):
 
 async def played(plan: Plan, directory: Path) -> Report:
     report = Report(plan.seed)
-    await course.run(plan, directory, report, print)
+    await runner.run(plan, directory, report, print)
     return report
 
 

@@ -13,7 +13,7 @@ from raftalloc.cli.commands.demo.dice import SplitMix64
 from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.errors import RaftallocError, Unavailable
-from tests.chaos import account, faults
+from tests.chaos import audit, faults
 from tests.chaos.faults import FAULTS, Victims
 from tests.chaos.load import Load, register
 from tests.chaos.probe import until_written
@@ -73,7 +73,7 @@ async def _play(plan: Plan, victims: Victims, report: Report, say: Callable[[str
             return
         finally:
             load.cancel()
-    found = await account.settle(group, load.told, say)
+    found = await audit.settle(group, load.told, say)
     report.violations += [Violation(**asdict(each)) for each in found.violations]
     report.checks = found.checks
 
