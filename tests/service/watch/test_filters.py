@@ -13,6 +13,7 @@ from raftalloc.errors import InvalidRequest
 from raftalloc.service.watch import subscriptions
 from raftalloc.service.watch.subscriptions import EventFilter, FilterChange
 from tests.core.support.choices import SeededDice
+from tests.marks import slow_after_first
 from tests.service.support.fakes import Replica, ask, node, settle
 from tests.service.watch.test_streams import Reader, SlowStore, watches_of
 from tests.waiting import until
@@ -70,7 +71,7 @@ class Many:
         await asyncio.wait([self.task])
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", slow_after_first(range(6)))
 @pytest.mark.parametrize("from_index", [0, 1])
 def test_each_filter_hears_what_a_stream_of_its_own_does(
     run: Run, seed: int, from_index: int, monkeypatch: pytest.MonkeyPatch
@@ -162,7 +163,7 @@ def test_who_finds_nothing_far_back_hears_how_far_the_stream_is(
         for _ in range(12):
             await replica.submit(ask("a0"))
         await replica.engine.wait_stored(replica.engine.index)
-        many = Many(watches_of(replica, life_seconds=0), 1, EventFilter(agent_id="nobody"))
+        many = Many(watches_of(replica, keepalive_seconds=0), 1, EventFilter(agent_id="nobody"))
         await until(lambda: many.got and many.got[-1].index == replica.engine.index)
         assert many.got[0].index < replica.engine.index
         await many.stop()
@@ -192,9 +193,9 @@ def test_what_is_dropped_is_heard_no_more(run: Run):
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (FilterChange(dropped=[1, 1]), r"dropped\[1\]: 1 is the number of no filter"),
-        (FilterChange(dropped=[7]), r"dropped\[0\]: 7 is the number of no filter"),
-        (FilterChange([EventFilter()] * 2), "added: makes more than 3 filters"),
+        (FilterChange(dropped=[1, 1]), r"dropped\[1\]: this stream has no filter number 1"),
+        (FilterChange(dropped=[7]), r"dropped\[0\]: this stream has no filter number 7"),
+        (FilterChange([EventFilter()] * 2), "added: exceeds the limit of 3 filters"),
     ],
 )
 def test_a_change_that_cannot_be_made_ends_the_stream(
