@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import json
 import sys
 import time
@@ -22,6 +23,8 @@ from tests.bench.children import answer_lines
 SIZE: Final = 1_000
 PRIORITIES: Final = (MEDIUM, LOW, LOW, LOW, LOW, LOW)
 """At three times the peak rate, MEDIUM work alone needs half of the cluster."""
+CALLERS: Final = 32
+"""Callers per priority that retry: enough for LOW to exceed its share of the queue 2.5 times."""
 LEASES: Final = 100
 LEASE_TTL_MS: Final = 2_000
 PROBE_INTERVAL_S: Final = 0.05
@@ -38,12 +41,12 @@ class Load:
         for priority in (LOW, MEDIUM):
             for form in self._batches.first.forms:
                 form.priority = priority
-            self._requests[priority] = self._batches.first.SerializeToString()
+            self._requests[priority] = copy.deepcopy(self._batches.first)
         self._seconds = seconds
         self._start = time.perf_counter()
-        self._offered = Counter()
-        self._shed = Counter()
-        self._completed = 0
+        self._callers = {priority: asyncio.Semaphore(CALLERS) for priority in (LOW, MEDIUM)}
+        self._faults = client.faults
+        self._completed = Counter()
 
     @property
     def _elapsed(self) -> float:
@@ -54,46 +57,50 @@ class Load:
 
         async def call() -> None:
             while self._elapsed < self._seconds:
-                await self._cycle(MEDIUM)
+                await self._send_with_retries(MEDIUM)
 
         await asyncio.gather(*(call() for _ in range(callers)))
         return self._summary()
 
-    async def open_loop(self, rate: float) -> dict[str, float]:
+    async def open_loop(self, rate: float, flood: bool) -> dict[str, float]:
         """Offer `rate` allocations per second, however the cluster responds."""
+        send = self._send_once if flood else self._send_with_retries
         tasks = []
         while self._elapsed < self._seconds:
             while len(tasks) * SIZE <= self._elapsed * rate:
-                priority = PRIORITIES[len(tasks) % len(PRIORITIES)]
-                tasks.append(asyncio.create_task(self._cycle(priority)))
+                tasks.append(asyncio.create_task(send(PRIORITIES[len(tasks) % len(PRIORITIES)])))
             await asyncio.sleep(SIZE / rate)
+        summary = {"offered": len(tasks) * SIZE / self._seconds, **self._summary()}
         await asyncio.gather(*tasks)
-        return self._summary()
+        return summary
 
-    async def _cycle(self, priority: int) -> None:
-        """Send a batch once, so that retries do not alter the offered rate."""
-        caller = self._client._caller
-        request = allocator_pb2.ApplyRequest.FromString(self._requests[priority])
-        (sequences,) = await caller.assign_row_sequences(request, priority)
-        if self._elapsed < self._seconds:
-            self._offered[priority] += SIZE
+    async def _send_with_retries(self, priority: int) -> None:
+        """Wait for a free caller, which uses the client and so honours the retry delay."""
+        async with self._callers[priority]:
+            if self._elapsed < self._seconds:
+                granted = await self._client.allocator.apply(self._requests[priority])
+                await self._release(priority, granted)
+
+    async def _send_once(self, priority: int) -> None:
+        """Send at once, ignoring earlier retry delays. Drop the batch if it is shed."""
         try:
-            granted = await caller.call_replica("", _APPLY, request, allocator_pb2.ApplyResponse)
+            granted = await self._client._caller.call_replica(
+                self._client.leader, _APPLY, self._requests[priority], allocator_pb2.ApplyResponse
+            )
         except Overloaded:
-            self._shed[priority] += SIZE
             return
-        finally:
-            caller.sessions.release(sequences)
+        await self._release(priority, granted)
+
+    async def _release(self, priority: int, granted: allocator_pb2.ApplyResponse) -> None:
         await self._client.allocator.apply(self._batches.next(granted, last=True))
         if self._elapsed < self._seconds:
-            self._completed += SIZE
+            self._completed[priority] += SIZE
 
     def _summary(self) -> dict[str, float]:
         return {
-            "offered": self._offered.total() / self._seconds,
-            "goodput": self._completed / self._seconds,
-            "low_shed": self._shed[LOW] / self._seconds,
-            "medium_shed": self._shed[MEDIUM] / self._seconds,
+            "goodput": self._completed.total() / self._seconds,
+            "medium_goodput": self._completed[MEDIUM] / self._seconds,
+            "refused": (self._client.faults - self._faults) * SIZE / self._seconds,
         }
 
 

@@ -67,7 +67,11 @@ async def measure_limiters(context: Context, group: ours.Group) -> None:
 
 
 async def measure_overload(context: Context, group: ours.Group) -> None:
-    """Find the peak rate, then offer a multiple of it. The probe runs during both."""
+    """Find the peak rate, then offer a multiple of it. The probe runs during both.
+
+    In the case `overload`, callers honour the retry delay, so excess work backs up in the client.
+    In `flood`, all of it reaches the leader.
+    """
 
     async def run(command: str, seconds: float, **arguments: float):
         return await asyncio.gather(
@@ -86,21 +90,25 @@ async def measure_overload(context: Context, group: ours.Group) -> None:
             rates, _ = await run("closed_loop", context.seconds, callers=callers)
             peak = max(peak, rates["goodput"])
         assert peak, "no batch completed in time"
-        rates, probed = await run("open_loop", 4 * context.seconds, rate=OVERLOAD * peak)
-    add = partial(context.figures.add, NAME)
-    for name, rate in {"peak": peak, **rates}.items():
-        add(name, rate, "allocations/s")
-    p50, p99 = quantiles_ms(probed["latencies"])
-    add("critical_p50", p50, "ms")
-    add("critical_p99", p99, "ms (target: 100)")
-    add("leases_lost", probed["leases_lost"], "leases (target: 0)")
+        add = partial(context.figures.add, NAME)
+        add("peak", peak, "allocations/s")
+        for case in ("overload", "flood"):
+            rates, probed = await run(
+                "open_loop", 4 * context.seconds, rate=OVERLOAD * peak, flood=case == "flood"
+            )
+            for name, rate in rates.items():
+                add(f"{case}_{name}", rate, "allocations/s")
+            p50, p99 = quantiles_ms(probed["latencies"])
+            add(f"{case}_critical_p50", p50, "ms")
+            add(f"{case}_critical_p99", p99, "ms (target: 100)")
+            add(f"{case}_leases_lost", probed["leases_lost"], "leases (target: 0)")
 
 
 def relate(figures: Figures) -> None:
     for title, over, under in (
         ("limiter / limits on Redis (target: 10)", "limiter_rate", "limits_rate"),
-        ("offered load / peak", "offered", "peak"),
-        ("goodput under overload / peak (target: 0.8)", "goodput", "peak"),
+        ("goodput under overload / peak (target: 0.8)", "overload_goodput", "peak"),
+        ("goodput under a flood / peak (target: 0.8)", "flood_goodput", "peak"),
     ):
         figures.relate(title, (NAME, over), [(NAME, under, 1.0)])
 

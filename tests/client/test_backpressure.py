@@ -46,8 +46,8 @@ class Cluster:
             raise error
         return response_type(), {}
 
-    def write(self, timeout=None, **fields):
-        request = pb.AllocateRequest(**fields)
+    def write(self, timeout=None):
+        request = pb.AllocateRequest()
         self.loop.run(self.caller.write("m", request, pb.AllocateResponse, timeout=timeout))
 
 
@@ -70,18 +70,11 @@ def test_a_stream_honours_the_retry_delay():
     assert 0.4 <= cluster.elapsed <= 0.8
 
 
-@pytest.mark.parametrize(
-    ("first_error", "idempotency", "sequences"),
-    [
-        (SHED, None, [1, 2, 3]),
-        (OutcomeUnknown("lost"), None, [1, 1, 1]),
-        (SHED, {"session": 9, "sequence": 5}, [5, 5, 5]),
-    ],
-)
-def test_a_retry_is_renumbered_only_when_that_is_safe(first_error, idempotency, sequences):
-    cluster = Cluster(lambda _, attempt: {1: first_error, 2: SHED}.get(attempt))
-    cluster.write(idempotency=idempotency)
-    assert [each.idempotency.sequence for each in cluster.requests] == sequences
+def test_being_shed_does_not_hide_an_earlier_unknown_outcome():
+    cluster = Cluster(lambda _, attempt: OutcomeUnknown("lost") if attempt == 1 else SHED)
+    with pytest.raises(OutcomeUnknown):
+        cluster.write()
+    assert {each.idempotency.sequence for each in cluster.requests} == {1}
 
 
 @pytest.mark.parametrize("timeout", [2, 10, 60])
@@ -133,11 +126,10 @@ def send_unanswered(*waves, was_shed=False):
 
 
 @pytest.mark.parametrize("backlog", [2, 2 * ROWS_MAX])
-def test_urgent_calls_bypass_a_low_backlog_in_sessions_of_their_own(backlog):
+def test_urgent_calls_bypass_a_low_backlog(backlog):
     low = [pb.AllocateRequest(priority=LOW)] * backlog
     sent = send_unanswered(low, low, low, [pb.AllocateRequest(priority=CRITICAL), RENEW] * 2)
     assert [rank_write(each) for each in sent] == [LOW, LOW, ESSENTIAL, CRITICAL]
-    assert [each.session[0] for each in sent] == [1, 1, 2, 3]
 
 
 def test_lanes_share_a_batch_until_a_call_is_shed():

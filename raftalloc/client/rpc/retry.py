@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from google.protobuf.message import Message
 
-from raftalloc.api.ranks import rank_write
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.client.rpc.liveness import unmonitored
 from raftalloc.client.rpc.sessions import WINDOW, SequenceRange, SessionPool
@@ -78,14 +77,8 @@ class _RetryState:
     hostname_mismatches: int = 0
     """Consecutive attempts that failed TLS hostname verification."""
     last_error: RaftallocError | None = None
-    owns_sequences: bool = False
-    """Whether the client, rather than its user, assigned the idempotency."""
     outage_seen_at: float | None = None
     """When replicas began to report a long outage, with no sign of recovery since."""
-
-
-class _Shed(Exception):
-    """Every attempt so far was definitely not applied, and the last was shed."""
 
 
 class Caller:
@@ -148,15 +141,10 @@ class Caller:
             outgoing = type(request)()
             outgoing.CopyFrom(request)
             sequence_ranges = await self._assign_before_deadline(state, outgoing)
-            state.owns_sequences = bool(sequence_ranges)
             try:
                 response = await self._call_with_retries(state, outgoing, response_type)
                 if state.maybe_applied or not sequence_ranges or not is_session_expired(response):
                     return response
-            except _Shed:
-                # Later calls have overtaken these sequence numbers. New ones keep the retry on the
-                # leader's fast path.
-                continue
             except Rejected as error:
                 if state.maybe_applied or not sequence_ranges or error.code != KEY_EXPIRED:
                     raise
@@ -216,15 +204,12 @@ class Caller:
         self, state: _RetryState, outgoing: Message
     ) -> list[SequenceRange]:
         """Assign sequence numbers, opening a session within the call's deadline if needed."""
-        rank = rank_write(outgoing)
         needs_row_sequences = (
             isinstance(outgoing, allocator_pb2.ApplyRequest) and not outgoing.session
         )
         unassigned = [] if needs_row_sequences else _empty_idempotencies(outgoing)
         sequence_range = (
-            self.sessions.try_acquire(len(unassigned), rank)
-            if 0 < len(unassigned) <= WINDOW
-            else None
+            self.sessions.try_acquire(len(unassigned)) if 0 < len(unassigned) <= WINDOW else None
         )
         if sequence_range is not None:
             _set_sequences(unassigned, sequence_range)
@@ -232,24 +217,16 @@ class Caller:
         try:
             async with asyncio.timeout_at(state.deadline):
                 if isinstance(outgoing, allocator_pb2.ApplyRequest):
-                    return (
-                        await self.assign_row_sequences(outgoing, rank)
-                        if needs_row_sequences
-                        else []
-                    )
-                return await self.assign_sequences(unassigned, rank)
+                    return await self.assign_row_sequences(outgoing) if needs_row_sequences else []
+                return await self.assign_sequences(unassigned)
         except TimeoutError as error:
             raise _exhausted_error(self._open_session_state or state) from error
 
-    async def assign_row_sequences(
-        self, packed: allocator_pb2.ApplyRequest, rank: int = 0
-    ) -> list[SequenceRange]:
+    async def assign_row_sequences(self, packed: allocator_pb2.ApplyRequest) -> list[SequenceRange]:
         """Assign a session and sequence number to each row, like `assign_sequences`."""
         sequence_ranges = []
         for first in range(0, len(packed.form), WINDOW):
-            sequence_range = await self.sessions.acquire(
-                min(WINDOW, len(packed.form) - first), rank
-            )
+            sequence_range = await self.sessions.acquire(min(WINDOW, len(packed.form) - first))
             sequence_ranges.append(sequence_range)
             # Parsing repeated bytes is much faster than appending each value.
             encoded_session = allocator_pb2.ApplyRequest(
@@ -262,13 +239,13 @@ class Caller:
         return sequence_ranges
 
     async def assign_sequences(
-        self, unassigned: Sequence[types_pb2.Idempotency], rank: int = 0
+        self, unassigned: Sequence[types_pb2.Idempotency]
     ) -> list[SequenceRange]:
         """Fill in each idempotency field. Pass every returned range to `sessions.release`."""
         sequence_ranges: list[SequenceRange] = []
         for start in range(0, len(unassigned), WINDOW):
             block = unassigned[start : start + WINDOW]
-            sequence_range = await self.sessions.acquire(len(block), rank)
+            sequence_range = await self.sessions.acquire(len(block))
             sequence_ranges.append(sequence_range)
             _set_sequences(block, sequence_range)
         return sequence_ranges
@@ -350,12 +327,6 @@ class Caller:
             raise _exhausted_error(state, "the cluster has no quorum; ") from error
         if state.attempts >= round_size or isinstance(error, Overloaded):
             await self.wait_to_retry(error, max(0, state.attempts - round_size), state.deadline)
-        # Only a replica sends a retry delay. A proxy's RESOURCE_EXHAUSTED proves nothing.
-        was_shed = isinstance(error, Overloaded) and error.retry_after > 0
-        if was_shed and state.owns_sequences and not state.maybe_applied:
-            if loop_time() >= state.deadline:
-                raise _exhausted_error(state) from error
-            raise _Shed
 
     def _new_retry_state(
         self, method: str, timeout: float | None, *, is_write: bool

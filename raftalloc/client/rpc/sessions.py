@@ -3,9 +3,6 @@
 The cluster keeps the outcomes of a session's last `WINDOW` sequence numbers. A session issues new
 numbers only while its oldest in-flight call stays inside that window; otherwise another session is
 opened. Idle sessions are dropped before the cluster can expire them.
-
-Concurrent calls of different ranks (`api.ranks`) use different sessions. The leader may reorder
-them, and a sequence number that arrives out of order is excluded from its fast path.
 """
 
 from __future__ import annotations
@@ -29,7 +26,6 @@ class _Session:
     session: int
     next_sequence: int
     used_at: float
-    rank: int = 0
     in_flight: dict[int, None] = field(default_factory=dict)
 
 
@@ -54,28 +50,27 @@ class SessionPool:
         self._sessions: dict[int, _Session] = {}
         self._open_lock = asyncio.Lock()
 
-    async def acquire(self, count: int, rank: int = 0) -> SequenceRange:
+    async def acquire(self, count: int) -> SequenceRange:
         """Reserve 1 to `WINDOW` sequence numbers in one session. Pair with `release`."""
-        sequence_range = self.try_acquire(count, rank)
+        sequence_range = self.try_acquire(count)
         while sequence_range is None:
             async with self._open_lock:  # Concurrent callers share the newly opened session.
-                sequence_range = self.try_acquire(count, rank)
+                sequence_range = self.try_acquire(count)
                 if sequence_range is None:
                     opened = await self._open_session()
                     self._sessions[opened] = _Session(opened, 1, self._now())
-                    sequence_range = self.try_acquire(count, rank)
+                    sequence_range = self.try_acquire(count)
         return sequence_range
 
-    def try_acquire(self, count: int, rank: int = 0) -> SequenceRange | None:
+    def try_acquire(self, count: int) -> SequenceRange | None:
         """Reserve sequence numbers, or return None if a new session is needed."""
         assert 1 <= count <= WINDOW
-        session = self._find_available(count, rank)
+        session = self._find_available(count)
         if session is None:
             return None
         first = session.next_sequence
         session.next_sequence += count
         session.in_flight[first] = None
-        session.rank = rank
         session.used_at = self._now()
         return SequenceRange(session.session, first, count)
 
@@ -89,14 +84,12 @@ class SessionPool:
         """Drop a session that the cluster has expired."""
         self._sessions.pop(session, None)
 
-    def _find_available(self, count: int, rank: int) -> _Session | None:
+    def _find_available(self, count: int) -> _Session | None:
         """Find a session with space for `count` sequences, dropping idle sessions on the way."""
         now = self._now()
         for session in list(self._sessions.values()):
             if not session.in_flight and now - session.used_at > IDLE_S_MAX:
                 del self._sessions[session.session]
-                continue
-            if session.in_flight and session.rank != rank:
                 continue
             oldest = next(iter(session.in_flight), session.next_sequence)
             if session.next_sequence + count - oldest <= WINDOW:

@@ -23,8 +23,11 @@ if TYPE_CHECKING:
 
     import grpc
 
-ACCEPTS_PER_METHOD: Final = 32
-"""Calls to one method that can be accepted in one event loop iteration."""
+ACCEPTS_PER_METHOD: Final = 128
+"""Calls to one method that can be accepted in one event loop iteration.
+
+Further calls wait inside gRPC in arrival order, where their priority is unknown.
+"""
 
 _EXPECTED_SIGNATURES: Final = {
     "_handle_rpc": (

@@ -22,6 +22,7 @@ from raftalloc.core.model.commands import (
     Allocate,
     DelegateBudget,
     Migrate,
+    Release,
     Reserve,
     Resize,
 )
@@ -42,6 +43,8 @@ QUEUE_SHARES: Final = {LOW: 0.25, MEDIUM: 0.5, HIGH: 0.75, CRITICAL: 1.0, ESSENT
 """The backlog at which each rank is shed, as a multiple of the queue limit."""
 FIFO_INTERVAL: Final = 4
 """One entry in this many is filled in arrival order, to prevent starvation."""
+URGENT_COMMANDS_MAX: Final = 256
+"""How many CRITICAL and essential commands may join an entry that is otherwise full."""
 
 _PRIORITIZED: Final = (Allocate, Reserve)
 _UNPRIORITIZED: Final = (Resize, Migrate, DelegateBudget)
@@ -51,12 +54,15 @@ def rank_commands(commands: Sequence[CommandEnvelope]) -> tuple[int, int]:
     """Return the rank at which a call is shed and the lane in which it waits.
 
     Both follow the highest row. They are capped for a mixed batch, so that adding a release to bulk
-    work cannot crowd out renewals or delay CRITICAL calls.
+    work cannot crowd out renewals or delay CRITICAL calls. For the same reason, a large batch of
+    releases waits with HIGH work.
     """
     ranks: list[int] = []
     if isinstance(commands, CommandColumns):
         for columns in commands.commands.columns.values():
             kind = columns.layout.record_type
+            if kind is Release and columns.count == len(commands) > URGENT_COMMANDS_MAX:
+                return ESSENTIAL, HIGH
             if kind in _PRIORITIZED:
                 ranks += bounds(columns.column("priority"))
             else:
@@ -129,20 +135,31 @@ class Backlog(Generic[Result]):
         proposals: list[Proposal[Result]] = []
         count = members = 0
         while lane := self._next_lane():
-            proposal = lane[0]
-            if not proposal.future.done():
-                count += len(proposal.commands)
-                members += count_requested(proposal.commands)
+            if not lane[0].future.done():
+                count += len(lane[0].commands)
+                members += count_requested(lane[0].commands)
                 if proposals and (count > commands_max or members > members_max):
                     break
-                proposals.append(proposal)
-            lane.popleft()
-            if self._last_by_stream.get(proposal.stream) is proposal:
-                del self._last_by_stream[proposal.stream]
+                proposals.append(lane[0])
+            self._pop(lane)
         return proposals
 
+    def take_urgent(self, commands_max: int) -> list[Proposal[Result]]:
+        """Remove small CRITICAL and essential calls, to add to an entry that `take` has filled."""
+        proposals: list[Proposal[Result]] = []
+        space = min(commands_max, URGENT_COMMANDS_MAX)
+        for lane in (self._lanes[ESSENTIAL], self._lanes[CRITICAL]):
+            # A stream may have an earlier message in the other lane.
+            while lane and not lane[0].stream:
+                size = max(len(lane[0].commands), count_requested(lane[0].commands))
+                if size > space:
+                    break
+                space -= size
+                proposals.append(lane.popleft())
+        return [proposal for proposal in proposals if not proposal.future.done()]
+
     def put_back(self, proposals: Sequence[Proposal[Result]]) -> None:
-        """Undo the removal of the last proposals that `take` returned."""
+        """Undo the removal of the last proposals taken."""
         for proposal in reversed(proposals):
             self._lanes[proposal.lane].appendleft(proposal)
             if proposal.stream:
@@ -155,6 +172,11 @@ class Backlog(Generic[Result]):
             lane.clear()
         self._last_by_stream.clear()
         return proposals
+
+    def _pop(self, lane: deque[Proposal[Result]]) -> None:
+        proposal = lane.popleft()
+        if self._last_by_stream.get(proposal.stream) is proposal:
+            del self._last_by_stream[proposal.stream]
 
     def _next_lane(self) -> deque[Proposal[Result]] | None:
         lanes = list(filter(None, self._lanes.values()))

@@ -65,6 +65,11 @@ about 50 times faster, and larger entries cost less per command.
 _SLOW_COMMANDS_MAX: Final = 8
 """An entry still counts as fast-path with this many slow-path commands, such as `Tick`."""
 QUEUE_COMMANDS_MAX: Final = 50_000
+OVERLOAD_BATCH_COMMANDS: Final = 3_000
+"""Entry size for `OVERLOAD_MS` after a call is shed. An urgent call waits for the entry in flight
+and then for its own, so smaller entries trade some throughput for its latency.
+"""
+OVERLOAD_MS: Final = 1_000
 RETRY_AFTER_MS_MIN: Final = 50
 RETRY_AFTER_MS_MAX: Final = 1_000
 
@@ -122,6 +127,7 @@ class Proposer:
         self._initial = tuple(CommandEnvelope(command) for command in initial)
         self._initial_rules = initial_rules
         self._on_shed = on_shed
+        self._overloaded_until_ms = 0
         self._queue: Backlog[ProposalResult] = Backlog()
         self._pending_commands = 0
         self._members_max = BATCH_MEMBERS_MAX
@@ -199,7 +205,9 @@ class Proposer:
         if not should_shed(rank, count=count, pending=pending, limit=self._queue_commands):
             return
         self._on_shed(RANK_NAMES[rank])
-        delay_ms = self._queue.delay_ms(self._clock.now_ms())
+        now_ms = self._clock.now_ms()
+        self._overloaded_until_ms = now_ms + OVERLOAD_MS
+        delay_ms = self._queue.delay_ms(now_ms)
         delay_ms = min(max(delay_ms, RETRY_AFTER_MS_MIN), RETRY_AFTER_MS_MAX)
         raise Overloaded(
             f"{pending} commands are waiting, so {RANK_NAMES[rank]} work is being shed; "
@@ -305,7 +313,12 @@ class Proposer:
 
     def _build_batch(self) -> tuple[list[_Proposal], bytes]:
         """Dequeue and encode as many proposals as fit one entry, dropping cancelled calls."""
-        chosen = self._queue.take(self._batch_commands, self._members_max)
+        commands_max = self._batch_commands
+        if self._clock.now_ms() < self._overloaded_until_ms:
+            commands_max = min(commands_max, OVERLOAD_BATCH_COMMANDS)
+        chosen = self._queue.take(commands_max, self._members_max)
+        count = sum(len(proposal.commands) for proposal in chosen)
+        chosen += self._queue.take_urgent(self._batch_commands - count)
         while True:
             # Priority selects an entry's commands, but they are decided in arrival order.
             proposals = _sort_by_sequence(sorted(chosen, key=lambda proposal: proposal.arrival))

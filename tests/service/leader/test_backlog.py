@@ -19,7 +19,14 @@ from raftalloc.core.model.commands import (
 )
 from raftalloc.core.model.throttle import SettlePermit
 from raftalloc.errors import Overloaded
-from raftalloc.service.leader.backlog import ESSENTIAL, FIFO_INTERVAL, rank_commands, should_shed
+from raftalloc.service.leader.backlog import (
+    ESSENTIAL,
+    FIFO_INTERVAL,
+    Backlog,
+    Proposal,
+    rank_commands,
+    should_shed,
+)
 from tests.service.support.fakes import Replica, ask, node, settle
 
 RENEW, RELEASE = Renew(1, 1, "a"), Release(1, 1, "a")
@@ -115,6 +122,20 @@ def test_critical_overtakes_except_within_a_stream_or_entry(run, limits, stream,
         commands = ask("a"), ask("b", priority=LOW), ask("c", priority=CRITICAL)
         await finish(replica, [await enqueue(replica, each, stream) for each in commands])
         assert "".join(replica.asked_agents()) == order
+
+    run(scenario())
+
+
+def test_small_urgent_calls_join_the_next_entry_despite_bulk_releases(run):
+    async def scenario():
+        bulk = CommandColumns.from_envelopes([CommandEnvelope(RELEASE)] * 1_000)
+        assert rank_commands(bulk) == (ESSENTIAL, HIGH)
+        backlog = Backlog()
+        for _ in range(FIFO_INTERVAL):
+            for commands in (bulk, bulk, [CommandEnvelope(RENEW)]):
+                backlog.add(Proposal(commands, asyncio.Future(), rank_commands(commands)[1], "", 0))
+            entry = backlog.take(1_000, 1_000) + backlog.take_urgent(1_000)
+            assert ESSENTIAL in [proposal.lane for proposal in entry]
 
     run(scenario())
 
