@@ -40,7 +40,9 @@ COURSE = RunSummary(
     new_leader="n2",
     remaining=0,
 )
-NOTHING = CheckResults(lost=[], duplicated=[], over_capacity=[], disagreements=[])
+NOTHING = CheckResults(
+    lost=[], duplicated=[], over_capacity=[], disagreements=[], over_rate_limit=[]
+)
 EQUAL = ReplicaDigests(9, {"n1": ("a", "b"), "n2": ("a", "b")}, {"n1": "ok", "n2": "ok"})
 
 
@@ -70,6 +72,7 @@ FAILURES = {
     "lost": report(replace(NOTHING, lost=[fault("lost")])),
     "duplicated": report(replace(NOTHING, duplicated=[fault("duplicated")])),
     "over capacity": report(replace(NOTHING, over_capacity=[fault("over_capacity")])),
+    "over rate limit": report(replace(NOTHING, over_rate_limit=[fault("over_rate_limit")])),
     "logs differ": report(replace(NOTHING, disagreements=[fault("disagreement")])),
     "digests differ": report(found=replace(EQUAL, by_replica={"n1": ("a", "b"), "n2": ("a", "c")})),
     "unsound": report(found=replace(EQUAL, invariants={"n1": "ok", "n2": "used is not the sum"})),
@@ -126,6 +129,14 @@ def test_a_run_that_failed_exits_with_1_and_is_kept(tmp_path, monkeypatch, rafta
     assert (answer["lost"], answer["kept_in"]) == (1, str(directory.relative_to(tmp_path)))
     assert answer["faults"] == ["lost n1 4: grant 7"]
     assert "FAILED" in shown.stderr
+
+
+def test_rate_limit_violation_is_in_both_reports(monkeypatch, raftalloc):
+    play(monkeypatch, replace(FAILURES["over rate limit"], outcomes={"admitted": 80}))
+    shown = raftalloc("demo", "--json")
+    assert shown.exit_code == Exit.FAILURE
+    assert json.loads(shown.stdout)["over_rate_limit"] == 1
+    assert "1 of 80 admitted calls" in shown.stderr
 
 
 def test_a_run_without_a_verdict_is_kept_too(tmp_path, monkeypatch, raftalloc):

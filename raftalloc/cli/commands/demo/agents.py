@@ -1,4 +1,4 @@
-"""Simulated agents that request, renew, release and abandon allocations.
+"""Simulated agents that request, renew, release and abandon allocations, and share a rate limit.
 
 Each acknowledgement is recorded before the agent acts on it, so the oracle can check it against the
 event logs.
@@ -10,8 +10,9 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.cli.commands.demo import rate_limit
 from raftalloc.cli.commands.demo.workload import LEASE_MS, WAIT_MS, Ending, generate_jobs
-from raftalloc.errors import OutcomeUnknown, Rejected, Unavailable
+from raftalloc.errors import OutcomeUnknown, RateLimited, Rejected, Unavailable
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from raftalloc.cli.commands.demo.tally import AgentStats
     from raftalloc.cli.commands.demo.workload import Job
     from raftalloc.client.client import Client
+    from raftalloc.manager.asynchronous import ResourceManager
 
 CALL_SECONDS: Final = 20.0
 """Retry deadline per call, far longer than a failover."""
@@ -34,11 +36,13 @@ class AgentPool:
     def __init__(
         self,
         client: Client,
+        manager: ResourceManager,
         watcher: GrantWatcher,
         acknowledged: Acknowledgements,
         stats: AgentStats,
     ) -> None:
         self._client = client
+        self._manager = manager
         self._watcher = watcher
         self._acknowledged = acknowledged
         self._stats = stats
@@ -78,10 +82,27 @@ class AgentPool:
                 held = await self._wait_for_grants(job, response.queued)
             case _:
                 held = self._record_allocations(job.request, response.granted.allocations)
-        await asyncio.sleep(job.hold_ms / 1000)
+        loop = asyncio.get_running_loop()
+        ends_at = loop.time() + job.hold_ms / 1000
+        if held:
+            await self._call_model(job)
+        await asyncio.sleep(ends_at - loop.time())
         await self._finish_job(job, held)
         if response.granted.HasField("queued"):
             await self._cancel(job.request, response.granted.queued)
+
+    async def _call_model(self, job: Job) -> None:
+        """Make one simulated model call, if the rate limit admits it before the job ends."""
+        loop = asyncio.get_running_loop()
+        agent_type = job.request.agent_id.rpartition("_")[0]
+        limiter = self._manager.rate_limiter(rate_limit.NAME, agent_type=agent_type)
+        requested_at = loop.time()
+        try:
+            async with limiter.acquire(timeout=job.hold_ms / 1000):
+                self._acknowledged.permits.append((requested_at, loop.time()))
+                self._stats.admitted += 1
+        except (RateLimited, Unavailable):
+            self._stats.throttled += 1
 
     async def _allocate(
         self, request: allocator_pb2.AllocateRequest

@@ -66,8 +66,8 @@ def demo(
 ) -> None:
     """Run a workload on three replicas, kill the leader, and verify every grant.
 
-    Exits with 0 only if no grant was lost, duplicated or over capacity and all replicas agree. The
-    data of a failed run is kept.
+    Exits with 0 only if no grant was lost, duplicated or over capacity, the rate limit held and all
+    replicas agree. The data of a failed run is kept.
     """
     plan = _build_plan(quick, nodes, agents, seconds, seed)
     run_demo(plan, directory, report_to=STDOUT if as_json else "", keep=keep)

@@ -39,12 +39,14 @@ class Acknowledgements:
         grants: (fencing token or 0 if unknown, workflow), by allocation id.
         queued: Workflow by request id.
         released: Ids of released allocations.
+        permits: Event loop times before and after each successful rate limiter `acquire`.
     """
 
     asked: dict[str, int] = field(default_factory=dict)
     grants: dict[int, tuple[int, str]] = field(default_factory=dict)
     queued: dict[int, str] = field(default_factory=dict)
     released: set[int] = field(default_factory=set)
+    permits: list[tuple[float, float]] = field(default_factory=list)
 
     def count(self) -> int:
         """Return the number of acknowledged grants."""

@@ -24,10 +24,17 @@ class CheckResults:
     duplicated: Sequence[Violation]
     over_capacity: Sequence[Violation]
     disagreements: Sequence[Violation]
+    over_rate_limit: Sequence[Violation]
 
     def all(self) -> list[Violation]:
         """Return the violations of all checks."""
-        return [*self.lost, *self.duplicated, *self.over_capacity, *self.disagreements]
+        return [
+            *self.lost,
+            *self.duplicated,
+            *self.over_capacity,
+            *self.disagreements,
+            *self.over_rate_limit,
+        ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +42,7 @@ class Report:
     """The result of a run.
 
     `lost`, `duplicated` and `over_capacity` count distinct violations across replicas.
+    `over_rate_limit` counts the model calls that took some interval above the rate limit.
     `failover_ms` is the client-observed time from SIGKILL to the first response to a later request,
     or None if there was none.
     """
@@ -61,6 +69,7 @@ class Report:
     outcomes: dict[str, int] = field(default_factory=dict)
     rejected: dict[str, int] = field(default_factory=dict)
     faults: list[str] = field(default_factory=list)
+    over_rate_limit: int = 0
 
     @property
     def passed(self) -> bool:
@@ -106,6 +115,7 @@ def build_report(
         lost=_count_distinct(checks.lost),
         duplicated=_count_distinct(checks.duplicated),
         over_capacity=_count_distinct(checks.over_capacity),
+        over_rate_limit=len(checks.over_rate_limit),
         digests_equal=digests.equal and not checks.disagreements,
         failover_ms=None if failover is None else round(failover * 1000, 1),
         allocations_per_s=round(stats.granted / seconds, 1),

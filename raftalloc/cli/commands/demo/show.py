@@ -124,6 +124,11 @@ def draw_report(report: Report, console: Console) -> None:
         ("lost", str(report.lost), report.lost == 0),
         ("duplicated", str(report.duplicated), report.duplicated == 0),
         ("over capacity", str(report.over_capacity), report.over_capacity == 0),
+        (
+            "over rate limit",
+            f"{report.over_rate_limit} of {report.outcomes['admitted']} admitted calls",
+            report.over_rate_limit == 0,
+        ),
         ("replicas equal", "yes" if report.digests_equal else "NO", report.digests_equal),
         ("invariants", report.invariants, report.invariants == "ok"),
         (

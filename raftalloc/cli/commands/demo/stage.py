@@ -1,6 +1,6 @@
 """Drive one demo run.
 
-1. Start the cluster, register the fleet and start the agents.
+1. Start the cluster, register the fleet, set a rate limit and start the agents.
 2. Kill the leader with SIGKILL, wait for failover and restart the killed replica.
 3. Stop the agents and let their leases expire.
 4. Compare digests at one index, then read and check every replica's log.
@@ -13,14 +13,15 @@ import contextlib
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.commands.demo import collect, fleet, oracle
-from raftalloc.cli.commands.demo.agents import AgentPool
+from raftalloc.cli.commands.demo import collect, fleet, oracle, rate_limit
+from raftalloc.cli.commands.demo.agents import CALL_SECONDS, AgentPool
 from raftalloc.cli.commands.demo.board import GrantWatcher
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.commands.demo.report import CheckResults, Report, RunSummary, build_report
 from raftalloc.cli.commands.demo.tally import AgentStats
 from raftalloc.cli.commands.demo.workload import agent_ids
 from raftalloc.client.client import Client
+from raftalloc.manager.asynchronous import ResourceManager
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -83,16 +84,24 @@ async def run(state: RunState, log_step: Callable[[str], None]) -> Report:
     await cluster.wait_responsive()
     leader = await cluster.wait_leader()
     log_step(f"{leader} is the leader")
-    async with Client(cluster.endpoints, tls=cluster.tls) as client:
+    async with (
+        Client(cluster.endpoints, tls=cluster.tls) as client,
+        ResourceManager(
+            endpoints=cluster.endpoints, tls=cluster.tls, timeout=CALL_SECONDS
+        ) as manager,
+    ):
         log_step(
             f"registering {plan.nodes} nodes, {len(fleet.PROVIDERS)} providers, {len(fleet.QUOTAS)} quotas"
         )
         await _register(client, state)
+        log_step(f"limiting model calls to {rate_limit.RATE}/s with a burst of {rate_limit.BURST}")
+        await manager.set_rate_limit(
+            rate_limit.NAME, requests=f"{rate_limit.RATE}/s", burst={"requests": rate_limit.BURST}
+        )
         watcher = GrantWatcher()
         async with watcher.watch(client):
-            summary = await _run_workload(
-                state, AgentPool(client, watcher, state.acknowledged, state.stats), log_step
-            )
+            pool = AgentPool(client, manager, watcher, state.acknowledged, state.stats)
+            summary = await _run_workload(state, pool, log_step)
     return await _verify_run(state, summary, log_step)
 
 
@@ -219,4 +228,5 @@ def _run_checks(acknowledged: Acknowledgements, logs: dict[str, Log]) -> CheckRe
         duplicated=oracle.find_duplicates(acknowledged, logs),
         over_capacity=oracle.find_over_capacity(logs),
         disagreements=oracle.find_disagreements(logs),
+        over_rate_limit=rate_limit.find_over_rate_limit(acknowledged.permits),
     )

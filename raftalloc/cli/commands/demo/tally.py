@@ -15,6 +15,8 @@ class AgentStats:
         granted: Allocations granted, counting each array member.
         late: Renewals, releases and cancellations rejected because they came too late.
         unanswered: Calls with no response by their deadline.
+        admitted: Model calls that the rate limit admitted.
+        throttled: Model calls that were not admitted before their job ended.
     """
 
     calls: list[tuple[float, float]] = field(default_factory=list)
@@ -29,6 +31,8 @@ class AgentStats:
     late: int = 0
     cancelled: int = 0
     unanswered: int = 0
+    admitted: int = 0
+    throttled: int = 0
     by_agent_type: Counter[str] = field(default_factory=Counter)
 
     def latencies_ms(self) -> list[float]:
@@ -54,6 +58,8 @@ class AgentStats:
             "late": self.late,
             "cancelled": self.cancelled,
             "unanswered": self.unanswered,
+            "admitted": self.admitted,
+            "throttled": self.throttled,
         }
 
 
