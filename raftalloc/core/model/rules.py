@@ -6,7 +6,7 @@ proposes a command. Commands and fields are only ever appended, so a version is 
 
 from __future__ import annotations
 
-from dataclasses import Field, fields
+from dataclasses import Field, fields, replace
 from typing import Any, Final, get_args
 
 from raftalloc.core.model.commands import Command, ReturnBudget, SetQueue
@@ -37,3 +37,12 @@ def required_rules(command: Command) -> int:
         if getattr(command, field.name) != field.default:
             return RULES_2
     return RULES_1
+
+
+def drop_newer_fields(command: Command, version: int) -> tuple[Command, list[str]]:
+    """Reset the fields that rules `version` lacks. Return the command and the names reset."""
+    newer = _RULES_2_FIELDS.get(type(command), ()) if version < RULES_2 else ()
+    defaults: dict[str, Any] = {
+        each.name: each.default for each in newer if getattr(command, each.name) != each.default
+    }
+    return replace(command, **defaults), list(defaults)

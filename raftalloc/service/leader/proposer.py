@@ -18,7 +18,7 @@ from raftalloc.core.codec import entries
 from raftalloc.core.encoding.blocks import CommandColumns, concat_commands
 from raftalloc.core.encoding.results import Outcomes
 from raftalloc.core.model.commands import CommandEnvelope, Entry, SwitchRules, TakeLead
-from raftalloc.core.model.rules import required_rules
+from raftalloc.core.model.rules import drop_newer_fields
 from raftalloc.core.state.root import GENESIS_RULES
 from raftalloc.errors import (
     InvalidRequest,
@@ -279,8 +279,18 @@ class Proposer:
         settings = [] if state.queue.configured else list(self._initial)
         if not state.index and state.rules_version < self._initial_rules:
             return [CommandEnvelope(SwitchRules(self._initial_rules)), *settings]
-        # An existing cluster may still have replicas that cannot decode newer settings.
-        return [each for each in settings if required_rules(each.command) <= state.rules_version]
+        return [self._drop_newer_settings(each.command) for each in settings]
+
+    def _drop_newer_settings(self, command: Command) -> CommandEnvelope:
+        """Leave out settings that the older replicas of an existing cluster could not decode."""
+        command, dropped = drop_newer_fields(command, self._engine.state.rules_version)
+        if dropped:
+            logger.warning(
+                "ignored initial settings that need newer rules; run `raftalloc admin raise-rules`, "
+                "then `raftalloc queue set`",
+                settings=", ".join(dropped),
+            )
+        return CommandEnvelope(command)
 
     async def _propose_batch(self) -> None:
         proposals, data = self._build_batch()
