@@ -258,9 +258,9 @@ def _check_extension_budgets(state: State, row: int, extension_ms: int) -> Itera
     """Yield the budgets that the extra time alone would overrun."""
     allocations = state.allocations
     parts = tuple((kind, amount) for kind, amount, _ in allocations.parts(row))
-    charge = Charge(
-        "", "", parts, 1, state.now_ms + extension_ms, token=get_budget_token(state, row)
-    )
+    until_ms, token = state.now_ms + extension_ms, get_budget_token(state, row)
+    duration_ms = allocations.get(row, "ends_ms") - allocations.get(row, "granted_ms")
+    charge = Charge("", "", parts, 1, until_ms, token=token, extends_ms=duration_ms)
     return checks.check_budgets(
         state, charge, list(state.quotas.chain(allocations.get(row, "quota")))
     )

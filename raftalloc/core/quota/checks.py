@@ -58,6 +58,7 @@ class Charge:
         until_ms: End time, or 0 for no end.
         request_id: The pending request, whose own preemption claim is ignored, or 0.
         priority: Determines burst eligibility. A negative value disables bursting.
+        extends_ms: The duration of the allocation that this charge extends, or 0.
     """
 
     agent_type: str
@@ -68,6 +69,7 @@ class Charge:
     request_id: int = 0
     token: str = ""
     priority: int = -1
+    extends_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,6 +263,8 @@ def check_budgets(state: State, charge: Charge, chain: list[int]) -> Iterator[Sh
             amount, budget = requested.get(account.column, 0) * charge.members, account.budget
             span_ms = max(1, charge.until_ms - state.now_ms)
             needed = -(-amount * min(span_ms, budget.longest_ms) // SECOND_MS)
+            if charge.extends_ms > budget.longest_ms and commitments.applies(state, budget.kind):
+                needed = 0  # The allocation already commits every period.
             if delegation is None or account.budget.kind not in delegation.remaining:
                 remaining = undelegated_balance(state, row, account)
             else:

@@ -100,6 +100,15 @@ def test_a_long_allocation_commits_one_period():
     )
 
 
+def test_a_long_allocation_can_be_extended_while_its_rate_fits():
+    talk = capped()
+    (held,) = granted(talk, 1, [allocate(api_quota=RATE // 3, duration_ms=48 * HOUR)])
+    extend = commands.Renew(held.subject, held.token, "a", 24 * HOUR)
+    assert talk.ask(1, extend).status == DONE
+    talk.ask(1, budgets("team", Budget("api_quota", 5_000 * REQUEST, DAY)))
+    assert code_of(talk.ask(1, extend)) == "BUDGET_EXCEEDED"
+
+
 def test_a_reservation_does_not_bypass_the_cap():
     talk = capped()
     booking = talk.ask(1, reserve(api_quota=20 * RATE, start_ms=HOUR, duration_ms=HOUR))
