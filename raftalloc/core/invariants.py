@@ -450,7 +450,6 @@ def _check_deadlines(state: State) -> Iterator[str]:
         for subject_id in state.reservations.by_id
     ]
     times += list(state.fleet.deadlines_ms)
-    times += [at_ms for at_ms, _, _ in state.throttle.timers()]
     times += [attempt.retry_ms for attempt in state.fleet.drains.values()]
     times += [burst.until_ms or burst.full_ms for burst in state.quotas.bursts.values()]
     times += list(state.quotas.overruns.values())

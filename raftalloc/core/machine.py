@@ -75,7 +75,7 @@ from raftalloc.core.model.rejections import Rejection
 from raftalloc.core.quota import delegation
 from raftalloc.core.settle import due_ms, settle
 from raftalloc.core.state.root import State
-from raftalloc.core.throttle import draws, limits
+from raftalloc.core.throttle import draws, limits, timers
 
 Result = TypeVar("Result")
 
@@ -93,6 +93,8 @@ def apply(state: State, entry: Entry, index: int) -> ApplyResult:
     begin_entry(state, index, entry.at_ms)
     log, batch, row = ResultCollector(), runner.build_batch(entry.envelopes), 0
     expire = partial(expiry.expire_due, state, log)
+    if state.throttle.providers:
+        _run_decision(state, timers.fire_due(state), SETTLED, log)
     while row < len(entry.envelopes):
         # `TakeLead` must extend leases before `settle` can expire them because of the outage.
         if not _is_take_lead(entry.envelopes, row):

@@ -52,7 +52,6 @@ from raftalloc.core.state.delegations import EXPIRED
 from raftalloc.core.state.matrix import WEIGHT_UNIT
 from raftalloc.core.state.root import State
 from raftalloc.core.state.sessions import RETENTION_MS
-from raftalloc.core.throttle import timers as rate_timers
 
 FIRED_MAX = 1_000
 """Maximum timers per `settle`, which keeps it well below the election timeout."""
@@ -149,9 +148,9 @@ def _spare_unclaimed_victims(state: State) -> Generator[Event, None, None]:
 
 
 def due_ms(state: State) -> int:
-    """Return the next time that `settle` has work without a new command, or 0 if never."""
-    next_timers = state.deadlines.first(), state.budgets.deadlines.first()
-    times = [timer[0] for timer in next_timers if timer]
+    """Return the next time that there is work without a new command, or 0 if never."""
+    heaps = state.deadlines, state.budgets.deadlines, state.throttle.deadlines
+    times = [timer[0] for heap in heaps if (timer := heap.first())]
     if state.budgets.dirty_rows:
         times.append(state.now_ms)
     oldest_ms = state.sessions.oldest_ms()
@@ -174,8 +173,6 @@ def _fire_timer(state: State, timer: Timer) -> Generator[Event, None, None]:
     if isinstance(subject, str):
         if timer_type == deadlines.OVERRUN:
             yield from over_quota.enforce(state, subject)
-        elif timer_type in deadlines.RATE_TIMERS:
-            yield rate_timers.fire(state, timer_type, subject)
         elif timer_type == deadlines.BURST:
             yield burst.on_deadline(state, subject)
         elif timer_type == deadlines.ADJUSTMENT:

@@ -42,8 +42,7 @@ def apply_throttle_event(state: State, event: events.ThrottleEvent) -> None:
         case _:
             _apply_health_event(state, provider, event)
     # An allocation can return to a provider without limits, and must still find it blocked.
-    is_blocked = provider.health.billing_error or provider.health.paused_until_ms > state.now_ms
-    if not (provider.limits or provider.holders or is_blocked):
+    if not (provider.limits or provider.holders or provider.health.billing_error):
         del state.throttle.providers[event.name]
 
 
@@ -59,7 +58,7 @@ def _store(state: State, provider: Provider, limit: Limit) -> None:
 
 def _schedule_sweep(state: State, provider: Provider, scope: str, at_ms: int) -> None:
     provider.limits[scope] = provider.limits[scope]._replace(sweep_ms=at_ms)
-    state.deadlines.push(at_ms, deadlines.RATE_SWEEP, join_subject(provider.name, scope))
+    state.throttle.schedule(at_ms, deadlines.RATE_SWEEP, join_subject(provider.name, scope))
 
 
 def _configure(state: State, provider: Provider, scope: str, spec: LimitSpec) -> None:
@@ -92,7 +91,7 @@ def _apply_drawn(state: State, provider: Provider, event: events.RateDrawn) -> N
     provider.clock = max(provider.clock, event.clock)
     _set_prober(provider, event.holder, is_probing=event.probe)
     subject = join_subject(event.name, event.holder)
-    state.deadlines.push(event.expires_ms, deadlines.RATE_HOLD, subject)
+    state.throttle.schedule(event.expires_ms, deadlines.RATE_HOLD, subject)
 
 
 def _apply_expired(state: State, provider: Provider, event: events.HoldExpired) -> None:
@@ -126,10 +125,13 @@ def _apply_health_event(state: State, provider: Provider, event: events.HealthEv
         # Refill at the old rate up to now.
         limit = _load(state, provider, PROVIDER_SCOPE)
         _store(state, provider, _drain(limit) if event.episode_until_ms else limit)
+    elif isinstance(event, events.ProviderPaused) and PROVIDER_SCOPE not in provider.limits:
+        # An empty limit keeps the provider, and its sweep removes both after the pause.
+        _store(state, provider, _load(state, provider, PROVIDER_SCOPE))
     deadline_ms = provider.health.deadline_ms
     provider.health = _next_health(provider, event, state.now_ms)
     if provider.health.deadline_ms != deadline_ms:
-        state.deadlines.push(provider.health.deadline_ms, deadlines.RATE_HEALTH, provider.name)
+        state.throttle.schedule(provider.health.deadline_ms, deadlines.RATE_HEALTH, provider.name)
 
 
 def _drain(limit: Limit) -> Limit:

@@ -32,12 +32,10 @@ RATE_HOLD = 14
 RATE_HEALTH = 15
 RATE_SWEEP = 16
 
-RATE_TIMERS = (RATE_HOLD, RATE_HEALTH, RATE_SWEEP)
-
 IMMEDIATELY = 1
 """A deadline that has always passed, for work that must precede all other timers."""
 
-PASSIVE_TIMERS = (LOAD_REPORT, DRAIN_RETRY, DELEGATION, ADJUSTMENT, NODE_THROTTLE, *RATE_TIMERS)
+PASSIVE_TIMERS = (LOAD_REPORT, DRAIN_RETRY, DELEGATION, ADJUSTMENT, NODE_THROTTLE)
 """Timers that do not need the cluster clock to be kept current before they are due."""
 
 Timer = tuple[int, int, int | str]

@@ -148,8 +148,6 @@ class State:
 
     def current_deadline(self, timer_type: int, subject: int | str) -> int:
         """Return a timer's current deadline, or 0 if it no longer applies."""
-        if timer_type in deadlines.RATE_TIMERS:
-            return self.throttle.deadline_ms(timer_type, str(subject))
         if timer_type in (deadlines.OVERRUN, deadlines.BURST):
             return self.quotas.deadline_ms(str(subject), burst=timer_type == deadlines.BURST)
         if timer_type == deadlines.ADJUSTMENT:
@@ -258,8 +256,7 @@ class State:
         for event in self.fleet.load_reports.by_row.values():
             push(event.until_ms, deadlines.LOAD_REPORT, event.node_id)
         self.schedule_node_throttling((*self.fleet.load_reports.by_row, *self.fleet.throttled))
-        for timer in self.throttle.timers():
-            push(*timer)
+        self.throttle.rebuild_deadlines()
         for attempt in self.fleet.drains.values():
             push(attempt.retry_ms, deadlines.DRAIN_RETRY, attempt.node_id)
         for row, deadline_ms in self.quotas.overruns.items():

@@ -17,6 +17,8 @@ from raftalloc.core.state import deadlines
 from raftalloc.core.state.allocations import earlier_deadline
 
 MILLI: Final = 1_000
+STALE_TIMERS_MIN: Final = 4_096
+"""The number of superseded timers below which the heap is never rebuilt."""
 
 
 class Bucket(NamedTuple):
@@ -160,14 +162,32 @@ class Throttle:
         self.providers: dict[str, Provider] = {}
         # Derived: the number of configured limits.
         self.limit_count = 0
+        # A separate heap, so that a backlog of holds never delays an allocation's timers.
+        self.deadlines = deadlines.Deadlines(self._deadline_ms)
+        self._pushes_left = STALE_TIMERS_MIN
 
     def provider(self, name: str) -> Provider:
         """Return a provider, or a blank one that is not stored."""
         return self.providers.get(name) or Provider(name)
 
-    def deadline_ms(self, timer_type: int, subject: str) -> int:
+    def schedule(self, at_ms: int, timer_type: int, subject: str) -> None:
+        """Schedule a deadline that is already stored in its record."""
+        self.deadlines.push(at_ms, timer_type, subject)
+        self._pushes_left -= 1
+        if not self._pushes_left:
+            self.rebuild_deadlines()
+
+    def rebuild_deadlines(self) -> None:
+        """Drop superseded timers, which would otherwise all be popped in one step when idle."""
+        timers = list(self.timers())
+        self.deadlines.clear()
+        for timer in timers:
+            self.deadlines.push(*timer)
+        self._pushes_left = max(len(timers), STALE_TIMERS_MIN)
+
+    def _deadline_ms(self, timer_type: int, subject: int | str) -> int:
         """Return a timer's current deadline, or 0 if it no longer applies."""
-        name, key = split_subject(subject)
+        name, key = split_subject(str(subject))
         provider = self.provider(name)
         if timer_type == deadlines.RATE_HOLD:
             return provider.holders[key].expires_ms if key in provider.holders else 0

@@ -18,6 +18,9 @@ def check_throttle(throttle: Throttle) -> Iterator[str]:
             yield from (f"rate limit {name}: {problem}" for problem in check(provider))
     if configured != throttle.limit_count:
         yield f"{configured} rate limits are configured, but {throttle.limit_count} are counted"
+    first = min((timer for timer in throttle.timers() if timer[0]), default=None)
+    if throttle.deadlines.first() != first:
+        yield f"the rate limit timer {first} is not scheduled"
 
 
 def _check_holds(provider: Provider) -> Iterator[str]:

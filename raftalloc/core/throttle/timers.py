@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from typing import Final
 
-from raftalloc.core.model.throttle import DAY_MS, UNRESERVED_SCOPE
+from raftalloc.core.model.throttle import DAY_MS, PROVIDER_SCOPE, UNRESERVED_SCOPE
 from raftalloc.core.model.throttle_events import HoldExpired, RateLimitSwept, ThrottleEvent
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.root import State
@@ -14,6 +15,17 @@ from raftalloc.core.throttle.buckets import current_limit
 from raftalloc.core.throttle.grants import reserved_rate
 
 SWEEP_MS: Final = 60_000
+FIRED_MAX: Final = 256
+"""Maximum timers per log entry. Firing one late never admits an extra call."""
+
+
+def fire_due(state: State) -> Generator[ThrottleEvent, None, None]:
+    for _ in range(FIRED_MAX):
+        timer = state.throttle.deadlines.due(state.now_ms)
+        if timer is None:
+            return
+        _, timer_type, subject = timer
+        yield fire(state, timer_type, str(subject))
 
 
 def fire(state: State, timer_type: int, subject: str) -> ThrottleEvent:
@@ -29,8 +41,10 @@ def fire(state: State, timer_type: int, subject: str) -> ThrottleEvent:
 def _sweep(state: State, provider: Provider, scope: str) -> RateLimitSwept:
     """Remove a deleted or derived limit once starting afresh would add no tokens."""
     limit = current_limit(state, provider, scope, state.now_ms)
-    refill_ms = max((b.wait_ms(b.burst) for b in (*limit.buckets, *limit.retired)), default=0)
+    wait_ms = max((b.wait_ms(b.burst) for b in (*limit.buckets, *limit.retired)), default=0)
+    if scope == PROVIDER_SCOPE:
+        wait_ms = max(wait_ms, provider.health.paused_until_ms - state.now_ms)
     in_use = scope == UNRESERVED_SCOPE and provider.holders and reserved_rate(state, provider.name)
-    if not (refill_ms or limit.held or limit.leases or in_use):
+    if not (wait_ms or limit.held or limit.leases or in_use):
         return RateLimitSwept(provider.name, scope)
-    return RateLimitSwept(provider.name, scope, state.now_ms + min(SWEEP_MS + refill_ms, DAY_MS))
+    return RateLimitSwept(provider.name, scope, state.now_ms + min(SWEEP_MS + wait_ms, DAY_MS))
