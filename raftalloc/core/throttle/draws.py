@@ -125,7 +125,10 @@ def settle(state: State, command: SettlePermit, principal: str) -> Decision:
         return Outcome(DONE)
     feedback = command.feedback
     yield from health.report(provider, feedback, principal, now_ms)
-    if feedback.successes or feedback.failures:
+    if not permit and feedback.successes and not feedback.failures:
+        # If every probe outlasts its permit, only late results can close the breaker.
+        yield from health.count_probe_success(provider)
+    elif feedback.successes or feedback.failures:
         probe = throttle.PROBE_FAILED if feedback.failures else throttle.PROBE_SUCCEEDED
         yield from health.report_probe(provider, permit_id, probe, now_ms)
     # The record stays for a while, so that a retry does not repeat the feedback.

@@ -67,8 +67,13 @@ def report_probe(provider: Provider, holder: str, probe: int, now_ms: int) -> It
     if probe == throttle.PROBE_FAILED:
         yield BreakerChanged(provider.name, OPEN, "PROBE_FAILED", now_ms + policy.open_ms)
     elif probe == throttle.PROBE_SUCCEEDED:
+        yield from count_probe_success(provider)
+
+
+def count_probe_success(provider: Provider) -> Iterator[HealthEvent]:
+    if provider.health.breaker == HALF_OPEN:
         yield CallsReported(provider.name, 1)
-        if provider.health.counts.calls >= policy.probes:
+        if provider.health.counts.calls >= provider.spec().breaker.probes:
             yield BreakerChanged(provider.name, CLOSED, "PROBES_SUCCEEDED")
 
 

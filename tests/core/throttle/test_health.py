@@ -87,3 +87,14 @@ def test_a_billing_error_blocks_until_an_operator_resumes():
     assert cluster.why() == Throttled("BILLING")
     cluster.submit(ResumeProvider(NAME))
     assert cluster.why() is None
+
+
+def test_probes_that_outlast_their_permits_still_close_the_breaker():
+    cluster = Cluster(rate(100))
+    Holder(cluster).report(failures=20)
+    cluster.advance(BreakerPolicy().open_ms)
+    assert [cluster.admits(permit=permit) for permit in "pqr"] == [True, True, False]
+    cluster.advance(2 * HOLD_MS)
+    for permit, breaker in (("p", "half_open"), ("p", "half_open"), ("q", "closed")):
+        cluster.submit(SettlePermit(NAME, permit, feedback=Feedback(successes=1)))
+        assert cluster.state.throttle.provider(NAME).health.breaker == breaker
