@@ -358,8 +358,8 @@ class ThrottleCaller(_message.Message):
     ALLOCATION_ID_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The provider. Required, unless `allocation_id` names an allocation with exactly one rate. The
-    kinds `api_quota.x` and `query_capacity.x` belong to provider `x`, and the plain kinds to the
-    providers `api_quota` and `query_capacity`.
+    kinds `api_quota.x` and `query_capacity.x` belong to provider `x`, and a plain kind to the
+    provider node that supplies it. With `allocation_id`, a plain kind can stand for its provider.
     """
     agent_id: _builtins.str
     agent_type: _builtins.str

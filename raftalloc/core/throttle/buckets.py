@@ -31,21 +31,15 @@ def current_limit(state: State, provider: Provider, scope: str, now_ms: int) -> 
 
 
 def _refill(state: State, provider: Provider, limit: Limit, now_ms: int) -> Limit:
-    scope = limit.scope
+    scope, elapsed_ms = limit.scope, now_ms - limit.updated_ms
     if scope == UNRESERVED_SCOPE:
-        initial = _unreserved_buckets(state, provider, now_ms)
-    elif scope.startswith(ALLOCATION_PREFIX):
+        buckets = _unreserved_buckets(state, provider, limit, now_ms)
+        return limit._replace(updated_ms=now_ms, buckets=buckets)
+    if scope.startswith(ALLOCATION_PREFIX):
         initial = _allocation_buckets(state, provider, int(scope.removeprefix(ALLOCATION_PREFIX)))
     else:
         initial = _configured_buckets(provider, limit)
-    elapsed_ms = now_ms - limit.updated_ms
-    levels = {_key(bucket): bucket.level for bucket in limit.buckets}
-    buckets = tuple(
-        bucket.with_level(levels[key] + bucket.rate * elapsed_ms)
-        if (key := _key(bucket)) in levels
-        else bucket
-        for bucket in initial
-    )
+    buckets = tuple(_carry_over(bucket, limit, now_ms) for bucket in initial)
     retired = [each.with_level(each.level + each.rate * elapsed_ms) for each in limit.retired]
     leases = tuple(lease for lease in limit.leases if lease[1] > now_ms)
     return limit._replace(
@@ -55,6 +49,14 @@ def _refill(state: State, provider: Provider, limit: Limit, now_ms: int) -> Limi
         leases=leases,
         leased_spec=limit.leased_spec if leases else NO_LIMIT_SPEC,
     )
+
+
+def _carry_over(bucket: Bucket, limit: Limit, now_ms: int) -> Bucket:
+    """Give a rebuilt bucket its stored level plus the refill since then, unless it is new."""
+    for stored in limit.buckets:
+        if stored.period_ms == bucket.period_ms and stored.dimension == bucket.dimension:
+            return bucket.with_level(stored.level + bucket.rate * (now_ms - limit.updated_ms))
+    return bucket
 
 
 def reconfigure(provider: Provider, limit: Limit, spec: LimitSpec) -> Limit:
@@ -119,7 +121,9 @@ def _configured_buckets(provider: Provider, limit: Limit) -> list[Bucket]:
     return buckets
 
 
-def _unreserved_buckets(state: State, provider: Provider, now_ms: int) -> list[Bucket]:
+def _unreserved_buckets(
+    state: State, provider: Provider, limit: Limit, now_ms: int
+) -> tuple[Bucket, ...]:
     """Build the provider's request buckets, less the allocations' share of rate and burst."""
     reserved = reserved_rate(state, provider.name)
     buckets = []
@@ -128,8 +132,11 @@ def _unreserved_buckets(state: State, provider: Provider, now_ms: int) -> list[B
             rate = max(0, (whole.rate * MINUTE_MS - reserved * whole.period_ms) // MINUTE_MS)
             burst = max(1, whole.burst * rate // whole.rate) if rate else 0
             tokens = max(0, whole.tokens - (whole.burst - burst))
-            buckets.append(Bucket(REQUESTS, whole.period_ms, rate, burst).with_tokens(tokens))
-    return buckets
+            part = Bucket(REQUESTS, whole.period_ms, rate, burst).with_tokens(tokens)
+            part = _carry_over(part, limit, now_ms)
+            # Credit above the provider's level would be paid out of the allocations' refill.
+            buckets.append(part.with_level(min(part.level, max(0, whole.level))))
+    return tuple(buckets)
 
 
 def _allocation_buckets(state: State, provider: Provider, allocation_id: int) -> list[Bucket]:

@@ -15,7 +15,7 @@ from raftalloc.core.model.throttle import Caller, describe_limit
 from raftalloc.core.state.root import State
 from raftalloc.core.state.throttle import Limit, Provider
 from raftalloc.core.throttle.buckets import current_limit, max_cost
-from raftalloc.core.throttle.grants import granted_rates, reserved_rate
+from raftalloc.core.throttle.grants import PLAIN_KINDS, granted_rates, list_grants, reserved_rate
 
 ALLOCATION_RANK: Final = CRITICAL + 1
 """An allocation's rate is already granted, so it precedes every priority class."""
@@ -36,14 +36,16 @@ class Route:
 
 def provider_name(state: State, caller: Caller, holder: str = "") -> str:
     """Return the caller's provider, or an empty string if its allocation does not determine one."""
-    if caller.name:
+    if not caller.allocation_id or caller.name not in ("", *PLAIN_KINDS):
         return caller.name
-    rates = granted_rates(state, caller.allocation_id)
-    if len(rates) == 1:
-        return next(iter(rates))
+    grants = list_grants(state, caller.allocation_id)
+    names = dict.fromkeys(each.name for each in grants if caller.name in ("", each.kind, each.name))
+    if len(names) == 1:
+        return next(iter(names))
     # The allocation has ended or changed, but its holder must still be able to settle.
-    providers = state.throttle.providers
-    return next((name for name in providers if holder in providers[name].holders), "")
+    providers = state.throttle.providers.values()
+    records = (each.holders[holder] for each in providers if holder in each.holders)
+    return max(((each.sequence, each.name) for each in records), default=(0, ""))[1]
 
 
 def find_route(state: State, name: str, caller: Caller, principal: str) -> Route | Rejection:
@@ -51,8 +53,7 @@ def find_route(state: State, name: str, caller: Caller, principal: str) -> Route
     provider = state.throttle.provider(name)
     if caller.allocation_id:
         return _allocation_route(state, provider, caller.allocation_id, principal)
-    quota = state.quotas.charged_row(caller.agent_type)
-    scopes = _configured_scopes(state, provider, caller.agent_id, quota)
+    scopes = _configured_scopes(state, provider, caller.agent_id, caller.agent_type)
     if not scopes:
         return Rejection(rejections.UNKNOWN_RATE_LIMIT, "caller.name", name)
     if provider.spec().rates and reserved_rate(state, name):
@@ -87,12 +88,15 @@ def _allocation_route(
         numbers = (("id", allocation_id),)
         return Rejection(rejections.NO_RATE_GRANTED, field, ", ".join(sorted(rates)), numbers)
     agent_id = state.strings.text(table.get(row, "agent"))
-    scopes = _configured_scopes(state, provider, agent_id, table.get(row, "quota"))
+    quota = state.quotas.names[table.get(row, "quota")]
+    scopes = _configured_scopes(state, provider, agent_id, quota)
     own = f"{throttle.ALLOCATION_PREFIX}{allocation_id}"
     return Route(provider, (own, *scopes), agent_id, ALLOCATION_RANK)
 
 
-def _configured_scopes(state: State, provider: Provider, agent_id: str, quota: int) -> list[str]:
-    quotas = (throttle.QUOTA_PREFIX + state.quotas.names[row] for row in state.quotas.chain(quota))
+def _configured_scopes(state: State, provider: Provider, agent_id: str, quota: str) -> list[str]:
+    chain = (state.quotas.names[row] for row in state.quotas.chain(state.quotas.charged_row(quota)))
+    # A deleted quota is not in the chain, but its limit still covers that agent type.
+    quotas = (throttle.QUOTA_PREFIX + name for name in dict.fromkeys((quota, *chain)))
     scopes = (throttle.AGENT_PREFIX + agent_id, *quotas, throttle.PROVIDER_SCOPE)
     return [scope for scope in scopes if provider.spec(scope).rates]

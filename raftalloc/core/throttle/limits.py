@@ -22,9 +22,9 @@ from raftalloc.core.throttle import health
 def set_limit(state: State, command: SetRateLimit) -> Decision:
     name, scope = command.name, command.scope
     quota = scope.removeprefix(QUOTA_PREFIX)
-    if scope.startswith(QUOTA_PREFIX) and state.quotas.row(quota) < 0:
-        return Rejection(rejections.UNKNOWN_QUOTA, "limit.quota", quota)
     is_new = not state.throttle.provider(name).spec(scope).rates
+    if is_new and scope.startswith(QUOTA_PREFIX) and state.quotas.row(quota) < 0:
+        return Rejection(rejections.UNKNOWN_QUOTA, "limit.quota", quota)
     if is_new and state.throttle.limit_count >= LIMITS_MAX:
         return Rejection(rejections.THROTTLE_FULL, "limit", name, (("limit", LIMITS_MAX),))
     yield RateLimitSet(name, scope, command.spec)

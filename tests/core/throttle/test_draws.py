@@ -5,6 +5,7 @@ import pytest
 from raftalloc.core import machine
 from raftalloc.core.codec import entries
 from raftalloc.core.model import throttle
+from raftalloc.core.model.commands import DeleteQuota
 from raftalloc.core.model.records import DONE
 from raftalloc.core.model.rejections import describe
 from raftalloc.core.model.throttle import HOLD_MS, Feedback, SettlePermit, Throttled
@@ -182,3 +183,12 @@ def test_limits_and_holders_are_bounded(monkeypatch):
     assert code_of(cluster.acquire()) == "THROTTLE_FULL"
     assert code_of(cluster.set(rate(1), scope="agent:a")) == "THROTTLE_FULL"
     assert cluster.set(rate(3)).status == DONE
+
+
+def test_a_limit_outlives_its_quota():
+    cluster = Cluster(rate(100))
+    cluster.submit(quota("team"))
+    cluster.set(rate(5), scope="quota:team")
+    assert cluster.submit(DeleteQuota("team")).status == DONE
+    assert cluster.exhaust(caller(team="team")) == 5
+    assert cluster.set(rate(6), scope="quota:team").status == DONE

@@ -1,13 +1,16 @@
 """Rates granted to allocations, and the fallback set-aside."""
 
+from dataclasses import replace
+
 import pytest
 
-from raftalloc.core.model.commands import CRITICAL, Release, Resize
+from raftalloc.core.model.commands import CRITICAL, Drain, Release, Resize
+from raftalloc.core.model.events import Granted
 from raftalloc.core.model.records import DONE, GRANTED
-from raftalloc.core.model.throttle import FALLBACK_MS, HOLD_MS
+from raftalloc.core.model.throttle import FALLBACK_MS, HOLD_MS, LimitSpec, SetRateLimit
 from tests.core.support.commands import allocate, code_of, node, provider
 from tests.core.support.rig import Rig
-from tests.core.throttle.harness import MINUTE, SECOND, Cluster, Holder, caller, cost, rate
+from tests.core.throttle.harness import MINUTE, NAME, SECOND, Cluster, Holder, caller, cost, rate
 
 
 def grant(cluster, **demand):
@@ -114,3 +117,55 @@ def test_fallback_does_not_bypass_a_narrower_limit():
     cluster = Cluster(rate(100), fallback_percent=20, fallback_clients=2)
     cluster.set(rate(1), scope="agent:a")
     assert not leases(Holder(cluster, caller("a")))
+
+
+@pytest.mark.parametrize(("kind", "amount"), [("api_quota", 180_000), ("query_capacity", 3_000)])
+@pytest.mark.parametrize("name", ["", NAME, "{kind}"])
+def test_a_plain_kind_uses_the_limit_named_after_its_provider(kind, amount, name):
+    cluster = Cluster(rate(10, burst=100))
+    cluster.submit(provider(NAME, **{kind: amount}))
+    outcome = cluster.submit(allocate(**{kind: amount}))
+    _, elsewhere = grant(cluster, **{kind: amount})
+    owner = caller(allocation=outcome.subject, name=name.format(kind=kind))
+    assert [cluster.exhaust(who) for who in (elsewhere, caller(), owner)] == [3, 70, 30]
+    assert cluster.free() == [0]
+
+
+def test_calls_and_queries_of_one_provider_stay_apart():
+    cluster = Cluster(rate(10))
+    queries = f"{NAME}.query_capacity"
+    cluster.submit(SetRateLimit(queries, "", LimitSpec((rate(50),))))
+    cluster.submit(provider(NAME, api_quota=10**9, query_capacity=10**9))
+    outcome = cluster.submit(allocate(api_quota=120_000, query_capacity=20_000))
+    assert [cluster.exhaust(caller(name=name)) for name in (NAME, queries)] == [8, 30]
+    for kind, admitted in (("api_quota", 2), ("query_capacity", 20)):
+        assert cluster.exhaust(caller(allocation=outcome.subject, name=kind)) == admitted
+
+
+def test_a_holder_follows_its_kind_to_another_provider_and_settles_after_the_end():
+    cluster = Cluster(rate(10))
+    _, owner = grant(cluster, api_quota=300_000)
+    holder = Holder(cluster, replace(owner, name="api_quota"))
+    assert cluster.submit(holder.command(need=cost(5))).status == DONE
+    cluster.submit(provider(NAME, api_quota=600_000))
+    cluster.submit(Drain("gateway", moves=True))
+    moved = cluster.events(Granted)[-1]
+    holder.caller = replace(holder.caller, allocation_id=moved.allocation_id)
+    assert holder.draw(keep=cost(5), need=cost(4)).held == cost(4)
+    cluster.submit(Release(moved.allocation_id, moved.token, "a"))
+    assert code_of(cluster.submit(holder.command(used=cost(1)))) == "ALREADY_ENDED"
+    assert cluster.free() == [9]
+    cluster.assert_replays()
+
+
+def test_others_cannot_take_a_share_with_credit_from_an_earlier_split():
+    cluster = Cluster(rate(10, burst=100))
+    first, owner = grant(cluster, api_quota__llm=180_000)
+    assert cluster.admits(who=owner)
+    cluster.submit(Release(first.subject, first.token, "a"))
+    cluster.exhaust()
+    _, owner = grant(cluster, api_quota__llm=180_000)
+    for _ in range(2):
+        cluster.advance(SECOND)
+        admitted = [cluster.exhaust(), cluster.exhaust(owner)]
+    assert admitted == [7, 3]

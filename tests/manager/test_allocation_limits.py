@@ -1,0 +1,14 @@
+"""An allocation's limiter obeys the limit named after its provider node."""
+
+from raftalloc import ResourceRequest, SyncResourceManager
+
+
+def test_plain_api_quota_draws_from_the_limit_of_its_provider(tmp_path):
+    with SyncResourceManager(data_dir=str(tmp_path)) as manager:
+        manager.register_node("openai", {"api_quota": 10**8}, provider=True)
+        manager.set_rate_limit("openai", requests="3/day")
+        request = ResourceRequest(agent_id="a", resources={"api_quota": 10**7})
+        with manager.allocate_resources(request) as allocation:
+            assert manager.rate_limiter("openai").try_acquire() is None
+            limiter = allocation.rate_limiter()
+            assert [bool(limiter.try_acquire()) for _ in range(4)] == [True, True, True, False]
