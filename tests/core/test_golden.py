@@ -26,6 +26,7 @@ MADE = {
     "block": lambda: entries.encode_block(specimens.block()),
     "state": lambda: entries.encode_state(specimens.state()),
     "adjusted": lambda: entries.encode_state(specimens.adjusted_state()),
+    "throttled": lambda: entries.encode_state(specimens.throttled_state()),
 }
 RECORDS = {type(one).__name__: one for one in (*specimens.COMMANDS, *specimens.EVENTS)}
 
@@ -70,6 +71,21 @@ def test_the_golden_state_of_an_adjusted_quota_is_read():
         {0: 4000},
         {0: 5000},
     )
+
+
+def test_the_golden_throttled_state_is_read_and_written_again():
+    data = (GOLDEN / "throttled.bin").read_bytes()
+    state = entries.decode_state(data)
+    assert check(state) == []
+    assert entries.encode_state(state) == data
+    assert state.throttle.providers == specimens.throttled_state().throttle.providers
+    assert state.fleet.throttled_by(state.fleet.row("n1")) == (("cpu", 80),)
+    provider = state.throttle.providers["llm"]
+    assert sorted(provider.limits) == ["", "agent:a_1", "allocation:1", "unreserved"]
+    assert list(provider.claimants) == ["waiter"]
+    assert provider.limits[""].leases
+    assert provider.limits["agent:a_1"].retired
+    assert provider.health.percent == 50
 
 
 @pytest.mark.parametrize("name", ["state-2", "adjusted-2"])

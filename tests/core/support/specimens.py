@@ -309,6 +309,33 @@ def state() -> State:
     return made
 
 
+def throttled_state() -> State:
+    """A rules 2 state with a throttled node, holds, a waiter, a fallback lease and a rate cut."""
+    spec = throttle.LimitSpec((throttle.Rate("requests", 600, 60_000, 50),), 10, 2)
+    caller = throttle.Caller("llm", "a_1", "a", commands.HIGH)
+    owner = throttle.Caller("", "", "", commands.HIGH, allocation_id=1)
+    script = (
+        commands.SwitchRules(2),
+        node("n1", cpu=8000),
+        node("llm", provider=True, api_quota=600_000),
+        allocate(api_quota=60_000),
+        commands.SetQueue(cpu_threshold=80, memory_threshold=85),
+        commands.MeasureNode("n1", (("cpu", 900),), 60_000),
+        throttle.SetRateLimit("llm", "", spec),
+        throttle.SetRateLimit("llm", "agent:a_1", spec),
+        throttle.DrawRate(caller, "busy", 1, need=COSTS[4], fallback=True),
+        throttle.AcquirePermit(owner, "p", COSTS[0], hold_ms=60_000),
+        throttle.DrawRate(caller, "waiter", 1, need=(("requests", 38),), wait=True),
+        throttle.DeleteRateLimit("llm", "agent:a_1"),
+        throttle.SettlePermit("llm", "p", True, COSTS[1], FEEDBACK),
+    )
+    made = State.genesis()
+    for index, command in enumerate(script, 1):
+        result = apply(made, Entry(1_000 + index, "r1", (CommandEnvelope(command),)), index)
+        assert result.outcomes[0].rejection is None, command
+    return made
+
+
 def adjusted_state() -> State:
     """A quota that is adjusted: what was set, and what is in force."""
     rule = Adjustment(

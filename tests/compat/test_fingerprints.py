@@ -1,0 +1,25 @@
+"""Pin the commands and fields added in rules 2. Their names are hashed into replicated data."""
+
+from raftalloc.core.encoding.fingerprints import fingerprint
+from raftalloc.core.encoding.layout import Layout
+from raftalloc.core.model.rules import RULES_2, required_rules
+from tests.core.support.specimens import COMMANDS
+
+PINNED = {
+    "SetQueue": "73a37486c15f62ec",
+    "SetRateLimit": "67632eecc7a3b77e",
+    "DeleteRateLimit": "6d228b19369382db",
+    "ResumeProvider": "ea25e68a80730e74",
+    "DrawRate": "e789a89d472c3066",
+    "AcquirePermit": "6191a9a8b99daad9",
+    "SettlePermit": "ff9a8f1ce4ec0913",
+}
+
+
+def test_every_rules_2_command_has_its_pinned_fingerprint():
+    current = {
+        type(command).__name__: f"{fingerprint(Layout(type(command)), command):016x}"
+        for command in COMMANDS
+        if required_rules(command) == RULES_2
+    }
+    assert current == PINNED
