@@ -1702,8 +1702,8 @@ class Change(_message.Message):
     what: _builtins.str
     """The type of change: RAISE_QUOTA, RAISE_BUDGET (by unit-seconds), FREE (release resources), GROW
     (add capacity), READY (make a node ready), ADD (add a node or provider), FEWER (request fewer
-    members), SHORTER (reduce the duration to `amount` ms) or ATTRIBUTE (add the attribute to
-    nodes).
+    members), SHORTER (reduce the duration to `amount` ms), ATTRIBUTE (add the attribute to
+    nodes) or UNTHROTTLE (lower the node's measured use to `amount` thousandths).
     """
     subject: _builtins.str
     """The quota, node, provider or attribute to change."""
