@@ -278,7 +278,7 @@ LIMITS = {
     "levels of quotas": (admin, "QUOTA_DEPTH_MAX", 1, quota("new"), ("parent", "levels of quotas")),
     "sessions": (admin, "SESSIONS_MAX", 1, commands.OpenSession(), ("session", "sessions")),
     "waiting requests": (
-        queue, "WAITING_MAX", 0, allocate("a", cpu=3500, wait_ms=9), ("wait_ms", "waiting requests"),
+        queue, "PENDING_MAX", 0, allocate("a", cpu=3500, wait_ms=9), ("wait_ms", "waiting requests"),
     ),
     "reservations": (
         reservations, "RESERVATIONS_MAX", 1, reserve("a", cpu=1, start_ms=9000, duration_ms=1),
