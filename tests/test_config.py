@@ -303,3 +303,8 @@ def test_a_client_finds_certificates_in_the_environment_or_in_the_local_group(
     assert find_client_tls(here, {"RAFTALLOC_TLS_MODE": "off"}) is None
     (tmp_path / "local" / "run.json").write_text("half")
     assert find_client_tls(here, {}) is None
+
+
+def test_a_client_rejects_an_unknown_tls_mode():
+    with pytest.raises(ConfigError, match="'mutal' is not a TLS mode"):
+        find_client_tls([], {"RAFTALLOC_TLS_MODE": "mutal"})

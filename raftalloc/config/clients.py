@@ -31,10 +31,15 @@ def find_client_tls(
 ) -> TlsFiles | None:
     """Return the TLS files for the cluster at `endpoints`, or None for plaintext.
 
-    Raises ConfigError if the TLS environment variables are incomplete.
+    Raises ConfigError if the TLS environment variables are invalid or incomplete.
     """
     variables = os.environ if environment is None else environment
     mode = variables.get(env_var_name("tls", "mode"), "")
+    if mode not in ("", "mutual", "off"):
+        raise ConfigError(
+            f"environment: {env_var_name('tls', 'mode')}: {mode!r:.40} is not a TLS mode; "
+            'use "mutual" or "off"'
+        )
     if mode == "off":
         return None
     directory = variables.get(env_var_name("tls", "directory"), "")

@@ -118,6 +118,11 @@ def _loopback_reasons(config: Config) -> dict[str, str]:
     return {"grpc": without_tls, "raft": without_tls, "http": "" if allowed else http}
 
 
+def is_reserved_replica_id(replica_id: str) -> bool:
+    """Return whether the id would clash with the name of a CA or client certificate."""
+    return replica_id in ("ca", "client") or replica_id.startswith("client-")
+
+
 def _load_replica(
     source: Source,
     replica_id: str,
@@ -127,7 +132,7 @@ def _load_replica(
     """Load one replica and add its addresses to `used_addresses`."""
     table_path = ("replicas", replica_id)
     source.check_name(table_path, replica_id)
-    if replica_id in ("ca", "client") or replica_id.startswith("client-"):
+    if is_reserved_replica_id(replica_id):
         problem = f"the name {replica_id} is reserved for CA and client certificates"
         raise source.error(table_path, problem, 'use another name, such as "n1"')
     source.reject_unknown_keys(table_path, _ADDRESSES)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 FILE_BYTES_MAX: Final = 1 << 20
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
+NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 WEIGHT_MAX: Final = 100
 """Maximum weight of one placement policy in a weighted list."""
 _ADDRESS: Final = re.compile(
@@ -146,7 +146,7 @@ class Source:
 
     def check_name(self, path: KeyPath, value: str) -> None:
         """Check that `value` is safe to use as a directory name."""
-        if not _NAME.fullmatch(value):
+        if not NAME_PATTERN.fullmatch(value):
             problem = f"{_quote(value)} is not a valid name"
             raise self.error(
                 path,

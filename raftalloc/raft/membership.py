@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 MEMBERSHIP: Final = b"\x02"
 """Type byte of a configuration entry."""
 VOTERS_MAX: Final = 7
-MEMBERS_MAX: Final = 9
 INCARNATION_BYTES: Final = 16
 
 UNKNOWN_REPLICA: Final = "UNKNOWN_REPLICA"
@@ -111,11 +110,12 @@ def add_learner(members: Configuration, new_member: RaftMember) -> Configuration
             field="replica_id",
             remedy="choose another id, or replace the existing replica",
         )
-    if len(members) >= MEMBERS_MAX or len(voter_ids(members)) >= VOTERS_MAX:
+    # Learners count, because each is promoted as soon as it catches up.
+    if len(members) >= VOTERS_MAX:
         raise Rejected(
             TOO_MANY_REPLICAS,
             f"the cluster has {len(members)} replicas; "
-            f"the limit is {VOTERS_MAX} voters and {MEMBERS_MAX} members",
+            f"the limit is {VOTERS_MAX}, including learners",
             field="replica_id",
             remedy="remove a replica first",
         )

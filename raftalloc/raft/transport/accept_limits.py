@@ -15,7 +15,7 @@ BURST: Final = 64.0
 PER_SECOND: Final = 32.0
 ADDRESSES_MAX: Final = 4_096
 NON_MEMBERS_MAX: Final = 8
-"""Limit on connected non-members. A cluster has at most nine members."""
+"""Limit on connected non-members, enough for every peer of a joining replica."""
 REPLICATION_TYPES: Final = frozenset(("append_entries", "snapshot_chunk"))
 """Message types that a leader sends, which are not rate-limited."""
 ELECTION_TYPES: Final = frozenset(("request_vote", "pre_vote", "timeout_now"))

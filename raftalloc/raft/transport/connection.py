@@ -194,15 +194,14 @@ class PeerConnection:
         try:
             for piece in pieces:
                 for header, body in assembler.feed(piece):
+                    self._partial_since = None
                     self._on_frame(header, body)
                     if self.is_closed:
                         return
         except BadMessage as error:
             self.close(error.reason, str(error))
             return
-        if not assembler.has_partial:
-            self._partial_since = None
-        elif self._partial_since is None:
+        if assembler.has_partial and self._partial_since is None:
             self._partial_since = self._received_at
         if self.is_established:
             self._owner.on_read_complete(self)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import admin_pb2
+from raftalloc.config.load import is_reserved_replica_id
+from raftalloc.config.source import NAME_PATTERN
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.ports import RaftMember
 from raftalloc.raft.membership import REPLICA_LEADS
@@ -55,7 +57,7 @@ class ReplicasServicer:
         """Add a replica, initially as a learner."""
         requests.reject_unknown_fields(request)
         member = RaftMember(
-            replica_id=_parse_replica_id(request.replica_id),
+            replica_id=_parse_new_replica_id(request.replica_id),
             raft=_parse_address("raft_address", request.raft_address),
             grpc=_parse_address("address", request.address),
             http=_parse_address("http_address", request.http_address),
@@ -109,7 +111,20 @@ def _member_to_proto(
     )
 
 
+def _parse_new_replica_id(text: str) -> str:
+    """Require an id that cluster.toml accepts, since the replica could not start otherwise."""
+    if not NAME_PATTERN.fullmatch(text) or is_reserved_replica_id(text):
+        raise InvalidRequest(
+            "replica_id",
+            f"{validation.quote(text)} is not a valid replica id",
+            "use up to 64 letters, digits, '-' and '_', starting with a letter or digit "
+            "(ca, client and client-* are reserved)",
+        )
+    return text
+
+
 def _parse_replica_id(text: str) -> str:
+    """Accept any id that version 0.1.0 could add, so that such a member can be removed."""
     name = validation.optional_name("replica_id", text)
     if not name or len(name) > REPLICA_ID_CHARACTERS_MAX or not set(name) <= _REPLICA_ID_CHARACTERS:
         raise InvalidRequest(

@@ -343,3 +343,12 @@ def test_changes_differ_by_one_vote():
     with pytest.raises(Rejected) as refused:
         membership.add_learner(seven, newcomer("d"))
     assert refused.value.code == membership.TOO_MANY_REPLICAS
+
+
+def test_learners_count_towards_the_voter_limit():
+    members = SEATS
+    for name in "defg":
+        members = membership.add_learner(members, newcomer(name, ""))
+    with pytest.raises(Rejected) as refused:
+        membership.add_learner(members, newcomer("h", ""))
+    assert refused.value.code == membership.TOO_MANY_REPLICAS
