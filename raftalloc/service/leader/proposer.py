@@ -126,6 +126,11 @@ class Proposer:
         return self._pending_commands
 
     @property
+    def commands_max(self) -> int:
+        """The most commands that one `submit` call can carry."""
+        return min(self._batch_commands, self._queue_commands)
+
+    @property
     def is_active_leader(self) -> bool:
         """Whether this replica is leader and this term's `TakeLead` has been applied."""
         return self._consensus.is_leader and self._established_term == self._consensus.term

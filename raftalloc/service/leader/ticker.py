@@ -194,10 +194,11 @@ class Ticker:
             *self._scan_fleet(),
             *self._reports.pop_due(self._clock.monotonic()),
         ]
-        if not commands:
-            return
+        size = self._proposer.commands_max
         try:
-            await self._proposer.submit([CommandEnvelope(command) for command in commands])
+            for start in range(0, len(commands), size):
+                batch = commands[start : start + size]
+                await self._proposer.submit([CommandEnvelope(command) for command in batch])
         except (Unavailable, OutcomeUnknown) as error:
             logger.debug("could not propose tick", reason=str(error))
 

@@ -51,7 +51,9 @@ class EventRepair:
         self._peers = peers
         self._clock = clock
         self._peer_cursor = 0
-        self._exhausted_peers: set[str] = set()
+        self._gap: Gap | None = None
+        # Peers that lack the next block of `_gap`, each with its `_resume_point`.
+        self._exhausted_peers: dict[str, tuple[int, bytes] | None] = {}
         self._pending_request: tuple[str, int, int] | None = None
         self._response: asyncio.Future[dict[str, Any]] | None = None
         self._send_tasks: dict[str, asyncio.Task[None]] = {}
@@ -145,6 +147,9 @@ class EventRepair:
 
     async def _fetch(self, gap: Gap) -> bool:
         """Fetch the gap's next page from one peer and return whether it made progress."""
+        if gap != self._gap:
+            self._gap = gap
+            self._exhausted_peers.clear()
         peer = self._next_peer()
         page = bytearray()
         while True:
@@ -162,13 +167,11 @@ class EventRepair:
             return False
         if await self._store_blocks(gap, blocks):
             self._peer_cursor -= 1
-            self._exhausted_peers.clear()
             return True
         if response["is_all"]:
-            self._exhausted_peers.add(peer)
-        return self._exhausted_peers >= set(self._peers.peer_ids) and await self._mark_lost(
-            gap, blocks
-        )
+            self._exhausted_peers[peer] = _resume_point(gap, blocks)
+        all_exhausted = self._exhausted_peers.keys() >= set(self._peers.peer_ids)
+        return all_exhausted and await self._mark_lost(gap)
 
     def _next_peer(self) -> str:
         """Choose the leader first, then rotate through the peers."""
@@ -200,23 +203,18 @@ class EventRepair:
             logger.info("repaired gap in event history", lowest_index=self._engine.gaps.floor)
         return True
 
-    async def _mark_lost(self, gap: Gap, blocks: list[tuple[int, bytes]]) -> bool:
-        """Mark unavailable blocks as lost and resume from the first surviving block's hash."""
-        index, chain = gap.until, gap.until_chain  # If no block survives, the whole gap is lost.
-        if blocks:
-            try:
-                index, chain = blocks[0][0], entries.decode_block(blocks[0][1]).chain
-            except (ValueError, TypeError):
-                return False
-            if not gap.after < index < gap.until:
-                return False
+    async def _mark_lost(self, gap: Gap) -> bool:
+        """Mark unavailable blocks as lost and resume from the oldest block that any peer has."""
+        points = [point for point in self._exhausted_peers.values() if point is not None]
+        if not points:
+            return False
+        index, chain = min(points)
         lost = Gap(gap.after, gap.after_chain, index, chain, is_lost=True)
         remaining = () if index == gap.until else (Gap(index, chain, gap.until, gap.until_chain),)
         await self._engine.gaps.fill(gap, (lost, *remaining), ())
         logger.warning(
             "missing events are not available on any replica", after=gap.after, up_to=index
         )
-        self._exhausted_peers.clear()
         return True
 
     async def _request_chunk(self, peer: str, gap: Gap, offset: int) -> dict[str, Any] | None:
@@ -239,6 +237,17 @@ class EventRepair:
         is_expected = self._pending_request == (replica_id, message["after"], message["offset"])
         if is_expected and self._response is not None and not self._response.done():
             self._response.set_result(message)
+
+
+def _resume_point(gap: Gap, blocks: list[tuple[int, bytes]]) -> tuple[int, bytes] | None:
+    """Return the index and hash after which a peer can fill the gap, or None for a bad page."""
+    if not blocks or blocks[0][0] == gap.until:
+        return gap.until, gap.until_chain
+    index, data = blocks[0]
+    try:
+        return (index, entries.decode_block(data).chain) if gap.after < index < gap.until else None
+    except (ValueError, TypeError):
+        return None
 
 
 def _time_out(response: asyncio.Future[dict[str, Any]]) -> None:

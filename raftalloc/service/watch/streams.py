@@ -126,7 +126,7 @@ class WatchHub:
         Close the generator when done, for example with `aclosing`.
 
         Raises:
-            Compacted: `from_index` has been pruned; raised before any event is delivered.
+            Compacted: The next index to deliver has been pruned, at the start or during catch-up.
             Overloaded: There are too many watchers, or this one reads too slowly.
             ReplicaFailed: The replica is stopping.
         """
@@ -155,8 +155,9 @@ class WatchHub:
             await self._check_retained(position)
             while position + SUBSCRIBE_LAG_MAX < self._engine.stored_index:
                 end = self._engine.stored_index
-                matches, position = await self._read_stored_page(position, end, filters.index)
-                self._check_no_install(installs)
+                matches, position = await self._read_stored_page(
+                    position, end, filters.index, installs
+                )
                 if matches or self._is_keepalive_due(sent_at):
                     yield WatchBatch(matches, position - 1, filters.count)
                     sent_at = self._clock.monotonic()
@@ -166,8 +167,9 @@ class WatchHub:
             head = self._engine.index
             await self._engine.wait_stored(head)
             while position <= head:
-                matches, position = await self._read_stored_page(position, head, catch_up_index)
-                self._check_no_install(installs)
+                matches, position = await self._read_stored_page(
+                    position, head, catch_up_index, installs
+                )
                 if matches:
                     yield WatchBatch(matches, position - 1, filters.count)
             batch = WatchBatch((), max(head, position - 1), filters.count)
@@ -264,10 +266,14 @@ class WatchHub:
             buffer.end(Unavailable(SNAPSHOT_INSTALLED))
 
     async def _read_stored_page(
-        self, position: int, end: int, subscriptions: SubscriptionIndex
+        self, position: int, end: int, subscriptions: SubscriptionIndex, installs: int
     ) -> tuple[tuple[FilterMatch, ...], int]:
         """Return the matches in the next stored page, up to `end`, and the next index to read."""
         blocks = await self._store.read(position, PAGE_ENTRIES)
+        self._check_no_install(installs)
+        if blocks and blocks[0][0] > position:
+            # Either this index has no block, or pruning has overtaken the stream.
+            await self._check_retained(position)
         blocks = [(index, data) for index, data in blocks if index <= end]
         if not blocks:
             return (), end + 1

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 
 
 class Ticking(Replica):
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, **limits: int) -> None:
+        super().__init__(**limits)
         self.ticker = Ticker(
             engine=self.engine,
             consensus=self.consensus,
@@ -239,6 +239,20 @@ def test_a_drain_without_room_is_tried_again_by_ticks_less_and_less_often(run: R
         before = len(replica.commands)
         await replica.clock.advance(3_600, step=0.5)
         assert len(replica.commands) - before == 0, "and then nothing is tried any more"
+        await replica.close()
+
+    run(story())
+
+
+@pytest.mark.parametrize("limit", ["batch_commands", "queue_commands"])
+def test_node_marks_are_split_to_fit_the_limits(run: Run, limit: str):
+    async def story() -> None:
+        replica = await Ticking(**{limit: 2}).open()
+        for name in "abcde":
+            await replica.submit(node(name, static=False))
+        await replica.clock.advance(2)
+        assert not replica.fatal
+        assert [replica.state_of(name) for name in "abcde"] == [LOST] * 5
         await replica.close()
 
     run(story())

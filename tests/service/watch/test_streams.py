@@ -406,3 +406,21 @@ def test_partly_delivered_entry_is_withheld_and_ends_the_stream(run, monkeypatch
 
     monkeypatch.setattr(Subscription, "deliver", fail_second_filter)
     run(scenario())
+
+
+@pytest.mark.parametrize("entries", [100, 400])
+def test_pruning_during_catch_up_ends_the_stream(run: Run, entries: int):
+    async def story() -> None:
+        replica = await Replica().open()
+        for number in range(entries):
+            await replica.submit(node(f"n{number}"))
+        await replica.engine.wait_stored(replica.engine.index)
+        async with aclosing(watches_of(replica).watch(1, ANY)) as stream:
+            first = await anext(stream)
+            await replica.store.prune(first.index + 10)
+            with pytest.raises(Compacted) as refusal:
+                await anext(stream)
+        assert refusal.value.lowest_index == first.index + 10
+        await replica.close()
+
+    run(story())
