@@ -195,7 +195,11 @@ class SyncResourceManager:
             thread.join(SHUTDOWN_TIMEOUT_S)
 
     def __enter__(self) -> Self:
-        self.initialize()
+        try:
+            self.initialize()
+        except BaseException:
+            self.close()
+            raise
         return self
 
     def __exit__(

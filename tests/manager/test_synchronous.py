@@ -18,6 +18,7 @@ from raftalloc import (
     ResourceRequest,
     SyncResourceManager,
 )
+from raftalloc.errors import ConfigError
 from raftalloc.manager.synchronous import SyncAllocation, SyncReservation
 from tests.manager.fleet import START, asks, furnish, until_waiting, waiting
 
@@ -120,3 +121,10 @@ def test_a_manager_in_use_by_a_loop_has_no_synchronous_face(run: Run, embedded: 
                 _ = manager.sync
 
     run(scene())
+
+
+def test_a_failed_enter_stops_the_thread(tmp_path: Path):
+    before = set(threading.enumerate())
+    with pytest.raises(ConfigError), SyncResourceManager(config_path=str(tmp_path / "none.toml")):
+        pass
+    assert set(threading.enumerate()) <= before

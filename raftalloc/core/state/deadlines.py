@@ -52,6 +52,17 @@ class Deadlines:
             heapq.heappush(self._heap, (at_ms, timer_type, subject))
             self._clock_sensitive_count += timer_type not in PASSIVE_TIMERS
 
+    def compact(self, live_max: int) -> None:
+        """Drop stale and duplicate entries once they far outnumber `live_max` valid timers."""
+        if len(self._heap) <= 2 * live_max + 64:
+            return
+        timers = dict.fromkeys(self._heap)
+        self._heap.clear()
+        self._clock_sensitive_count = 0
+        for at_ms, timer_type, subject in timers:
+            if self._current(timer_type, subject) == at_ms:
+                self.push(at_ms, timer_type, subject)
+
     def first(self, now_ms: int = 0) -> Timer | None:
         """Return the earliest timer, or None. `now_ms` is a lower bound on the current time."""
         allocation = self._allocations.earliest(now_ms) if self._allocations is not None else None
