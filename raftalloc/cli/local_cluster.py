@@ -328,7 +328,7 @@ class LocalCluster:
             process = self._processes.get(replica_id)
             if process is None or process.alive() or process.exit_code == -signal.SIGKILL:
                 continue
-            code = "" if process.exit_code is None else f" with exit code {process.exit_code}"
+            code = "" if process.exit_code is None else f" with code {process.exit_code}"
             raise GroupError(
                 f"replica {replica_id} exited{code}; end of {self.log(replica_id)}:\n{self.log_tail(replica_id)}"
             )

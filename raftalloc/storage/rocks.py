@@ -212,7 +212,8 @@ def _options() -> Options:
 
 def _describe_open_error(error: Exception) -> str:
     text = str(error)
-    if "lock" in text.lower():
+    # RocksDB's messages for a lock held by another process and by this one.
+    if "While lock file" in text or "lock hold by current process" in text:
         return f"the event store is in use by another process ({text})"
     if "no space left" in text.lower() or "read-only" in text.lower():
         return f"the event store cannot be written ({text}); check disk space and permissions"

@@ -165,7 +165,7 @@ def test_a_replica_that_cannot_start_is_named_with_the_end_of_its_log(tmp_path, 
             # A file stands where the data directory is to be made.
             (tmp_path / "data").write_text("in the way")
             group.start()
-            with pytest.raises(GroupError, match="replica n1 exited with exit code"):
+            with pytest.raises(GroupError, match="replica n1 exited with code"):
                 await group.wait_leader(seconds=30)
 
     run(story(), timeout=60)

@@ -141,7 +141,7 @@ def test_a_request_is_explained_by_its_id_or_before_it_is_made_and_as_it_was(
             granted = await manager.allocate_resources(request)
             assert (await manager.explain(granted.id)).decision.node_id == "n1"
             now = await manager.explain(request)
-            assert now.changes[0].message == "release 4 of cpu (cores) on n1"
+            assert now.changes[0].message == "release 4 cores on n1"
             then = await manager.explain(request, at=before.index)
             assert then.verdict == ExplainResponse.VERDICT_FITS_NOW
             with pytest.raises(Rejected, match="999 not found"):

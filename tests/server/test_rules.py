@@ -77,7 +77,7 @@ def test_rules_are_raised_once_every_replica_has_said_that_it_knows_them(
 def test_a_build_that_does_not_know_the_rules_stops_at_their_entry_and_says_what_to_do(run: Run):
     async def story() -> None:
         replica = await Replica(MemoryStore()).open()
-        with pytest.raises(ReplicaFailed, match=r"uses rules version 2.*install the version"):
+        with pytest.raises(ReplicaFailed, match=r"uses rules version 2[^;]*; install the"):
             replica.engine.apply(3, entry_of(SwitchRules(2)))
         await replica.close()
 
@@ -95,7 +95,7 @@ def test_a_build_that_does_not_know_the_rules_of_its_event_store_does_not_start(
             replica = await Replica(store).open()
             replica.engine.apply(3, entry_of(SwitchRules(2)))
             await replica.close()
-        with pytest.raises(DataDirectoryError, match=r"uses rules version 2.*install the version"):
+        with pytest.raises(DataDirectoryError, match=r"uses rules version 2[^;]*; install the"):
             await Replica(store).open()
 
     run(story())

@@ -119,3 +119,23 @@ def test_a_page_ends_by_its_bytes_too(tmp_path: Path, run: Run):
         await store.close()
 
     run(story())
+
+
+@pytest.mark.parametrize(
+    ("text", "diagnosis"),
+    [
+        ("Corruption: block checksum mismatch", "cannot be opened"),
+        (
+            "IO error: While open a file for lock: db/LOCK: Read-only file system",
+            "cannot be written",
+        ),
+        ("IO error: While lock file: db/LOCK: Resource temporarily unavailable", "in use"),
+    ],
+)
+def test_only_a_held_lock_is_reported_as_in_use(tmp_path, monkeypatch, text, diagnosis):
+    def fail(*_args, **_options):
+        raise RuntimeError(text)
+
+    monkeypatch.setattr("raftalloc.storage.rocks.Rdict", fail)
+    with pytest.raises(DataDirectoryError, match=diagnosis):
+        open_store(tmp_path)

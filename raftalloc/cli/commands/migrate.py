@@ -86,8 +86,8 @@ def print_migrations(moves: Sequence[types_pb2.Allocation], count: int) -> None:
 
 async def follow_drain(
     client: Client, request: fleet_pb2.DrainRequest, response: fleet_pb2.NodeChangeResponse
-) -> fleet_pb2.NodeChangeResponse:
-    """Retry a drain until the node is empty or no longer draining, and return the last response.
+) -> tuple[fleet_pb2.NodeChangeResponse, str]:
+    """Retry a drain until it ends. Return the last response and "drained" or "no longer draining".
 
     Progress goes to stderr whenever it changes. Other clients may drain the node concurrently.
     """
@@ -102,6 +102,8 @@ async def follow_drain(
         node = (await client.fleet.list_nodes(node_query)).nodes[0]
         if node.state != fleet_pb2.Node.STATE_DRAINING:
             response.moving_count, response.staying_count = 0, node.allocations_count
+            if node.allocations_count or node.state != fleet_pb2.Node.STATE_CORDONED:
+                return response, "no longer draining"
             break
         response = await client.fleet.drain(request)
-    return response
+    return response, "drained"

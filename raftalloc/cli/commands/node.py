@@ -276,7 +276,7 @@ def drain(
     capacity.
     """
 
-    async def call(client: Client) -> fleet_pb2.NodeChangeResponse:
+    async def call(client: Client) -> tuple[fleet_pb2.NodeChangeResponse, str]:
         request = fleet_pb2.DrainRequest(node_id=node_id, in_place=in_place)
         if deadline is not None:
             now_ms = await cluster_now_ms(client)
@@ -284,11 +284,11 @@ def drain(
                 deadline, field="deadline", now_ms=now_ms
             )
         response = await client.fleet.drain(request)
-        return await follow_drain(client, request, response) if follow else response
+        return await follow_drain(client, request, response) if follow else (response, "draining")
 
-    response = connection.call(call)
+    response, status = connection.call(call)
     counts = f"{response.moving_count} migrating, {response.staying_count} remaining"
-    message = f"{node_id} is {'drained' if follow else 'draining'}: {counts}"
+    message = f"{node_id} is {status}: {counts}"
     connection.show(response, lambda: _print_change(message, response))
 
 

@@ -287,11 +287,11 @@ def _format_measurement(measure: int, amount: int) -> str:
 
 
 def _format_amount(kind: str, amount: int) -> str:
-    return f"{amount / 1000:g}" if kind == _WEIGHT else format_quantity(kind, amount)
+    return f"{amount / 1000:.15g}" if kind == _WEIGHT else format_quantity(kind, amount)
 
 
 def _format_duration(ms: int) -> str:
-    return f"{ms / 1000:g}s" if ms % 1000 or not ms else format_period(ROLLING, ms)
+    return f"{ms / 1000:.15g}s" if ms % 1000 or not ms else format_period(ROLLING, ms)
 
 
 def _keyword_for(words: dict[str, Any], number: int) -> str:

@@ -51,7 +51,7 @@ class NewerRules(Exception):
     def __init__(self, version: int) -> None:
         super().__init__(
             f"the cluster uses rules version {version}, but this build supports only up to "
-            f"{RULES_VERSION}; upgrade raftalloc"
+            f"{RULES_VERSION}"
         )
 
 

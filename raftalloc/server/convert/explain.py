@@ -10,7 +10,7 @@ from raftalloc.core.decide.allocations import to_queued
 from raftalloc.core.model import records
 from raftalloc.core.model.commands import POLICY_NAMES, Origin
 from raftalloc.core.model.events import Preempting
-from raftalloc.core.model.periods import format_unit_seconds
+from raftalloc.core.model.periods import budget_unit, format_unit_seconds
 from raftalloc.core.model.quantities import display_unit, format_quantity
 from raftalloc.core.query import explain, views
 from raftalloc.core.query.blockers import find_blocker_sets
@@ -108,10 +108,22 @@ def build_response(
     return response
 
 
+def _format_amount(change: records.Change) -> str:
+    """Format a remedy's amount: `3 cores`, `2 GB of memory`, or `1.5h of gpu` for a budget."""
+    kind = change.kind
+    if change.what == records.RAISE_BUDGET:
+        _, unit = budget_unit(kind)
+        amount = f"{format_unit_seconds(kind, change.amount)} {unit}".rstrip()
+        return f"{amount} of {kind}"
+    number, unit = format_quantity(kind, change.amount), display_unit(kind)
+    if kind in ("cpu", "gpu"):
+        return f"{number} {unit.removesuffix('s') if number == '1' else unit}"
+    return f"{number} {unit} of {kind}"
+
+
 def _change_to_proto(change: records.Change) -> allocator_pb2.Change:
     kind = change.kind
-    format_value = format_unit_seconds if change.what == records.RAISE_BUDGET else format_quantity
-    amount = f"{format_value(kind, change.amount)} of {kind} ({display_unit(kind)})" if kind else ""
+    amount = _format_amount(change) if kind else ""
     template = _QUOTA_RULE_REMEDIES.get(change.rule, _REMEDIES[change.what])
     if change.rule == checks.BORROWING and change.subject == ROOT:
         template = _ROOT_REMEDY

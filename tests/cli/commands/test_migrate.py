@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from raftalloc.api.v1 import allocator_pb2, fleet_pb2, simulation_pb2, types_pb2
 from raftalloc.cli.output import Exit
 from raftalloc.errors import Rejected
@@ -95,3 +97,14 @@ def test_a_plan_to_rebalance_is_shown_tried_first_and_applied_only_when_asked(gr
     shown = raftalloc("rebalance", "--apply", "--deadline", "1m")
     assert "no room by now" in shown.stdout
     assert group.only("Migrate").grace_ms == 60_000
+
+
+@pytest.mark.parametrize(("state", "count"), [("READY", 2), ("READY", 0), ("CORDONED", 2)])
+def test_an_interrupted_drain_is_not_reported_as_drained(
+    group, raftalloc, monkeypatch, state, count
+):
+    monkeypatch.setattr("raftalloc.cli.commands.migrate.POLL_SECONDS", 0.01)
+    group.answer("Drain", fleet_pb2.NodeChangeResponse(staying_count=2))
+    node = fleet_pb2.Node(node_id="n-1", state=f"STATE_{state}", allocations_count=count)
+    group.answer("ListNodes", fleet_pb2.ListNodesResponse(nodes=[node]))
+    assert "n-1 is no longer draining" in raftalloc("node", "drain", "n-1", "--follow").stdout

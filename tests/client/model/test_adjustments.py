@@ -95,3 +95,8 @@ def test_what_an_event_changed_is_told_in_whole_units():
 def test_a_rule_without_a_name_is_refused():
     with pytest.raises(InvalidRequest, match="must be a mapping of names"):
         parse_adjustments(["waits>5m: limit+1%"], field="adjustments")
+
+
+def test_long_durations_and_weights_round_trip():
+    text = "waits>1234.567s: weight+1234.567, for=31536000.001s, bound.weight=1000000"
+    assert format_adjustment(parse_adjustment("busy", text, field="rule")) == text

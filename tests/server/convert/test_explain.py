@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from raftalloc.api.v1 import allocator_pb2, events_pb2, fleet_pb2, queue_pb2, quotas_pb2, types_pb2
+from raftalloc.core.model import records
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.errors import InvalidRequest, Rejected
 from raftalloc.server.convert.events import detail_json
-from raftalloc.server.convert.explain import for_request
+from raftalloc.server.convert.explain import _change_to_proto, for_request
 from tests.core.support import specimens
 from tests.core.support.commands import Talk, allocate, node
 from tests.server.support.calls import allocate_request, ask, opened, register
@@ -65,7 +66,7 @@ def test_a_grant_a_wait_and_a_refusal_are_explained_by_what_the_decision_saw(
             assert (why.verdict, why.position) == (MUST_WAIT, 1)
             assert [change.what for change in why.changes] == ["FREE"]
             assert why.changes[0].amount == 3_000
-            assert "release 3 of cpu" in why.changes[0].message
+            assert "release 3 cores" in why.changes[0].message
 
             page = await ask(
                 transport,
@@ -130,7 +131,7 @@ def test_who_was_preempted_is_told_for_whom_and_why_that_could_not_start(run: Ru
             (("cpu", 4000),),
             QuotaSpec(agent_limits=(("cpu", 2000),)),
             "agent",
-            "raise the per-agent limit of quota lim by 1 of cpu (cores)",
+            "raise the per-agent limit of quota lim by 1 core",
             "per-agent limit of quota lim exceeded for cpu: 3 cores requested, 0 cores in use,"
             " limit 2 cores",
         ),
@@ -152,7 +153,7 @@ def test_who_was_preempted_is_told_for_whom_and_why_that_could_not_start(run: Ru
             (),
             QuotaSpec(borrowing=(("cpu", 2000),)),
             "borrowing",
-            "raise the borrowing limit of quota lim by 1 of cpu (cores)",
+            "raise the borrowing limit of quota lim by 1 core",
             "quota lim exceeded for cpu, even with borrowing: 3 cores requested, 2 cores available"
             " (nominal quota 0 cores, 0 cores in use)",
         ),
@@ -160,7 +161,7 @@ def test_who_was_preempted_is_told_for_whom_and_why_that_could_not_start(run: Ru
             (("cpu", 2000),),
             QuotaSpec(),
             "limit",
-            "raise the quota lim by 1 of cpu (cores)",
+            "raise the quota lim by 1 core",
             "quota lim exceeded for cpu: 3 cores requested, 0 cores in use, limit 2 cores",
         ),
     ],
@@ -324,3 +325,17 @@ def test_every_event_there_is_can_be_shown_as_json():
     for item in specimens.happened():
         detail = json.loads(detail_json(item.event))
         assert sorted(detail) == sorted(each.name for each in fields(item.event))
+
+
+@pytest.mark.parametrize(
+    ("what", "kind", "amount", "message"),
+    [
+        (records.FREE, "cpu", 3000, "release 3 cores on x"),
+        (records.FREE, "gpu", 1000, "release 1 GPU on x"),
+        (records.GROW, "disk.nvme", 1536, "add 1.5 GB of disk.nvme to x"),
+        (records.RAISE_BUDGET, "gpu", 5_400_000, "raise the budget of x by 1.5h of gpu"),
+    ],
+)
+def test_remedies_put_the_unit_after_the_amount(what, kind, amount, message):
+    change = records.Change(what=what, subject="x", kind=kind, amount=amount)
+    assert _change_to_proto(change).message == message

@@ -95,7 +95,7 @@ def _current_settings(usage: quotas_pb2.QuotaUsage | None) -> dict[str, str]:
     if usage is None:
         return {}
     limits = {kind.kind: kind.limit for kind in usage.kinds if kind.limited}
-    settings = {"parent": usage.parent or "-", "weight": f"{usage.weight / 1000:g}"}
+    settings = {"parent": usage.parent or "-", "weight": f"{usage.weight / 1000:.15g}"}
     return {**settings, **_setting_rows(limits, usage.allowance)}
 
 
@@ -105,7 +105,7 @@ def _proposed_settings(
     current_weight = before.weight if before is not None else 1000
     weight = node.weight if node.HasField("weight") else current_weight
     parent = node.parent or ("-" if node.name == "root" else "root")
-    settings = {"parent": parent, "weight": f"{weight / 1000:g}"}
+    settings = {"parent": parent, "weight": f"{weight / 1000:.15g}"}
     return {**settings, **_setting_rows(dict(node.limits), node.allowance)}
 
 
@@ -141,7 +141,7 @@ def _field_rows(spec: QuotaField, value: Any) -> dict[str, str]:
         case FieldType.DURATION:
             text = output.format_duration(value)
         case FieldType.MULTIPLIER:
-            text = f"{value / 1000:g}"
+            text = f"{value / 1000:.15g}"
         case FieldType.PRIORITY:
             text = types_pb2.Priority.Name(value).removeprefix("PRIORITY_").lower()
         case FieldType.ENFORCEMENT:
