@@ -156,7 +156,7 @@ def raft_messages():
 
 
 def gossip_keys():
-    source = MagicMock(wanted_second=0)
+    source = MagicMock(requested_second=0)
     source.first_index.return_value = 0
     message = msgpack.unpackb(Gossip(digests=source, skips=source, version="").build_message())
     return {key: type(value).__name__ for key, value in message.items()}
