@@ -24,6 +24,7 @@ from raftalloc.core.query import views
 from raftalloc.core.state.root import State
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import Talk, allocate, node, there
+from tests.marks import slow_after_first
 
 FAIR = commands.SetQueue(order=commands.FAIR_SHARE, ageing_ms=0)
 
@@ -133,7 +134,7 @@ def test_mesos_sorts_by_weighted_share(talk):
     assert sorter.sorted() == ["d", "b", "c", "a"]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", slow_after_first(range(20)))
 def test_drf_fairness_on_random_instances(seed):
     """Check the paper's properties for small tasks, with a tolerance of one task."""
     dice, talk = SeededDice(seed), Talk()

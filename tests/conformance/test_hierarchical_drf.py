@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from fractions import Fraction
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -140,6 +141,7 @@ class Bare:
         return [each.event for each in happened if isinstance(each.event, Granted)]
 
 
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(
     parents=trees(), data=st.data(), weights=st.lists(st.sampled_from((500, 1000, 3000)), min_size=8, max_size=8)

@@ -9,6 +9,8 @@ Slurm's LimitFactor 2 turns a limit of 30 into 60. Limits here are never scaled;
 
 from __future__ import annotations
 
+import pytest
+
 from raftalloc.core.model.commands import ApplyQuotas
 from raftalloc.core.model.quota_spec import QuotaNode, QuotaSpec
 from raftalloc.core.model.records import GRANTED
@@ -47,6 +49,7 @@ def test_slurm_limits_of_groups_hold_at_every_level():
     assert started(talk_of(above, below), "a", "interactive", cpu=1000) == 4
 
 
+@pytest.mark.slow
 def test_slurm_a_nearer_node_says_the_doubled_limit_itself():
     above = QuotaNode("normal", "root", allowance=QuotaSpec(agent_allocations_max=30))
     below = QuotaNode("favoured", "normal", allowance=QuotaSpec(agent_allocations_max=60))

@@ -57,7 +57,10 @@ def may_use(talk: Talk, who: str, kind: str, unit: int) -> int:
     raise AssertionError("nothing bounds it")
 
 
-@pytest.mark.parametrize(("kind", "unit", "units"), [("cpu", 1000, 21), ("memory", GI, 84)])
+@pytest.mark.parametrize(
+    ("kind", "unit", "units"),
+    [("cpu", 1000, 21), pytest.param("memory", GI, 84, marks=pytest.mark.slow)],
+)
 def test_kueue_a_team_may_use_what_the_other_leaves(kind, unit, units):
     assert may_use(two_teams({}, {}), "a", kind, unit) == units
 
@@ -74,6 +77,7 @@ def test_kueue_lender_can_use_its_whole_quota():
     assert may_use(two_teams({}, {"lending": {"cpu": 1000}}), "b", "cpu", 1000) == 21
 
 
+@pytest.mark.slow
 def test_kueue_borrowing_holds_for_a_node_that_may_borrow_nothing_as_of_a_root():
     talk = Talk()
     talk.ask(1000, node("n1", cpu=90_000))

@@ -84,6 +84,7 @@ def test_leases_that_run_out_in_great_number_are_not_renewed(twice):
     assert sum(each.status == records.REJECTED for each in renewed) > 90
 
 
+@pytest.mark.slow
 def test_requests_that_wait_in_great_number_start_between_renewals(twice):
     twice.ask(1000, [node("n1", cpu=100)])
     granted = twice.ask(1000, [allocate(cpu=1, lease_ttl_ms=10**6)] * 100).outcomes

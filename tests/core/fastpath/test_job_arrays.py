@@ -124,7 +124,7 @@ def test_of_a_gang_all_start_together_or_none(twice, agent, count):
     assert granted.count == (0 if agent == "few" and count > 20 else count)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", slow_after_first(range(12)))
 def test_gangs_at_the_edge_of_what_fits_are_the_same_in_batches(seed):
     """The kernel must not stop half way: a gang that is counted wrongly would stop every replica."""
     both, dice, now_ms = Twice(), SeededDice(seed), 1

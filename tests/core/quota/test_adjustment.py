@@ -262,6 +262,7 @@ def test_shares_are_rounded_towards_nothing_and_amounts_stay_in_bounds():
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_whatever_is_asked_they_fire_alike_on_every_replica(seed):
     """Applied, folded, restored from a snapshot at any time, in batches: the same bytes, and the laws hold."""

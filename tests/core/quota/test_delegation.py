@@ -52,7 +52,7 @@ def by(token: str, cores: int, hours: int, agent: str = "child") -> commands.All
 
 def left(talk: Talk, token: str) -> int:
     """Whole core-hours."""
-    found: int = talk.state.delegations.by_token[token].left["cpu"]
+    found: int = talk.state.delegations.by_token[token].remaining["cpu"]
     return found // (1000 * CPU_HOUR)
 
 
