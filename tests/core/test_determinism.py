@@ -102,5 +102,5 @@ def test_time_never_goes_back_and_an_index_is_applied_once():
     apply(state, Entry(500, "r1", ()), 1)
     apply(state, Entry(400, "r2", ()), 2)
     assert state.now_ms == 500
-    with pytest.raises(AssertionError, match="index 2 after 2"):
+    with pytest.raises(AssertionError, match="index 2 must be greater than 2"):
         apply(state, Entry(600, "r1", ()), 2)
