@@ -118,7 +118,7 @@ def test_what_does_not_fit_waits_is_explained_and_can_be_cancelled(tmp_path: Pat
                 to, "Allocator/Explain", allocator_pb2.ExplainRequest(request_id=number)
             )
             assert why.verdict == allocator_pb2.ExplainResponse.VERDICT_MUST_WAIT
-            assert "1 of cpu requested, 0 cores available" in why.blockers[0].message
+            assert "cpu: 1 requested, 0 cores available" in why.blockers[0].message
             listed = await ask(
                 to, "Allocator/List", allocator_pb2.ListRequest(state=Allocation.STATE_WAITING)
             )

@@ -323,7 +323,7 @@ def blocker_to_proto(record: records.Blocker) -> allocator_pb2.Blocker:
             format_quantity(record.kind, record.available),
         )
         message = (
-            f"{subject}: {requested} of {record.kind} requested, "
+            f"{subject}: not enough {record.kind}: {requested} requested, "
             f"{available} {display_unit(record.kind)} available"
         )
         if record.available >= record.requested:  # This kind ruled out only some nodes.
