@@ -153,5 +153,7 @@ def _allocation_buckets(state: State, provider: Provider, allocation_id: int) ->
         for rate in provider.spec().rates
         if rate.dimension == REQUESTS
     ]
-    burst = max(1, granted * min(spans_ms, default=1_000) // (MINUTE_MS * MILLI))
+    # A bucket of one cannot refill while its token is held, which only very low rates can afford.
+    smallest = 2 if granted >= 10 * MILLI else 1
+    burst = max(smallest, granted * min(spans_ms, default=1_000) // (MINUTE_MS * MILLI))
     return [Bucket(REQUESTS, MINUTE_MS, granted, burst).with_tokens(burst)]

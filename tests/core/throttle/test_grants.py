@@ -169,3 +169,13 @@ def test_others_cannot_take_a_share_with_credit_from_an_earlier_split():
         cluster.advance(SECOND)
         admitted = [cluster.exhaust(), cluster.exhaust(owner)]
     assert admitted == [7, 3]
+
+
+def test_a_small_grant_refills_while_its_token_is_held():
+    cluster = Cluster()
+    holder = Holder(cluster, grant(cluster, api_quota__llm=60_000)[1])
+    for _ in range(20):
+        assert holder.draw(need=cost(1)).granted
+        cluster.advance(200)
+        holder.draw(used=cost(1))
+        cluster.advance(800)
