@@ -97,7 +97,7 @@ class RateLimiter(_Limiter):
                 the provider.
             Rejected: The limit does not exist, the cost exceeds its burst, or the allocation ended.
             Unavailable: No fallback rate applies, and the cluster was unreachable until the
-                timeout or, without one, for the manager's timeout.
+                timeout, or has been for the manager's timeout.
             InvalidRequest: An argument is invalid, or the manager is closed.
         """
         cost = check_cost(requests, tokens, input_tokens, output_tokens)

@@ -8,6 +8,7 @@ monotonic clock that keeps running while the machine is suspended.
 from __future__ import annotations
 
 import math
+import operator
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -20,6 +21,7 @@ from raftalloc.client.throttle.demand import DemandEstimator
 from raftalloc.client.throttle.fallback import Fallback
 from raftalloc.client.throttle.feedback import SUCCESS, CallOutcome, Feedback
 from raftalloc.client.throttle.hold import Hold
+from raftalloc.client.throttle.pacing import Pacer
 from raftalloc.client.throttle.refusals import (
     COST_EXCEEDS_BURST,
     DrawRefusal,
@@ -33,10 +35,6 @@ DRAW_TIMEOUT_S: Final = 1.0
 """The time after which a driver gives up on a draw. A later grant could not be spent."""
 REPORT_INTERVAL_S: Final = 0.25
 RENEW_INTERVAL_S: Final = 2.0
-
-# Together these allow at most ten draws in any second.
-DRAW_SPACING_S: Final = 0.125
-DRAW_BURST: Final = 3
 
 _FALLBACK: Final = Source(is_fallback=True)
 _PROBE_RESULTS: Final = {
@@ -55,6 +53,7 @@ class _Draw:
 @dataclass(frozen=True, slots=True)
 class _Outage:
     since: float
+    last_seen: float
     error: Unavailable
 
 
@@ -67,7 +66,7 @@ class LimiterState:
         Args:
             caller: The identity that selects the limits.
             holder: An ID that no other limiter has used.
-            outage_timeout: Seconds that a call without a timeout waits for an unreachable cluster.
+            outage_timeout: Seconds of an outage after which calls without a fallback rate fail.
         """
         self.caller = caller
         self._holder = holder
@@ -85,7 +84,7 @@ class LimiterState:
         self._sequence = 0
         self._is_in_line = False
         self._sent_at = -math.inf
-        self._paced_until = -math.inf
+        self._pacer = Pacer()
         self._report_at = math.inf  # When to tell the cluster about local changes.
 
         # The results of the latest draw.
@@ -231,6 +230,9 @@ class LimiterState:
             self._admit_probe(now)
         self._serve(now)
         if any(granted):
+            self._pacer.record_grant(max(map(operator.truediv, granted, self._max_cost)))
+            if granted[0] == self._max_cost[0] and not self._hold.stock[0]:
+                self._report_at = now  # The bucket cannot refill while all of it is held.
             for waiter in draw.non_waiting:  # More draws for these would amount to waiting.
                 self.time_out(waiter, now)
         elif self._refusal is not None:
@@ -261,14 +263,17 @@ class LimiterState:
 
     def _on_unreachable(self, cause: RaftallocError, now: float) -> None:
         error = Unavailable(f"rate limiter {self.caller.name} cannot reach the cluster: {cause}")
-        self._outage = _Outage(self._outage.since if self._outage else self._sent_at, error)
+        since = self._sent_at
+        # The cluster may have recovered while the limiter was idle.
+        if self._outage is not None and since - self._outage.last_seen <= RENEW_INTERVAL_S:
+            since = self._outage.since
+        self._outage = _Outage(since, now, error)
         if now < self._held_until:
             self._report_soon()
         self._serve(now)
         for waiter in self._queue:
             if waiter.timeout == 0 or (
-                waiter.timeout is None
-                and now - max(waiter.since, self._outage.since) >= self._outage_timeout
+                now - since >= self._outage_timeout
                 and self._fallback.ready_at(waiter.cost, now) == math.inf
             ):
                 self.time_out(waiter, now)
@@ -313,7 +318,7 @@ class LimiterState:
         if self._outage is not None:
             return waiter.timeout == 0 and (self._draw is not None or self._report_at < math.inf)
         refusal, head = self._refusal, self._queue.head
-        if refusal is None or head is None or now > max(refusal.recheck_at, self._paced_until):
+        if refusal is None or head is None or now > max(refusal.recheck_at, self._pacer.ready_at):
             return False
         return refusal.fails_fast or (waiter.timeout == 0 and refusal.covers(head.cost))
 
@@ -340,11 +345,13 @@ class LimiterState:
         if (head := self._queue.head) is not None:
             all_fit = costs.fits(self._queue.largest, self._max_cost or ZERO)
             if self._refusal is None or not self._refusal.covers(head.cost) or not all_fit:
-                return self._paced_until
+                return self._pacer.ready_at
             due = min(due, self._refusal.recheck_at)
         elif self._is_in_line and self._refusal is not None and not self._refusal.halts:
-            return self._paced_until  # Leave the line, so that no tokens are kept for this limiter.
-        return max(due, self._paced_until)
+            return (
+                self._pacer.ready_at
+            )  # Leave the line, so that no tokens are kept for this limiter.
+        return max(due, self._pacer.ready_at)
 
     def _start_draw(self, now: float) -> DrawRequest:
         need, want = self._size_draw(now)
@@ -371,9 +378,7 @@ class LimiterState:
             # A repeated result could be credited to a probe whose grant was lost.
             self._probe = DrawRequest.PROBE_UNSPECIFIED
         self._sent_at = now
-        self._paced_until = DRAW_SPACING_S + max(
-            self._paced_until, now - (DRAW_BURST - 1) * DRAW_SPACING_S
-        )
+        self._pacer.record_draw(now)
         self._report_at = now + REPORT_INTERVAL_S if any(self._hold.stock) else math.inf
         return request
 

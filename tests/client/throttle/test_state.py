@@ -329,3 +329,38 @@ def test_network_faults_never_break_the_bound(faults, fallback_percent):
     assert all(client.admitted(cluster.now - 4) for client in cluster.clients)
     cluster.assert_bound(40, 40)
     cluster.assert_bound(2000, 2000, dimension=1)
+
+
+@pytest.mark.parametrize(
+    ("rate", "burst", "clients", "duration"),
+    [(1, 1, 1, 0.5), (10, 1, 1, 0), (10, 1, 1, 0.05), (10, 1, 8, 0.3), (100, 10, 1, 0)],
+)
+def test_small_burst_gets_close_to_the_rate(rate, burst, clients, duration):
+    cluster = Cluster(requests=f"{rate}/s", burst={"requests": burst})
+    greedy(cluster, clients, duration=duration)
+    cluster.run(13)
+    assert cluster.admitted(3) >= 0.95 * rate * 10
+    cluster.assert_bound(rate, burst)
+
+
+def test_draws_stay_bounded_however_small_the_burst():
+    cluster = Cluster(requests="100000/s", burst={"requests": 1})
+    greedy(cluster, 1)
+    cluster.run(6)
+    assert sum(time > 5 for time in cluster.clients[0].draws) <= 102
+
+
+@pytest.mark.parametrize("timeout", [None, 600])
+def test_long_outage_fails_calls_whatever_their_timeout(timeout):
+    cluster = Cluster(requests="10/s")
+    client = cluster.client()
+    cluster.has_quorum = False
+    for fails_at in (10, 11):
+        assert isinstance(client.acquire(timeout=timeout).result, Unavailable)
+        assert cluster.now == pytest.approx(fails_at, abs=0.01)
+    cluster.has_quorum = True
+    cluster.run(60)
+    call = client.start(timeout=timeout)
+    cluster.fail_over(3)
+    cluster.run(2)
+    assert passed(call), "a later election is a new outage"
