@@ -44,7 +44,7 @@ class QuotaMixin:
             agent_type: Name of the quota.
             resources: Limits by resource kind, replacing all current limits. An omitted kind is
                 unlimited, and 0 forbids the kind. For `api_quota` and `query_capacity`, a value such
-                as "10000/day" sets the budget for that period, which stays until `budgets` is set.
+                as "10000/day" caps use in that period, and preempts allocations at the cap.
             parent: Parent quota. Defaults to the root, even when updating an existing quota.
             weight: Fair-share weight, such as 2 or 0.5. 0 keeps the current weight (initially 1).
             **rules: The settings below. Each is replaced as a whole; omitted ones are unchanged.
@@ -72,19 +72,19 @@ class QuotaMixin:
             Rejected: `UNKNOWN_QUOTA` if the parent does not exist, `QUOTA_CYCLE` if it would create
                 a cycle, or `QUOTA_CHANGED` after a concurrent update.
         """
-        if parse_caps(resources, field="resources") or rules:
-            name = check_name(agent_type, field="agent_type")
-            changes = {"limits": resources, "parent": parent, **rules}
-            changes |= {"weight": weight} if weight else {}
-            response = await quotas.update_quota(self.client.quotas, name, changes)
-            return QuotaUsage(response.quota)
-        request = quotas_pb2.SetQuotaRequest(
-            agent_type=check_name(agent_type, field="agent_type"),
-            parent=check_name(parent, field="parent", optional=True),
-            limits=parse_limits(resources),
-            weight=parse_weight(weight),
-        )
-        return QuotaUsage((await self.client.quotas.set_quota(request)).quota)
+        name = check_name(agent_type, field="agent_type")
+        if not (parse_caps(resources, field="resources") or rules):
+            request = quotas_pb2.SetQuotaRequest(
+                agent_type=name,
+                parent=check_name(parent, field="parent", optional=True),
+                limits=parse_limits(resources),
+                weight=parse_weight(weight),
+            )
+            if not await quotas.has_caps(self.client.quotas, name):  # SetQuota would keep them.
+                return QuotaUsage((await self.client.quotas.set_quota(request)).quota)
+        changes = {"limits": resources, "parent": parent, **rules}
+        changes |= {"weight": weight} if weight else {}
+        return QuotaUsage((await quotas.update_quota(self.client.quotas, name, changes)).quota)
 
     async def set_quota_rule(self, agent_type: str, name: str, rule: str) -> QuotaUsage:
         """Add or replace a rule that adjusts a quota automatically.

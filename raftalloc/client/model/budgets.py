@@ -30,6 +30,7 @@ from raftalloc.core.model.periods import (
     budget_unit,
     format_period,
     format_unit_seconds,
+    rate_period_ms,
 )
 from raftalloc.errors import InvalidRequest
 
@@ -181,8 +182,25 @@ def parse_caps(limits: Any, *, field: str) -> dict[str, quotas_pb2.Budget]:
         rate = parse_rate(text, field=f"{field}.{kind}")
         if rate.period_ms > ROLLING_MS_MIN:
             period = "day" if rate.period_ms == PERIOD_MS_MAX else f"{rate.period_ms}ms"
-            caps[kind] = parse_budget(kind, f"{rate.count}/{period}", field=f"{field}.{kind}")
+            budget = f"{rate.count}/{period},preempt"
+            caps[kind] = parse_budget(kind, budget, field=f"{field}.{kind}")
     return caps
+
+
+def implied_limit(cap: quotas_pb2.Budget) -> int:
+    """Return the limit that is stored with a cap: its whole count, as a rate in the kind's unit."""
+    return cap.amount_unit_s * 1000 // rate_period_ms(cap.kind)
+
+
+def find_caps(node: quotas_pb2.QuotaNode) -> list[quotas_pb2.Budget]:
+    """Return the budgets that were set as limits. Their implied limit tells them from the rest."""
+    return [
+        budget
+        for budget in node.allowance.budgets
+        if rate_period_ms(budget.kind)
+        and budget.at_zero == Budget.AT_ZERO_PREEMPT
+        and node.limits.get(budget.kind) == implied_limit(budget)
+    ]
 
 
 def _parse_period_ms(period: str, field: str) -> int:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.model.adjustments import parse_adjustments
-from raftalloc.client.model.budgets import parse_budgets, parse_caps
+from raftalloc.client.model.budgets import find_caps, implied_limit, parse_budgets, parse_caps
 from raftalloc.client.model.quantities import parse_limits
 from raftalloc.client.model.queue import parse_weight
 from raftalloc.client.model.times import to_duration_ms
@@ -38,6 +38,10 @@ def update_quota_node(
     """Replace each given setting in full and keep the others, or raise `InvalidRequest`."""
     prefix = f"{path}." if path else ""
     caps = parse_caps(settings.get("limits"), field=f"{prefix}limits")
+    old_caps = find_caps(node)
+    if "limits" in settings:
+        for cap in old_caps:
+            node.allowance.budgets.remove(cap)
     for key, value in settings.items():
         field = f"{prefix}{key}"
         if key not in KEYS:
@@ -54,7 +58,12 @@ def update_quota_node(
             update = quotas_pb2.Allowance(**{spec.name: _PARSERS[spec.type](value, field=field)})
             node.allowance.ClearField(spec.name)  # type: ignore[arg-type]  # the stub wants a literal
             node.allowance.MergeFrom(update)
+    if "budgets" in settings and "limits" not in settings:
+        for cap in old_caps:
+            if _same_period(node.allowance, cap) is None:
+                node.allowance.budgets.append(cap)
     for kind, cap in caps.items():
+        node.limits[kind] = implied_limit(cap)
         if _put_budget(node.allowance, cap) and "budgets" in settings:
             problem = "has the same period as one of the budgets"
             raise InvalidRequest(f"{prefix}limits.{kind}", problem, "remove one of them")
@@ -91,13 +100,19 @@ def _replace(table: Any, amounts: Mapping[str, int]) -> None:
 
 
 def _put_budget(allowance: quotas_pb2.Allowance, new: quotas_pb2.Budget) -> bool:
-    """Add a budget, or change the amount of the one for its kind and period and return True."""
+    """Add a budget, or update the one for its kind and period and return True."""
+    old = _same_period(allowance, new)
+    (old or allowance.budgets.add()).MergeFrom(new)
+    return old is not None
+
+
+def _same_period(
+    allowance: quotas_pb2.Allowance, new: quotas_pb2.Budget
+) -> quotas_pb2.Budget | None:
     for old in allowance.budgets:
         if (old.kind, old.period, old.length_ms) == (new.kind, new.period, new.length_ms):
-            old.amount_unit_s = new.amount_unit_s
-            return True
-    allowance.budgets.append(new)
-    return False
+            return old
+    return None
 
 
 def _parse_amounts(value: Any, *, field: str) -> dict[str, int]:

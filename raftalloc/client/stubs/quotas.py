@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from raftalloc.api.v1 import quotas_pb2
+from raftalloc.client.model.budgets import find_caps
 from raftalloc.client.model.quotas import node_from_usage, update_quota_node
 from raftalloc.errors import InvalidRequest, Rejected
 
@@ -91,6 +92,11 @@ async def is_configured(quotas: QuotasService, name: str) -> bool:
     """Check whether the quota has been explicitly configured."""
     known = await _fetch_usage(quotas, name)
     return known is not None and not known.implicit
+
+
+async def has_caps(quotas: QuotasService, name: str) -> bool:
+    """Check whether the quota has a limit such as "10000/day"."""
+    return bool(find_caps(node_from_usage(await _fetch_usage(quotas, name), name)))
 
 
 async def _fetch_usage(quotas: QuotasService, name: str) -> quotas_pb2.QuotaUsage | None:

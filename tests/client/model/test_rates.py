@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from raftalloc import ResourceManager, ResourceRequest
@@ -9,7 +11,7 @@ from raftalloc.client.model.budgets import format_budgets
 from raftalloc.client.model.quantities import parse_amount
 from raftalloc.client.model.quotas import parse_quota_node, update_quota_node
 from raftalloc.client.model.rates import Rate, parse_rate
-from raftalloc.errors import InvalidRequest
+from raftalloc.errors import InvalidRequest, Rejected
 
 
 @pytest.mark.parametrize(
@@ -87,18 +89,23 @@ def test_long_periods_in_limits_become_budgets():
         "query_capacity": "1000/hour",
     }
     node = parse_quota_node("team", {"limits": limits, "budgets": {"gpu": "1h/week"}}, path="")
-    assert dict(node.limits) == {"cpu": 2000, "api_quota.a": 600_000}
+    assert dict(node.limits) == {
+        "cpu": 2000,
+        "api_quota": 10_000_000,
+        "api_quota.a": 600_000,
+        "query_capacity": 1_000_000,
+    }
     assert format_budgets(node.allowance.budgets) == {
-        "api_quota": "10000/day",
+        "api_quota": "10000/day,preempt",
         "gpu": "1h/week",
-        "query_capacity": "1000/1h",
+        "query_capacity": "1000/1h,preempt",
     }
 
 
-def test_changing_a_cap_keeps_its_options():
-    node = parse_quota_node("team", {"budgets": {"api_quota": "5/hour,preempt"}}, path="")
+def test_a_cap_keeps_the_warnings_of_the_budget_it_replaces():
+    node = parse_quota_node("team", {"budgets": {"api_quota": "5/hour,warn=50%"}}, path="")
     update_quota_node(node, {"limits": {"api_quota": "7/hour"}})
-    assert format_budgets(node.allowance.budgets) == {"api_quota": "7/1h,preempt"}
+    assert format_budgets(node.allowance.budgets) == {"api_quota": "7/1h,preempt,warn=50%"}
 
 
 @pytest.mark.parametrize("keys", [("limits", "budgets"), ("agent_limits",), ("nominal",)])
@@ -122,7 +129,50 @@ def test_ten_hourly_requests_fit_a_daily_quota(run, tmp_path):
             allocations = [await manager.allocate_resources(request) for _ in range(11)]
             assert [each.success for each in allocations] == [True] * 10 + [False]
             (budget,) = (await manager.get_quota_usage("analyzer")).api_quota.budgets
-            assert budget.budget == "10000/day"
+            assert budget.budget == "10000/day,preempt"
             assert budget.spent + budget.committed == pytest.approx(10_000, rel=0.01)
+
+    run(scenario())
+
+
+def test_caps_are_replaced_with_the_limits_and_other_budgets_are_not(run, tmp_path):
+    async def scenario():
+        async with ResourceManager(data_dir=tmp_path) as manager:
+            own = "70/2h,preempt"
+            await manager.set_quota("team", {}, budgets={"api_quota": own})
+            for limits, caps in [
+                ({"api_quota": "10000/day"}, ["10000/day,preempt"]),
+                ({"api_quota": "500/hour"}, ["500/1h,preempt"]),
+                ({"api_quota": 500}, []),
+                ({"api_quota": f"{10**12}/day"}, [f"{10**12}/day,preempt"]),
+                ({"cpu": 1}, []),
+            ]:
+                usage = await manager.set_quota("team", limits)
+                assert {each.budget for each in usage.budgets} == {own, *caps}
+
+    run(scenario())
+
+
+def test_replacing_the_budgets_keeps_a_cap():
+    node = parse_quota_node("team", {"limits": {"api_quota": "7/day"}}, path="")
+    update_quota_node(node, {"budgets": {"gpu": "1h/day"}})
+    assert format_budgets(node.allowance.budgets) == {"api_quota": "7/day,preempt", "gpu": "1h/day"}
+
+
+@pytest.mark.slow
+def test_an_allocation_without_a_duration_ends_at_the_cap(run, tmp_path):
+    async def call_forever(limiter):
+        while True:
+            await limiter.acquire()
+
+    async def scenario():
+        async with ResourceManager(data_dir=tmp_path) as manager:
+            await manager.register_node("db", {"query_capacity": 100}, provider=True)
+            await manager.set_queue(grace="100ms")
+            await manager.set_quota("analyzer", {"query_capacity": "10/hour"})
+            request = ResourceRequest(agent_id="analyzer_01", resources={"query_capacity": 10})
+            limiter = (await manager.allocate_resources(request)).rate_limiter()
+            with pytest.raises(Rejected, match="has already ended"):
+                await asyncio.wait_for(call_forever(limiter), 20)
 
     run(scenario())

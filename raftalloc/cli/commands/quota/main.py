@@ -87,7 +87,7 @@ def set_quota(
         typer.Argument(
             metavar="KIND=AMOUNT",
             help="Limits, replacing all current ones. Unlisted kinds are unlimited, 0 forbids a kind, "
-            "and `none` clears all limits. api_quota=10000/day sets a budget for that period. Default: unchanged.",
+            "and `none` clears all limits. api_quota=10000/day caps use in that period. Default: unchanged.",
         ),
     ] = None,
     parent: Annotated[
