@@ -13,6 +13,7 @@ from raftalloc.client.client import TIMEOUT_S
 from raftalloc.client.handles.acquire import CLEANUP_TIMEOUT_S
 from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.limiter import SyncRateLimiter
+from raftalloc.errors import InvalidRequest
 from raftalloc.manager.asynchronous import ResourceManager
 
 if TYPE_CHECKING:
@@ -98,6 +99,10 @@ class SyncResourceManager:
         Raises:
             InvalidRequest: More than one of `config_path`, `endpoints` and `data_dir` is set.
         """
+        if manager and not isinstance(manager, ResourceManager):
+            raise InvalidRequest(
+                "manager", "is not a ResourceManager", "pass a path as config_path="
+            )
         self.asynchronous = manager or ResourceManager(
             config_path, endpoints=endpoints, data_dir=data_dir, tls=tls, timeout=timeout
         )

@@ -128,3 +128,8 @@ def test_a_failed_enter_stops_the_thread(tmp_path: Path):
     with pytest.raises(ConfigError), SyncResourceManager(config_path=str(tmp_path / "none.toml")):
         pass
     assert set(threading.enumerate()) <= before
+
+
+def test_a_positional_config_path_is_rejected_with_a_remedy():
+    with pytest.raises(InvalidRequest, match="config_path="):
+        SyncResourceManager("cluster.toml")

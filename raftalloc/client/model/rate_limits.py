@@ -222,9 +222,10 @@ def _read_policy(
 
 
 def _check_keys(value: object, known: Collection[str], field: str) -> None:
-    remedy = f"use a dict with keys from: {', '.join(known)}"
+    keys = ", ".join(known)
     if not isinstance(value, Mapping):
+        remedy = f"use a dict with keys from: {keys}"
         raise InvalidRequest(field, f"must be a dict, not {type(value).__name__}", remedy)
     for key in value:
         if key not in known:
-            raise InvalidRequest(field, f"has the unexpected key {key!r:.40}", remedy)
+            raise InvalidRequest(field, f"has the unexpected key {key!r:.40}", f"use one of {keys}")

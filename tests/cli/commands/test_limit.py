@@ -55,7 +55,7 @@ def test_set_sends_rates_and_policies(group, raftalloc):
         ("requests=1/s --burst tokens=5", "tokens has no rate"),
         ("requests=1/s --burst requests=many", "not an integer"),
         ("requests=1/s --burst requests=1 --burst requests=2", "twice"),
-        ("requests=1/s --breaker colour=1", "failure_percent"),
+        ("requests=1/s --breaker colour=1", "use one of failure_percent"),
     ],
 )
 def test_invalid_limits_are_not_sent(group, raftalloc, words, message):
