@@ -12,8 +12,11 @@ from typing import TYPE_CHECKING, Any
 
 from pysyncobj import SyncObj
 
+from raftalloc.client.throttle.state import LimiterState
 from raftalloc.core import machine
+from raftalloc.core.evolve import dispatch
 from raftalloc.core.state.sessions import Sessions
+from raftalloc.core.throttle import timers
 from raftalloc.raft import syncobj
 from raftalloc.raft.protocol.conf_change import ConfChangeMixin
 from raftalloc.raft.protocol.durability_gate import DurabilityGate
@@ -31,6 +34,7 @@ from raftalloc.service.peers import divergence
 from raftalloc.service.peers.divergence import SnapshotVerifier
 from raftalloc.service.peers.snapshot_transfer import SnapshotTransfer
 from tests.simulation import faults
+from tests.simulation import mutants_rates as rates
 from tests.simulation import mutants_snapshots as snapshots
 from tests.simulation.disk import SimulatedFile
 
@@ -453,6 +457,27 @@ MUTANTS = {
             "a leader sends a snapshot before a majority confirms its digest",
             ((SnapshotVerifier, "can_send", lambda self, index: True),),
             (faults.FLIP, faults.AWAY, faults.KILL, faults.ISOLATE, faults.SLOW),
+        ),
+        Mutant(
+            "expired-hold-refunded",
+            "rate limits",
+            "an expired hold is refunded instead of charged",
+            ((timers, "fire", rates.refund_expired_hold),),
+            (faults.KILL, faults.SLOW),
+        ),
+        Mutant(
+            "holds-forgotten",
+            "rate limits",
+            "a new leader forgets all holds",
+            ((dispatch, "apply_leader_change", rates.forget_holds),),
+            (faults.KILL, faults.KILL_ALL, faults.TRANSFER),
+        ),
+        Mutant(
+            "draw-never-retried",
+            "rate limits",
+            "a limiter waits forever for a failed draw",
+            ((LimiterState, "on_error", lambda self, error, now: None),),
+            KILLS,
         ),
         Mutant(
             "stock",

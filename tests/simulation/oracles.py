@@ -20,8 +20,10 @@ expired               an attempt, or its session, is forgotten before its time
 lost                  what a caller was told is not what the log says
 invariants            the core's conservation laws
 time                  the group's clock goes back
-died                  a replica stopped itself, though its disk is well
+died                  a replica stopped itself, though its disk is well, or a rate limiter raised an exception
 liveness              the faults have stopped, and there is no progress, or replicas do not converge
+rate-bound            an interval admits more than burst + rate * W (rate_oracle.py)
+rate-liveness         a rate limiter admits nothing after the cluster has recovered
 """
 
 from __future__ import annotations

@@ -22,10 +22,15 @@ BY_SWARM = {
     "commit-alone": ("committed", "completeness", "not-durable"),
     "no-idempotency": ("doubled",),
     "no-alarm": ("digests", "invariants"),
+    "expired-hold-refunded": ("rate-bound",),
+    "holds-forgotten": ("rate-bound",),
+    "draw-never-retried": ("rate-liveness",),
 }
 """Those that a handful of short seeds finds, and what may see each first. `scripts/simulate --table` shows all."""
 STARTS = {"cut-always": 1, "no-alarm": 3, "votes-twice": 2}
 """Any twelve seeds find them; from here on it took the first, when this was written."""
+SECONDS = {"expired-hold-refunded": 30}
+"""A hold expires 10 s after a crash, which leaves too little of the usual 15 s."""
 BY_SCHEDULE = {
     "commit-unverified": "commit_only_what_is_verified",
     "cut-always": "cut_only_at_a_conflict",
@@ -84,6 +89,9 @@ def test_short_runs_under_every_fault_violate_nothing():
     assert report["counts"]["read"] > 500
     assert report["counts"]["migrate"] > 50
     assert report["counts"]["drain"] > 10
+    assert report["counts"]["admitted"] > 100
+    for name in ("throttled", "limiter-crashed", "draw-lost", "draw-delayed"):
+        assert report["counts"][name] > 0
     assert sum(report["faults"].values()) > 50
 
 
@@ -119,8 +127,8 @@ def test_a_seed_is_the_same_run_again_whatever_the_hashes_and_addresses():
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", sorted(BY_SWARM))
 def test_a_correction_that_is_taken_away_is_missed(mutant: str):
-    start = str(STARTS.get(mutant, 0))
-    arguments = ("--mutant", mutant, "--start", start, "--seeds", "12", "--seconds", "15")
+    start, seconds = str(STARTS.get(mutant, 0)), str(SECONDS.get(mutant, 15))
+    arguments = ("--mutant", mutant, "--start", start, "--seeds", "12", "--seconds", seconds)
     code, report, told = simulate(*arguments)
     assert code == 0, told
     assert report["mutant"] == mutant

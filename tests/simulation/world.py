@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from raftalloc.core.model.commands import Cordon, Origin
+from raftalloc.core.model.throttle import HOLD_MS
 from raftalloc.errors import DataDirectoryError, RaftallocError
 from tests.simulation import faults
 from tests.simulation.clock import CURRENT, ReplicaClock
@@ -20,6 +21,8 @@ from tests.simulation.mover import callers_of
 from tests.simulation.network import SimNetwork, Weather
 from tests.simulation.operator import Operator
 from tests.simulation.oracles import LogOracle, RaftOracle, Violated
+from tests.simulation.rate_clients import RateWorkload
+from tests.simulation.rate_oracle import RateOracle
 from tests.simulation.rng import Dice
 from tests.simulation.verdict import Verdict
 from tests.simulation.watch import watch_leaders
@@ -36,6 +39,8 @@ if TYPE_CHECKING:
 
 FAULT_SECONDS = 30.0
 HEALED_SECONDS = 15.0
+ADMITTED_SECONDS = HOLD_MS / 1000 + 5
+"""Crashed clients can hold the whole burst until their holds expire."""
 NODES = 6
 STORY_LINES = 40
 READ_SECONDS = (0.03, 0.1)
@@ -62,6 +67,8 @@ class World:
         self.network.weather = self.mix.weather
         self.raft = RaftOracle()
         self.log = LogOracle(1 if seed % 10 == 0 else 100, self.note)
+        self._rate_workload = RateWorkload(self)
+        self._rates = RateOracle(self._rate_workload.fallback_percent)
         self._story: list[str] = []
         self._violation: Violated | None = None
         self._over: asyncio.Future[None] = self.loop.create_future()
@@ -123,6 +130,7 @@ class World:
             reader = Reader(self, Dice(self.seed, f"reader/{number}"), think_seconds)
             tasks.append(self.loop.create_task(reader.run(), name="reader"))
         tasks.append(self.loop.create_task(self._operator.run(), name="operator"))
+        tasks.append(self.loop.create_task(self._rate_workload.run(), name="rates"))
         nemesis = self.loop.create_task(self._nemesis.run(), name="nemesis")
         try:
             await self._for(self._fault_seconds)
@@ -181,11 +189,22 @@ class World:
                 self._guard(self.log.final, lives)
                 for life in lives:
                     self._guard(self.log.history, life, self._stores[life.replica_id])
+                await self._probe_limiters(tasks)
                 return
         if not self._violation and self._are_at_one():
             self.violate("digests", f"{self.flipped.name} errs, and nobody notices")
         where = ", ".join(self._where(name) for name in self.ids)
         self.violate("liveness", f"replicas do not converge in {HEALED_SECONDS:g} s: {where}")
+
+    async def _probe_limiters(self, tasks: list[asyncio.Task[Any]]) -> None:
+        probe = self.loop.create_task(self._rate_workload.probe(), name="rate-probe")
+        tasks.append(probe)
+        await asyncio.wait(
+            [probe, self._over], timeout=ADMITTED_SECONDS, return_when=asyncio.FIRST_COMPLETED
+        )
+        if not probe.done():
+            story = f"a limiter admits nothing for {ADMITTED_SECONDS:g} s after recovery"
+            self.violate("rate-liveness", story)
 
     def _errs_unnoticed(self) -> bool:
         """A bit that turned over shows at the next checkpoint, and in the word of the others a second later."""
@@ -392,6 +411,11 @@ class World:
             return  # perhaps by the one that errs; that it does not for long is what is asked of it
         self._guard(self.log.answered, origin, answer, outcome)
 
+    def admitted(self, tokens: int, *, is_fallback: bool) -> None:
+        self.count("admitted-fallback" if is_fallback else "admitted")
+        if not self.flipped.name:  # The oracles do not see a corrupted leader's entries.
+            self._guard(self._rates.admitted, tokens, self.loop.now, is_fallback)
+
     # What the oracles see.
 
     def _sent(self, sender: str, receiver: str, message: dict[str, Any]) -> None:
@@ -445,6 +469,8 @@ class World:
         self.counts["applied"] += 1
         if life.replica_id == self.flipped.name:
             return
+        if decided.index > self.log.last_index:
+            self._rates.decided(decided.at_ms, self.loop.now)
         self._guard(self.log.decided, life.engine, decided)
 
     def _died(self, life: Life, error: BaseException) -> None:
