@@ -15,7 +15,7 @@ from raftalloc.api.ranks import CRITICAL, LOW, MEDIUM
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.client import Client
 from raftalloc.client.handles.keepalive import KeepAlive
-from raftalloc.errors import Overloaded
+from raftalloc.errors import OutcomeUnknown, Unavailable
 from raftalloc.security.files import TlsFiles
 from tests.bench import ours
 from tests.bench.children import answer_lines
@@ -82,12 +82,12 @@ class Load:
                 await self._release(priority, granted)
 
     async def _send_once(self, priority: int) -> None:
-        """Send at once, ignoring earlier retry delays. Drop the batch if it is shed."""
+        """Send at once, ignoring earlier retry delays. Drop the batch if it fails."""
         try:
             granted = await self._client._caller.call_replica(
                 self._client.leader, _APPLY, self._requests[priority], allocator_pb2.ApplyResponse
             )
-        except Overloaded:
+        except (Unavailable, OutcomeUnknown):
             return
         await self._release(priority, granted)
 

@@ -78,6 +78,9 @@ async def measure_overload(context: Context, group: ours.Group) -> None:
             load.ask(command, seconds=seconds, **arguments), probe.ask("probe", seconds=seconds)
         )
 
+    async def term() -> int:
+        return (await group.group.status(await group.group.wait_leader())).term
+
     async with AsyncExitStack() as stack:
         load = await group.caller("load", module="tests.bench.overload")
         stack.push_async_callback(load.stop)
@@ -93,6 +96,7 @@ async def measure_overload(context: Context, group: ours.Group) -> None:
         add = partial(context.figures.add, NAME)
         add("peak", peak, "allocations/s")
         for case in ("overload", "flood"):
+            first_term = await term()
             rates, probed = await run(
                 "open_loop", 4 * context.seconds, rate=OVERLOAD * peak, flood=case == "flood"
             )
@@ -102,6 +106,7 @@ async def measure_overload(context: Context, group: ours.Group) -> None:
             add(f"{case}_critical_p50", p50, "ms")
             add(f"{case}_critical_p99", p99, "ms (target: 100)")
             add(f"{case}_leases_lost", probed["leases_lost"], "leases (target: 0)")
+            add(f"{case}_elections", await term() - first_term, "terms (target: 0)")
 
 
 def relate(figures: Figures) -> None:

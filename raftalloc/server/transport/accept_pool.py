@@ -23,10 +23,11 @@ if TYPE_CHECKING:
 
     import grpc
 
-ACCEPTS_PER_METHOD: Final = 128
+ACCEPTS_PER_METHOD: Final = 32
 """Calls to one method that can be accepted in one event loop iteration.
 
-Further calls wait inside gRPC in arrival order, where their priority is unknown.
+Further calls wait inside gRPC in arrival order, where their priority is unknown. A larger pool
+would lengthen each iteration under a flood of batches, and so delay Raft heartbeats.
 """
 
 _EXPECTED_SIGNATURES: Final = {
