@@ -15,6 +15,7 @@ from raftalloc.cli.output import EXIT_MEANINGS
 from raftalloc.cli.registry import load_all
 from raftalloc.core.model import events, rejections
 from raftalloc.core.model.records import KindUse
+from raftalloc.core.query.throttle import ProviderSample
 from raftalloc.raft import membership
 from raftalloc.server import status
 from raftalloc.server.rpc import SERVICES
@@ -242,7 +243,12 @@ def errors_page() -> Iterator[str]:
 def metrics_page() -> Iterator[str]:
     """Yield the metric reference from a registry with placeholder values."""
     zeros: list[Any] = [0] * len(fields(GaugeSample))
-    sample = replace(GaugeSample(*zeros), nodes=(("", 0),), kinds=(KindUse("", 0, 0, 0, 0),))
+    sample = replace(
+        GaugeSample(*zeros),
+        nodes=(("", 0),),
+        kinds=(KindUse("", 0, 0, 0, 0),),
+        rate_limits=(ProviderSample("", 0, False, False, 0),),
+    )
     metrics = Metrics(replica_id="", cluster_id="", version="")
     metrics.register_gauges(lambda: sample)
     rows = []

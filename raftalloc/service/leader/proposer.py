@@ -113,9 +113,8 @@ class Proposer:
         Calls are shed with `Overloaded` at their rank's share of `queue_commands`, and the name of
         the rank is passed to `on_shed`.
 
-        `initial` holds
-        a new cluster's settings, proposed together with `TakeLead`. A cluster with an empty log
-        starts on rules version `initial_rules`; existing data keeps its version.
+        `initial` holds a new cluster's settings, proposed together with `TakeLead`. A cluster with
+        an empty log starts on rules version `initial_rules`; existing data keeps its version.
         """
         self._engine = engine
         self._consensus = consensus
