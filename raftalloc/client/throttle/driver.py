@@ -109,6 +109,7 @@ class Driver:
             delay = self.state.next_poll(now) - now
         if request is not None:
             self._task = self.loop.create_task(self._draw(request))
+            self._task.add_done_callback(self._on_draw_done)
         if self._timer is not None:
             self._timer.cancel()
         self._timer = self.loop.call_later(delay, self._poll) if delay < math.inf else None
@@ -127,6 +128,12 @@ class Driver:
         else:
             with self.update() as state:
                 state.on_response(response, clock())
+
+    def _on_draw_done(self, task: asyncio.Task[None]) -> None:
+        # `_draw` cannot handle this: a task that is cancelled before it starts runs no code.
+        if task.cancelled() and not self._is_closed:
+            with self.update() as state:
+                state.on_error(Unavailable("the draw was cancelled"), clock())
 
 
 def closed_error() -> InvalidRequest:
