@@ -29,8 +29,11 @@ if TYPE_CHECKING:
     from raftalloc.service.fsm.clock import ClusterClock
     from raftalloc.service.fsm.engine import Engine
 
-IN_FLIGHT_MAX: Final = 32
-"""Draws, and acquires of each priority, per log entry. Each scans the line of waiters."""
+# An attempt takes about 1 ms if the line of waiters is full. An entry must stay under 100 ms.
+DRAWS_MAX: Final = 32
+"""Draws and settlements per log entry."""
+ACQUIRES_MAX: Final = 12
+"""Acquire attempts of each priority per log entry."""
 _POLL_MS_MIN: Final = 20
 _REPLY_SECONDS: Final = 0.25
 """The part of a call's deadline that is left for the last attempt and the reply."""
@@ -92,8 +95,8 @@ class ThrottleServicer(ThrottleReads):
     ) -> None:
         super().__init__(engine=engine, cluster_clock=cluster_clock)
         self._writer, self._clock, self._rng = writer, clock, rng
-        self._draws = asyncio.Semaphore(IN_FLIGHT_MAX)
-        self._acquires = {priority: asyncio.Semaphore(IN_FLIGHT_MAX) for priority in PRIORITIES}
+        self._draws = asyncio.Semaphore(DRAWS_MAX)
+        self._acquires = {priority: asyncio.Semaphore(ACQUIRES_MAX) for priority in PRIORITIES}
         writer.add_handlers(self, "Throttle")
 
     async def Draw(self, request: pb.DrawRequest, call: Call) -> pb.DrawResponse:
