@@ -1014,6 +1014,7 @@ class DrawResponse(_message.Message):
     FALLBACK_MS_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    REFILL_MS_FIELD_NUMBER: _builtins.int
     spend_ms: _builtins.int
     """The time for which `granted` and the kept tokens may be spent, counted from when this draw was
     first sent.
@@ -1034,6 +1035,10 @@ class DrawResponse(_message.Message):
     """The provider."""
     index: _builtins.int
     """The log index of the decision."""
+    refill_ms: _builtins.int
+    """The shortest time in which an applicable bucket refills its whole burst, up to `spend_ms`. Held
+    tokens leave less room for the refill, so report use several times within this time.
+    """
     @_builtins.property
     def granted(self) -> Global___Cost:
         """The tokens added to the hold."""
@@ -1069,10 +1074,11 @@ class DrawResponse(_message.Message):
         fallback_ms: _builtins.int = ...,
         name: _builtins.str = ...,
         index: _builtins.int = ...,
+        refill_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted", "max_cost", b"max_cost", "throttled", b"throttled"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fallback", b"fallback", "fallback_ms", b"fallback_ms", "fresh", b"fresh", "granted", b"granted", "hold_ms", b"hold_ms", "index", b"index", "max_cost", b"max_cost", "name", b"name", "probe", b"probe", "spend_ms", b"spend_ms", "throttled", b"throttled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fallback", b"fallback", "fallback_ms", b"fallback_ms", "fresh", b"fresh", "granted", b"granted", "hold_ms", b"hold_ms", "index", b"index", "max_cost", b"max_cost", "name", b"name", "probe", b"probe", "refill_ms", b"refill_ms", "spend_ms", b"spend_ms", "throttled", b"throttled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

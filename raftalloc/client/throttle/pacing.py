@@ -10,26 +10,32 @@ SPACING_S: Final = 0.125
 BACK_TO_BACK: Final = 3
 
 SPACING_S_MIN: Final = 0.01
-DRAWS_PER_BURST: Final = 4
+DRAWS_PER_REFILL: Final = 8
 
 
 class Pacer:
-    """Spaces draws, more closely if the limit's burst is too small for the usual spacing.
+    """Spaces draws, more closely if a burst is less than a second's refill.
 
-    A bucket refills only after its tokens are reported as used, so each burst takes two draws.
-    Allowing more than two lets the pace rise until the rate is what limits it.
+    Spent tokens take up room in a bucket until they are reported. Refill is therefore lost unless
+    every limiter reports well within the time that the bucket takes to fill.
     """
 
     def __init__(self) -> None:
         self.ready_at = -math.inf
-        self._bursts_per_s = 0.0  # A moving average with a time constant of one second.
-        self._drawn_at = -math.inf
+        self._spacing = SPACING_S
 
-    def record_grant(self, fraction_of_burst: float) -> None:
-        self._bursts_per_s += fraction_of_burst
+    @property
+    def report_interval(self) -> float:
+        """The longest time for which use goes unreported."""
+        return 2 * self._spacing
+
+    @property
+    def horizon(self) -> float:
+        """The time to draw ahead for."""
+        return 2 * self.report_interval
+
+    def set_refill_time(self, seconds: float) -> None:
+        self._spacing = min(max(seconds / DRAWS_PER_REFILL, SPACING_S_MIN), SPACING_S)
 
     def record_draw(self, now: float) -> None:
-        self._bursts_per_s *= math.exp(self._drawn_at - now)
-        self._drawn_at = now
-        spacing = max(1 / max(DRAWS_PER_BURST * self._bursts_per_s, 1 / SPACING_S), SPACING_S_MIN)
-        self.ready_at = spacing + max(self.ready_at, now - (BACK_TO_BACK - 1) * spacing)
+        self.ready_at = self._spacing + max(self.ready_at, now - (BACK_TO_BACK - 1) * self._spacing)

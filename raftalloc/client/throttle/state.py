@@ -8,7 +8,6 @@ monotonic clock that keeps running while the machine is suspended.
 from __future__ import annotations
 
 import math
-import operator
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -33,7 +32,6 @@ from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, ReplicaFa
 
 DRAW_TIMEOUT_S: Final = 1.0
 """The time after which a driver gives up on a draw. A later grant could not be spent."""
-REPORT_INTERVAL_S: Final = 0.25
 RENEW_INTERVAL_S: Final = 2.0
 
 _FALLBACK: Final = Source(is_fallback=True)
@@ -144,7 +142,7 @@ class LimiterState:
         ):
             self._refusal = None  # A refund may be enough for the next call.
 
-        report_at = self._sent_at + REPORT_INTERVAL_S
+        report_at = self._sent_at + self._pacer.report_interval
         if source.is_probe and source.epoch == self._hold.epoch:
             self._probe = _PROBE_RESULTS.get(outcome, DrawRequest.PROBE_UNSPECIFIED)
             outcome = CallOutcome.UNKNOWN if self._probe else outcome
@@ -200,6 +198,7 @@ class LimiterState:
 
     def on_response(self, response: DrawResponse, now: float) -> None:
         """Apply the response to the outstanding draw."""
+        self._pacer.set_refill_time(response.refill_ms / 1000 or math.inf)
         if response.fresh and self._probe == DrawRequest.PROBE_RUNNING:
             self._probe = DrawRequest.PROBE_UNSPECIFIED
         if self._hold.confirm(had_expired=response.fresh):
@@ -230,7 +229,6 @@ class LimiterState:
             self._admit_probe(now)
         self._serve(now)
         if any(granted):
-            self._pacer.record_grant(max(map(operator.truediv, granted, self._max_cost)))
             if granted[0] == self._max_cost[0] and not self._hold.stock[0]:
                 self._report_at = now  # The bucket cannot refill while all of it is held.
             for waiter in draw.non_waiting:  # More draws for these would amount to waiting.
@@ -333,7 +331,7 @@ class LimiterState:
         return rate_limited(f"the fallback rate is used up; {self._outage.error}", delay)
 
     def _report_soon(self) -> None:
-        self._report_at = min(self._report_at, self._sent_at + REPORT_INTERVAL_S)
+        self._report_at = min(self._report_at, self._sent_at + self._pacer.report_interval)
 
     def _next_draw(self) -> float:
         if self._draw is not None:
@@ -348,9 +346,8 @@ class LimiterState:
                 return self._pacer.ready_at
             due = min(due, self._refusal.recheck_at)
         elif self._is_in_line and self._refusal is not None and not self._refusal.halts:
-            return (
-                self._pacer.ready_at
-            )  # Leave the line, so that no tokens are kept for this limiter.
+            # Leave the line, so that no tokens are kept for this limiter.
+            return self._pacer.ready_at
         return max(due, self._pacer.ready_at)
 
     def _start_draw(self, now: float) -> DrawRequest:
@@ -379,13 +376,15 @@ class LimiterState:
             self._probe = DrawRequest.PROBE_UNSPECIFIED
         self._sent_at = now
         self._pacer.record_draw(now)
-        self._report_at = now + REPORT_INTERVAL_S if any(self._hold.stock) else math.inf
+        self._report_at = now + self._pacer.report_interval if any(self._hold.stock) else math.inf
         return request
 
     def _size_draw(self, now: float) -> tuple[Cost, Cost]:
         """Give back surplus stock, and return the smallest and the largest useful grant."""
         head = self._queue.head
-        ahead = self._demand.predict(self._hold.admitted, head.since if head else None, now)
+        ahead = self._demand.predict(
+            self._hold.admitted, head.since if head else None, now, self._pacer.horizon
+        )
         self._hold.expire(now)
         # Limiters that each kept part of a call's cost could block one another.
         self._hold.trim(ZERO if head else ahead)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from raftalloc.core.model.quantities import Vector
 from raftalloc.core.model.throttle import (
     ALLOCATION_PREFIX,
@@ -9,6 +11,7 @@ from raftalloc.core.model.throttle import (
     PROVIDER_SCOPE,
     RATES_MAX,
     REQUESTS,
+    SPEND_MS,
     UNRESERVED_SCOPE,
     LimitSpec,
     add_costs,
@@ -101,6 +104,18 @@ def max_cost(limit: Limit) -> dict[str, int]:
         burst = rate.burst - fallback.set_aside(limit.spec, rate)[1]
         largest[rate.dimension] = min(burst, largest.get(rate.dimension, burst))
     return largest
+
+
+def refill_ms(limits: Iterable[Limit]) -> int:
+    """Return the shortest time in which a bucket refills its burst, up to `SPEND_MS`."""
+    # Rounding can leave a derived burst just short of the provider's span, so a token is added.
+    times = (
+        bucket.with_level(0).wait_ms(bucket.burst + (not limit.spec.rates))
+        for limit in limits
+        for bucket in limit.buckets
+        if bucket.burst
+    )
+    return min([SPEND_MS, *times])
 
 
 def _key(bucket: Bucket) -> tuple[str, int]:

@@ -204,5 +204,8 @@ def _fit(need: Vector, want: Vector, caps: Iterable[tuple[str, int]]) -> Vector:
         room = max(0, cap - base.get(dimension, 0))
         if room * denominator < extra.get(dimension, 0) * numerator:
             numerator, denominator = room, extra[dimension]
+    if calls := extra.get(throttle.REQUESTS):
+        # Part of a call cannot be spent, but would advance the clock and so skew the shares.
+        numerator, denominator = calls * numerator // denominator, calls
     scaled = ((name, amount * numerator // denominator) for name, amount in extra.items())
     return add_costs(need, tuple(pair for pair in scaled if pair[1]))

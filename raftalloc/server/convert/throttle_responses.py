@@ -11,7 +11,7 @@ from raftalloc.core.model.rejections import NUMBER_MAX
 from raftalloc.core.query.throttle import describe, limit_statuses
 from raftalloc.core.state.throttle import MILLI
 from raftalloc.core.throttle import fallback
-from raftalloc.core.throttle.buckets import max_cost
+from raftalloc.core.throttle.buckets import max_cost, refill_ms
 from raftalloc.core.throttle.grants import MINUTE_MS
 from raftalloc.server.convert.throttle_requests import parse_key
 
@@ -49,6 +49,7 @@ def draw_response(state: State, record: RateDrawn, index: int) -> pb.DrawRespons
         fresh=record.fresh,
         probe=record.probe and bool(record.granted),
         max_cost=pb.Cost(**largest),
+        refill_ms=refill_ms(limits),
         name=record.name,
         index=index,
     )
