@@ -163,11 +163,6 @@ _UNLABELLED_GAUGES: Final = (
 )
 _RATE_LIMIT_GAUGES: Final = (
     (
-        "raftalloc_rate_limit_percent",
-        "A provider's rate as a percentage of its configured rate. Below 100 after a 429.",
-        "percent",
-    ),
-    (
         "raftalloc_rate_limit_breaker_open",
         "1 if a provider's circuit breaker is open or half-open.",
         "breaker_open",
@@ -586,6 +581,14 @@ class _Gauges(Collector):
             for provider in sample.rate_limits:
                 family.add_metric([provider.name], float(getattr(provider, field)))
             yield family
+        adaptive = GaugeMetricFamily(
+            "raftalloc_rate_limit_ratio",
+            "Fraction of a provider's configured rate in effect, from 0 to 1. Below 1 after a 429.",
+            labels=["provider"],
+        )
+        for provider in sample.rate_limits:
+            adaptive.add_metric([provider.name], provider.percent / 100)
+        yield adaptive
         for name, help_text, field in _KIND_GAUGES:
             family = GaugeMetricFamily(name, help_text, labels=["kind"])
             for usage in sample.kinds:

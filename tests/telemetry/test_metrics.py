@@ -14,7 +14,9 @@ from raftalloc.core.model.adjustments import QuotaAdjusted
 from raftalloc.core.model.events import BudgetReached
 from raftalloc.core.model.quota_spec import QuotaBurst, QuotaPassed
 from raftalloc.core.model.records import KindUse
+from raftalloc.core.query.throttle import ProviderSample
 from raftalloc.telemetry.metrics import GaugeSample, Metrics
+from tests.core.throttle.harness import Cluster, Holder, cost, rate
 
 DOCS = Path(__file__).resolve().parents[2] / "docs" / "reference" / "metrics.md"
 SAMPLE = GaugeSample(
@@ -35,6 +37,7 @@ SAMPLE = GaugeSample(
     kinds=(KindUse("cpu", 8000, 2000, 1000, 5000), KindUse("gpu", 0, 0, 0, 0)),
     quotas_over=2,
     quotas_bursting=1,
+    rate_limits=(ProviderSample("llm", percent=25, breaker_open=True, blocked=False, waiters=3),),
 )
 # What promtool's linter looks at (prometheus/util/promlint), as far as names can break it.
 ABBREVIATED = re.compile(r"_(s|ms|us|ns|sec|b|kb|mb|gb|tb|pb|m|h|d)(_|$)")
@@ -43,6 +46,16 @@ NOT_BASE = re.compile(
     r"bits|percent|percents|celsius_degrees)(_|$)"
 )
 TYPES_IN_NAME = re.compile(r"_(counter|gauge|histogram|summary|untyped)(_|$)")
+
+
+def throttle_events() -> list[events.Event]:
+    """A charged call, an opened breaker, a 429 and a throttled draw."""
+    cluster = Cluster(rate(10))
+    cluster.acquire()
+    holder = Holder(cluster)
+    holder.report(failures=20, rate_limited=1)
+    holder.draw(need=cost(1))
+    return [record.event for _, records in cluster.log for record in records]
 
 
 def everything() -> Metrics:
@@ -54,6 +67,7 @@ def everything() -> Metrics:
     metrics.rpc_forwarded("Allocator/Allocate")
     metrics.record_handshake()
     metrics.record_invalid_request()
+    metrics.record_shed("LOW")
     metrics.record_commit(0.01)
     for kind in ("refused", "lost", "dropped"):
         metrics.record_transport_failure(kind, "malformed")
@@ -72,6 +86,7 @@ def everything() -> Metrics:
         QuotaAdjusted("team", "busy", 1, 9, 4, (), ()),
         BudgetReached("team", "cpu", 3, 0, 800, 10, 8, 0, 9),
         BudgetReached("team", "cpu", 3, 0, 1000, 10, 10, 0, 9),
+        *throttle_events(),
     ]
     metrics.record_entry(3, [events.EventRecord(event, 0) for event in happened])
     return metrics
@@ -136,6 +151,7 @@ def test_gauges_are_read_when_asked_for():
     assert found["raftalloc_raft_term"] == 3
     assert found["raftalloc_quotas_over_rules"] == 2
     assert found["raftalloc_quotas_bursting"] == 1
+    assert found['raftalloc_rate_limit_ratio{provider="llm"}'] == 0.25
     assert found['raftalloc_nodes{state="LOST"}'] == 1
     assert found['raftalloc_kind_used_ratio{kind="cpu"}'] == 0.25
     assert found['raftalloc_kind_used_ratio{kind="gpu"}'] == 0
