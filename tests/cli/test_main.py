@@ -41,6 +41,7 @@ ERRORS = [
     (errors.InvalidRequest("resources.cpu", "is negative", "ask for more"), Exit.USAGE),
     (errors.ConfigError("cluster.toml:3: port"), Exit.USAGE),
     (errors.Rejected("NO_CAPACITY", "no room", remedy="wait"), Exit.FAILURE),
+    (errors.RateLimited("RATE_LIMITED", "no tokens", retry_after=1.5), Exit.FAILURE),
     (errors.Compacted(1, 7), Exit.FAILURE),
     (errors.NoLeader("nobody leads"), Exit.UNAVAILABLE),
     (errors.NotLeader("n2"), Exit.UNAVAILABLE),
@@ -138,9 +139,9 @@ def test_the_environment_names_endpoints(group, raftalloc, monkeypatch):
     seen = []
     opened = connection.open_client
 
-    def noting(endpoints, timeout):
+    def noting(endpoints, timeout, **options):
         seen.append(endpoints)
-        return opened(endpoints, timeout)
+        return opened(endpoints, timeout, **options)
 
     monkeypatch.setattr(connection, "open_client", noting)
     group.answer("Utilization", usage_pb2.UtilizationResponse())

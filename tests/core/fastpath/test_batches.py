@@ -41,7 +41,7 @@ KNOWN = {
         "demand_mix", "feasibility_cache", "fleet", "fragmentation_cache", "freed", "index",
         "kinds", "label_index", "next_id", "now_ms", "planned_starts", "preemptions", "queue",
         "quotas", "reservations", "rules_version", "sessions", "shares", "strings",
-        "timeline_cache", "token", "unplannable", "weights_fleet_version",
+        "throttle", "timeline_cache", "token", "unplannable", "weights_fleet_version",
     },
     Quotas: {
         "_chain_offsets", "_held_cells", "_rows", "_used_cells", "adjustments", "agent_usage",

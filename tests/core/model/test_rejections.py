@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftalloc.core.decide import admin, idempotency, reservations
-from raftalloc.core.model import commands, rejections
+from raftalloc.core.model import commands, rejections, throttle
 from raftalloc.core.model.commands import CommandEnvelope, Constraint, Origin, ReturnBudget
 from raftalloc.core.model.events import Refused
 from raftalloc.core.model.quota_spec import Budget, QuotaNode, QuotaSpec
@@ -20,6 +20,7 @@ from raftalloc.core.state import queue
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import Talk, allocate, node, provider, quota, reserve
 from tests.core.support.walk import Walk
+from tests.core.throttle.harness import caller, cost, rate
 
 
 @pytest.fixture(autouse=True)
@@ -169,6 +170,10 @@ def test_a_refusal_is_a_sentence_with_its_numbers(talk, check_wording, name):
     assert talk.happened(Refused)[0].numbers == refused.rejection.numbers
 
 
+RULES_2 = commands.SwitchRules(2)
+SET_LIMIT = throttle.SetRateLimit("llm", "", throttle.LimitSpec((rate(10),)))
+ACQUIRE = throttle.AcquirePermit(caller(), "p1", cost(1))
+
 LATER: dict[str, tuple[list[Any], int, tuple[str, str]]] = {
     "ALREADY_ENDED": (
         [commands.Release(1, 1, "a"), commands.Renew(1, 1, "a")],
@@ -251,6 +256,34 @@ LATER: dict[str, tuple[list[Any], int, tuple[str, str]]] = {
         1001,
         ("idempotency", ""),
     ),
+    "UNKNOWN_RATE_LIMIT": ([RULES_2, throttle.DeleteRateLimit("llm", "")], 1001, ("name", "llm")),
+    "UNKNOWN_RATE_LIMIT of a caller": ([RULES_2, ACQUIRE], 1001, ("caller.name", "llm")),
+    "COST_EXCEEDS_BURST": (
+        [RULES_2, SET_LIMIT, throttle.AcquirePermit(caller(), "p1", cost(11))],
+        1001,
+        ("requests", "requests on llm"),
+    ),
+    "STALE_DRAW": (
+        [RULES_2, SET_LIMIT, *(throttle.DrawRate(caller(), "h1", n, (), need=cost(1)) for n in (2, 1))],
+        1001,
+        ("sequence", "h1"),
+    ),
+    "NO_RATE_GRANTED": (
+        [RULES_2, throttle.AcquirePermit(caller(allocation=1), "p1", cost(1))],
+        1001,
+        ("caller.allocation_id", ""),
+    ),
+    "NO_RATE_GRANTED of another provider": (
+        [RULES_2, allocate("a", api_quota=1000), throttle.AcquirePermit(caller(allocation=4), "p1", cost(1))],
+        1001,
+        ("caller.name", "p"),
+    ),
+    "NODE_THROTTLED": (
+        [RULES_2, commands.SetQueue(cpu_threshold=80), commands.MeasureNode("n1", (("cpu", 900),), 60_000),
+         allocate("b", cpu=1)],
+        1001,
+        ("cpu_threshold", "n1"),
+    ),
     "UNKNOWN_DELEGATION": ([ReturnBudget(9)], 1001, ("delegation_id", "9")),
     "BUDGET_EXCEEDED": (
         [apply(QuotaNode("q", "root", allowance=BUDGET)), allocate("q", cpu=1500, duration_ms=7_200_000)],
@@ -305,9 +338,32 @@ def test_exhausted_keys_say_how_many_there_may_be(talk, check_wording, monkeypat
     check_wording("KEYS_EXHAUSTED", refused.rejection)
 
 
+THROTTLE_CAPS = {
+    "THROTTLE_FULL of limits": (
+        "raftalloc.core.throttle.limits.LIMITS_MAX",
+        [throttle.SetRateLimit("llm", f"agent:{agent}", SET_LIMIT.spec) for agent in "ab"],
+        "limit",
+    ),
+    "THROTTLE_FULL of holders": (
+        "raftalloc.core.model.throttle.HOLDERS_MAX",
+        [throttle.AcquirePermit(caller(), permit, cost(1)) for permit in "abc"],
+        rejections.HOLDER,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", THROTTLE_CAPS)
+def test_throttle_full_names_the_cap(talk, check_wording, name, monkeypatch):
+    cap, asked, field = THROTTLE_CAPS[name]
+    monkeypatch.setattr(cap, 2)
+    refused = talk.ask(1000, RULES_2, SET_LIMIT, *asked)
+    assert refused.rejection == Rejection("THROTTLE_FULL", field, "llm", (("limit", 2),))
+    check_wording(name, refused.rejection)
+
+
 def test_every_code_is_shown_here():
-    shown = {name.split()[0] for name in (*CASES, *LATER)} | {"LIMIT_REACHED", "KEYS_EXHAUSTED"}
-    assert shown == set(CODES)
+    shown = {name.split()[0] for name in (*CASES, *LATER, *THROTTLE_CAPS)}
+    assert shown | {"LIMIT_REACHED", "KEYS_EXHAUSTED"} == set(CODES)
 
 
 @pytest.mark.parametrize("code", CODES)

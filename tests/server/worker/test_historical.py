@@ -13,6 +13,7 @@ from raftalloc.api.v1 import (
     queue_pb2,
     quotas_pb2,
     reservations_pb2,
+    throttle_pb2,
     types_pb2,
     usage_pb2,
 )
@@ -142,6 +143,33 @@ def test_who_was_never_there_is_unknown_also_in_the_past(run: Run, tmp_path: Pat
     run(scene())
 
 
+def test_a_deleted_rate_limit_can_be_read_at_an_earlier_index(run: Run, tmp_path: Path):
+    limit = {
+        "name": "llm",
+        "rates": [{"dimension": "requests", "amount": 1, "period_ms": 86_400_000}],
+    }
+    caller = {"name": "llm", "agent_id": "a_1"}
+
+    async def scenario() -> None:
+        async with opened(tmp_path) as transport:
+
+            async def call(method: str, **fields: Any) -> Any:
+                request = getattr(throttle_pb2, f"{method}Request")(**fields)
+                return await ask(transport, f"Throttle/{method}", request)
+
+            full = (await call("SetLimit", limit=limit)).index
+            empty = (await call("Acquire", caller=caller)).index
+            await call("DeleteLimit", name="llm")
+            assert not (await call("ListLimits")).limits
+            for index, reason in ((full, ""), (empty, "RATE")):
+                (status,) = (await call("ListLimits", at_index=index)).limits
+                assert (await call("GetLimit", name="llm", at_index=index)).status == status
+                explained = await call("ExplainThrottle", caller=caller, at_index=index)
+                assert explained.throttled.reason == reason
+
+    run(scenario())
+
+
 def test_every_list_may_name_a_moment():
     class Anything:
         def __getattr__(self, name: str) -> object:
@@ -163,6 +191,9 @@ def test_every_list_may_name_a_moment():
         "Queue/GetQueue",
         "Queue/ListQueue",
         "Simulation/WhatIf",
+        "Throttle/GetLimit",
+        "Throttle/ListLimits",
+        "Throttle/ExplainThrottle",
     }
 
 
