@@ -68,6 +68,15 @@ def test_the_stopwatch_tells_who_kept_the_loop_waiting(tmp_path):
     assert longest.cpu_ms >= 50
 
 
+@pytest.fixture
+def _sigint_not_ignored():
+    """A background shell ignores SIGINT, and children inherit that unless a handler is set."""
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, previous)
+
+
+@pytest.mark.usefixtures("_sigint_not_ignored")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_ends_what_only_computes(number, tmp_path):
     with subprocess.Popen(
