@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 NAME: Final = "throttle"
 OVERLOAD: Final = 3
 PEAK_CALLERS: Final = (4, 8, 16)
-"""The peak rate is the best of these numbers of batches in flight."""
+"""The peak rate is sustained with the best of these numbers of batches in flight."""
 WARM_SECONDS: Final = 1.0
 
 
@@ -88,10 +88,14 @@ async def measure_overload(context: Context, group: ours.Group) -> None:
         stack.push_async_callback(probe.stop)
         while not group.decides_batches():
             await load.ask("closed_loop", seconds=WARM_SECONDS, callers=1)
-        peak = 0.0
+        trials = {}
         for callers in PEAK_CALLERS:
             rates, _ = await run("closed_loop", context.seconds, callers=callers)
-            peak = max(peak, rates["goodput"])
+            trials[callers] = rates["goodput"]
+        # Run as long as the overload cases do, so that both include snapshots.
+        best = max(trials, key=trials.get)
+        rates, _ = await run("closed_loop", 4 * context.seconds, callers=best)
+        peak = rates["goodput"]
         assert peak, "no batch completed in time"
         add = partial(context.figures.add, NAME)
         add("peak", peak, "allocations/s")

@@ -56,7 +56,8 @@ def test_the_retry_delay_is_honoured_with_jitter_until_the_deadline():
     with pytest.raises(Overloaded) as caught:
         cluster.write()
     gaps = [round(later - earlier, 6) for earlier, later in pairwise(cluster.times)]
-    assert 0.4 <= min(gaps) < max(gaps) <= 0.8
+    factors = [gap / min(0.4 * 2**number, 2) for number, gap in enumerate(gaps)]
+    assert 1 <= min(factors) < max(factors) <= 2
     assert cluster.elapsed == pytest.approx(10)
     assert caught.value.retry_after == 0.4
 

@@ -54,6 +54,7 @@ Request = TypeVar("Request", bound=Message)
 
 BACKOFF_S: Final = 0.025
 BACKOFF_S_MAX: Final = 0.25
+OVERLOAD_BACKOFF_S_MAX: Final = 2.0
 OUTAGE_S_MIN: Final = 5.0
 """A shorter time without a leader is treated as a failover, whatever the call's timeout."""
 OUTAGE_CONFIRM_S: Final = 1.0
@@ -256,9 +257,14 @@ class Caller:
         await asyncio.sleep(delay_s * (0.5 + 0.5 * jitter()))
 
     async def wait_to_retry(self, error: RaftallocError, count: int, deadline: float) -> None:
-        """Sleep for one to two times the error's retry delay, or back off if it has none."""
+        """Sleep for the error's retry delay with jitter, or back off if it has none.
+
+        The delay doubles with `count`, because each refusal costs the overloaded leader CPU time.
+        """
         if isinstance(error, Overloaded) and error.retry_after:
-            await asyncio.sleep(min(error.retry_after * (1 + jitter()), deadline - loop_time()))
+            delay_s = min(error.retry_after * (1 << min(count, 10)), OVERLOAD_BACKOFF_S_MAX)
+            delay_s = max(delay_s, error.retry_after) * (1 + jitter())
+            await asyncio.sleep(min(delay_s, deadline - loop_time()))
         else:
             await self.backoff(count)
 
@@ -325,8 +331,10 @@ class Caller:
             raise error
         if _confirm_outage(state, error) and state.attempts >= round_size:
             raise _exhausted_error(state, "the cluster has no quorum; ") from error
-        if state.attempts >= round_size or isinstance(error, Overloaded):
-            await self.wait_to_retry(error, max(0, state.attempts - round_size), state.deadline)
+        if isinstance(error, Overloaded):
+            await self.wait_to_retry(error, state.attempts - 1, state.deadline)
+        elif state.attempts >= round_size:
+            await self.backoff(state.attempts - round_size)
 
     def _new_retry_state(
         self, method: str, timeout: float | None, *, is_write: bool

@@ -65,7 +65,7 @@ about 50 times faster, and larger entries cost less per command.
 _SLOW_COMMANDS_MAX: Final = 8
 """An entry still counts as fast-path with this many slow-path commands, such as `Tick`."""
 QUEUE_COMMANDS_MAX: Final = 50_000
-OVERLOAD_BATCH_COMMANDS: Final = 3_000
+OVERLOAD_BATCH_COMMANDS: Final = 5_000
 """Entry size for `OVERLOAD_MS` after a call is shed. An urgent call waits for the entry in flight
 and then for its own, so smaller entries trade some throughput for its latency.
 """
