@@ -18,7 +18,7 @@ from google.protobuf.json_format import MessageToDict
 
 from raftalloc.agent.machine import discover
 from raftalloc.agent.node import NodeAgent
-from raftalloc.agent.use import UtilizationMeter
+from raftalloc.agent.utilization import UtilizationMeter
 from raftalloc.client.client import Client
 from raftalloc.client.model.quantities import parse_amount
 from raftalloc.config import find_client_tls, load_config

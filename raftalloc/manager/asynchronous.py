@@ -16,7 +16,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.agent.node import NodeAgent
-from raftalloc.agent.use import UtilizationMeter
+from raftalloc.agent.utilization import UtilizationMeter
 from raftalloc.api.v1 import (
     admin_pb2,
     allocator_pb2,
@@ -53,7 +53,7 @@ from raftalloc.client.model.usage import UsageReport, build_report_request
 from raftalloc.client.throttle.registry import LimiterRegistry
 from raftalloc.config import find_client_tls, load_config
 from raftalloc.errors import InvalidRequest, Rejected
-from raftalloc.manager.questions import DiagnosticsMixin
+from raftalloc.manager.diagnostics import DiagnosticsMixin
 from raftalloc.manager.quotas import QuotaMixin
 from raftalloc.manager.rate_limits import RateLimitMixin
 

@@ -12,7 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from raftalloc.cli.commands.demo.dice import SplitMix64
+from raftalloc.cli.commands.demo.rng import SplitMix64
 from tests.bench import parts
 from tests.bench.figures import quantiles_ms
 

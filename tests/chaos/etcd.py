@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
-from raftalloc.cli.commands.demo.dice import SplitMix64
+from raftalloc.cli.commands.demo.rng import SplitMix64
 from raftalloc.cli.commands.demo.workload import HOLD_MS as WORK_MS
 from raftalloc.cli.local_cluster import HOST, free_ports
 from raftalloc.errors import Unavailable

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from raftalloc.cli.commands.demo.tally import quantile
+from raftalloc.cli.commands.demo.stats import quantile
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

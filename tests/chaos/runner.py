@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.cli.commands.demo.dice import SplitMix64
+from raftalloc.cli.commands.demo.rng import SplitMix64
 from raftalloc.cli.local_cluster import GroupError, LocalCluster
 from raftalloc.client.client import Client
 from raftalloc.errors import RaftallocError, Unavailable

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import grpc
 
-from raftalloc.cli.commands.demo.dice import SplitMix64
+from raftalloc.cli.commands.demo.rng import SplitMix64
 from raftalloc.cli.local_cluster import HOST
 from tests.bench.job import AGENTS, QUOTA, nodes
 from tests.bench.peers.peer import Peer, PeerFailed, Running

@@ -11,7 +11,7 @@ from raftalloc.cli.commands.demo import command
 from raftalloc.cli.commands.demo.collect import ReplicaDigests
 from raftalloc.cli.commands.demo.log import Violation
 from raftalloc.cli.commands.demo.report import CheckResults, Report, RunSummary, build_report
-from raftalloc.cli.commands.demo.tally import AgentStats
+from raftalloc.cli.commands.demo.stats import AgentStats
 from raftalloc.cli.output import Exit
 from raftalloc.errors import InvalidRequest, Unavailable
 

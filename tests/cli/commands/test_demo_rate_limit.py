@@ -2,10 +2,10 @@
 
 import pytest
 
-from raftalloc.cli.commands.demo.dice import SplitMix64
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.commands.demo.rate_limit import BURST, RATE, find_over_rate_limit
-from raftalloc.cli.commands.demo.stage import _run_checks
+from raftalloc.cli.commands.demo.rng import SplitMix64
+from raftalloc.cli.commands.demo.runner import _run_checks
 
 AT_THE_LIMIT = [0.0] * BURST + [call / RATE for call in range(1, 10 * RATE)]
 OVER_THE_LIMIT = {

@@ -7,9 +7,9 @@ from collections import Counter
 
 import pytest
 
-from raftalloc.cli.commands.demo.dice import SplitMix64
 from raftalloc.cli.commands.demo.fleet import PROVIDERS, QUOTAS, quotas, registrations
-from raftalloc.cli.commands.demo.tally import AgentStats, quantile
+from raftalloc.cli.commands.demo.rng import SplitMix64
+from raftalloc.cli.commands.demo.stats import AgentStats, quantile
 from raftalloc.cli.commands.demo.workload import JOB_GENERATORS, Ending, agent_ids, generate_jobs
 from raftalloc.core.model.quantities import (
     KINDS_PER_REQUEST_MAX,

@@ -17,9 +17,9 @@ from raftalloc.errors import OutcomeUnknown, RateLimited, Rejected, Unavailable
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from raftalloc.cli.commands.demo.board import GrantWatcher
+    from raftalloc.cli.commands.demo.notifier import GrantWatcher
     from raftalloc.cli.commands.demo.oracle import Acknowledgements
-    from raftalloc.cli.commands.demo.tally import AgentStats
+    from raftalloc.cli.commands.demo.stats import AgentStats
     from raftalloc.cli.commands.demo.workload import Job
     from raftalloc.client.client import Client
     from raftalloc.manager.asynchronous import ResourceManager

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftalloc.cli import output
-from raftalloc.cli.commands.demo.show import ProgressDisplay, draw_report
-from raftalloc.cli.commands.demo.stage import Plan, RunState, run
+from raftalloc.cli.commands.demo.display import ProgressDisplay, draw_report
+from raftalloc.cli.commands.demo.runner import Plan, RunState, run
 from raftalloc.cli.connection import exit_on_error, local_command
 from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalCluster
 from raftalloc.cli.output import Exit

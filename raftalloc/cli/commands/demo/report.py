@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING
 
-from raftalloc.cli.commands.demo.tally import quantile
+from raftalloc.cli.commands.demo.stats import quantile
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftalloc.cli.commands.demo.collect import ReplicaDigests
     from raftalloc.cli.commands.demo.log import Violation
-    from raftalloc.cli.commands.demo.tally import AgentStats
+    from raftalloc.cli.commands.demo.stats import AgentStats
     from raftalloc.cli.output import JsonValue
 
 

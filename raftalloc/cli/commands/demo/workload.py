@@ -16,8 +16,8 @@ from enum import Enum
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2, types_pb2
-from raftalloc.cli.commands.demo.dice import SplitMix64
 from raftalloc.cli.commands.demo.fleet import ZONES
+from raftalloc.cli.commands.demo.rng import SplitMix64
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, unit_scale
 
 if TYPE_CHECKING:

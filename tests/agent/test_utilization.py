@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raftalloc.agent.use import SMOOTHING_S, UtilizationMeter
+from raftalloc.agent.utilization import SMOOTHING_S, UtilizationMeter
 from tests.agent.test_machine import write
 
 if TYPE_CHECKING:

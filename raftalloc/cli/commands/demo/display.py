@@ -13,7 +13,7 @@ from rich.panel import Panel
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 
-from raftalloc.cli.commands.demo.tally import quantile
+from raftalloc.cli.commands.demo.stats import quantile
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
     from raftalloc.cli.commands.demo.report import Report
-    from raftalloc.cli.commands.demo.stage import RunState
+    from raftalloc.cli.commands.demo.runner import RunState
 
 FRAME_SECONDS: Final = 0.25
 LINE_SECONDS: Final = 5.0

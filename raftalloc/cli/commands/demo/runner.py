@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.cli.commands.demo import collect, fleet, oracle, rate_limit
 from raftalloc.cli.commands.demo.agents import CALL_SECONDS, AgentPool
-from raftalloc.cli.commands.demo.board import GrantWatcher
+from raftalloc.cli.commands.demo.notifier import GrantWatcher
 from raftalloc.cli.commands.demo.oracle import Acknowledgements
 from raftalloc.cli.commands.demo.report import CheckResults, Report, RunSummary, build_report
-from raftalloc.cli.commands.demo.tally import AgentStats
+from raftalloc.cli.commands.demo.stats import AgentStats
 from raftalloc.cli.commands.demo.workload import agent_ids
 from raftalloc.client.client import Client
 from raftalloc.manager.asynchronous import ResourceManager
