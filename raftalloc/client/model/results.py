@@ -176,7 +176,7 @@ class QuotaUsage(ByKind[KindQuota]):
         has_limit = message.allowance.HasField("allocations_max")
         self.allocations_max = message.allowance.allocations_max if has_limit else None
         self.agents = {agent.agent_id: AgentUsage(agent) for agent in agents}
-        self.budgets = budgets
+        self.budgets: tuple[BudgetStatus, ...] = budgets
         self.delegations = tuple(map(DelegationStatus.of, message.delegations))
         self.burst_left = timedelta(milliseconds=message.burst_left_ms)
         self.burst_until = to_datetime(message.burst_until_ms)
