@@ -18,7 +18,6 @@ from raftalloc.core.state.root import State
 from tests.core.oracle.budgets import start_of
 from tests.core.support.choices import SeededDice
 from tests.core.support.walk import START_MS, Walk
-from tests.marks import slow_after_first
 
 
 def by_hand(log, from_ms: int, until_ms: int) -> Counter:
@@ -91,7 +90,8 @@ def ledger_of(log, by: str, from_ms: int, until_ms: int, level: int = 1) -> Ledg
     return ledger
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(6)))
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.slow
 def test_debits_equal_credits_equal_capacity_times_time_over_any_stretch_of_any_log(seed: int):
     log, end_ms = walked(seed, 120)
     middle = START_MS + (end_ms - START_MS) // 3

@@ -78,6 +78,7 @@ def _sigint_not_ignored():
 
 @pytest.mark.usefixtures("_sigint_not_ignored")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.slow
 def test_a_signal_ends_what_only_computes(number, tmp_path):
     with subprocess.Popen(
         [sys.executable, "-m", "tests.bench", "queue"],
@@ -139,6 +140,7 @@ def test_a_bench_that_fails_or_is_interrupted_loses_no_figures(tmp_path, monkeyp
     )
 
 
+@pytest.mark.slow
 def test_traces_that_are_not_there_are_left_out(tmp_path):
     done = subprocess.run(
         [sys.executable, "-m", "tests.bench", "replay", "--quick"],

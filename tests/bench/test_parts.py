@@ -40,6 +40,7 @@ over.set()
 """
 
 
+@pytest.mark.slow
 def test_a_process_says_what_it_spends_its_time_on(tmp_path):
     (tmp_path / "burns.py").write_text(BURNS)
     log = tmp_path / "burns.log"

@@ -24,6 +24,7 @@ SIZE = 100
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("name", BATCHES)
+@pytest.mark.slow
 def test_what_is_held_in_batches_is_missing_from_nodes_and_quotas(
     run: Run, name: str, tmp_path: Path
 ) -> None:

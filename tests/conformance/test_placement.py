@@ -84,6 +84,7 @@ def test_nomad_packing_prefers_the_full_node_and_spreading_the_empty_one(policy,
 @pytest.mark.parametrize(
     ("nodes", "peer_looks_at"), [(5000, 13), (10_000, 500)], ids=["nomad", "kubernetes"]
 )
+@pytest.mark.slow
 def test_the_best_of_all_nodes_is_found_where_peers_look_at_a_few(nodes, peer_looks_at):
     assert peer_looks_at in (math.ceil(math.log2(nodes)), nodes * max(5, 50 - nodes // 125) // 100)
     fleet = [node(f"n{at}", cpu=9000) for at in range(nodes - 1)]

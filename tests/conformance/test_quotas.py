@@ -172,6 +172,7 @@ class Both:
 
 @settings(max_examples=300, deadline=None)
 @given(st.lists(st.tuples(AMOUNT, AMOUNT, AMOUNT), min_size=7, max_size=7), STEPS)
+@pytest.mark.slow
 def test_kueue_no_charge_within_what_is_available_exceeds_a_borrowing_limit(rules, steps):
     both = Both(rules)
     for what, row, value in steps:

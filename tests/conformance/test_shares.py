@@ -126,6 +126,7 @@ def test_two_rounds_give_more_than_was_asked_for_and_we_do_not(case, published):
     assert sum(ours) == sum(theirs) == capacity
 
 
+@pytest.mark.slow
 def test_doorman_asking_for_more_than_one_gets_changes_nothing():
     asked = {"a": 1000, "b": 50, "c": 10}
     part = Fraction(120, 3)

@@ -72,6 +72,7 @@ def test_async_with_releases_and_a_refusal_has_nothing_to_release(run: Run, make
     run(scene())
 
 
+@pytest.mark.slow
 def test_async_with_bears_that_the_group_ended_it_first(run: Run, embedded: Make) -> None:
     async def scene() -> None:
         async with embedded() as manager:
@@ -150,6 +151,7 @@ def test_an_array_is_one_allocation_with_members(run: Run, make: Make) -> None:
     run(scene())
 
 
+@pytest.mark.slow
 def test_a_reservation_is_drawn_from_by_its_id(run: Run, embedded: Make) -> None:
     async def scene() -> None:
         async with embedded() as manager:

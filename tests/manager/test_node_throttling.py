@@ -58,6 +58,7 @@ def test_sync_manager_sets_and_validates_thresholds(tmp_path):
                 manager.set_queue(memory_threshold=bad)
 
 
+@pytest.mark.slow
 def test_rebalancing_looks_past_an_empty_throttled_node(embedded):
     async def scenario():
         async with embedded() as manager:

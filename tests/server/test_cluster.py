@@ -224,6 +224,7 @@ def test_many_are_read_in_one_call_from_any_replica(
     run(scene())
 
 
+@pytest.mark.slow
 def test_any_replica_answers_of_the_past_and_what_if_is_what_then_happens(
     tmp_path: Path, run: Run, free_ports: Callable[[int], list[int]]
 ):

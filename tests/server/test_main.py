@@ -74,6 +74,7 @@ def wait_ready(port: int, config: Path) -> None:
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.slow
 def test_it_serves_and_a_signal_ends_it_cleanly(
     tmp_path: Path, free_ports: Callable[[int], list[int]], number: signal.Signals
 ):
@@ -91,6 +92,7 @@ def test_it_serves_and_a_signal_ends_it_cleanly(
 
 
 @pytest.mark.cluster
+@pytest.mark.slow
 def test_kill_9_loses_nothing_that_was_acknowledged(
     tmp_path: Path, run: Run, free_ports: Callable[[int], list[int]]
 ):

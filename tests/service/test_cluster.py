@@ -172,6 +172,7 @@ def test_replicas_decide_the_same_and_come_back_as_they_were(tmp_path: Path, run
     run(story())
 
 
+@pytest.mark.slow
 def test_nothing_acknowledged_is_lost_or_doubled_when_leaders_go_and_come_back(
     tmp_path: Path, run: Run
 ):

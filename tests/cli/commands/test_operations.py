@@ -397,6 +397,7 @@ def test_top_once_shows_everything_and_ends(group, raftalloc):
     assert look["usage"]["active_allocations"] == 3
 
 
+@pytest.mark.slow
 def test_top_goes_on_showing_replicas_while_nobody_leads(group, raftalloc):
     for method in ("Utilization", "List", "ListQuotas"):
         group.answer(method, Unavailable("no leader"))

@@ -11,6 +11,7 @@ from tests.core.support.walk import Walk
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.slow
 def test_the_bytes_are_the_same_however_little_is_done_at_a_time(seed, monkeypatch):
     walk, dice = Walk(judged=False), SeededDice(seed)
     walk.begin(dice)

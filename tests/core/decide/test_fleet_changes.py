@@ -65,6 +65,7 @@ def test_a_row_may_become_a_provider_once_the_node_is_gone(talk):
     assert talk.ask(1003, allocate("a", api_quota=1000)).status == GRANTED
 
 
+@pytest.mark.slow
 def test_ten_thousand_members_start_and_wait():
     """By two ways only, deciding and folding: they are many."""
     state, folded = State.genesis(), State.genesis()
@@ -110,6 +111,7 @@ def test_a_draw_that_asks_for_more_than_int64_holds_is_refused(talk):
     assert code_of(talk.ask(1001, draw)) == rejections.RESERVATION_EXHAUSTED
 
 
+@pytest.mark.slow
 def test_a_fleet_of_huge_nodes_does_not_overflow(talk):
     """As many as there may be, all of it in use, and half of it lowered under that use."""
     talk.rig.judged = False

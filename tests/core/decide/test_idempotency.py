@@ -24,6 +24,7 @@ def attempt(session: int, sequence: int, command=None) -> CommandEnvelope:
     return CommandEnvelope(command or commands.Tick(), Origin("local", session, sequence))
 
 
+@pytest.mark.slow
 def test_the_window_of_a_session_forgets_the_oldest_and_grants_nothing_twice(talk):
     talk.rig.judged = False
     talk.ask(1000, node("n1", cpu=8000), commands.OpenSession())

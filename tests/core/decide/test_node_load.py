@@ -188,6 +188,7 @@ shares = st.fixed_dictionaries(
     ),
 )
 @settings(max_examples=120, deadline=None)
+@pytest.mark.slow
 def test_with_reports_too_everything_goes_where_the_reference_has_it(fleet, steps):
     state, world = State.genesis(), World()
     blocks: list[list[Command]] = [[node(f"n{row}", **each) for row, each in enumerate(fleet)]]

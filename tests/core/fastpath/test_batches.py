@@ -77,6 +77,7 @@ def bounds(request, monkeypatch):
 
 @pytest.mark.parametrize("seed", slow_after_first(range(4)))
 @pytest.mark.usefixtures("bounds")
+@pytest.mark.slow
 def test_a_busy_fleet_is_the_same_in_batches(seed):
     assert busy_walk(seed, 60, Walk.rush).rig.together > 60
 

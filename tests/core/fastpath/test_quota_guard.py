@@ -25,7 +25,6 @@ from tests.core.fastpath.test_queue_guard import crowd, large, nodes_of, told
 from tests.core.support.choices import Dice, SeededDice
 from tests.core.support.commands import allocate, node, quota, vector
 from tests.core.support.walk import QUOTAS, TYPES, Walk
-from tests.marks import slow_after_first
 
 
 def rules(walk: Walk, dice: Dice) -> None:
@@ -122,7 +121,8 @@ def test_crowds_go_on_in_batches_whatever_is_booked_and_ruled(seed):
     assert min(ruled_walk(seed, 30)) > 20
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(2)))
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.slow
 def test_crowds_go_on_in_batches_under_budgets_and_limits_per_agent(seed):
     assert ruled_walk(seed, 30, meters)[0] > 20
 

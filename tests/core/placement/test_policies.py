@@ -37,6 +37,7 @@ COMBINED = PlacementSpec(scorers=(("least_waste", 2), ("spread", 1), ("best_fit"
     st.lists(st.tuples(asks, st.sampled_from([*commands.POLICIES, 0])), min_size=1, max_size=12),
 )
 @settings(max_examples=120)
+@pytest.mark.slow
 def test_every_policy_and_combination_places_as_the_reference_does(fleet, requests):
     state, world = State.genesis(), World()
     first = [node(f"n{row}", **settings) for row, settings in enumerate(fleet)]

@@ -9,7 +9,6 @@ from raftalloc.core.placement.timeline import capacity_profile, min_free_during
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import Talk, allocate, node, provider, reserve
 from tests.core.support.walk import Walk
-from tests.marks import slow_after_first
 
 
 def assert_free(walk, row, row_id, at_ms, free, device_free):
@@ -21,7 +20,8 @@ def assert_free(walk, row, row_id, at_ms, free, device_free):
     assert device_free[: len(there)].tolist() == there
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(4)))
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 def test_what_will_be_free_is_what_the_promises_leave(seed):
     walk, dice = Walk(judged=False), SeededDice(7000 + seed)
     walk.begin(dice)

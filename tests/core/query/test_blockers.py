@@ -261,6 +261,7 @@ def log(seed: int) -> Sequence[bytes]:
     agent_type=st.sampled_from(("t0", "t1", "t2", "nobody")),
     constraints=st.sampled_from(((), EAST, (Constraint("generation", commands.GT, ("2",)),))),
 )
+@pytest.mark.slow
 def test_the_verifier_believes_every_certificate(
     seed: int,
     share: int,

@@ -26,7 +26,6 @@ from tests.core.oracle.budgets import start_of
 from tests.core.support.choices import SeededDice
 from tests.core.support.commands import Talk, allocate, code_of, node
 from tests.core.support.walk import Walk
-from tests.marks import slow_after_first
 
 MINUTE = 60_000
 HOUR = 60 * MINUTE
@@ -199,7 +198,8 @@ def test_many_are_told_to_end_a_part_at_a_time(talk, monkeypatch):
     assert cut == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize("seed", slow_after_first(range(4)))
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 def test_a_walk_among_budgets(seed):
     """Everything that uses and gives back, while budgets come, are spent and begin anew."""
     walk, dice = Walk(), SeededDice(seed)

@@ -147,6 +147,7 @@ def test_only_who_minted_it_gives_it_back(talk):
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 def test_a_walk_in_which_budgets_are_handed_on(seed):
     """The second allocator knows from the grants alone what is left of each part."""
     walk, dice = Walk(), SeededDice(seed)
@@ -165,6 +166,7 @@ def test_a_walk_in_which_budgets_are_handed_on(seed):
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.slow
 def test_whatever_is_asked_in_whatever_order_nobody_overspends(talk, seed):
     """`invariants` adds up every delegation after each entry, on replicas that applied, folded and were restored."""
     dice, now_ms, tokens = SeededDice(seed), 0, [""]

@@ -157,6 +157,7 @@ def test_a_leader_that_is_replaced_leads_on_and_gets_its_vote_again(tmp_path: Pa
     run(story())
 
 
+@pytest.mark.slow
 def test_who_alone_knows_that_it_has_no_vote_any_more_may_still_stand(tmp_path: Path, run: Run):
     """The other can win nothing: it lacks the entry that says so (Raft dissertation, 4.2.2)."""
 

@@ -181,6 +181,7 @@ def test_a_follower_acknowledges_only_what_is_on_its_disk(tmp_path: Path, run: R
     run(story())
 
 
+@pytest.mark.slow
 def test_nobody_votes_or_stands_before_it_is_on_the_disk(tmp_path: Path, run: Run):
     async def story() -> None:
         group = Frail(tmp_path, 3)

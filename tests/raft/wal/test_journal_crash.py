@@ -144,6 +144,7 @@ class Story:
 
 @settings(max_examples=300)
 @given(st.randoms(use_true_random=False), st.lists(STEPS, max_size=40))
+@pytest.mark.slow
 def test_after_any_crash_a_log_says_what_it_said_at_one_moment_and_nothing_durable_is_gone(
     chance: random.Random, steps: list[tuple[str, Any]]
 ):

@@ -202,6 +202,7 @@ def test_a_node_that_was_there_is_used_as_it_is_and_what_ran_there_is_taken_back
 
 
 @pytest.mark.parametrize("faults_every", [0, 2])
+@pytest.mark.slow
 def test_what_others_have_stays_even_under_the_names_of_the_trace(
     run, tmp_path, monkeypatch, faults_every
 ):

@@ -70,7 +70,7 @@ def test_a_fleet_without_gpus_is_refused():
 
 def test_on_the_published_trace_least_waste_passes_the_published_table():
     if not (TRACES / "openb_default.csv").is_file():
-        pytest.skip("needs the openb trace beside the repository")
+        pytest.skip("needs the openb trace in the TRACES directory")
     fleet = read_fleet(str(TRACES / "openb_nodes_gpu.csv"))
     tasks = list(read_trace(str(TRACES / "openb_default.csv")))
     assert run_packing(fleet, tasks, LEAST_WASTE, 2).percent >= 95.6

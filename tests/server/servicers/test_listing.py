@@ -69,6 +69,7 @@ def alone(state: State, number: int) -> object:
     return responses.pending_to_proto(waiting) if waiting is not None else None
 
 
+@pytest.mark.slow
 def test_walks_meet_what_columns_cannot_say():
     others = [
         other.allocation

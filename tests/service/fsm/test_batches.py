@@ -68,6 +68,7 @@ def both():
     return found
 
 
+@pytest.mark.slow
 def test_they_are_found_under_the_same_keys(both):
     assert any(isinstance(batched.events, EventColumns) for _, batched in both)
     for alone, batched in both:

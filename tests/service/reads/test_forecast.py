@@ -78,6 +78,7 @@ requests = st.fixed_dictionaries(
     order=st.sampled_from(commands.ORDERS),
     backfill=st.sampled_from(commands.BACKFILLS),
 )
+@pytest.mark.slow
 def test_what_is_foretold_comes_if_nobody_else_asks(
     wanted: list[tuple[int, dict[str, Any]]], order: int, backfill: int
 ):

@@ -98,6 +98,7 @@ def test_time_that_passes_lets_everything_happen_at_its_own_time():
     assert fork.state.now_ms == START_MS + 21_000
 
 
+@pytest.mark.slow
 def test_a_leader_that_ticks_comes_to_the_same():
     """What the ticker of a replica does: an entry with a Tick whenever something is due."""
     state = state_after(log(4))
