@@ -38,6 +38,7 @@ TEAMS = ["audit", "risk", "search"]
 ZONES = ["a", "b"]
 GPU_MODELS = ["A100", "T4"]
 OPERATIONS = []
+FAST_PATH_OPERATIONS = []
 EXPECTED_EVENTS = set()
 
 
@@ -65,16 +66,19 @@ class World:
         return granted
 
 
-def operation(weight=2, emits=None):
+def operation(weight=2, emits=None, fast_path=True):
     """Register `async def name(world, rng)` to run `weight` times in each round.
 
     `emits` names an event type that the run must produce, which catches an operation that is always rejected.
+    Pass `fast_path=False` if the operation can disable the fast path for the whole cluster.
     """
     if emits:
         EXPECTED_EVENTS.add(emits)
 
     def register(function):
         OPERATIONS.extend([function] * weight)
+        if fast_path:
+            FAST_PATH_OPERATIONS.extend([function] * weight)
         return function
 
     return register
@@ -167,7 +171,7 @@ async def spend_budget(world, rng):
     world.record([await world.manager.allocate_resources(array)])
 
 
-@operation(8, emits="Queued")
+@operation(8, emits="Queued", fast_path=False)
 async def enqueue(world, rng):
     message = request(world, rng, wait=rng.choice([0.2, 1])).to_message()
     response = await world.client.allocator.allocate(message)
@@ -211,13 +215,13 @@ async def resize(world, rng):
         await allocation.resize({**allocation.allocated_resources, "cpu": rng.choice([0.5, 2])})
 
 
-@operation(4, emits="Migrating")
+@operation(4, emits="Migrating", fast_path=False)
 async def migrate(world, rng):
     for allocation in recent(rng, world.allocations):
         await world.manager.migrate(allocation.id, deadline=1)
 
 
-@operation()
+@operation(fast_path=False)
 async def rebalance(world, rng):
     await world.manager.rebalance(max_moves=2, apply=rng.random() < 0.5)
 
@@ -284,7 +288,7 @@ async def uncordon(world, rng):
     await world.client.fleet.uncordon(fleet_pb2.UncordonRequest(node_id=rng.choice(NODES)))
 
 
-@operation()
+@operation(fast_path=False)
 async def drain(world, rng):
     now_ms = await world.now_ms()
     await world.client.fleet.drain(
@@ -301,7 +305,7 @@ async def remove_node(world, rng):
     )
 
 
-@operation(4)
+@operation(4, fast_path=False)
 async def set_quota(world, rng):
     rules = {
         "parent": "org",
@@ -333,7 +337,7 @@ async def delete_quota(world, rng):
         )
 
 
-@operation(emits="BudgetDelegated")
+@operation(emits="BudgetDelegated", fast_path=False)
 async def delegate_budget(world, rng):
     world.delegations.append(await world.manager.delegate_budget(agent(rng), {"cpu": "10s"}, ttl=2))
 
@@ -344,7 +348,7 @@ async def return_budget(world, rng):
         await world.manager.return_budget(delegation)
 
 
-@operation(emits="QueueSet")
+@operation(emits="QueueSet", fast_path=False)
 async def set_queue(world, rng):
     orders = ["fifo", "priority", "fair_share", "fair_tree"]
     await world.manager.set_queue(

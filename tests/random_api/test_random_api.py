@@ -15,12 +15,20 @@ import pytest
 from raftalloc import Rejected, ResourceManager, ResourceRequest
 from raftalloc.api.v1 import admin_pb2, events_pb2
 from raftalloc.cli.local_cluster import LocalCluster
-from tests.random_api.operations import EXPECTED_EVENTS, OPERATIONS, World, set_up
+from tests.random_api.operations import (
+    EXPECTED_EVENTS,
+    FAST_PATH_OPERATIONS,
+    OPERATIONS,
+    World,
+    set_up,
+)
 from tests.telemetry.test_metrics import values
 from tests.waiting import STALLED_S, until
 
+FAST_PATH_ROUNDS = 3
+"""Opening rounds, without the features that can keep the fast path off for an entire run."""
 ROUNDS_MIN = 5
-ROUNDS_MAX = 15
+ROUNDS_MAX = 30
 CALLERS = 4
 FAST_PATH = "raftalloc_fast_path_commands_total"
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))]
@@ -51,9 +59,9 @@ async def watch(client, events):
             events.extend(response.events)
 
 
-async def run_round(world, rng):
+async def run_round(world, rng, operations=OPERATIONS):
     # One generator per call, so that interleaving does not change the numbers that a call draws.
-    calls = [(operation, Random(rng.getrandbits(64))) for operation in OPERATIONS]
+    calls = [(operation, Random(rng.getrandbits(64))) for operation in operations]
     rng.shuffle(calls)
 
     async def caller():
@@ -122,6 +130,8 @@ async def exercise(world, rng, http_port):
     watched = []
     async with asyncio.TaskGroup() as tasks:
         watcher = tasks.create_task(watch(world.client, watched))
+        for _ in range(FAST_PATH_ROUNDS):
+            await run_round(world, rng, FAST_PATH_OPERATIONS)
         for rounds in range(1, ROUNDS_MAX + 1):
             await run_round(world, rng)
             await check_state(world.client)
