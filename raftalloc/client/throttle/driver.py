@@ -75,7 +75,7 @@ class Driver:
                 self.state.stop(closed_error())
 
     async def close(self) -> None:
-        """Fail the waiters, and try once to report use and give back the hold."""
+        """Fail the waiters, and try once to report use and release the hold."""
         if self._is_closed:
             return
         self._is_closed = True

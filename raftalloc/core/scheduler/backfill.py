@@ -10,7 +10,7 @@ its request starts or leaves, or until it becomes infeasible.
 - The heads of the first `depth` capacity-blocked buckets are protected. This is conservative
   backfill with bounded depth, as in Slurm's backfill.c. Depth 1 is EASY backfill.
 - Requests and alternatives blocked by quota get no plan, since capacity would not help.
-  Neither do those that need a throttled node, since nobody knows when its load will fall.
+  Neither do those that need a throttled node, because its future load is unknown.
 - A search tries at most `SCAN_MAX` end times, from the first that frees enough capacity. After a
   failure (`Unpromised`), the request can be overtaken and is not planned again for
   `REPLAN_INTERVAL_MS`.
