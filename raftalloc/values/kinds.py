@@ -1,0 +1,70 @@
+"""Parse resource kind names, such as cpu and api_quota.openai."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raftalloc.core.model.quantities import BASE_KINDS, is_valid_kind
+from raftalloc.errors import InvalidRequest
+from raftalloc.values.keywords import find_keyword, fold, suggest
+from raftalloc.values.text import show
+
+_OTHER_NAMES: Final = {
+    "cpu": ("cores", "vcpus", "numcpus", "cpuspertask"),
+    "memory": ("mem", "ram"),
+    "disk": ("storage", "ephemeralstorage", "tmp"),
+    "network": ("net", "bandwidth"),
+    "gpu": ("nvidia.com/gpu", "amd.com/gpu", "gres", "gres/gpu", "numgpus"),
+    "db_connections": ("db",),
+    "query_capacity": ("qps",),
+    "api_quota": ("api", "rpm"),
+}
+"""Suggested but not accepted, because their units differ: Slurm's mem=4000 is in MB."""
+
+
+def find_kind(name: object) -> str | None:
+    """Return the canonical spelling of a resource kind, or None if `name` is not one."""
+    if not isinstance(name, str):
+        return None
+    if is_valid_kind(name):
+        return name
+    base, dot, subtype = name.strip().partition(".")
+    kind = f"{find_keyword(base, BASE_KINDS) or base}{dot}{subtype.lower()}"
+    return kind if is_valid_kind(kind) else None
+
+
+def parse_kind(name: object, field: str) -> str:
+    """Return the canonical spelling of a resource kind. The error is for `<field>.<name>`."""
+    if kind := find_kind(name):
+        return kind
+    shown = show(name)
+    meant = next((kind for kind, names in _OTHER_NAMES.items() if fold(shown) in names), shown)
+    base = meant.partition(".")[0]
+    hint = "" if "." in meant and find_kind(base) else suggest(base, BASE_KINDS)
+    raise InvalidRequest(
+        f"{field}.{shown}" if isinstance(name, str) else field,
+        f"{shown} is not a valid resource kind",
+        f"{hint}use one of {', '.join(BASE_KINDS)}, or a subtype such as disk.nvme "
+        "(for GPU types, use gpu_models)",
+    )
+
+
+def by_kind(table: Mapping[str, Any], field: str) -> dict[str, Any]:
+    """Key a table by canonical kind.
+
+    Nested tables hold subtypes, because that is how TOML reads an unquoted `disk.nvme = 1`.
+    """
+    values: dict[str, Any] = {}
+    for name, entry in table.items():
+        pairs = [(name, entry)]
+        if isinstance(entry, Mapping) and entry:
+            pairs = [(f"{name}.{subtype}", value) for subtype, value in entry.items()]
+        for spelling, value in pairs:
+            kind = parse_kind(spelling, field)
+            if kind in values:
+                raise InvalidRequest(
+                    f"{field}.{kind}", "is specified twice", "specify each kind once"
+                )
+            values[kind] = value
+    return values

@@ -1,0 +1,136 @@
+"""Convert between typed amounts (4, "8Gi", "500m") and canonical integer units.
+
+A canonical unit is 1/1024 of a whole unit for memory and disk, and 1/1000 otherwise. Demands and
+limits are both rounded up to the next one, so a demand always fits a limit that is spelled alike.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from fractions import Fraction
+from typing import Final
+
+from raftalloc.core.model.periods import rate_period_ms
+from raftalloc.core.model.quantities import (
+    AMOUNT_MAX,
+    BASE_KINDS,
+    KINDS_MAX,
+    KINDS_PER_REQUEST_MAX,
+    base_kind,
+    display_unit,
+    format_quantity,
+    unit_scale,
+)
+from raftalloc.errors import InvalidRequest
+from raftalloc.values.kinds import by_kind, parse_kind
+from raftalloc.values.numbers import Number, parse_number, remove_noise, split_unit
+from raftalloc.values.rates import PER, parse_rate
+from raftalloc.values.text import quote, show
+from raftalloc.values.units import unit_examples, unit_size
+
+Amount = Number
+"""A number of whole units (cores, GB, Mbps), or text with a unit: "8Gi", "500m" or "1000/hour"."""
+
+
+def parse_amount(
+    kind: str, amount: Amount, *, field: str, allow_zero: bool = False, round_down: bool = False
+) -> int:
+    """Convert an amount to canonical units. Set `round_down` for measured capacity.
+
+    The result is positive (or 0 with `allow_zero`) and at most `AMOUNT_MAX`.
+    """
+    kind = parse_kind(kind, field)
+    if type(amount) is int:
+        exact: Fraction | int = amount * unit_scale(kind)
+    else:
+        exact = remove_noise(_whole_units(kind, amount, field) * unit_scale(kind))
+    units = math.floor(exact) if round_down else math.ceil(exact)
+    if exact < 0 or (units == 0 and not allow_zero):
+        minimum = "0 or more" if allow_zero else "more than 0"
+        raise InvalidRequest(field, f"{show(amount)} is too small", f"use {minimum}")
+    if units > AMOUNT_MAX:
+        maximum = format_quantity(kind, AMOUNT_MAX)
+        raise InvalidRequest(field, f"{show(amount)} is too large", f"the maximum is {maximum}")
+    return units
+
+
+def parse_resources(
+    resources: Mapping[str, Amount],
+    *,
+    field: str = "resources",
+    allow_zero: bool = False,
+    kinds_max: int = KINDS_PER_REQUEST_MAX,
+) -> dict[str, int]:
+    """Convert the amounts of 1 to `kinds_max` resource kinds to canonical units.
+
+    Zero amounts are left out unless `allow_zero` is set. Errors name a path such as `resources.cpu`.
+    """
+    if not isinstance(resources, Mapping):
+        raise InvalidRequest(
+            field, "must be a mapping of resource kinds to amounts", 'for example, {"cpu": 4}'
+        )
+    if not resources:
+        raise InvalidRequest(field, "is empty", 'specify at least one resource, such as {"cpu": 4}')
+    amounts, parsed = by_kind(resources, field), {}
+    for kind, amount in amounts.items():
+        units = parse_amount(kind, amount, field=f"{field}.{kind}", allow_zero=True)
+        if units or allow_zero:
+            parsed[kind] = units
+    if not parsed:
+        remedy = "use more than 0 of at least one resource"
+        raise InvalidRequest(f"{field}.{next(iter(amounts))}", "0 is too small", remedy)
+    if len(parsed) > kinds_max:
+        raise InvalidRequest(field, f"has {len(parsed)} resource kinds", f"use at most {kinds_max}")
+    return parsed
+
+
+def parse_limits(resources: Mapping[str, Amount], *, field: str = "resources") -> dict[str, int]:
+    """Convert limits or capacities, allowing zero amounts and 0 to `KINDS_MAX` kinds."""
+    if isinstance(resources, Mapping) and not resources:
+        return {}
+    return parse_resources(resources, field=field, allow_zero=True, kinds_max=KINDS_MAX)
+
+
+def to_whole_units(kind: str, units: int) -> int | float:
+    """Return whole units as an int if integral, otherwise as a float that round-trips."""
+    scale = unit_scale(kind)
+    whole, rest = divmod(units, scale)
+    return whole if not rest else units / scale
+
+
+def vector_to_whole_units(vector: Mapping[str, int]) -> dict[str, int | float]:
+    """Convert a resource vector to whole units, in the standard order of kinds."""
+    return {kind: to_whole_units(kind, vector[kind]) for kind in sorted(vector, key=_kind_sort_key)}
+
+
+def is_rate(kind: str, amount: object) -> bool:
+    """Return whether `amount` names a period, as in "1000/hour", and the kind allows one."""
+    return isinstance(amount, str) and rate_period_ms(kind) > 0 and bool(PER.search(amount))
+
+
+def _convert_rate(kind: str, text: object, field: str) -> Fraction:
+    """Convert a rate to the kind's own unit. Round down, so that n times x/hour fit n*x/hour."""
+    rate, scale = parse_rate(text, field=field), unit_scale(kind)
+    units = rate.count * scale * rate_period_ms(kind) // rate.period_ms
+    if not units:
+        remedy = f"use at least {format_quantity(kind, 1)} {display_unit(kind)}"
+        raise InvalidRequest(field, f"{rate} is too small", remedy)
+    return Fraction(units, scale)
+
+
+def _kind_sort_key(kind: str) -> tuple[int, str]:
+    """Sort kinds in `BASE_KINDS` order, with subtypes after their base kind."""
+    base = base_kind(kind)
+    return (BASE_KINDS.index(base) if base in BASE_KINDS else len(BASE_KINDS), kind)
+
+
+def _whole_units(kind: str, amount: Amount, field: str) -> Fraction:
+    if is_rate(kind, amount):
+        return _convert_rate(kind, amount, field)
+    remedy = f"use a number of {display_unit(kind)}, such as {unit_examples(kind)}"
+    number, unit = split_unit(amount) if isinstance(amount, str) else (amount, "")
+    size = unit_size(kind, unit)
+    if size is None:
+        raise InvalidRequest(field, f"{quote(unit)} is not a unit of {kind}", remedy)
+    return parse_number(number, field=field, remedy=remedy) * size

@@ -1,0 +1,30 @@
+"""Clean up typed text and quote it in error messages."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_SHOWN_MAX: Final = 60
+_PARSED_MAX: Final = 100
+
+
+def tidy(text: str) -> str:
+    """Trim and collapse whitespace. Return "" for text too long to be a number, unit or time."""
+    text = " ".join(text.split())
+    return text if len(text) <= _PARSED_MAX else ""
+
+
+def show(value: object) -> str:
+    """Format a value for an error message, truncated and without control characters."""
+    if isinstance(value, int) and abs(value) > 10**_SHOWN_MAX:
+        return f"an integer of {value.bit_length()} bits"
+    text = str(value)
+    printable = "".join(c if c.isprintable() else "?" for c in text[:_SHOWN_MAX])
+    return printable + ("..." if len(text) > _SHOWN_MAX else "")
+
+
+def quote(value: object) -> str:
+    """Like `show`, but put text in quotes and escape invisible characters."""
+    if not isinstance(value, str):
+        return show(value)
+    return repr(value[:_SHOWN_MAX] + ("..." if len(value) > _SHOWN_MAX else ""))
