@@ -1,5 +1,5 @@
 """The node agent, which registers this machine as a node and sends its heartbeats.
 
-Run it with `python -m raftalloc.agent`. Start reading at `node`. `machine` discovers capacity,
-using `cgroups` for container limits and `devices` for GPUs; `utilization` measures utilization.
+Run it with `raftalloc agent`. Start reading at `node`. `machine` discovers capacity and `utilization`
+measures load. Both read `host` (psutil), `devices` (NVML) and `cgroups` (container limits).
 """

@@ -8,17 +8,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import logging
-import signal
 import sys
-from functools import partial
 from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import MessageToDict
 
-from raftalloc.agent.machine import discover
-from raftalloc.agent.node import NodeAgent
-from raftalloc.agent.utilization import UtilizationMeter
+from raftalloc.agent.runner import AgentRunner
 from raftalloc.client.client import Client
 from raftalloc.client.model.quantities import parse_amount
 from raftalloc.config import find_client_tls, load_config
@@ -27,15 +22,10 @@ from raftalloc.errors import InvalidRequest, RaftallocError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_log = logging.getLogger("raftalloc.agent")
-
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the agent and return the exit code."""
     options = _build_parser().parse_args(arguments)
-    logging.basicConfig(
-        level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s"
-    )
     try:
         asyncio.run(_run(options))
     except InvalidRequest as error:
@@ -78,23 +68,13 @@ def _build_parser() -> argparse.ArgumentParser:
 
 async def _run(options: argparse.Namespace) -> None:
     """Register the node and send heartbeats until a signal arrives."""
+    runner = _build_runner(options)
     if options.show:
-        agent = _build_agent(Client(["127.0.0.1:1"]), options)
-        request = agent.build_registration(discover(disk_path=options.disk_path))
-        document = MessageToDict(request, preserving_proto_field_name=True)
+        document = MessageToDict(runner.preview(), preserving_proto_field_name=True)
         sys.stdout.write(json.dumps(document, indent=2, sort_keys=True) + "\n")
         return
     async with _build_client(options) as client:
-        agent = _build_agent(client, options)
-        stopped = asyncio.Event()
-        for signum in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(signum, stopped.set)
-        await agent.start()
-        tasks = [asyncio.create_task(agent.wait()), asyncio.create_task(stopped.wait())]
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        await agent.stop()
-        tasks[1].cancel()
-        await tasks[0]  # Propagate the agent's error, if any.
+        await runner.run(client)
 
 
 def _build_client(options: argparse.Namespace) -> Client:
@@ -105,20 +85,17 @@ def _build_client(options: argparse.Namespace) -> Client:
     return Client(config.endpoints(), tls=config.tls_files("client"))
 
 
-def _build_agent(client: Client, options: argparse.Namespace) -> NodeAgent:
+def _build_runner(options: argparse.Namespace) -> AgentRunner:
     capacity = {
         kind: parse_amount(kind, amount, field=f"--capacity {kind}", allow_zero=True)
         for kind, amount in _parse_pairs(options.capacity, "--capacity")
     }
-    return NodeAgent(
-        client,
+    return AgentRunner(
         node_id=options.node_id,
         attributes=dict(_parse_pairs(options.attribute, "--attribute")),
         capacity=capacity,
-        discover_machine=partial(discover, disk_path=options.disk_path),
-        sample_utilization=None
-        if options.no_measure
-        else UtilizationMeter(disk_path=options.disk_path).sample,
+        disk_path=options.disk_path,
+        measure=not options.no_measure,
     )
 
 

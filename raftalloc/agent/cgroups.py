@@ -76,7 +76,12 @@ def _cpu_limits(root: Path) -> Iterator[tuple[int, Path]]:
 
 def _memory_limits(root: Path) -> Iterator[tuple[int, Path]]:
     """Yield (bytes, cgroup directory) for each applicable limit."""
-    limit_files = [(cgroup, "memory.max") for cgroup in _cgroup_directories(root, "")]
+    # Above memory.high the kernel throttles the cgroup, so that memory is not usable either.
+    limit_files = [
+        (cgroup, name)
+        for cgroup in _cgroup_directories(root, "")
+        for name in ("memory.max", "memory.high")
+    ]
     limit_files += [
         (cgroup, "memory.limit_in_bytes") for cgroup in _cgroup_directories(root, "memory")
     ]

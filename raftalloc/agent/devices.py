@@ -1,35 +1,150 @@
-"""Discover GPUs from the NVIDIA driver's /proc files, without NVML or nvidia-smi."""
+"""Discover and measure NVIDIA GPUs. This is the only module that uses NVML.
+
+NVML does not enumerate GPUs that the driver excludes. A GPU in MIG mode cannot run work itself, so
+its instances are offered instead. The tests use a fake NVML, not hardware.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import os
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.agent.cgroups import read_text
+import pynvml
+
 from raftalloc.core.model.quantities import DEVICES_PER_NODE_MAX, NAME_BYTES_MAX
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-GPU_DIRECTORY: Final = "proc/driver/nvidia/gpus"
 UNKNOWN_MODEL: Final = "nvidia"
+INDICES_ATTRIBUTE: Final = "gpu.indices"
+"""Node attribute that lists the `Gpu.index` of each registered device."""
 
 
-def gpu_models(root: Path) -> tuple[str, ...]:
-    """Return each GPU's model in bus address order, matching the driver's numbering.
+@dataclass(frozen=True, slots=True)
+class Gpu:
+    """A GPU or MIG instance. Properties that the driver does not report are None.
 
-    The result is empty if the driver is not loaded.
+    Attributes:
+        index: The number shown by nvidia-smi, or `GPU:INSTANCE` for a MIG instance.
+        busy_percent: Share of the driver's last sample period in which a kernel ran.
     """
+
+    index: str
+    uuid: str
+    model: str
+    memory_bytes: int | None
+    compute_capability: tuple[int, int] | None
+    busy_percent: int | None
+
+
+def usable_gpus() -> list[Gpu]:
+    """Return the devices that `CUDA_VISIBLE_DEVICES` allows, or none without a driver."""
+    gpus, visible = _all_gpus(), os.environ.get("CUDA_VISIBLE_DEVICES")
+    return (gpus if visible is None else _select(gpus, visible))[:DEVICES_PER_NODE_MAX]
+
+
+def gpu_attributes(gpus: Sequence[Gpu]) -> dict[str, str]:
+    """Return node attributes. Each is the minimum over `gpus`, so `>=` holds for every device."""
+    if not gpus:
+        return {}
+    attributes = {INDICES_ATTRIBUTE: ",".join(gpu.index for gpu in gpus)}
+    if len({gpu.model for gpu in gpus}) == 1:
+        attributes["gpu.model"] = gpus[0].model
+    if memory := min(gpu.memory_bytes or 0 for gpu in gpus):
+        # Rounded to the nearest GB, because an "80 GB" card reports slightly less.
+        attributes["gpu.memory_gb"] = str(round(memory / (1 << 30)))
+    major, minor = min(gpu.compute_capability or (0, 0) for gpu in gpus)
+    if major:
+        attributes["gpu.compute_capability"] = f"{major}.{minor}"
+    return attributes
+
+
+def cuda_visible_devices(
+    numbers: Iterable[int], node_attributes: Mapping[str, str] | None = None
+) -> str:
+    """Return the `CUDA_VISIBLE_DEVICES` value for an allocation's devices on this machine.
+
+    The value has UUIDs where NVML knows the device, because CUDA may order GPUs differently. Pass
+    the node's attributes: its agent may have seen other GPUs than this process does.
+    """
+    registered = (node_attributes or {}).get(INDICES_ATTRIBUTE)
+    indices = registered.split(",") if registered else [gpu.index for gpu in usable_gpus()]
+    uuids = {gpu.index: gpu.uuid for gpu in _all_gpus()}
+    return ",".join(
+        uuids.get(indices[number], indices[number]) if number < len(indices) else str(number)
+        for number in numbers
+    )
+
+
+def _select(gpus: Sequence[Gpu], visible: str) -> list[Gpu]:
+    """Select by index or unique UUID prefix. As in CUDA, an invalid entry ends the list."""
+    selected: list[Gpu] = []
+    for entry in map(str.strip, visible.split(",")):
+        if entry.startswith(("GPU-", "MIG-")):
+            matches = [gpu for gpu in gpus if gpu.uuid.startswith(entry)]
+            if len(matches) > 1:
+                break
+        else:
+            matches = [gpu for gpu in gpus if gpu.index.partition(":")[0] == entry]
+        if not matches:
+            break
+        selected += [gpu for gpu in matches if gpu not in selected]
+    return selected
+
+
+def _all_gpus() -> list[Gpu]:
+    with _nvml_session() as count:
+        return [gpu for index in range(count) for gpu in _read_gpu(index)]
+
+
+@contextmanager
+def _nvml_session() -> Iterator[int]:
+    """Initialize NVML and yield the number of GPUs, which is 0 without a driver."""
     try:
-        addresses = sorted(path for path in (root / GPU_DIRECTORY).iterdir() if path.is_dir())
-    except OSError:
-        return ()
-    return tuple(_read_model(address) for address in addresses[:DEVICES_PER_NODE_MAX])
+        pynvml.nvmlInit()
+    except pynvml.NVMLError:
+        yield 0
+        return
+    try:
+        yield _query(pynvml.nvmlDeviceGetCount) or 0
+    finally:
+        _query(pynvml.nvmlShutdown)
 
 
-def _read_model(address: Path) -> str:
-    """Read the `Model:` line of a GPU's information file."""
-    for line in read_text(address / "information").splitlines():
-        key, _, value = line.partition(":")
-        if key.strip() == "Model" and value.strip():
-            return "".join(c for c in value.strip() if c.isprintable())[: NAME_BYTES_MAX // 4]
-    return UNKNOWN_MODEL
+def _read_gpu(index: int) -> Iterator[Gpu]:
+    """Yield the GPU at `index` or its MIG instances, or nothing if it is inaccessible."""
+    parent = _query(pynvml.nvmlDeviceGetHandleByIndex, index)
+    if parent is None:
+        return
+    handles = {str(index): parent}
+    mig_mode = _query(pynvml.nvmlDeviceGetMigMode, parent)
+    if mig_mode and mig_mode[0] == pynvml.NVML_DEVICE_MIG_ENABLE:
+        handles = {
+            f"{index}:{slot}": _query(pynvml.nvmlDeviceGetMigDeviceHandleByIndex, parent, slot)
+            for slot in range(_query(pynvml.nvmlDeviceGetMaxMigDeviceCount, parent) or 0)
+        }
+    for name, handle in handles.items():
+        if handle is None or not (uuid := _query(pynvml.nvmlDeviceGetUUID, handle)):
+            continue
+        model = _query(pynvml.nvmlDeviceGetName, handle) or UNKNOWN_MODEL
+        memory = _query(pynvml.nvmlDeviceGetMemoryInfo, handle)
+        rates = _query(pynvml.nvmlDeviceGetUtilizationRates, handle)
+        yield Gpu(
+            index=name,
+            uuid=uuid,
+            model=model[:NAME_BYTES_MAX],
+            memory_bytes=None if memory is None else memory.total,
+            compute_capability=_query(pynvml.nvmlDeviceGetCudaComputeCapability, parent),
+            busy_percent=None if rates is None else rates.gpu,
+        )
+
+
+def _query(function: Callable[..., Any], *arguments: object) -> Any:
+    """Call NVML, returning None if the device or driver cannot answer."""
+    try:
+        return function(*arguments)
+    except pynvml.NVMLError:
+        return None

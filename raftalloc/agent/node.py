@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.agent.devices import INDICES_ATTRIBUTE
 from raftalloc.agent.machine import Machine, discover
 from raftalloc.api.v1 import fleet_pb2
 from raftalloc.client.model.names import check_name
@@ -104,13 +105,7 @@ class NodeAgent:
 
     def build_registration(self, machine: Machine) -> fleet_pb2.RegisterNodeRequest:
         """Build the registration request for `machine`, applying the configured overrides."""
-        capacity = {**machine.capacity, **self._capacity}
-        return fleet_pb2.RegisterNodeRequest(
-            node_id=self._configured_id or machine.name,
-            capacity={kind: units for kind, units in capacity.items() if units > 0},
-            devices=machine.devices,
-            attributes={**machine.attributes, **self._attributes},
-        )
+        return build_registration(machine, self._configured_id, self._attributes, self._capacity)
 
     async def _heartbeat_loop(self) -> None:
         loop = asyncio.get_running_loop()
@@ -153,5 +148,28 @@ class NodeAgent:
     async def _register_if_changed(self) -> None:
         """Pick up changes such as added memory or a lowered cgroup limit."""
         request = self.build_registration(await asyncio.to_thread(self._discover_machine))
-        if request != self._registration:
+        if self._registration is not None and _renumbers_gpus(self._registration, request):
+            _log.error(
+                "the GPUs of node %s changed; drain the node and restart its agent", self.node_id
+            )
+        elif request != self._registration:
             await self.register()
+
+
+def build_registration(
+    machine: Machine, node_id: str, attributes: Mapping[str, str], capacity: Mapping[str, int]
+) -> fleet_pb2.RegisterNodeRequest:
+    """Build the registration for `machine`. The other arguments override discovered values."""
+    amounts = {**machine.capacity, **capacity}
+    return fleet_pb2.RegisterNodeRequest(
+        node_id=node_id or machine.name,
+        capacity={kind: units for kind, units in amounts.items() if units > 0},
+        devices=() if capacity.get("gpu") == 0 else machine.devices,
+        attributes={**machine.attributes, **attributes},
+    )
+
+
+def _renumbers_gpus(old: fleet_pb2.RegisterNodeRequest, new: fleet_pb2.RegisterNodeRequest) -> bool:
+    """Return whether a device number, which allocations hold, would lose or change its GPU."""
+    before, after = (each.attributes.get(INDICES_ATTRIBUTE, "") for each in (old, new))
+    return bool(before) and not f"{after},".startswith(f"{before},")

@@ -31,6 +31,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
+from raftalloc.agent.host import process_start_ticks
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.client.rpc.transport import GrpcTransport
 from raftalloc.config import load_config
@@ -53,10 +54,6 @@ _CALL_SECONDS: Final = 2.0
 _LOG_LINES: Final = 5
 _STATUS_METHOD: Final = "/raftalloc.api.v1.Admin/Status"
 
-_STARTED_FIELD: Final = 19
-"""Position of `starttime` in /proc/<pid>/stat, counted after the name (field 22 in proc(5))."""
-_STATE_FIELD: Final = 0
-_DEAD_STATES: Final = ("Z", "X")
 _RESET_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 HOST: Final = "127.0.0.1"
@@ -423,7 +420,7 @@ class Process:
     """A process identified by PID and start time, so that a reused PID is never signalled.
 
     Attributes:
-        started_ticks: Start time in clock ticks since boot.
+        started_ticks: Start time in clock ticks.
         exit_code: Set after exit, and only for a child of this process.
     """
 
@@ -457,7 +454,7 @@ class Process:
             # Python builds for old C libraries (such as conda's) lack `setsid`. A new process group
             # also shields the child from Ctrl-C.
             pid = start(setpgroup=0)
-        return cls(pid, _started_ticks(pid))
+        return cls(pid, process_start_ticks(pid))
 
     def alive(self) -> bool:
         """Return whether the process is running, reaping it if it is an exited child."""
@@ -466,7 +463,7 @@ class Process:
         try:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
         except ChildProcessError:  # Started by another CLI invocation.
-            return self.started_ticks != 0 and _started_ticks(self.pid) == self.started_ticks
+            return self.started_ticks != 0 and process_start_ticks(self.pid) == self.started_ticks
         if pid == 0:
             return True
         self.exit_code = os.waitstatus_to_exitcode(status)
@@ -481,17 +478,6 @@ class Process:
         except ProcessLookupError:
             return False
         return True
-
-
-def _started_ticks(pid: int) -> int:
-    """Return the start time in clock ticks, or 0 for a missing or zombie process."""
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return 0
-    # The name is in parentheses and may itself contain spaces and parentheses.
-    fields = text.rpartition(")")[2].split()
-    return 0 if fields[_STATE_FIELD] in _DEAD_STATES else int(fields[_STARTED_FIELD])
 
 
 def free_ports(count: int) -> list[int]:

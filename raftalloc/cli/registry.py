@@ -45,6 +45,9 @@ PANELS: Final[Mapping[str, Mapping[str, CommandSpec]]] = {
             "top",
             "Show a live view of replicas, resources, the queue and quotas.",
         ),
+        "agent": CommandSpec(
+            "agent", "agent", "Register this machine as a node and send heartbeats."
+        ),
         "demo": CommandSpec(
             "demo.command",
             "demo",

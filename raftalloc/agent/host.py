@@ -1,0 +1,155 @@
+"""Read the host's hardware, counters and processes. This is the only module that uses psutil.
+
+`root` locates the few /sys files that psutil does not cover, and is `/` except in tests.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from functools import cache
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import psutil
+
+from raftalloc.agent.cgroups import read_text
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+    from pathlib import Path
+
+MBPS_MAX: Final = 10_000_000
+"""Highest plausible link speed. Some drivers report 2^32 - 1 for an unknown speed."""
+_BUSY_STATES: Final = ("user", "nice", "system", "irq", "softirq", "steal")
+_UNREADABLE: Final = (OSError, ValueError, LookupError, TypeError, NotImplementedError)
+"""Errors from psutil when a sandbox hides or truncates a /proc file."""
+
+
+class Space(NamedTuple):
+    """The size and use of memory or a filesystem, in bytes."""
+
+    total: int
+    used: int
+
+
+def usable_cpus() -> list[int]:
+    """Return the IDs of the CPUs that this process may run on."""
+    if hasattr(os, "sched_getaffinity"):
+        return sorted(os.sched_getaffinity(0))
+    return list(range(psutil.cpu_count() or 1))
+
+
+@cache
+def cpu_frequency_mhz() -> int:
+    """Return the maximum frequency, else the current one, else 0.
+
+    The result is cached because a varying attribute would make the agent register repeatedly.
+    """
+    try:
+        frequency = psutil.cpu_freq() if hasattr(psutil, "cpu_freq") else None
+    except (*_UNREADABLE, RuntimeError):
+        return 0
+    return round(frequency.max or frequency.current) if frequency else 0
+
+
+def cpu_busy_us(root: Path) -> int | None:
+    """Return the cumulative busy time of the usable CPUs, or None if unknown."""
+    try:
+        times = psutil.cpu_times(percpu=True)
+    except _UNREADABLE:
+        return None
+    # psutil omits offline CPUs, so a position in its list is not always the CPU's ID.
+    online = _online_cpus(root)
+    ids = online if len(online) == len(times) else range(len(times))
+    usable = set(usable_cpus())
+    if len(times) > len(usable):  # Some containers already list only their own CPUs.
+        times = [each for cpu, each in zip(ids, times, strict=True) if cpu in usable]
+    seconds = sum(getattr(each, state, 0.0) for each in times for state in _BUSY_STATES)
+    return round(seconds * 1_000_000) if times else None
+
+
+def _online_cpus(root: Path) -> list[int]:
+    """Expand the kernel's list of online CPUs, such as `0-3,6`."""
+    spans = read_text(root / "sys/devices/system/cpu/online").strip().split(",")
+    bounds = [span.split("-") for span in spans if span]
+    return [cpu for each in bounds for cpu in range(int(each[0]), int(each[-1]) + 1)]
+
+
+def memory() -> Space | None:
+    """Return physical memory, counting reclaimable caches as free, or None if unknown."""
+    try:
+        sizes = psutil.virtual_memory()
+    except _UNREADABLE:
+        return None
+    return Space(sizes.total, sizes.total - sizes.available)
+
+
+def filesystem(path: str) -> Space | None:
+    """Return the filesystem containing `path`, less the blocks reserved for root, or None."""
+    try:
+        sizes = psutil.disk_usage(path)
+    except OSError:
+        return None
+    return Space(sizes.used + sizes.free, sizes.used)
+
+
+def disk_type(root: Path, path: str) -> str:
+    """Return `nvme`, `ssd` or `hdd` for the device behind `path`, or "" if unknown or mixed."""
+    try:
+        number = os.stat(path).st_dev
+    except OSError:
+        return ""
+    return _block_device_type(root / f"sys/dev/block/{os.major(number)}:{os.minor(number)}")
+
+
+def _block_device_type(link: Path) -> str:
+    device = link.resolve()
+    if (device / "partition").exists():
+        device = device.parent
+    # LVM, dm-crypt and RAID devices have the type of their members.
+    if types := {_block_device_type(member) for member in device.glob("slaves/*")}:
+        return types.pop() if len(types) == 1 else ""
+    if device.name.startswith("nvme"):
+        return "nvme"
+    return {"0": "ssd", "1": "hdd"}.get(read_text(device / "queue/rotational").strip(), "")
+
+
+def link_speeds_mbps(root: Path) -> dict[str, int]:
+    """Return the speed of each active physical interface, or else of the fastest virtual one."""
+    try:
+        interfaces = psutil.net_if_stats()
+    except _UNREADABLE:
+        return {}
+    speeds = {
+        name: link.speed
+        for name, link in sorted(interfaces.items())
+        if link.isup and 0 < link.speed <= MBPS_MAX and "loopback" not in link.flags
+    }
+    physical = [name for name in speeds if (root / "sys/class/net" / name / "device").exists()]
+    return {name: speeds[name] for name in physical or sorted(speeds, key=speeds.__getitem__)[-1:]}
+
+
+def network_bytes(interfaces: Collection[str]) -> tuple[int, int] | None:
+    """Return the total bytes received and sent on `interfaces`, or None if unknown."""
+    try:
+        by_name = psutil.net_io_counters(pernic=True)
+        counters = [by_name[name] for name in interfaces]
+    except _UNREADABLE:
+        return None
+    if not counters:
+        return None
+    return sum(each.bytes_recv for each in counters), sum(each.bytes_sent for each in counters)
+
+
+def process_start_ticks(pid: int) -> int:
+    """Return a process's start time in clock ticks, or 0 if it is missing or a zombie."""
+    try:
+        process = psutil.Process(pid)
+        if process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
+            return 0
+        seconds = process.create_time()
+    except (psutil.Error, ValueError):
+        return 0
+    if sys.platform == "linux":
+        seconds -= psutil.boot_time()  # psutil added it, but it moves when the clock is set.
+    return round(seconds * os.sysconf("SC_CLK_TCK"))
