@@ -1,0 +1,204 @@
+"""Read a TOML, YAML or JSON file into plain values, and locate its keys for error messages."""
+
+from __future__ import annotations
+
+import codecs
+import difflib
+import gzip
+import io
+import re
+import tomllib
+import unicodedata
+import zlib
+from bisect import bisect_left
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from raftalloc.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping
+
+FILE_BYTES_MAX: Final = 1 << 20
+"""Applies before and after decompression."""
+DEPTH_MAX: Final = 16
+_YAML_SUFFIXES: Final = (".yaml", ".yml", ".json")
+_FIRST_STATEMENT: Final = re.compile(r"^[ \t]*([^#\s].*)", re.MULTILINE)
+_YAML_STATEMENT: Final = re.compile(r"---|\{|[\w\"'.-]+:(\s|$)")
+_LONG_DOTTED_KEY: Final = re.compile(
+    r"""(?:^|[{,])[ \t\[]{0,80}+(?:(?:[\w-]++|"[^"\n]*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+){64}""",
+    re.MULTILINE,
+)
+_CURLY_QUOTES: Final = "‘’“”„"
+_VALUE_LINES_MAX: Final = 32
+"""How far `find_line` searches for the start of a multi-line TOML value."""
+
+KeyPath = tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Document:
+    """A parsed file.
+
+    Attributes:
+        lines: The line of each key in a YAML file. TOML keys are located on demand.
+        included: Documents whose values were merged into `values`, highest precedence first.
+    """
+
+    file: str = ""
+    text: str = ""
+    values: Mapping[str, Any] = field(default_factory=dict)
+    lines: Mapping[KeyPath, int] | None = None
+    included: tuple[Document, ...] = ()
+
+    @classmethod
+    def read(cls, path: str | Path) -> Self:
+        """Parse a file, which may be gzipped or have a byte order mark. Raises ConfigError."""
+        file, text = str(path), _read_text(Path(path))
+        if _is_yaml(Path(path), text):
+            from raftalloc.config.yaml_reader import parse_yaml
+
+            document = cls(file, text, *parse_yaml(file, text))
+        else:
+            document = cls(file, text, _parse_toml(file, text))
+        document._check((), document.values)
+        return document
+
+    def error(self, path: KeyPath, problem: str, remedy: str) -> ConfigError:
+        """Build an error that names the file, line and key."""
+        origin = self.origin(path)
+        line = origin.find_line(path)
+        key = "".join(c if c.isprintable() else ascii(c)[1:-1] for c in ".".join(path)[:200])
+        return error_at_line(origin.file, origin.text, line, f"{key}: {problem}", remedy)
+
+    def origin(self, path: KeyPath) -> Document:
+        """Return the document, this or an included one, that defines `path`."""
+        return max(self.included or (self,), key=lambda each: len(_resolve(each.values, path)))
+
+    def find_line(self, path: KeyPath) -> int:
+        """Return the line that defines `path`, or else its nearest enclosing table, or else 1."""
+        path = _resolve(self.values, path)
+        if self.lines is not None:
+            return self.lines.get(path, 1)
+        return _find_toml_line(self.text, path) if path else 1
+
+    def _check(self, path: KeyPath, value: object) -> None:
+        """Reject deep nesting, and keys that only look like the name that was meant."""
+        if len(path) > DEPTH_MAX:
+            raise self.error(path, "is nested too deeply", f"use at most {DEPTH_MAX} levels")
+        if path and any(c in path[-1] for c in "\u00a0\u200b\u2060\ufeff“”"):
+            raise self.error(path, "is not a valid key", "use plain characters")
+        if isinstance(value, dict | list):
+            for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
+                self._check((*path, str(key)), inner)
+
+
+def flatten(table: Mapping[str, Any]) -> dict[str, Any]:
+    """Join nested keys with dots. TOML reads the unquoted key `disk.nvme` as a nested table."""
+    return dict(flat_items(table))
+
+
+def flat_items(table: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the items of `flatten`, including both of a key that is written quoted and unquoted."""
+    for key, value in table.items():
+        if isinstance(value, dict) and value:
+            yield from ((f"{key}.{inner}", leaf) for inner, leaf in flat_items(value))
+        else:
+            yield key, value
+
+
+def suggest(word: str, known: Collection[str]) -> str:
+    """Suggest the closest valid word, or list them all."""
+    by_lower = {each.lower(): each for each in known}
+    if matches := difflib.get_close_matches(word[:64].lower(), by_lower, n=1):
+        return f"did you mean {by_lower[matches[0]]}?"
+    return f"use one of: {', '.join(sorted(known))}"
+
+
+def error_at_line(file: str, text: str, line: int, problem: str, remedy: str) -> ConfigError:
+    """Build an error that also names a pasted character on the line, which is the likely cause."""
+    statement = "".join(text.split("\n")[line - 1 : line]).partition("#")[0]
+    for column, character in enumerate(statement, 1):
+        if character in _CURLY_QUOTES or not (character.isprintable() or character == "\t"):
+            name = unicodedata.name(character, "control character")
+            remedy += f" (column {column} has U+{ord(character):04X} {name}; retype it)"
+            break
+    return ConfigError(f"{file}:{line}: {problem}; {remedy}")
+
+
+def _read_text(path: Path) -> str:
+    try:
+        with path.open("rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+        if data.startswith(b"\x1f\x8b") and len(data) <= FILE_BYTES_MAX:
+            data = gzip.GzipFile(fileobj=io.BytesIO(data)).read(FILE_BYTES_MAX + 1)
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise ConfigError(f"{path}: is a damaged gzip file; compress it again") from error
+    except OSError as error:
+        reason = error.strerror or error
+        raise ConfigError(f"{path}: cannot be read: {reason}; check the path") from error
+    if len(data) > FILE_BYTES_MAX:
+        raise ConfigError(f"{path}: is larger than {FILE_BYTES_MAX} bytes; check the path")
+    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    try:
+        return re.sub(r"\r\n?", "\n", data.decode("utf-16" if is_utf16 else "utf-8-sig"))
+    except UnicodeDecodeError as error:
+        line = data.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"{path}:{line}: is not UTF-8; save it as UTF-8 text") from error
+
+
+def _is_yaml(path: Path, text: str) -> bool:
+    """Decide by the suffix, as in `a.yaml.example`, or else by the first statement."""
+    first = _FIRST_STATEMENT.search(text)
+    statement = first[1] if first else ""
+    if any(suffix.lower() in _YAML_SUFFIXES for suffix in path.suffixes):
+        return not statement.startswith("[")
+    return bool(_YAML_STATEMENT.match(statement))
+
+
+def _parse_toml(file: str, text: str) -> dict[str, Any]:
+    too_deep = ConfigError(f"{file}: is nested too deeply; use at most {DEPTH_MAX} levels")
+    if _LONG_DOTTED_KEY.search(text):  # tomllib needs quadratic time and memory for these.
+        raise too_deep
+    try:
+        return tomllib.loads(text)
+    except RecursionError:
+        raise too_deep from None
+    except ValueError as error:
+        problem, line = str(error), text.rstrip().count("\n") + 1
+        if match := re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", problem):
+            problem, line = f"{match[1]} (column {match[3]})", int(match[2])
+        remedy = 'fix the TOML syntax: text and amounts with units need quotes, as in "8Gi"'
+        if problem.startswith(("Cannot", "Duplicate")):
+            remedy = 'set each key once, and quote subtypes, as in "disk.nvme"'
+        raise error_at_line(file, text, line, problem, remedy) from error
+
+
+def _find_toml_line(text: str, path: KeyPath) -> int:
+    """Bisect for the shortest prefix that has the key, because tomllib reports no positions."""
+    lines = text.split("\n")
+
+    def parse_prefix(count: int) -> tuple[int, Mapping[str, Any]]:
+        for end in range(count, max(0, count - _VALUE_LINES_MAX), -1):
+            try:
+                return end, tomllib.loads("\n".join(lines[:end]))
+            except tomllib.TOMLDecodeError:
+                continue
+        return max(0, count - _VALUE_LINES_MAX), {}
+
+    end = bisect_left(
+        range(len(lines) + 1), True, key=lambda n: _resolve(parse_prefix(n)[1], path) == path
+    )
+    # A multi-line value starts just after the last prefix that parses without it.
+    return parse_prefix(end - 1)[0] + 1
+
+
+def _resolve(values: object, path: KeyPath) -> KeyPath:
+    """Return the longest prefix of `path` that exists, undoing `flatten` where needed."""
+    if not path or not isinstance(values, dict):
+        return ()
+    key, *rest = path
+    if key not in values:
+        key, *rest = *key.split(".", 1), *rest
+    return (key, *_resolve(values[key], tuple(rest))) if key in values else ()
