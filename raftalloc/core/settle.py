@@ -40,7 +40,7 @@ from raftalloc.core.model.events import (
 )
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.core.preemption import over_budget, over_quota
-from raftalloc.core.preemption.priority import build_spared_event
+from raftalloc.core.preemption.notices import build_spared_event
 from raftalloc.core.preemption.search import try_preempt
 from raftalloc.core.quota import adjustment, burst, delegation
 from raftalloc.core.scheduler.admission import admit

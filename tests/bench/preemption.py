@@ -23,7 +23,7 @@ from raftalloc.core.model.commands import (
     RegisterNode,
     SetQueue,
 )
-from raftalloc.core.preemption.priority import find_plan
+from raftalloc.core.preemption.rules1.priority import find_plan
 from raftalloc.core.state.root import State
 from tests.bench.figures import Figures, quantiles_ms
 from tests.bench.registry import Bench, Context

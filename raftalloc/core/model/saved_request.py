@@ -19,13 +19,15 @@ class SavedRequest:
     """The placement requirements of a granted demand. Most allocations have none.
 
     `terms` omits labels, which the allocation stores itself, and alternatives, since one has been
-    chosen.
+    chosen. From rules version 2, a gang member also records its gang's request ID and minimum size.
     """
 
     gpu_models: tuple[str, ...] = ()
     constraints: tuple[Constraint, ...] = ()
     policy: int = BEST_FIT
     terms: PlacementSpec = NO_PLACEMENT_SPEC
+    gang_id: int = 0
+    gang_min: int = 0
 
 
 NO_SAVED_REQUEST: Final = SavedRequest()

@@ -16,7 +16,7 @@ from collections.abc import Generator, Sequence
 import numpy as np
 
 from raftalloc.core.model.events import Event
-from raftalloc.core.preemption.priority import build_preempting_event, build_spared_event
+from raftalloc.core.preemption.notices import build_preempting_event, build_spared_event
 from raftalloc.core.state.root import State
 
 VICTIMS_MAX = 1_000

@@ -18,8 +18,8 @@ from raftalloc.core.model.commands import NO_RECLAIM
 from raftalloc.core.model.events import Event
 from raftalloc.core.model.quota_spec import GRACE_MS, GRACE_UNSET, QuotaOverrun
 from raftalloc.core.preemption.borrowers import BorrowerHeap, BorrowingOverlay
-from raftalloc.core.preemption.priority import build_preempting_event, hourly_victim_counts
-from raftalloc.core.preemption.search import SEARCH_INTERVAL_MS
+from raftalloc.core.preemption.eligibility import hourly_victim_counts
+from raftalloc.core.preemption.notices import SEARCH_INTERVAL_MS, build_preempting_event
 from raftalloc.core.quota import burst
 from raftalloc.core.state.lending import NO_LIMIT, UNSET
 from raftalloc.core.state.quotas import ROOT

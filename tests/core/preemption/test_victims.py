@@ -23,7 +23,7 @@ from raftalloc.core.model.commands import (
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.devices import choose_devices
 from raftalloc.core.placement.free_capacity import FreeCapacity
-from raftalloc.core.preemption.priority import find_plan
+from raftalloc.core.preemption.rules1.priority import find_plan
 from raftalloc.core.preemption.victims import EXACT_MAX, VictimSearch
 from raftalloc.core.scheduler.feasibility import compile_request
 from raftalloc.core.state.root import State

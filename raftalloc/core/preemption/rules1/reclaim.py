@@ -33,11 +33,16 @@ from raftalloc.core.placement.devices import fits_devices
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.placement.pressure import accepting_nodes
-from raftalloc.core.preemption.borrowers import BorrowerHeap, BorrowingOverlay, common_prefix_length
-from raftalloc.core.preemption.priority import (
+from raftalloc.core.preemption.borrowers import (
+    BorrowerHeap,
+    BorrowingOverlay,
+    common_prefix_length,
+    is_fair_preemption,
+)
+from raftalloc.core.preemption.eligibility import hourly_victim_counts
+from raftalloc.core.preemption.rules1.priority import (
     GANG_MAX,
     PreemptionPlan,
-    hourly_victim_counts,
     release_victim,
     uncommitted_rows,
 )
@@ -53,7 +58,6 @@ from raftalloc.core.scheduler.feasibility import (
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import State
-from raftalloc.core.state.shares import SharePath, compare_share_paths
 
 ROWS_MAX = 64
 
@@ -107,17 +111,6 @@ def _candidates(state: State, queued: Queued) -> Column:
     keys = (-columns["id"][rows], -columns["granted_ms"][rows], columns["priority"][rows])
     ordered: Column = rows[np.lexsort(keys)]
     return ordered
-
-
-def _is_fair_preemption(share: SharePath, before: SharePath, after: SharePath) -> bool:
-    """Return whether a side with `share` may reduce another from `before` to `after`."""
-    if compare_share_paths(share, before) >= 0:
-        return False
-    (_, victim_weighted), (_, requester_weighted) = before[0], share[0]
-    # A zero-weight quota may borrow only uncontended capacity.
-    return compare_share_paths(share, after) <= 0 or (
-        not victim_weighted and bool(requester_weighted)
-    )
 
 
 @dataclass(slots=True)
@@ -375,7 +368,7 @@ class _ReclaimSearch:
             allowed = not (below_nominal and self._keep_nominal)
         else:
             share = borrowing.share(requester_path[split])
-            allowed = not below_nominal and _is_fair_preemption(
+            allowed = not below_nominal and is_fair_preemption(
                 share, before, borrowing.share(victim_path[split])
             )
         if not allowed:

@@ -32,12 +32,13 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from raftalloc.core.model.commands import NO_RECLAIM
-from raftalloc.core.model.events import HOUR_MS, Preempting, Queued, Spared
+from raftalloc.core.model.events import Queued
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity, Placement
 from raftalloc.core.placement.pipeline import place
 from raftalloc.core.placement.pressure import accepting_nodes
-from raftalloc.core.preemption.borrowers import filter_borrowed, preserves_nominal_quotas
+from raftalloc.core.preemption.eligibility import hourly_victim_counts
+from raftalloc.core.preemption.rules1.nominal import filter_borrowed, preserves_nominal_quotas
 from raftalloc.core.preemption.victims import VictimSearch
 from raftalloc.core.scheduler.feasibility import (
     Blocked,
@@ -68,26 +69,6 @@ class PreemptionPlan:
     placements: list[Placement]
     victims: list[int]
     quotas: dict[int, str] = field(default_factory=dict)
-
-
-def build_preempting_event(
-    state: State, row: int, preemptor: int, deadline_ms: int, quota: str = ""
-) -> Preempting:
-    """Build a victim's notice. `quota` names the borrowing or overrun quota, if any."""
-    allocation_id = state.allocations.get(row, "id")
-    return Preempting(allocation_id, preemptor, deadline_ms, *_event_ids(state, row), quota)
-
-
-def build_spared_event(state: State, allocation_id: int) -> Spared:
-    """Build the event that cancels an allocation's preemption."""
-    return Spared(allocation_id, *_event_ids(state, state.allocations.row(allocation_id)))
-
-
-def _event_ids(state: State, row: int) -> tuple[str, str, str]:
-    """Return an allocation's agent, workflow and node IDs."""
-    allocations, names, node = state.allocations, state.strings, state.allocations.get(row, "node")
-    agent, workflow = allocations.get(row, "agent"), allocations.get(row, "workflow")
-    return names.text(agent), names.text(workflow), state.fleet.ids[node] if node >= 0 else ""
 
 
 def find_plan(state: State, queued: Queued) -> PreemptionPlan | None:
@@ -189,16 +170,6 @@ def uncommitted_rows(state: State) -> Mask:
         if fleet.row(node_id) >= 0:
             uncommitted[fleet.row(node_id)] = False
     return uncommitted
-
-
-def hourly_victim_counts(state: State) -> dict[str, int]:
-    """Return the number of victims in the current hour, by agent type."""
-    hour = state.now_ms // HOUR_MS
-    return {
-        name: count
-        for name, (counted_hour, count) in state.preemptions.items()
-        if counted_hour == hour
-    }
 
 
 def _place_with_victims(

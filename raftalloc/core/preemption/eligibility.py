@@ -1,0 +1,112 @@
+"""Which allocations can be preempted at all, and which must end together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cached_property
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.events import HOUR_MS
+from raftalloc.core.model.saved_request import decode_saved_request
+from raftalloc.core.state.fleet import Mask
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.root import State
+
+_EXEMPTING_COLUMNS = ("protected", "reservation_id", "replacement", "replaces")
+
+
+def column(state: State, name: str) -> Column:
+    """Return one column of the allocation table, up to its last used row."""
+    table = state.allocations.table
+    return table.columns[name][: table.high_water]
+
+
+def is_running(state: State) -> Mask:
+    """Select the live allocations that have no preemption notice."""
+    running: Mask = (column(state, "id") > 0) & (column(state, "preempt_ms") == 0)
+    return running
+
+
+def is_preemptible(state: State, *, any_age: bool = False) -> Mask:
+    """Select the running allocations that are not protected, reserved, migrating or too young."""
+    mask = is_running(state)
+    for name in _EXEMPTING_COLUMNS:
+        mask &= column(state, name) == 0
+    if not any_age:
+        mask &= column(state, "granted_ms") <= state.now_ms - state.queue.settings.min_run_ms
+    return mask
+
+
+def preemptible_rows(state: State) -> Column:
+    """Return the preemptible allocation rows in victim order."""
+    return in_victim_order(state, np.flatnonzero(is_preemptible(state)))
+
+
+def in_victim_order(state: State, rows: Column) -> Column:
+    """Sort allocation rows by lowest priority, then youngest."""
+    columns = state.allocations.table.columns
+    keys = (-columns["id"][rows], -columns["granted_ms"][rows], columns["priority"][rows])
+    ordered: Column = rows[np.lexsort(keys)]
+    return ordered
+
+
+def hourly_victim_counts(state: State) -> dict[str, int]:
+    """Return the number of victims in the current hour, by agent type."""
+    hour = state.now_ms // HOUR_MS
+    return {name: count for name, (counted, count) in state.preemptions.items() if counted == hour}
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Gang:
+    """The allocation rows of a gang, which cannot run with fewer than `minimum` of them."""
+
+    rows: list[int]
+    minimum: int
+
+
+class Gangs:
+    """The gangs among some allocations, by default the running ones."""
+
+    def __init__(self, state: State, among: Mask | None = None) -> None:
+        self._state, self._among = state, among
+
+    def of(self, row: int) -> Gang | None:
+        """Return an allocation's gang, if it has one."""
+        saved_request = self._state.allocations.get(row, "wish")
+        return self._by_saved_request.get(saved_request) if saved_request else None
+
+    def sizes(self, rows: Column) -> Column:
+        """Return how many allocations end if each of `rows` alone is preempted."""
+        sizes = np.ones(self._state.allocations.table.high_water, np.int64)
+        for gang in self._by_saved_request.values():
+            if len(gang.rows) <= gang.minimum:
+                sizes[gang.rows] = len(gang.rows)
+        return sizes[rows]
+
+    def with_stranded(self, victims: Iterable[int]) -> list[int]:
+        """Return the victims, then the other members of gangs that they leave too small."""
+        found = dict.fromkeys(victims)
+        for gang in dict.fromkeys(map(self.of, found)):
+            if gang and sum(row not in found for row in gang.rows) < gang.minimum:
+                found.update(dict.fromkeys(gang.rows))
+        return list(found)
+
+    @cached_property
+    def _by_saved_request(self) -> dict[int, Gang]:
+        """Group by saved request, which is unique to a gang because it includes the gang's ID."""
+        state, gangs = self._state, {}
+        among = is_running(state) if self._among is None else self._among
+        saved = column(state, "wish")
+        rows = np.flatnonzero(among & (saved != 0))
+        rows = rows[np.argsort(saved[rows], kind="stable")]
+        groups = np.split(rows, np.flatnonzero(np.diff(saved[rows])) + 1) if len(rows) else []
+        for group in work.counted(groups):
+            key = saved.item(group[0])
+            if minimum := decode_saved_request(state.strings.text(key)).gang_min:
+                # A migrating member has two rows.
+                minimum += int(np.count_nonzero(column(state, "replaces")[group]))
+                gangs[key] = Gang(in_victim_order(state, group).tolist(), minimum)
+        return gangs

@@ -1,0 +1,76 @@
+"""Keep priority preemption from taking another quota's nominal amount."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from raftalloc.core.model.events import Queued
+from raftalloc.core.placement.demand import Demand
+from raftalloc.core.preemption.borrowers import BorrowingOverlay, TreePath, common_prefix_length
+from raftalloc.core.preemption.eligibility import in_victim_order
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.root import State
+
+
+def filter_borrowed(
+    state: State, queued: Queued, demand: Demand, rows: Column, *, cumulative: bool = False
+) -> Column:
+    """Drop candidates whose loss would put another quota below its nominal amount.
+
+    This applies to every requested kind, since the owner would reclaim the loss and could start an
+    endless preemption cycle. By default candidates are tested separately, so check the chosen set
+    with `preserves_nominal_quotas`. With `cumulative`, they are taken lowest priority and youngest
+    first, and all results can be preempted together.
+    """
+    borrowing, quota = BorrowingOverlay(state), state.quotas.charged_row(queued.agent_type)
+    borrowing.apply_pending_preemptions(queued.request_id)
+    eligible: list[int] = []
+    for row in in_victim_order(state, rows).tolist():
+        parts, positions = (
+            _requested_parts(state, row, demand),
+            _divergent_path(state, borrowing, quota, row),
+        )
+        if all(
+            borrowing.borrowed(position, kind) >= amount
+            for kind, amount in parts
+            for position in positions
+        ):
+            eligible.append(row)
+            if cumulative:
+                borrowing.charge(state.allocations.get(row, "quota"), parts, -1)
+    return np.array(sorted(eligible), np.int64)
+
+
+def preserves_nominal_quotas(
+    state: State, queued: Queued, demand: Demand, victims: Sequence[int]
+) -> bool:
+    """Return whether other quotas keep their nominal amount of every requested kind."""
+    borrowing, quota = BorrowingOverlay(state), state.quotas.charged_row(queued.agent_type)
+    borrowing.apply_pending_preemptions(queued.request_id)
+    for row in victims:
+        borrowing.charge(
+            state.allocations.get(row, "quota"), _requested_parts(state, row, demand), -1
+        )
+    return all(
+        borrowing.borrowed(position, kind) >= 0
+        for row in victims
+        for kind, _ in _requested_parts(state, row, demand)
+        for position in _divergent_path(state, borrowing, quota, row)
+    )
+
+
+def _divergent_path(state: State, borrowing: BorrowingOverlay, quota: int, row: int) -> TreePath:
+    """Return the part of an allocation's quota path that it does not share with `quota`."""
+    requester_path, victim_path = (
+        borrowing.path(quota),
+        borrowing.path(state.allocations.get(row, "quota")),
+    )
+    return victim_path[common_prefix_length(requester_path, victim_path) :]
+
+
+def _requested_parts(state: State, row: int, demand: Demand) -> list[tuple[int, int]]:
+    """Return an allocation's `(column, amount)` pairs for the requested kinds."""
+    requested = dict(demand.parts)
+    return [(kind, amount) for kind, amount, _ in state.allocations.parts(row) if kind in requested]
