@@ -280,8 +280,11 @@ class SnapshotMachine(Protocol):
         Raises `DataDirectoryError` on failure.
         """
 
-    def restore_snapshot(self, snapshot: RaftSnapshot) -> None:
-        """Replace the state with the snapshot last passed to `persist_snapshot`."""
+    def restore_snapshot(self, snapshot: RaftSnapshot) -> Awaitable[None] | None:
+        """Replace the state with the snapshot last passed to `persist_snapshot`.
+
+        Returns an awaitable if that has to wait for a read of the old state.
+        """
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar, assert_never
 
+from raftalloc.core import work
 from raftalloc.core.decide import admin, allocations
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.decide.idempotency import build_answered_event, lookup_outcome
@@ -96,12 +97,14 @@ def apply(state: State, entry: Entry, index: int) -> ApplyResult:
     if state.throttle.providers:
         _run_decision(state, timers.fire_due(state), SETTLED, log)
     while row < len(entry.envelopes):
+        work.spend()
         # `TakeLead` must extend leases before `settle` can expire them because of the outage.
         if not _is_take_lead(entry.envelopes, row):
             _run_decision(state, settle(state, expire), SETTLED, log)
         batched = runner.apply_run(state, batch, row, log) if batch is not None else 0
         if not batched:
             log.add_outcome(_apply_command(state, entry.envelopes[row], row, log, batch))
+        work.spend(2 * batched)
         row += batched or 1
     _run_decision(state, settle(state, expire, last=True), SETTLED, log)
     return ApplyResult(log.events(), log.outcomes())
@@ -116,7 +119,7 @@ def _is_take_lead(envelopes: Sequence[CommandEnvelope], row: int) -> bool:
 def fold(state: State, records: Sequence[EventRecord], *, index: int, at_ms: int) -> None:
     """Replay one entry's recorded events, reproducing exactly the state that `apply` left."""
     begin_entry(state, index, at_ms)
-    for item in records:
+    for item in work.counted(records):
         evolve(state, item.event)
 
 
@@ -201,6 +204,7 @@ def _run_decision(
 
 
 def _emit(state: State, event: Event, cause: int, log: ResultCollector) -> None:
+    work.spend()
     evolve(state, event)
     log.emit(event, cause)
 

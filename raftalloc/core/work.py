@@ -70,15 +70,17 @@ class Runner:
         worker = self._worker
         assert worker is not None, "nothing was started"
         worker.parent, worker.budget = getcurrent(), self.budget
-        results = worker.switch(function)
-        self.budget = worker.budget
+        try:
+            results = worker.switch(function)
+        finally:
+            self.budget = worker.budget
         if results is PAUSED:
             return PAUSED
         worker.gr_context = None
         return results.pop()
 
 
-class _Worker(greenlet):
+class _Worker(greenlet):  # type: ignore[misc]  # greenlet is untyped
     budget = 0
 
 

@@ -13,6 +13,8 @@ of retrying. docs/internals/consensus.md lists all corrected defects.
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import pysyncobj.syncobj
@@ -185,7 +187,7 @@ class _SyncObjCore(TickMixin, SyncObj):
         """Whether another tick would commit or apply entries without any new message."""
         durable, commit = self._journal.durable_index, self._SyncObj__raftCommitIndex
         if min(commit, durable) > self._SyncObj__raftLastApplied and not (
-            self.is_paused or self._is_apply_blocked
+            self.is_paused or self._is_apply_blocked or self._unfinished_apply
         ):
             return True
         return durable > commit and self.is_alone and self.is_raft_leader
@@ -294,7 +296,8 @@ class _SyncObjCore(TickMixin, SyncObj):
     def skip(self, index: int, at_ms: int, reason: str) -> bool:
         """Mark an entry to be skipped. Return False if it is absent or already applied."""
         journal = self._journal
-        if not max(self.raftLastApplied + 1, journal.first_index) <= index <= journal.last_index:
+        begun = self.raftLastApplied + (self._unfinished_apply is not None)
+        if not max(begun + 1, journal.first_index) <= index <= journal.last_index:
             return False
         journal.skip(index, at_ms, reason)
         return True
@@ -362,7 +365,7 @@ class _SyncObjCore(TickMixin, SyncObj):
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
         """Apply committed, durable entries until `APPLY_SECONDS` have passed."""
-        if self.is_paused:
+        if self.is_paused or self._unfinished_apply:
             return False
         journal, applied = self._journal, self._SyncObj__raftLastApplied
         # The event store must never hold an entry that the WAL could still lose.
@@ -371,7 +374,7 @@ class _SyncObjCore(TickMixin, SyncObj):
             return False
         now = self._owner.clock.monotonic
         until = now() + APPLY_SECONDS
-        may_apply, waiting = self._owner.hooks.may_apply, self._SyncObj__commandsWaitingCommit
+        may_apply = self._owner.hooks.may_apply
         for command, index, term in journal.entries_after(applied, ready):
             self._is_apply_blocked = not may_apply(index)
             if self._is_apply_blocked:
@@ -381,20 +384,38 @@ class _SyncObjCore(TickMixin, SyncObj):
             if len(command) >= LARGE_ENTRY_BYTES and self._SyncObj__raftState == LEADER:
                 self.broadcast_commit()
             result = self._apply_entry(index, command)
-            self._SyncObj__raftLastApplied = index
-            for proposed_term, callback in waiting.pop(index, ()):
-                if proposed_term == term:
-                    callback(result, None)
-                else:
-                    callback(None, _outcome_unknown())
+            if isinstance(result, asyncio.Future):
+                self._unfinished_apply = result
+                result.add_done_callback(partial(self._on_apply_finished, index, term))
+                break
+            self._mark_applied(index, term, result)
             if now() > until:
                 break
         return False
 
+    def _on_apply_finished(self, index: int, term: int, future: asyncio.Future[object]) -> None:
+        """Complete an entry that took several event loop iterations to apply."""
+        if future.cancelled():  # The event loop is shutting down.
+            return
+        if isinstance(error := future.exception(), Exception):
+            self._owner.fail(error)
+            return
+        self._unfinished_apply = None
+        self._mark_applied(index, term, future.result())
+        self._owner.driver.schedule_tick()
+
+    def _mark_applied(self, index: int, term: int, result: object) -> None:
+        self._SyncObj__raftLastApplied = index
+        for proposed_term, callback in self._SyncObj__commandsWaitingCommit.pop(index, ()):
+            if proposed_term == term:
+                callback(result, None)
+            else:
+                callback(None, _outcome_unknown())
+
     def _can_accept_entries(self) -> bool:
-        """Bound the backlog of committed entries while the service blocks applying."""
+        """Bound the backlog of committed entries while the service is blocked or busy."""
         unapplied = self._SyncObj__raftCommitIndex - self._SyncObj__raftLastApplied
-        if not self._is_apply_blocked or unapplied <= 0:
+        if not (self._is_apply_blocked or self._unfinished_apply) or unapplied <= 0:
             return True
         timing, commit = self._owner.timing, self._SyncObj__raftCommitIndex
         first = self._journal.find_tail_start(

@@ -111,7 +111,7 @@ async def serve(config: Config, replica: Replica, directory: str, ports: Ports) 
         on_handshake=running.metrics.record_handshake,
     )
     http_server = HttpServer(
-        metrics=running.metrics.render,
+        metrics=lambda: running.gate.call(running.metrics.render),
         health=running.unhealthy_reason,
         ready=running.not_ready_reason,
     )

@@ -278,7 +278,7 @@ def a_state_is_sent_once_it_is_vouched_for() -> None:
     leader = SnapshotBench(100)
     verifier = SnapshotVerifier(
         detector=digests,
-        engine=SimpleNamespace(state=SimpleNamespace(now_ms=0)),  # type: ignore[arg-type]  # all that it asks
+        engine=SimpleNamespace(now_ms=0),  # type: ignore[arg-type]  # all that it asks
         clock=SimpleNamespace(monotonic=leader.now),
     )
     leader._owner.machine = SimpleNamespace(can_send_snapshot=verifier.can_send)

@@ -84,7 +84,8 @@ class RaftNode:
             clock: Source of time and timers.
             net: The network, real or in-process.
             rng: Source of timeout jitter, nonces and the incarnation.
-            apply: Called once per committed entry, in order, with its index and bytes.
+            apply: Called once per committed entry, in order, with its index and bytes. It may
+                return a future, and the entry counts as applied once that is done.
             on_fatal: Called once with the error that stopped the node.
             get_cluster_time: Takes the leader's term and returns the time in milliseconds to send
                 with heartbeats, or 0 to omit it.

@@ -46,6 +46,7 @@ class SnapshotInstallMixin(SnapshotSendMixin):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self._spool: SnapshotSpool | None = None
         self._installing_index = 0
+        self._unfinished_apply: asyncio.Future[object] | None = None
         self._spool_retry_at = 0.0
         self._needed_snapshot_index = 0
         self._durable_waiters: list[tuple[int, asyncio.Future[None]]] = []
@@ -236,10 +237,13 @@ class SnapshotInstallMixin(SnapshotSendMixin):
         except ValueError as error:
             raise DataDirectoryError(f"cannot decode the leader's snapshot: {error}") from error
         del content
+        if self._unfinished_apply is not None:
+            await asyncio.wait([self._unfinished_apply])
         await self._owner.machine.persist_snapshot(snapshot)
         self._SyncObj__raftLog.install(snapshot.index, snapshot.term, snapshot.members)
         await self._wait_durable()
-        self._owner.machine.restore_snapshot(snapshot)
+        if (restored := self._owner.machine.restore_snapshot(snapshot)) is not None:
+            await restored
         self._finish_install(snapshot)
 
     def _finish_install(self, snapshot: RaftSnapshot) -> None:

@@ -1,6 +1,6 @@
 """Dispatch API calls, whether they arrive as bytes over gRPC or as in-process messages.
 
-interceptor (limits, deadline, logs, metrics) -> route (local or leader) -> parse -> servicer
+interceptor (limits, deadline, logs, metrics) -> route (local or leader) -> parse -> gate -> servicer
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from raftalloc.server.servicers.historical import HistoricalReads
     from raftalloc.server.transport.forward import Forwarder
     from raftalloc.server.transport.interceptors import CallInterceptor
+    from raftalloc.service.fsm.gate import Gate
 
 STREAM_CALLS_MAX: Final = 1_024
 STREAM_ROWS_MAX: Final = 10_000
@@ -64,6 +65,7 @@ class Dispatcher:
         self,
         *,
         rpcs: Mapping[str, Rpc],
+        gate: Gate,
         interceptor: CallInterceptor,
         leadership: Leadership,
         forwarder: Forwarder,
@@ -72,6 +74,7 @@ class Dispatcher:
     ) -> None:
         """Serve `rpcs`, keyed by path, for as long as `closed_reason` returns ""."""
         self.rpcs = rpcs
+        self._gate = gate
         self._interceptor = interceptor
         self._leadership = leadership
         self._forwarder = forwarder
@@ -197,10 +200,10 @@ class Dispatcher:
         self._check_serving(rpc)
         try:
             if self._historical.is_historical(rpc, request):
-                return await self._historical.handle(rpc, request, call)
+                return await self._gate.run(self._historical.handle, rpc, request, call)
             if rpc.route is Route.READ and call.metadata.get(READ) != "any":
                 await self._leadership.read_barrier()
-            response: Message = await rpc.handler(request, call)
+            response: Message = await self._gate.run(rpc.handler, request, call)
             if rpc.route is Route.READ and call.metadata.get(READ) == "any":
                 _mark_stale(response)
         except NotLeader as error:
@@ -215,15 +218,16 @@ class Dispatcher:
     ) -> AsyncGenerator[Message, None]:
         """Report shutdown as Unavailable, so that the client resumes on another replica."""
         try:
-            async with aclosing(responses):
-                async for response in responses:
-                    # Keepalives continue after a replica leaves the cluster, so check each message.
-                    self._check_serving(rpc)
-                    yield response
+            while (response := await self._gate.run(_next_response, responses)) is not None:
+                # Keepalives continue after a replica leaves the cluster, so check each message.
+                self._check_serving(rpc)
+                yield response
         except ReplicaFailed as error:
             if not self._closing and not self._closed_reason():
                 raise
             raise Unavailable("this replica is shutting down; try another replica") from error
+        finally:
+            await self._gate.run(responses.aclose)
 
     def _check_serving(self, rpc: Rpc) -> None:
         """Raise Unavailable if this replica has stopped serving, so the client tries another."""
@@ -244,6 +248,10 @@ def _rank_call(rpc: Rpc, request: bytes | Message) -> int:
     if isinstance(request, bytes):
         request = parse_message(_BATCH_TYPES.get(rpc.request_type, rpc.request_type), request)
     return rank_write(request)
+
+
+async def _next_response(responses: AsyncIterator[Message]) -> Message | None:
+    return await anext(responses, None)
 
 
 def _mark_stale(response: Any) -> None:

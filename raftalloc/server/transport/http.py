@@ -18,7 +18,7 @@ from raftalloc.telemetry.logs import get_logger
 from raftalloc.telemetry.metrics import CONTENT_TYPE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
 HEAD_BYTES_MAX: Final = 8 << 10
 LINGER_BYTES_MAX: Final = 64 << 10
@@ -54,12 +54,12 @@ class HttpServer:
     def __init__(
         self,
         *,
-        metrics: Callable[[], bytes],
+        metrics: Callable[[], bytes | Awaitable[bytes]],
         health: Callable[[], str],
         ready: Callable[[], str],
     ) -> None:
-        self._routes: dict[str, Callable[[], HttpResponse]] = {
-            "/metrics": lambda: HttpResponse(200, metrics(), CONTENT_TYPE),
+        self._routes: dict[str, Callable[[], Awaitable[HttpResponse]]] = {
+            "/metrics": lambda: _metrics_response(metrics()),
             "/healthz": lambda: _probe_response(health()),
             "/readyz": lambda: _probe_response(ready()),
         }
@@ -133,7 +133,7 @@ class HttpServer:
                 404, f"not found; use one of: {', '.join(self._routes)}\n".encode()
             ), method
         try:
-            return handler(), method
+            return await handler(), method
         except Exception:  # A handler error fails only this request.
             log.exception("HTTP handler failed", path=path)
             return HttpResponse(500, b"internal error; see the replica's log\n"), method
@@ -149,7 +149,11 @@ async def _linger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
         unread -= len(chunk)
 
 
-def _probe_response(problem: str) -> HttpResponse:
+async def _metrics_response(body: bytes | Awaitable[bytes]) -> HttpResponse:
+    return HttpResponse(200, body if isinstance(body, bytes) else await body, CONTENT_TYPE)
+
+
+async def _probe_response(problem: str) -> HttpResponse:
     return HttpResponse(503, f"{problem}\n".encode()) if problem else HttpResponse(200, b"ok\n")
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -279,14 +280,14 @@ class ComponentBuilder:
             clock=self.ports.clock,
             net=self.ports.net,
             rng=self.ports.rng,
-            apply=engine.apply,
+            apply=partial(engine.gate.call, engine.apply),
             on_fatal=lambda error: self._handle_fatal(directory, gossip, error),
             get_cluster_time=cluster_clock.published_ms,
             on_cluster_time=cluster_clock.synchronize,
             hooks=NodeHooks(
                 build_gossip=gossip.build_message,
                 on_gossip=gossip.receive,
-                skip=engine.skip,
+                skip=partial(engine.gate.call, engine.skip),
                 may_apply=lambda index: engine.has_capacity and gossip.skips.may_apply(index),
             ),
             timing=self._timing(),

@@ -75,6 +75,7 @@ class RunningReplica:
         self.dispatcher = dispatcher
         self.metrics = metrics
         self.failure: BaseException | None = None
+        self.gate = components.engine.gate
         self._engine = components.engine
         self._consensus = components.consensus
         self._proposer = components.proposer
@@ -258,6 +259,7 @@ def _build_dispatcher(
     rpcs = build_rpc_table(_build_servicers(config, ports, components, historical))
     return Dispatcher(
         rpcs=rpcs,
+        gate=components.engine.gate,
         interceptor=interceptor,
         leadership=components.leadership,
         forwarder=forwarder,

@@ -4,8 +4,10 @@ Entries already in the event store are replayed once, during recovery. When Raft
 they are not decided again, so new rules cannot rewrite history. The most recent ones are compared
 with the stored copies to detect a mismatched event store and journal.
 
-`apply` is synchronous and never blocks. It queues event blocks and snapshots, and one task writes
-them in order. For backpressure, the proposer awaits `wait_for_capacity` and no entry is applied
+Entries are applied, and the state is read, through `gate`, which pauses long work for Raft.
+
+`apply` never waits for I/O. It queues event blocks and snapshots, and one task writes them in
+order. For backpressure, the proposer awaits `wait_for_capacity` and no entry is applied
 while `has_capacity` is false, so slow followers also slow the leader.
 """
 
@@ -29,6 +31,7 @@ from raftalloc.core.query.allocation_columns import EMPTY_ALLOCATIONS, Grants
 from raftalloc.core.state.root import NewerRules, State
 from raftalloc.errors import DataDirectoryError, ReplicaFailed
 from raftalloc.service.fsm.event_log import ContiguousHistory, Gaps
+from raftalloc.service.fsm.gate import Gate
 from raftalloc.service.fsm.indexing import build_index_keys
 from raftalloc.service.fsm.recovery import Manifest, recover
 from raftalloc.service.fsm.replay import ReplayCost, any_batch
@@ -115,6 +118,7 @@ class Engine:
         backlog_blocks: int = BACKLOG_BLOCKS_MAX,
         pace: Pacing = DEFAULT_PACING,
         guard: ObserverGuard | None = None,
+        gate: Gate | None = None,
     ) -> None:
         """Create an engine with an empty state.
 
@@ -122,7 +126,9 @@ class Engine:
         events are kept forever.
         """
         assert snapshot_entries > 0
-        self.state = State.genesis()
+        self.gate = gate or Gate(clock)
+        self._state = State.genesis()
+        self._index_before_entry: int | None = None
         self.chain: bytes = entries.CHAIN_START
         """32-byte hash chain over every entry and event up to `index`."""
         self.stored_index = 0
@@ -156,14 +162,30 @@ class Engine:
         self._install_subscribers: list[Callable[[], None]] = []
         self._drainer: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
-        self._snapshotter = Snapshotter(clock, on_error=self.fail, pace=pace)
+        self._snapshotter = Snapshotter(clock, gate=self.gate, on_error=self.fail, pace=pace)
         self._pending_snapshots: list[asyncio.Future[tuple[str, int]]] = []
         self._replay_cost = ReplayCost()
 
     @property
+    def state(self) -> State:
+        """The replicated state. Use it under `gate`: elsewhere an entry may be half applied."""
+        if self._index_before_entry is not None and self.gate.is_paused:
+            raise RuntimeError(
+                "the state was read outside the gate while an entry is being applied"
+            )
+        return self._state
+
+    @property
+    def now_ms(self) -> int:
+        """Time of the latest entry, which may be unfinished. Safe outside the gate."""
+        return self._state.now_ms
+
+    @property
     def index(self) -> int:
         """Last applied index. Raft's index may be higher because it includes internal entries."""
-        return self.state.index
+        if self._index_before_entry is not None and self.gate.is_paused:
+            return self._index_before_entry
+        return self._state.index
 
     @property
     def backlog(self) -> int:
@@ -182,7 +204,7 @@ class Engine:
         """
         assert self._drainer is None, "recovered twice"
         recovered = await recover(self._store, self.gaps, self._cluster_id)
-        self.state, self.chain = recovered.state, recovered.chain
+        self._state, self.chain = recovered.state, recovered.chain
         self.installed_snapshot = recovered.installed_snapshot
         self.stored_index = recovered.state.index
         self.snapshot_index = recovered.snapshot_index
@@ -195,10 +217,26 @@ class Engine:
 
     def apply(self, index: int, data: bytes) -> AppliedEntry | None:
         """Apply a committed entry, or return None if it is already stored. Errors are fatal."""
+        return self._advance(index, data, self._apply)
+
+    def skip(self, index: int, data: bytes) -> AppliedEntry | None:
+        """Skip a committed entry, recording the same `EntrySkipped` event on every replica."""
+        return self._advance(index, data, self._skip)
+
+    def _advance(
+        self, index: int, data: bytes, handler: Callable[[int, bytes], AppliedEntry]
+    ) -> AppliedEntry | None:
         if index <= self.state.index:
             self._confirm(index, data)
             return None
         self._check_all_confirmed(index)
+        self._index_before_entry = self._state.index
+        try:
+            return handler(index, data)
+        finally:
+            self._index_before_entry = None
+
+    def _apply(self, index: int, data: bytes) -> AppliedEntry:
         try:
             entry = entries.decode_entry(data)
         except ValueError as error:
@@ -229,12 +267,7 @@ class Engine:
             subscriber(applied_entry)
         return applied_entry
 
-    def skip(self, index: int, data: bytes) -> AppliedEntry | None:
-        """Skip a committed entry, recording the same `EntrySkipped` event on every replica."""
-        if index <= self.state.index:
-            self._confirm(index, data)
-            return None
-        self._check_all_confirmed(index)
+    def _skip(self, index: int, data: bytes) -> AppliedEntry:
         now_ms = self.state.now_ms
         digest = blake2b(data, digest_size=16).hexdigest()
         event_records = (EventRecord(EntrySkipped(digest), machine.SETTLED),)
@@ -277,7 +310,7 @@ class Engine:
         assert self._failure is not None or not any(
             isinstance(item, _PendingBlock) for item in self._queue
         ), "unwritten blocks are still queued"
-        self.state, self.chain = state, chain
+        self._state, self.chain = state, chain
         self.stored_index = self.snapshot_index = state.index
         self._snapshot_due_index, self._replay_cost = (
             self._next_snapshot_index(state.index),
@@ -300,6 +333,9 @@ class Engine:
 
     async def snapshot(self) -> tuple[int, str, int]:
         """Write a snapshot of the current state and return (index, path, size in bytes)."""
+        return await self.gate.run(self._snapshot)
+
+    async def _snapshot(self) -> tuple[int, str, int]:
         index = self.index
         path, size = await self._queue_snapshot()
         return index, path, size
@@ -314,6 +350,9 @@ class Engine:
 
     async def close(self) -> None:
         """Flush queued writes and stop, leaving the store open. Idempotent."""
+        await self.gate.run(self._close)
+
+    async def _close(self) -> None:
         drainer, self._drainer = self._drainer, None
         if drainer is None:
             return
@@ -422,7 +461,7 @@ class Engine:
         if not item.written.done():
             item.written.set_result(written)
         if self._retention is not None:
-            await self._retention.prune(self.state.now_ms)
+            await self._retention.prune(self.now_ms)
         logger.info("snapshot written", index=item.index, path=written[0], bytes=written[1])
 
     async def _verify_snapshot(self, item: _PendingSnapshot) -> None:

@@ -16,6 +16,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Final, cast
 
 from raftalloc.core.codec.entries import SnapshotWriter
+from raftalloc.service.fsm.gate import Gate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -95,11 +96,13 @@ class Snapshotter:
         *,
         on_error: Callable[[BaseException], None],
         pace: Pacing = DEFAULT_PACING,
+        gate: Gate | None = None,
     ) -> None:
         """Create a snapshotter. `on_error` receives unexpected errors from its background task."""
         self._clock = clock
         self._on_error = on_error
         self._pace = pace
+        self._gate = gate or Gate(clock)
         self._jobs: deque[_SerializationJob] = deque()
         self._task: asyncio.Task[None] | None = None
 
@@ -116,7 +119,7 @@ class Snapshotter:
             self._jobs.append(latest)
         latest.callbacks.append(callback)
         if self._task is None:
-            self._task = asyncio.create_task(self._run(), name="state-recorder")
+            self._task = asyncio.create_task(self._gate.run(self._run), name="state-recorder")
 
     def finish(self) -> None:
         """Complete all pending jobs synchronously, before shutdown."""

@@ -38,6 +38,7 @@ from raftalloc.service.leader.backlog import (
     rank_commands,
     should_shed,
 )
+from raftalloc.service.leader.lease_grace import LeaseGrace
 from raftalloc.telemetry.logs import get_logger
 
 if TYPE_CHECKING:
@@ -131,6 +132,7 @@ class Proposer:
         self._pending_commands = 0
         self._members_max = BATCH_MEMBERS_MAX
         self._established_term = 0
+        self._lease_grace = LeaseGrace(engine)
         self._wake = asyncio.Event()
         self._close_error: RaftallocError | None = None
         self._task: asyncio.Task[None] | None = None
@@ -221,7 +223,7 @@ class Proposer:
 
     def _start(self) -> None:
         if self._task is None:
-            self._task = asyncio.create_task(self._run(), name="submit")
+            self._task = asyncio.create_task(self._engine.gate.run(self._run), name="submit")
 
     def _close(self, error: RaftallocError) -> None:
         self._close_error = self._close_error or error
@@ -247,7 +249,9 @@ class Proposer:
                         self._fail_queued(self._not_leader_error())
                         break
                     await self._engine.wait_for_capacity()
-                    await self._propose_batch()
+                    await self._extend_leases_after_pause()
+                    if self.is_active_leader:
+                        await self._propose_batch()
         except ReplicaFailed as error:
             self._close(error)
         except Exception as error:  # noqa: BLE001 - any task error is fatal to the replica
@@ -259,6 +263,7 @@ class Proposer:
         if not self._consensus.is_leader:
             return False
         term = self._consensus.term
+        self._lease_grace.reset()
         gap_ms = self._clock.begin_leadership(self._engine.state.now_ms)
         command = CommandEnvelope(TakeLead(replica_id=self._replica_id, gap_ms=gap_ms))
         try:
@@ -277,6 +282,16 @@ class Proposer:
                 rules_supported=self._initial_rules,
             )
         return True
+
+    async def _extend_leases_after_pause(self) -> None:
+        """Repeat `TakeLead` if a long operation has kept renewals waiting, as an outage would."""
+        gap_ms = self._lease_grace.take_gap_ms(self._clock.now_ms())
+        if gap_ms:
+            command = CommandEnvelope(TakeLead(replica_id=self._replica_id, gap_ms=gap_ms))
+            try:
+                await self._propose(self._encode((command,)))
+            except (Unavailable, OutcomeUnknown) as error:
+                logger.warning("could not extend leases", gap_ms=gap_ms, reason=str(error))
 
     def _initial_commands(self) -> list[CommandEnvelope]:
         state = self._engine.state

@@ -65,6 +65,8 @@ class Ticker:
         self._reports = LoadReports()
         self._tracked_term = 0
         self._fleet_scanned_at = 0.0
+        self._paused_seconds_at_scan = 0.0
+        self._was_scan_skipped = False
         self._unsubscribe: Callable[[], None] = _noop
         self._task: asyncio.Task[None] | None = None
         self._wakeup: asyncio.Future[None] | None = None
@@ -72,7 +74,7 @@ class Ticker:
     async def start(self) -> None:
         """Start the loop. The engine must have recovered."""
         self._unsubscribe = self._engine.subscribe(self._on_applied)
-        self._task = asyncio.create_task(self._run(), name="ticker")
+        self._task = asyncio.create_task(self._engine.gate.run(self._run), name="ticker")
 
     @property
     def is_active_leader(self) -> bool:
@@ -219,6 +221,13 @@ class Ticker:
         if now - self._fleet_scanned_at < self._timeout / FLEET_SCANS_PER_TIMEOUT:
             return []
         self._fleet_scanned_at = now
+        # After a long step, let the heartbeats that waited behind it arrive first.
+        paused = self._engine.gate.paused_seconds - self._paused_seconds_at_scan
+        self._paused_seconds_at_scan += paused
+        is_long = paused > self._timeout / FLEET_SCANS_PER_TIMEOUT
+        self._was_scan_skipped = is_long and not self._was_scan_skipped
+        if self._was_scan_skipped:
+            return []
         marks: list[MarkLost | MarkReturned] = []
         marks += [
             MarkLost(node_id) for node_id in self._heartbeats.timed_out_nodes(now, self._timeout)

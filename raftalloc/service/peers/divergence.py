@@ -362,10 +362,10 @@ class SnapshotVerifier:
     def is_tick_due(self, now_ms: int) -> bool:
         """Return whether an entry is needed to trigger the requested checkpoint."""
         wanted_ms = self._detector.requested_second * CHAIN_INTERVAL_MS
-        return wanted_ms > self._engine.state.now_ms and wanted_ms <= now_ms
+        return wanted_ms > self._engine.now_ms and wanted_ms <= now_ms
 
     def _request_checkpoint(self) -> None:
-        second = self._engine.state.now_ms // CHAIN_INTERVAL_MS
+        second = self._engine.now_ms // CHAIN_INTERVAL_MS
         # Give lagging replicas time to report before requesting another checkpoint.
         if (
             self._detector.requested_second + CHECKPOINT_LEAD_SECONDS < second

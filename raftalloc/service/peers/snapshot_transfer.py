@@ -15,7 +15,7 @@ from raftalloc.ports import RaftSnapshot
 from raftalloc.service.fsm.recovery import decode_snapshot
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from raftalloc.core.state.root import State
     from raftalloc.ports import EventStore
@@ -70,6 +70,9 @@ class SnapshotTransfer:
 
         Raises `DataDirectoryError` if it is unreadable or from another cluster.
         """
+        await self._engine.gate.run(self._persist, snapshot)
+
+    async def _persist(self, snapshot: RaftSnapshot) -> None:
         engine = self._engine
         state, manifest = decode_snapshot(
             snapshot.index, snapshot.state, snapshot.manifest, self._cluster_id
@@ -84,9 +87,9 @@ class SnapshotTransfer:
         engine.gaps.mark_snapshot_durable()
         self._staged = state, chain
 
-    def restore_snapshot(self, snapshot: RaftSnapshot) -> None:
+    def restore_snapshot(self, snapshot: RaftSnapshot) -> Awaitable[None] | None:
         """Switch the engine to the most recently persisted peer snapshot."""
         assert self._staged is not None, "a snapshot must be persisted before it is installed"
         (state, chain), self._staged = self._staged, None
         assert state.index == snapshot.index
-        self._engine.install_state(state, chain)
+        return self._engine.gate.call(self._engine.install_state, state, chain)

@@ -176,7 +176,9 @@ class WatchHub:
             yield batch
             if changes is not None:
                 update_task = asyncio.create_task(
-                    filters.apply_changes(changes, lambda: self._engine.index)
+                    self._engine.gate.run(
+                        filters.apply_changes, changes, lambda: self._engine.index
+                    )
                 )
             sent_at = self._clock.monotonic()
             while True:
