@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftalloc.cli import arguments
+from raftalloc.api.v1 import events_pb2
+from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import cluster_now_ms
-from raftalloc.errors import InvalidRequest
+from raftalloc.errors import Compacted, InvalidRequest
 
 if TYPE_CHECKING:
     from raftalloc.cli.connection import Connection
+
+_FIRST_ENTRIES: Final = 16
+"""Enough entries to reach the first event, which follows Raft's own entries."""
 
 IndexOption = Annotated[
     int, typer.Option("--index", metavar="N", min=0, help="Use the state at this log index.")
@@ -45,7 +49,25 @@ class AtOptions:
             raise InvalidRequest("time", "cannot be combined with --index", "pass only one of them")
         if not self.time:
             return self.index, 0
-        if not arguments.is_relative_time(self.time):
-            return 0, arguments.parse_time(self.time, field="time", now_ms=0)
-        now_ms = connection.call(cluster_now_ms)
-        return 0, arguments.parse_past_time(self.time, field="time", now_ms=now_ms)
+        if arguments.is_relative_time(self.time):
+            now_ms = connection.call(cluster_now_ms)
+            time_ms = arguments.parse_past_time(self.time, field="time", now_ms=now_ms)
+        else:
+            time_ms = arguments.parse_time(self.time, field="time", now_ms=0)
+        _warn_if_before_creation(connection, time_ms)
+        return 0, time_ms
+
+
+def _warn_if_before_creation(connection: Connection, time_ms: int) -> None:
+    """Explain on stderr why the state at `time_ms` is empty, if it predates the cluster."""
+    request = events_pb2.ReadRequest(from_index=1, page_size=_FIRST_ENTRIES)
+    try:
+        events = connection.call(lambda client: client.events.read(request)).events
+    except Compacted:
+        return  # The query itself reports a time that is no longer retained.
+    if events and time_ms < events[0].at_ms:
+        output.print_line(
+            f"the cluster did not exist yet at {output.format_time(time_ms)};"
+            f" it was created at {output.format_time(events[0].at_ms)}",
+            error=True,
+        )

@@ -11,13 +11,12 @@ import asyncio
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Concatenate, Final, ParamSpec, TypeVar
 
 import typer
 
 from raftalloc.cli import output
-from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, LocalCluster
+from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.option_groups import (
     command_parameters,
     group_arguments,
@@ -25,9 +24,11 @@ from raftalloc.cli.option_groups import (
     with_flat_signature,
 )
 from raftalloc.cli.output import Exit
+from raftalloc.cli.suggestions import add_name_suggestion
 from raftalloc.client.client import Client
 from raftalloc.config import find_client_tls
-from raftalloc.errors import InvalidRequest, RaftallocError
+from raftalloc.config.clients import find_local_directory
+from raftalloc.errors import InvalidRequest, RaftallocError, Rejected
 from raftalloc.system import SystemClock
 
 if TYPE_CHECKING:
@@ -49,8 +50,8 @@ Endpoint = Annotated[
         "-e",
         metavar="HOST:PORT",
         envvar="RAFTALLOC_ENDPOINTS",
-        help="Replica address; repeat or separate with commas. Default: the cluster in ./local, "
-        "else 127.0.0.1:7001-7003.",
+        help="Replica address; repeat or separate with commas. Default: the cluster in ./local "
+        "(here or in a parent directory), else 127.0.0.1:7001-7003.",
         rich_help_panel=_PANEL,
     ),
 ]
@@ -75,6 +76,9 @@ Stale = Annotated[
 AsJson = Annotated[
     bool, typer.Option("--json", help="Print JSON on stdout.", rich_help_panel=_PANEL)
 ]
+OutputFormat = Annotated[str, typer.Option("--output", "-o", hidden=True)]
+"""The kubectl spelling of --json."""
+_OUTPUT_OPTIONS: Final = (("as_json", AsJson, False), ("output_format", OutputFormat, "table"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +95,11 @@ class Connection:
 
         async def run() -> Result:
             async with open_client(self.endpoints, self.timeout, stale=self.stale) as client:
-                return await operation(client)
+                try:
+                    return await operation(client)
+                except Rejected as error:
+                    await add_name_suggestion(client, error)
+                    raise
 
         return asyncio.run(run())
 
@@ -117,11 +125,11 @@ async def cluster_now_ms(client: Client) -> int:
 
 
 def resolve_endpoints(values: Sequence[str] | None) -> tuple[str, ...]:
-    """Return the explicit endpoints, else those of the cluster in ./local, else the defaults."""
+    """Return the explicit endpoints, else those of the local cluster, else the defaults."""
     if values:
         words = [word.strip() for text in values for word in text.split(",")]
         return tuple(word for word in words if word)
-    cluster = LocalCluster.find(Path(DEFAULT_DIRECTORY))
+    cluster = LocalCluster.find(find_local_directory())
     return tuple(cluster.endpoints) if cluster else DEFAULT_ENDPOINTS
 
 
@@ -149,9 +157,11 @@ def _with_connection(
         endpoint: list[str] | None,
         timeout: float,
         as_json: bool,
+        output_format: str,
         stale: bool = False,
         **values: object,
     ) -> None:
+        as_json |= _is_json(output_format)
         with exit_on_error(as_json=as_json, command=run):
             connection = Connection(resolve_endpoints(endpoint), timeout, as_json, stale)
             command(connection, **group_arguments(parameters, values))
@@ -161,7 +171,7 @@ def _with_connection(
     common: list[tuple[str, object, object]] = [
         ("endpoint", Endpoint, None),
         ("timeout", Timeout, TIMEOUT_SECONDS),
-        ("as_json", AsJson, False),
+        *_OUTPUT_OPTIONS,
         *extra_options,
     ]
     return with_flat_signature(run, command, parameters, common)
@@ -173,11 +183,21 @@ def local_command(command: Callable[..., None]) -> Callable[..., None]:
         parameter for parameter in command_parameters(command) if parameter.name != "as_json"
     ]
 
-    def run(*, as_json: bool, **values: object) -> None:
+    def run(*, as_json: bool, output_format: str, **values: object) -> None:
+        as_json |= _is_json(output_format)
         with exit_on_error(as_json=as_json, command=run):
             command(as_json=as_json, **group_arguments(parameters, values))
 
-    return with_flat_signature(run, command, parameters, [("as_json", AsJson, False)])
+    return with_flat_signature(run, command, parameters, _OUTPUT_OPTIONS)
+
+
+def _is_json(output_format: str) -> bool:
+    name = output_format.removeprefix("=").lower()  # The parser keeps the `=` of `-o=json`.
+    if name not in ("json", "table", "wide"):
+        raise typer.BadParameter(
+            f"{name!r} is not supported; use json or table", param_hint="--output"
+        )
+    return name == "json"
 
 
 @contextmanager

@@ -14,8 +14,8 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Final, cast
 
 from rich.console import Console
-from rich.markup import escape
 from rich.table import Table
+from rich.text import Text
 
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import (
@@ -84,7 +84,8 @@ _DEFAULT_REMEDIES: Final[tuple[tuple[type[RaftallocError], str], ...]] = (
     (Compacted, "start from the oldest retained index"),
     (
         Unavailable,
-        "check the cluster with `raftalloc status`, set --endpoint, or increase --timeout",
+        "check the cluster with `raftalloc status`, start one with `raftalloc up`, "
+        "set --endpoint, or increase --timeout",
     ),
     (
         OutcomeUnknown,
@@ -123,7 +124,7 @@ def console(*, error: bool = False) -> Console:
     """Create a console on the current stdout, or on stderr if `error` is set."""
     stream = sys.stderr if error else sys.stdout
     width = None if stream.isatty() else PIPE_WIDTH
-    return Console(file=stream, width=width, highlight=False)
+    return Console(file=stream, width=width, highlight=False, emoji=False)
 
 
 def printable(text: str) -> str:
@@ -137,10 +138,11 @@ def pluralize(count: int, noun: str) -> str:
 
 
 def print_line(text: str, *, note: str = "", error: bool = False) -> None:
-    """Print a line with an optional dimmed note, escaping any Rich markup."""
+    """Print a line with an optional dimmed note. Neither is interpreted as markup."""
     note_text = f"({note})" if text and note else note
-    dimmed = f"[dim]{escape(printable(note_text))}[/]" if note else ""
-    line = " ".join(part for part in (escape(printable(text)), dimmed) if part)
+    line = Text.assemble(
+        printable(text), " " if text and note else "", (printable(note_text), "dim")
+    )
     console(error=error).print(line, soft_wrap=True)
 
 
@@ -158,10 +160,10 @@ def show_error(
     stderr = console(error=True)
     field = f"{field_label(str(record['field']))}: " if record["field"] else ""
     message = printable(f"{field}{record['message']}")
-    stderr.print(f"[bold red]error[/] {escape(message)}", soft_wrap=True)
+    stderr.print(Text.assemble(("error", "bold red"), " ", message), soft_wrap=True)
     if record["remedy"]:
         remedy = printable(str(record["remedy"]))
-        stderr.print(f"[dim]remedy[/] {escape(remedy)}", soft_wrap=True)
+        stderr.print(Text.assemble(("remedy", "dim"), " ", remedy), soft_wrap=True)
 
 
 def show_json(value: JsonValue, *, line: bool = False) -> None:
@@ -207,9 +209,8 @@ def enum_name(name: str) -> str:
 def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
     """Build a table. A trailing `#` in a column name marks it as numeric and right-aligned."""
     result = Table(
-        title=title,
+        title=Text(printable(title), style="bold"),
         title_justify="left",
-        title_style="bold",
         box=None,
         pad_edge=False,
         padding=(0, 2, 0, 0),
@@ -217,13 +218,13 @@ def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]]) -> 
     for name in columns:
         is_numeric = name.endswith("#")
         result.add_column(
-            name.rstrip("#"),
+            Text(printable(name.rstrip("#"))),
             justify="right" if is_numeric else "left",
             header_style="dim",
             overflow="fold",
         )
     for row in rows:
-        result.add_row(*(escape(printable(cell)) for cell in row))
+        result.add_row(*(Text(printable(cell)) for cell in row))
     return result
 
 

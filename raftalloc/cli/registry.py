@@ -7,6 +7,7 @@ the command's own help; tests/cli/test_help.py checks this.
 from __future__ import annotations
 
 from contextlib import contextmanager
+from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -14,7 +15,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.main import get_group
 
-from raftalloc.cli import output
+from raftalloc.cli import aliases, output
 from raftalloc.errors import InvalidRequest, Rejected
 
 if TYPE_CHECKING:
@@ -146,8 +147,10 @@ class LazyCommandGroup(TyperGroup):
         return name, load(name) if name and command else command, rest
 
     def parse_args(self, context: Any, args: list[str]) -> Any:
-        """Parse the arguments, noting first whether errors should be printed as JSON."""
-        context.obj = "--json" in args
+        """Expand aliases and parse, noting first whether errors should be printed as JSON."""
+        context.obj = aliases.wants_json(args)
+        if not context.resilient_parsing:  # Completion must see the words as typed.
+            args = aliases.expand(args, _COMMANDS, lambda name: getattr(load(name), "commands", ()))
         with report_usage_errors(as_json=context.obj):
             return super().parse_args(context, args)
 
@@ -190,6 +193,7 @@ def strip_error_prefix(error: Exception) -> None:
         error.message = message.removeprefix("Value error, ")  # type: ignore[attr-defined]
 
 
+@cache
 def load(name: str) -> Any:
     """Import and return a command."""
     spec = _COMMANDS[name]

@@ -5,13 +5,14 @@ In order of precedence:
 1. `RAFTALLOC_TLS_MODE=off` disables TLS.
 2. `RAFTALLOC_TLS_CA`, `RAFTALLOC_TLS_CERTIFICATE` and `RAFTALLOC_TLS_KEY` name single files.
 3. `RAFTALLOC_TLS_DIRECTORY` contains ca.pem, client.pem and client-key.pem.
-4. If the endpoints belong to the cluster started in ./local, its client files are used.
+4. If the endpoints belong to the cluster that `find_local_directory` finds, its client files are used.
 """
 
 from __future__ import annotations
 
 import json
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -55,6 +56,21 @@ def find_client_tls(
     return files
 
 
+def find_local_directory() -> Path:
+    """Return the nearest `local` directory with a started cluster, searching upwards, else ./local.
+
+    Above the working directory, only the user's own clusters count. Otherwise anyone who can write
+    to a shared parent, such as /tmp, could redirect commands.
+    """
+    here = Path(LOCAL_DIRECTORY)
+    if not os.path.exists(here / "run.json") and not os.path.exists(here / "group.toml"):
+        for parent in Path.cwd().parents:
+            with suppress(OSError):
+                if (parent / here / "run.json").stat().st_uid == os.geteuid():
+                    return parent / here
+    return here
+
+
 def _from_environment(directory: str, overrides: Mapping[str, str]) -> TlsFiles:
     base = Path(directory)
     names = {"ca": "ca.pem", "certificate": "client.pem", "key": "client-key.pem"}
@@ -71,9 +87,9 @@ def _from_environment(directory: str, overrides: Mapping[str, str]) -> TlsFiles:
 
 
 def _from_local_cluster(endpoints: Collection[str]) -> TlsFiles | None:
-    """Return the client files of the cluster in ./local if it serves any of `endpoints`."""
+    """Return the client files of the local cluster if it serves any of `endpoints`."""
     try:
-        record = json.loads((Path(LOCAL_DIRECTORY) / "run.json").read_text(encoding="utf-8"))
+        record = json.loads((find_local_directory() / "run.json").read_text(encoding="utf-8"))
         config = load_config(record["config"])
     except (OSError, ValueError, KeyError, TypeError, ConfigError):
         return None  # No usable local cluster.

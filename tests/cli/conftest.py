@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
-from raftalloc.api.v1 import admin_pb2, allocator_pb2
+from raftalloc.api.v1 import admin_pb2, allocator_pb2, events_pb2
 from raftalloc.cli import connection
 from raftalloc.cli.main import app
 from raftalloc.client.client import Client
@@ -22,6 +22,7 @@ class FakeGroup:
         self.asked: list[tuple[str, Any]] = []
         self._answers: dict[str, Callable[[Any], Any]] = {}
         self._streams: dict[str, Iterable[Any]] = {}
+        self.answer("Read", events_pb2.ReadResponse())
         self.answer("OpenSession", allocator_pb2.OpenSessionResponse(session=1, index=1))
         self.answer(
             "Status", admin_pb2.StatusResponse(replica_id="n1", role="leader", leader_id="n1")

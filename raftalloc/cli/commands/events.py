@@ -11,6 +11,7 @@ import typer
 from raftalloc.api.v1 import events_pb2, fleet_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.commands import limit_events
+from raftalloc.cli.commands.event_enums import with_enum_names
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.client.model.adjustments import format_change, format_reasons
 from raftalloc.errors import InvalidRequest
@@ -269,7 +270,7 @@ def show_event(event: events_pb2.Event, *, as_json: bool) -> None:
     """Print an event on one line. JSON output expands `detail_json` into a `detail` object."""
     if as_json:
         line = output.message_to_json(event)
-        line["detail"] = json.loads(event.detail_json)
+        line["detail"] = with_enum_names(event.type, json.loads(event.detail_json))
         del line["detail_json"]
         output.show_json(line, line=True)
         return
@@ -317,7 +318,9 @@ def format_details(event: events_pb2.Event) -> str:
 
 
 def _quota_details(name: str, detail: Mapping[str, Any]) -> list[str]:
-    """Describe a quota overrun, burst or adjustment. Return an empty list for other events."""
+    """Describe an automatic quota, overrun, burst or adjustment, or return an empty list."""
+    if name == "QuotaSet" and detail.get("implicit"):
+        return ["(created automatically on first use)"]
     if name == "QuotaOverrun":
         deadline_ms = detail["deadline_ms"]
         when = output.format_time(deadline_ms)

@@ -60,6 +60,11 @@ def explain(
     else:
         request = allocator_pb2.ExplainRequest(request=build_request(words, options))
     request.at_index, request.at_time_ms = moment.resolve(connection)
+    show_explanation(connection, request)
+
+
+def show_explanation(connection: Connection, request: allocator_pb2.ExplainRequest) -> None:
+    """Fetch and print an explanation, then exit with 1 unless the request fits."""
     response = connection.call(lambda client: client.allocator.explain(request))
     connection.show(response, lambda: _print_explanation(response))
     if response.verdict != allocator_pb2.ExplainResponse.VERDICT_FITS_NOW:

@@ -308,7 +308,8 @@ def _print_status(statuses: Statuses, summary: Health) -> None:
     for response in responses:
         if response.divergence:
             warning = f"{response.replica_id} has stopped serving: {response.divergence}"
-            output.print_line(warning, note="see docs/troubleshooting.md to rebuild it", error=True)
+            note = "to rebuild it: stop it, move events/ and diverged.json out of its data directory, and start it"
+            output.print_line(warning, note=note, error=True)
         if response.removed:
             warning = f"{response.replica_id} was removed from the cluster; stop its process"
             output.print_line(warning, error=True)

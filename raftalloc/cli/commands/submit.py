@@ -12,6 +12,7 @@ import typer
 from raftalloc.api.v1 import allocator_pb2, events_pb2, types_pb2
 from raftalloc.cli import output
 from raftalloc.cli.commands.allocation import allocation_table
+from raftalloc.cli.commands.explain import show_explanation
 from raftalloc.cli.connection import Connection, cluster_command
 from raftalloc.cli.output import Exit
 from raftalloc.cli.request_options import RequestOptions, build_request
@@ -46,16 +47,22 @@ def submit(
             help="Idempotency key. A retry with the same key returns the original result."
         ),
     ] = "",
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Explain what would happen without submitting.")
+    ] = False,
 ) -> None:
     """Request resources from nodes and providers atomically.
 
     Exits with 0 if the request is fully granted, 7 if any of it is queued, and 1
-    if it is rejected or withdrawn. Ctrl-C stops following but leaves the request
-    in the queue.
+    if any of it is rejected or withdrawn. Ctrl-C stops following but leaves the
+    request in the queue.
     """
     if follow and not options.wait:
         raise InvalidRequest("follow", "requires --wait", "add --wait DURATION")
     request = build_request(resources, options)
+    if dry_run:
+        show_explanation(connection, allocator_pb2.ExplainRequest(request=request))
+        return
     if key:
         request.idempotency.key = key
 
@@ -78,6 +85,13 @@ def submit(
     connection.show(result, lambda: _print_result(result))
     if queued_part(result) is not None:
         raise typer.Exit(int(Exit.QUEUED))
+    if (granted := len(result.granted.allocations)) < request.count:
+        output.print_line(
+            f"only {granted} of {request.count} members were granted; the rest are not queued",
+            note="release the granted ones if you do not need them",
+            error=True,
+        )
+        raise typer.Exit(int(Exit.FAILURE))
 
 
 def queued_part(result: allocator_pb2.AllocateResponse) -> allocator_pb2.Queued | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
@@ -24,6 +25,7 @@ from raftalloc.cli.commands.status import (
 )
 from raftalloc.cli.commands.usage import format_summary, usage_table
 from raftalloc.cli.connection import Connection, cluster_command
+from raftalloc.cli.screen import fit_sections, fit_table, on_quit_key
 from raftalloc.errors import RaftallocError, Unavailable
 
 if TYPE_CHECKING:
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
 
 WAITING_ROWS = 10
 QUOTA_ROWS = 10
+BAR_WIDTH_MAX = 24
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +67,7 @@ def top(
 ) -> None:
     """Show a live view of replicas, resources, the queue and quotas.
 
-    Runs until Ctrl-C. With --json, prints one line per refresh.
+    Press q or Ctrl-C to quit. With --json, prints one line per refresh.
     """
     if once or connection.as_json:
         connection.call(lambda client: _print_views(client, connection, interval, once=once))
@@ -80,7 +83,8 @@ async def _print_views(
         if connection.as_json:
             output.show_json(_to_json(view), line=True)
         else:
-            output.console().print(_render(view, 0.0))
+            screen = output.console()
+            screen.print(render(view, 0.0, screen.width))
         if once and view.problem:
             raise Unavailable(view.problem)
         if once:
@@ -89,18 +93,32 @@ async def _print_views(
 
 
 async def _run_dashboard(client: Client, interval: float) -> None:
+    refresh = asyncio.create_task(_refresh_forever(client, interval))
+    try:
+        with on_quit_key(refresh.cancel):
+            await asyncio.wait([refresh])
+    finally:
+        refresh.cancel()
+    if not refresh.cancelled():
+        refresh.result()
+
+
+async def _refresh_forever(client: Client, interval: float) -> None:
     loop = asyncio.get_running_loop()
     view, fetched_at = await _fetch_view(client), loop.time()
     screen = output.console()
     with Live(
-        _render(view, 0.0), console=screen, screen=screen.is_terminal, auto_refresh=False
+        render(view, 0.0, *screen.size),
+        console=screen,
+        screen=screen.is_terminal,
+        auto_refresh=False,
     ) as live:
         while True:
             await asyncio.sleep(interval)
             previous_grants, previous_at = view.grants(), fetched_at
             view, fetched_at = await _fetch_view(client), loop.time()
             rate = (view.grants() - previous_grants) / (fetched_at - previous_at)
-            live.update(_render(view, max(rate, 0.0)), refresh=True)
+            live.update(render(view, max(rate, 0.0), *screen.size), refresh=True)
 
 
 async def _fetch_view(client: Client) -> View:
@@ -132,21 +150,33 @@ def _to_json(view: View) -> dict[str, output.JsonValue]:
     }
 
 
-def _render(view: View, grants_per_s: float) -> RenderableType:
+def render(
+    view: View, grants_per_s: float, width: int, height: int = sys.maxsize
+) -> RenderableType:
+    """Lay out a view for a window, with one line per row."""
     cluster_health = assess_health(view.statuses)
     leader = f"leader {cluster_health.leader}" if cluster_health.leader else "NO LEADER"
     head = f"{leader}, {cluster_health.up} of {cluster_health.total} replicas up, {grants_per_s:.0f} grants/s"
-    parts: list[RenderableType] = [Text(head, style="bold"), replicas_table(view.statuses)]
+    heading = [Text(head, style="bold")]
+    sections = [
+        heading,
+        fit_table(replicas_table(view.statuses), width, ("SNAPSHOT", "TERM", "UP")),
+    ]
     if view.problem:
-        parts.append(Text(view.problem, style="red"))
+        heading.append(Text(view.problem, style="red"))
     if view.usage is not None:
-        parts += [Text(), usage_table(view.usage), Text(format_summary(view.usage))]
+        heading.append(Text(format_summary(view.usage)))
+        usage = usage_table(view.usage, bar_width=min(BAR_WIDTH_MAX, width // 8))
+        sections.append(fit_table(usage, width, ("AVAILABLE", "RESERVED", "", "UNIT")))
     if view.waiting is not None and view.waiting.allocations:
-        parts += [
-            Text("\nPending requests, oldest first", style="bold"),
-            allocation_table(view.waiting.allocations),
-        ]
-    if view.quotas is not None and view.quotas.quotas:
-        busy = [quota for quota in view.quotas.quotas if quota.allocations_count]
-        parts += [Text(), quota_table(busy[:QUOTA_ROWS])] if busy else []
-    return Group(*parts)
+        pending = allocation_table(view.waiting.allocations)
+        title = Text("Pending requests, oldest first", style="bold")
+        optional = ("TOKEN", "STATE", "UNTIL", "WHERE", "WORKFLOW")
+        sections.append([title, *fit_table(pending, width, optional)])
+    quotas = view.quotas.quotas if view.quotas is not None else ()
+    if busy := [quota for quota in quotas if quota.allocations_count]:
+        sections.append(fit_table(quota_table(busy[:QUOTA_ROWS]), width, ("WEIGHT", "PARENT")))
+    lines = fit_sections(sections, height)
+    for line in lines:
+        line.truncate(width, overflow="ellipsis")
+    return Group(*lines)

@@ -10,11 +10,16 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.live import Live
 
+from raftalloc.agent.machine import discover
+from raftalloc.agent.node import build_registration
 from raftalloc.cli import output
+from raftalloc.cli.commands.node import merge_and_register
 from raftalloc.cli.commands.status import replicas_table
 from raftalloc.cli.connection import local_command
 from raftalloc.cli.local_cluster import DEFAULT_DIRECTORY, GroupError, LocalCluster, find_leader
 from raftalloc.cli.signals import shutdown_event
+from raftalloc.client.client import Client
+from raftalloc.config.clients import find_local_directory
 from raftalloc.errors import RaftallocError
 
 if TYPE_CHECKING:
@@ -60,6 +65,12 @@ def up(
         bool,
         typer.Option("--any-ports", help="Use free ports instead of the defaults (7001 and up)."),
     ] = False,
+    register: Annotated[
+        bool,
+        typer.Option(
+            "--register", help="Also register this machine as a node, without heartbeats."
+        ),
+    ] = False,
 ) -> None:
     """Start a cluster on this machine.
 
@@ -73,9 +84,9 @@ def up(
             f"already running in {directory}: {', '.join(running)}; run `raftalloc down`, or add --detach"
         )
     asyncio.run(
-        _run_detached(cluster, as_json=as_json)
+        _run_detached(cluster, as_json=as_json, register=register)
         if detach
-        else _run_foreground(cluster, as_json=as_json)
+        else _run_foreground(cluster, as_json=as_json, register=register)
     )
 
 
@@ -90,7 +101,11 @@ def down(as_json: bool, directory: Directory = Path(DEFAULT_DIRECTORY)) -> None:
     elif running:
         output.print_line(f"stopped {', '.join(running)}", note=_killed_note(killed))
     else:
-        output.print_line(f"no replicas are running in {directory}")
+        nearest = find_local_directory()
+        note = f"for the cluster in a parent directory, add --directory {nearest}"
+        output.print_line(
+            f"no replicas are running in {directory}", note=note if nearest.is_absolute() else ""
+        )
 
 
 def _find_or_create_cluster(
@@ -119,11 +134,11 @@ def _find_or_create_cluster(
     return cluster
 
 
-async def _run_detached(cluster: LocalCluster, *, as_json: bool) -> None:
+async def _run_detached(cluster: LocalCluster, *, as_json: bool, register: bool) -> None:
     started = cluster.start()
     _print_starting(started)
     try:
-        leader = await _wait_ready(cluster)
+        leader = await _wait_ready(cluster, register=register)
     except (RaftallocError, asyncio.CancelledError):
         # Do not leave a partly started cluster holding the ports.
         for replica_id in started:
@@ -134,11 +149,11 @@ async def _run_detached(cluster: LocalCluster, *, as_json: bool) -> None:
     await cluster.close()
 
 
-async def _run_foreground(cluster: LocalCluster, *, as_json: bool) -> None:
+async def _run_foreground(cluster: LocalCluster, *, as_json: bool, register: bool) -> None:
     with shutdown_event() as shutdown:
         async with cluster:
             _print_starting(cluster.start())
-            ready = asyncio.create_task(_wait_ready(cluster))
+            ready = asyncio.create_task(_wait_ready(cluster, register=register))
             stop = asyncio.create_task(shutdown.wait())
             await asyncio.wait((ready, stop), return_when=asyncio.FIRST_COMPLETED)
             if not stop.done():
@@ -157,10 +172,17 @@ def _print_starting(replica_ids: list[str]) -> None:
         output.print_line("", note=f"starting {', '.join(replica_ids)} ...", error=True)
 
 
-async def _wait_ready(cluster: LocalCluster) -> str:
-    """Wait until every replica responds and a leader is elected. Return the leader's ID."""
+async def _wait_ready(cluster: LocalCluster, *, register: bool) -> str:
+    """Wait for every replica and a leader, register this machine if asked, and return the leader."""
     await cluster.wait_responsive()
-    return await cluster.wait_leader()
+    leader = await cluster.wait_leader()
+    if register:
+        request = build_registration(discover(), node_id="", attributes={}, capacity={})
+        request.static = True
+        async with Client(cluster.endpoints, tls=cluster.tls) as client:
+            await merge_and_register(client, request, explicit_fields=("devices",))
+        output.print_line("", note=f"registered this machine as node {request.node_id}", error=True)
+    return leader
 
 
 async def _watch(cluster: LocalCluster, shutdown: asyncio.Event, *, silent: bool) -> None:

@@ -33,7 +33,18 @@ if TYPE_CHECKING:
 TIMEOUT_SECONDS: Final = 90.0
 """The query worker may scan the log for up to a minute."""
 EMPTY_CELL: Final = "-"
-CSV_COLUMNS: Final = ("group", "account", "kind", "node_class", "unit_ms", "hours", "unit")
+CSV_COLUMNS: Final = (
+    "group",
+    "account",
+    "kind",
+    "node_class",
+    "unit_ms",
+    "hours",
+    "unit",
+    "cost",
+    "from",
+    "to",
+)
 
 
 class GroupBy(StrEnum):
@@ -173,7 +184,14 @@ def _print_report(report: UsageReport) -> None:
 
 
 def _write_csv(report: UsageReport) -> None:
-    """Write the usage rows, then cost rows, which have kind `cost` and the amount in `hours`."""
+    """Write the usage rows, then cost rows, which have kind `cost`.
+
+    Cost rows repeat the amount in `hours`, where version 0.1 put it.
+    """
+    period = [
+        bound.isoformat(timespec="milliseconds").replace("+00:00", "Z") if bound else ""
+        for bound in (report.since, report.until)
+    ]
     writer = csv.writer(sys.stdout, lineterminator="\n")
     writer.writerow(CSV_COLUMNS)
     for line in report.lines:
@@ -186,10 +204,14 @@ def _write_csv(report: UsageReport) -> None:
                 line.unit_ms,
                 _format_hours(line.hours),
                 line.unit,
+                "",
+                *period,
             )
         )
     for (group, account), cost in report.costs.items():
-        writer.writerow((_escape_cell(group), account, "cost", "", "", f"{cost:f}", ""))
+        writer.writerow(
+            (_escape_cell(group), account, "cost", "", "", f"{cost:f}", "", f"{cost:f}", *period)
+        )
 
 
 def _escape_cell(text: str) -> str:
@@ -292,13 +314,13 @@ def show_usage(connection: Connection, request: usage_pb2.UtilizationRequest) ->
     connection.show(response, print_text)
 
 
-def usage_table(response: usage_pb2.UtilizationResponse) -> Table:
+def usage_table(response: usage_pb2.UtilizationResponse, bar_width: int = 24) -> Table:
     """Build a table with one row and utilization bar per resource kind."""
     measured = any(kind.measured_capacity for kind in response.kinds)
     rows = [
         (
             kind.kind,
-            usage_bar(kind.used, kind.reserved, kind.capacity),
+            usage_bar(kind.used, kind.reserved, kind.capacity, bar_width),
             f"{100 * kind.used / kind.capacity:.1f} %" if kind.capacity else "-",
             format_quantity(kind.kind, kind.used),
             format_quantity(kind.kind, kind.reserved),

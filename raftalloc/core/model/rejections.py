@@ -90,6 +90,9 @@ PRINCIPAL: Final = "principal"
 _RESIZE: Final = "(resize)"
 _RESIZE_GPU: Final = "(resize GPU)"
 _NO_MATCH: Final = " (no match)"
+_NO_NODE: Final = "(no node)"
+_NO_GPU: Final = "(no GPU)"
+_NO_PROVIDER: Final = "(no provider)"
 _COMPACTED: Final = "(compacted)"
 
 Category = Literal[
@@ -238,6 +241,22 @@ SPECS: Final = (
         message="no {supplier} has enough {kind} capacity: {asked} requested, the largest has {largest}",
         remedy="request less or register a larger node or provider",
         variants=(
+            Variant(
+                _NO_NODE,
+                "no node with {kind} is registered",
+                "run `raftalloc agent` on a machine, or `raftalloc node register NAME KIND=AMOUNT`; "
+                "in Python, call `start_resource_tracking()`",
+            ),
+            Variant(
+                _NO_GPU,
+                "no node with a GPU is registered",
+                "run `raftalloc agent` on a machine that has one, or `raftalloc node register NAME --gpu MODEL:COUNT`",
+            ),
+            Variant(
+                _NO_PROVIDER,
+                "no provider of {kind} is registered",
+                "run `raftalloc node register NAME KIND=AMOUNT --provider`",
+            ),
             Variant(
                 "constraints",
                 (
@@ -757,6 +776,11 @@ def _variant_key(rejection: Rejection) -> str:
     counted = {"constraints": "nodes_matching", "gpu_models": "largest.gpu"}.get(field, "")
     if code == UNSATISFIABLE and numbers.get(counted) == 0:
         return field + _NO_MATCH
+    kind = field.removeprefix("resources.")
+    if code == UNSATISFIABLE and numbers.get(f"largest.{kind}") == 0:
+        if kind_scope(kind) == PROVIDER:
+            return _NO_PROVIDER
+        return _NO_GPU if kind == "gpu" else _NO_NODE
     if code == UNKNOWN_ALLOCATION and numbers:
         return _COMPACTED
     # A new request reports its member count; a resize does not.
