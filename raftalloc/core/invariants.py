@@ -468,7 +468,9 @@ def _check_deadlines(state: State) -> Iterator[str]:
 def _check_caches(state: State) -> Iterator[str]:
     """Check caches and counters against freshly computed values."""
     for row, cached in state.timeline_cache.items():
-        for (at_ms, victims), actual in cached.items():
+        booked = zip(*cached.booked, strict=True) if cached.booked else ()
+        starts = [((at_ms, False), arrays) for at_ms, *arrays in booked]
+        for (at_ms, victims), actual in (*cached.points.items(), *starts):
             fresh = project_row(state, row, at_ms, victims=victims)
             if any((item != other).any() for item, other in zip(actual, fresh, strict=True)):
                 yield f"row {row}: cached free capacity at {at_ms} is stale"

@@ -132,18 +132,20 @@ def _check_spec_rules(
 
 def _charged_at(state: State, quota: int, column: int, at_ms: int) -> int:
     """Return the part of a quota's usage that remains at `at_ms`. O(live allocations)."""
-    usage = int(state.quotas.used[quota, column] + state.quotas.held[quota, column])
+    usage = state.quotas.charged(quota, column)
     for row in allocations_released_by(state, at_ms).tolist():
         if state.quotas.in_subtree(state.allocations.get(row, "quota"), quota):
             usage -= sum(
                 amount for kind, amount, _ in state.allocations.parts(row) if kind == column
             )
     for reservation in state.reservations.by_id.values():
-        if reservation.open and reservation.event.end_ms <= at_ms:
-            in_subtree = state.quotas.in_subtree(
-                state.quotas.row(reservation.event.agent_type), quota
-            )
-            usage -= reservation.remaining.get(state.kinds.names[column], 0) if in_subtree else 0
+        event = reservation.event
+        if (
+            reservation.open
+            and event.end_ms <= at_ms
+            and state.quotas.in_subtree(state.quotas.row(event.agent_type), quota)
+        ):
+            usage -= dict(event.demand).get(state.kinds.names[column], 0)
     return usage
 
 

@@ -41,6 +41,7 @@ def apply_quota_set(state: State, event: QuotaSet) -> None:
         # Different ancestors impose different limits, so recorded blockers are stale.
         state.freed.everything = True
         state.budgets.invalidate_commitments()
+        state.reservations.bookings.invalidate()
     quotas.adjustments.configured.pop(row, None)
     if parent >= 0:
         quotas.set(row, parent, state.kinds.columns(event.limits), implicit=event.implicit)

@@ -60,12 +60,15 @@ def build_quota_arrays(state: State) -> QuotaArrays:
 def _sum_reservations(state: State) -> Column:
     quotas = state.quotas
     booked = np.zeros(quotas.used.shape, np.int64)
-    for reservation in state.reservations.upcoming():
-        for kind, amount in reservation.event.demand:
-            column = state.kinds.column(kind)
-            for row in quotas.chain(quotas.row(reservation.event.agent_type)):
-                booked[row, column] = min(booked.item(row, column) + amount, NO_LIMIT)
-    return booked
+    bookings = state.reservations.bookings
+    found = bookings.select(
+        np.flatnonzero((bookings.columns.start_ms > 0) & (bookings.columns.slot >= 0))
+    )
+    rows, parents = found.quota, np.asarray(quotas.parents)
+    while (inside := rows >= 0).any():
+        np.add.at(booked, (rows[inside], found.slot[inside]), found.amount[inside])
+        rows = np.where(inside, parents[rows], -1)
+    return booked.clip(max=NO_LIMIT)
 
 
 def fits_quotas(grant: int, inputs: KernelInput, limits: QuotaArrays) -> bool:

@@ -12,9 +12,27 @@ from raftalloc.core.placement.devices import Devices, choose_devices
 from raftalloc.core.placement.fragmentation import least_fragmenting_device
 from raftalloc.core.placement.free_capacity import FreeCapacity
 from raftalloc.core.placement.timeline import TimePoint, time_points
+from raftalloc.core.state.bookings import FOREVER_MS
+from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.planned_starts import NO_PLANNED_STARTS
 from raftalloc.core.state.root import State
+
+
+def exclude_booked(
+    state: State, capacity: FreeCapacity, demand: Demand, end_ms: int, mask: Mask
+) -> None:
+    """Clear the nodes in `mask` whose reservations alone leave too little before `end_ms`.
+
+    This only saves `fit_for_duration` calls. Combined scorers are normalized over the candidates,
+    so those must stay as they are.
+    """
+    if capacity.planned_starts is None or len(demand.scorers) > 1:
+        return
+    for column, amount in demand.node_parts:
+        rows, times, booked = state.reservations.bookings.row_peaks(column)
+        is_short = state.fleet.matrix.capacity[:, column].take(rows) - booked < amount
+        mask[rows[is_short & (times < (end_ms or FOREVER_MS))]] = False
 
 
 def fit_for_duration(
@@ -22,7 +40,8 @@ def fit_for_duration(
 ) -> Devices | None:
     """Select devices on a feasible node, or return None if it is needed before `end_ms`."""
     device_free = capacity.device_free[row]
-    if capacity.planned_starts is not NO_PLANNED_STARTS or state.reservations.any_upcoming():
+    is_booked = state.reservations.any_upcoming_on(state.fleet.ids[row])
+    if capacity.planned_starts is not NO_PLANNED_STARTS or is_booked:
         if not demand.gpu:
             return () if _fits_until(state, capacity, row, demand, end_ms) else None
         free, device_free = free_until(state, capacity, row, end_ms)

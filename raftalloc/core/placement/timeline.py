@@ -12,31 +12,151 @@ cancelled.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from raftalloc.core import work
 from raftalloc.core.state.allocations import Part
+from raftalloc.core.state.bookings import FOREVER_MS, BookingColumns, accumulate
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.planned_starts import PlannedStart
-from raftalloc.core.state.reservations import Reservation, reserved_amounts, reserved_devices
 from raftalloc.core.state.root import State
 
-Profile = list[tuple[int, Column, Column]]
-"""`(start_ms, free, device_free)` at each booked reservation's start, in time order, with bookings
-subtracted. The arrays are `(kinds,)` and `(devices,)`.
-"""
 _PROJECTIONS_MAX = 16
 """Maximum number of cached fleet projections: 2.6 MB each at 10,000 nodes."""
 
 
-def capacity_profile(state: State, row: int) -> Profile:
-    """Return a row's read-only profile. O(reservations on the row) when cached."""
-    booked = state.reservations.upcoming_on(state.fleet.ids[row])
-    starts = dict.fromkeys(reservation.event.start_ms for reservation in booked)
-    return [(start, *project_row_cached(state, row, start)) for start in starts]
+class Changes(NamedTuple):
+    """Changes to free capacity. A slot is a kind column, or `~number` for a GPU device."""
+
+    rows: Column
+    slots: Column
+    times: Column
+    amounts: Column
+
+    def select(self, which: Column | NDArray[np.bool_] | slice) -> Changes:
+        return Changes(self.rows[which], self.slots[which], self.times[which], self.amounts[which])
+
+    def add_to(self, free: Column, device_free: Column) -> None:
+        """Apply all changes to `(rows, kinds)` and `(rows, devices)` arrays."""
+        kinds, is_device = self, self.slots < 0
+        if is_device.any():
+            kinds, devices = self.select(~is_device), self.select(is_device)
+            np.add.at(device_free, (devices.rows, ~devices.slots), devices.amounts)
+        np.add.at(free, (kinds.rows, kinds.slots), kinds.amounts)
+
+
+def _join(*changes: Changes) -> Changes:
+    return Changes(*map(np.concatenate, zip(*changes, strict=True)))
+
+
+def _booking_changes(found: BookingColumns) -> Changes:
+    """Return the capacity that bookings take and return. Open ones have already taken theirs."""
+    return _join(
+        Changes(found.row, found.slot, found.start_ms, -found.amount * (found.start_ms > 0)),
+        Changes(found.row, found.slot, found.end_ms, found.amount),
+    )
+
+
+def releases_of(state: State, rows: Column, times: Column) -> Changes:
+    """Return the capacity freed if each of the allocation `rows` ends at its entry of `times`."""
+    work.spend(30 + len(rows) // 4)
+    columns = state.allocations.table.columns
+    held = np.arange(columns["kinds"].shape[1]) < columns["kind_count"][rows][:, None]
+    owners, positions = held.nonzero()
+    suppliers, kinds, amounts = (
+        columns[name][rows[owners], positions].astype(np.int64)
+        for name in ("suppliers", "kinds", "amounts")
+    )
+    changes = Changes(suppliers, kinds, times[owners], amounts)
+    holders = columns["devices"][rows].nonzero()[0]
+    if not len(holders):
+        return changes
+    numbers = np.arange(state.fleet.device_free.shape[1])
+    owners, devices = ((columns["devices"][rows[holders]][:, None] >> numbers) & 1).nonzero()
+    rows, times = rows[holders[owners]], times[holders[owners]]
+    return _join(
+        changes, Changes(columns["node"][rows], ~devices, times, columns["device_amount"][rows])
+    )
+
+
+def release_times(state: State, rows: Column | slice, *, victims: bool) -> Column:
+    """Return each allocation's end, or `FOREVER_MS`. A draw returns to its reservation instead."""
+    columns = state.allocations.table.columns
+    ends = np.where(columns["ends_ms"][rows] > 0, columns["ends_ms"][rows], FOREVER_MS)
+    if victims:
+        deadlines = columns["preempt_ms"][rows]
+        np.minimum(ends, deadlines, out=ends, where=deadlines > 0)
+    ends[columns["reservation_id"][rows] != 0] = FOREVER_MS
+    return ends
+
+
+# One row
+
+
+class Profile(NamedTuple):
+    """A row's free capacity at ascending times: `(times, kinds)` and `(times, devices)`."""
+
+    times: Column
+    free: Column
+    device_free: Column
+
+
+@dataclass(slots=True)
+class RowCache:
+    """A row's projections: at its reservations' starts, and by `(time, victims)` elsewhere.
+
+    Allocation starts and ends update it in place. Other changes to the row, including its
+    reservations and planned starts, clear it.
+    """
+
+    booked: Profile | None = None
+    points: dict[tuple[int, bool], tuple[Column, Column]] = field(default_factory=dict)
+
+
+def _row_cache(state: State, row: int) -> RowCache:
+    cache: RowCache | None = state.timeline_cache.get(row)
+    if cache is None:
+        cache = state.timeline_cache[row] = RowCache()
+    return cache
+
+
+def build_profile(state: State, row: int, times: Column, *, victims: bool = False) -> Profile:
+    """Project a row to ascending `times` in one pass over its allocations and reservations."""
+    rows = np.array(state.allocations.supplier_index.rows(row), np.int64)
+    changes = releases_of(state, rows, release_times(state, rows, victims=victims))
+    if state.reservations.by_id:
+        changes = _join(changes, _booking_changes(state.reservations.bookings.on_row(row)))
+    changes = changes.select(changes.rows == row)
+    work.spend(50 + len(changes.rows) // 8)
+    free_now, devices_now = state.fleet.matrix.free[row], state.fleet.device_free[row]
+    # The extra step collects the changes after the last time.
+    free = np.zeros((len(times) + 1, len(free_now)), np.int64)
+    device_free = np.zeros((len(times) + 1, len(devices_now)), np.int64)
+    free[0], device_free[0] = free_now, devices_now
+    changes._replace(rows=times.searchsorted(changes.times)).add_to(free, device_free)
+    return Profile(times, free[:-1].cumsum(axis=0), device_free[:-1].cumsum(axis=0))
+
+
+def booked_profile(state: State, row: int) -> Profile:
+    """Return a row's cached, read-only profile at the starts of its upcoming reservations."""
+    cache = _row_cache(state, row)
+    if cache.booked is None:
+        starts = state.reservations.bookings.on_row(row).start_ms
+        cache.booked = build_profile(state, row, np.unique(starts[starts > 0]))
+    return cache.booked
+
+
+def capacity_profile(state: State, row: int) -> list[tuple[int, Column, Column]]:
+    """Return `booked_profile` as `(start_ms, free, device_free)` tuples."""
+    if not state.reservations.any_upcoming_on(state.fleet.ids[row]):
+        return []
+    times, free, device_free = booked_profile(state, row)
+    return list(zip(times.tolist(), free, device_free, strict=True))
 
 
 class TimePoint(NamedTuple):
@@ -58,16 +178,15 @@ class TimePoint(NamedTuple):
 def time_points(
     state: State, row: int, planned_starts: Sequence[PlannedStart], *, until_ms: int
 ) -> Iterator[TimePoint]:
-    """Yield a row's capacity at each reservation or planned start before `until_ms`.
+    """Yield the lowest points of a row's capacity before `until_ms` (0 for no end).
 
-    An `until_ms` of 0 means no end. A start held by a preemptor is checked even if it is later, and
-    assumes that its victims have ended.
+    There is one for each planned start, and one for the reservations that start between successive
+    starts and ends of plans. A start held by a preemptor is checked even if it is later, and assumes
+    that its victims have ended.
     """
-    booked = state.reservations.upcoming_on(state.fleet.ids[row])
-    times = [window.event.start_ms for window in booked]
-    times += [planned.event.start_ms for planned in planned_starts]
     held = dict.fromkeys(planned.event.start_ms for planned in planned_starts if planned.event.held)
-    for time_ms in dict.fromkeys(times):
+    starts = dict.fromkeys(planned.event.start_ms for planned in planned_starts)
+    for time_ms in starts:
         has_ended = 0 < until_ms <= time_ms
         if has_ended and time_ms not in held:
             continue
@@ -75,21 +194,40 @@ def time_points(
         yield TimePoint(
             *project_row_cached(state, row, time_ms, victims=time_ms in held), active, has_ended
         )
+    if not state.reservations.any_upcoming_on(state.fleet.ids[row]):
+        return
+    times, free, device_free = booked_profile(state, row)
+    until_ms = until_ms or FOREVER_MS
+    edges = sorted([0, *starts, *(planned.event.end_ms for planned in planned_starts), until_ms])
+    for from_ms, to_ms in pairwise(edge for edge in edges if edge <= until_ms):
+        first, last = times.searchsorted((from_ms + (from_ms in starts), to_ms)).tolist()
+        if first < last:
+            active = [planned for planned in planned_starts if planned.is_active(from_ms)]
+            lowest = free[first:last].min(axis=0), device_free[first:last].min(axis=0)
+            yield TimePoint(*lowest, active, has_ended=False)
+
+
+def project_row(
+    state: State, row: int, at_ms: int, *, victims: bool = False
+) -> tuple[Column, Column]:
+    """Return a row's free `(kinds,)` and `(devices,)` arrays at a future time."""
+    _, free, device_free = build_profile(state, row, np.array([at_ms]), victims=victims)
+    return free[0], device_free[0]
 
 
 def project_row_cached(
     state: State, row: int, at_ms: int, *, victims: bool = False
 ) -> tuple[Column, Column]:
-    """Return `project_row` from a cache. The arrays must not be modified.
-
-    Allocation starts and ends update the cache in place. Other changes to the row, including its
-    reservations and planned starts, clear it.
-    """
-    cache = state.timeline_cache.setdefault(row, {})
-    projection: tuple[Column, Column] | None = cache.get((at_ms, victims))
-    if projection is None:
-        projection = cache[at_ms, victims] = project_row(state, row, at_ms, victims=victims)
-    return projection
+    """Return `project_row` from the `RowCache`. The arrays must not be modified."""
+    points = _row_cache(state, row).points
+    if (at_ms, victims) not in points:
+        if not victims and state.reservations.any_upcoming_on(state.fleet.ids[row]):
+            times, free, device_free = booked_profile(state, row)
+            index = times.searchsorted(at_ms)
+            if index < len(times) and times[index] == at_ms:
+                return free[index], device_free[index]
+        points[at_ms, victims] = project_row(state, row, at_ms, victims=victims)
+    return points[at_ms, victims]
 
 
 def update_projections(
@@ -110,9 +248,7 @@ def update_projections(
         allocations.known_end_ms(allocation_row),
     )
     for row in rows:
-        for (at_ms, victims), (free, device_free) in state.timeline_cache.get(row, {}).items():
-            if 0 < (known_end_ms if victims else ends_ms) <= at_ms:
-                continue
+        for free, device_free in _projections_before(state, row, ends_ms, known_end_ms):
             for kind, amount, supplier in parts:
                 if supplier == row:
                     free[kind] -= sign * amount
@@ -123,157 +259,96 @@ def update_projections(
             state.planned_starts.mark_unchecked(state.fleet.ids[row], ends_ms)
 
 
-def project_row(
-    state: State, row: int, at_ms: int, *, victims: bool = False
-) -> tuple[Column, Column]:
-    """Return a row's free `(kinds,)` and `(devices,)` arrays at a future time.
-
-    O(allocations and reservations on the row).
-    """
-    free = state.fleet.matrix.free[row].copy()
-    device_free = state.fleet.device_free[row].copy()
-    allocations = state.allocations
-    for allocation_row in allocations.supplier_index.rows(row):
-        ends_ms = _release_ms(state, allocation_row, victims=victims)
-        if not ends_ms or ends_ms > at_ms:
-            continue
-        for kind, amount, supplier in allocations.parts(allocation_row):
-            if supplier == row:
-                free[kind] += amount
-        if allocations.get(allocation_row, "node") == row:
-            for device in allocations.devices(allocation_row):
-                device_free[device] += allocations.get(allocation_row, "device_amount")
-    node_id = state.fleet.ids[row]
-    for reservation in state.reservations.on_supplier(node_id):
-        _apply_reservation(state, reservation, node_id, at_ms, free, device_free)
-    return free, device_free
+def _projections_before(
+    state: State, row: int, ends_ms: int, known_end_ms: int
+) -> Iterator[tuple[Column, Column]]:
+    """Yield the cached arrays that precede an allocation's end, indexed by kind and by device."""
+    cache: RowCache | None = state.timeline_cache.get(row)
+    if cache is None:
+        return
+    for (at_ms, victims), projection in cache.points.items():
+        if not 0 < (known_end_ms if victims else ends_ms) <= at_ms:
+            yield projection
+    if cache.booked is not None:
+        count = cache.booked.times.searchsorted(ends_ms or FOREVER_MS)
+        yield cache.booked.free[:count].T, cache.booked.device_free[:count].T
 
 
-def _release_ms(state: State, allocation_row: int, *, victims: bool) -> int:
-    """Return when an allocation's resources become available to others, or 0 for never."""
-    reservation = state.reservations.by_id.get(
-        state.allocations.get(allocation_row, "reservation_id")
-    )
-    if reservation:
-        return reservation.event.end_ms
-    allocations = state.allocations
-    return (
-        allocations.known_end_ms(allocation_row)
-        if victims
-        else allocations.get(allocation_row, "ends_ms")
-    )
-
-
-def allocations_released_by(state: State, at_ms: int, *, victims: bool = False) -> Column:
-    """Return the allocation rows whose resources are available to others by `at_ms`."""
-    table = state.allocations.table
-    ends = (
-        state.allocations.known_ends() if victims else table.columns["ends_ms"][: table.high_water]
-    )
-    drawn = table.columns["reservation_id"][: table.high_water] != 0
-    rows: Column = np.flatnonzero((ends > 0) & (ends <= at_ms) & ~drawn)
-    closed = [
-        row
-        for reservation_id, reservation in state.reservations.by_id.items()
-        if reservation.open and reservation.event.end_ms <= at_ms
-        for row in state.allocations.by_reservation.get(reservation_id, ())
-    ]
-    return np.concatenate([rows, np.array(closed, np.int64)])
-
-
-def _apply_reservation(
-    state: State,
-    reservation: Reservation,
-    node_id: str,
-    at_ms: int,
-    free: Column,
-    device_free: Column,
-) -> None:
-    """Adjust one row's arrays for a reservation that opens or closes by `at_ms`."""
-    booking = reservation.event
-    if reservation.open and booking.end_ms <= at_ms:
-        for kind, supplier in zip(reservation.remaining, booking.suppliers, strict=True):
-            if supplier == node_id:
-                free[state.kinds.column(kind)] += reservation.remaining[kind]
-        if booking.node_id == node_id:
-            for device, units in reservation.devices.items():
-                device_free[device] += units
-    elif not reservation.open and booking.start_ms <= at_ms < booking.end_ms:
-        for kind, amount in reserved_amounts(reservation, node_id):
-            free[state.kinds.column(kind)] -= amount
-        for device, units in reserved_devices(reservation, node_id).items():
-            device_free[device] -= units
+# The whole fleet
 
 
 def min_free_during(
-    state: State, start_ms: int, end_ms: int, *, moving_id: int = 0
+    state: State, start_ms: int, end_ms: int, *, moving_id: int = 0, ended: Column | None = None
 ) -> tuple[Column, Column]:
     """Return each row's minimum free capacity in `[start_ms, end_ms)`, net of bookings.
 
-    The arrays are `(rows, kinds)` and `(rows, devices)`. Reservation `moving_id` is being relocated
-    and is ignored. Costs O(live allocations), plus O(rows * kinds) per reservation that starts in
-    the interval.
+    The arrays are `(rows, kinds)` and `(rows, devices)`. The capacity of reservation `moving_id` and
+    of the allocation rows in `ended` counts as free.
     """
-    starts = (reservation.event.start_ms for reservation in state.reservations.upcoming())
-    times = dict.fromkeys(time_ms for time_ms in starts if start_ms < time_ms < end_ms)
-    releases = ReleaseSchedule(state, victims=False)
-    free, device_free = project_fleet(releases, start_ms, moving_id)
-    for time_ms in times:
-        free_then, devices_then = project_fleet(releases, time_ms, moving_id)
-        free = np.minimum(free, free_then)
-        device_free = np.minimum(device_free, devices_then)
-    return np.asfortranarray(free), device_free
-
-
-def project_fleet(
-    releases: ReleaseSchedule, at_ms: int, moving_id: int = 0
-) -> tuple[Column, Column]:
-    """Return free `(rows, kinds)` and `(rows, devices)`, net of bookings but `moving_id`."""
-    free, device_free = releases.free_at(at_ms)
-    state = releases.state
-    for reservation_id, reservation in state.reservations.by_id.items():
-        if reservation_id != moving_id:
-            _apply_reservation_to_fleet(state, reservation, at_ms, free, device_free)
+    end_ms = max(end_ms, start_ms + 1)
+    ends = release_times(state, slice(state.allocations.table.high_water), victims=False)
+    if ended is not None:
+        ends[ended] = start_ms
+    rows = np.flatnonzero(ends < end_ms)
+    found = _bookings_during(state, start_ms, end_ms)
+    is_moving = found.reservation_id == moving_id
+    found.end_ms[is_moving] = found.start_ms[is_moving]
+    changes = _join(releases_of(state, rows, ends[rows]), _booking_changes(found))
+    free, device_free = state.fleet.matrix.free.copy(order="F"), state.fleet.device_free.copy()
+    work.spend(200 + len(free) // 20 + len(changes.rows) // 8)
+    changes.select(changes.times <= start_ms).add_to(free, device_free)
+    if (found.start_ms > start_ms).any():
+        later = changes.select((changes.times > start_ms) & (changes.times < end_ms))
+        _deepest_dips(later, len(free)).add_to(free, device_free)
     return free, device_free
+
+
+def _deepest_dips(changes: Changes, row_count: int) -> Changes:
+    """Reduce changes to the largest net decrease of each row and slot."""
+    steps = accumulate(changes.slots * row_count + changes.rows, changes.times, changes.amounts)
+    cells, firsts = np.unique(steps.keys, return_index=True)
+    dips = np.minimum(np.minimum.reduceat(steps.levels, firsts), 0)
+    return Changes(cells % row_count, cells // row_count, steps.times[firsts], dips)
+
+
+def _bookings_during(state: State, start_ms: int, end_ms: int) -> BookingColumns:
+    """Return the placed bookings that are open or overlap `[start_ms, end_ms)`."""
+    bookings = state.reservations.bookings
+    columns = bookings.columns
+    overlaps = (columns.start_ms < end_ms) & (columns.end_ms > start_ms)
+    is_open = (columns.start_ms == 0) & (columns.amount > 0)
+    return bookings.select(np.flatnonzero((overlaps | is_open) & (columns.row >= 0)))
+
+
+def allocations_released_by(state: State, at_ms: int, *, victims: bool = False) -> Column:
+    """Return the allocation rows, other than draws, that have ended by `at_ms`."""
+    ends = release_times(state, slice(state.allocations.table.high_water), victims=victims)
+    return np.flatnonzero(ends <= at_ms)
+
+
+def project_fleet(releases: ReleaseSchedule, at_ms: int) -> tuple[Column, Column]:
+    """Return free `(rows, kinds)` and `(rows, devices)`, net of bookings."""
+    return _project_fleet(releases, at_ms, booked_before_ms=at_ms + 1)
 
 
 def project_releases(releases: ReleaseSchedule, at_ms: int) -> tuple[Column, Column]:
     """Project the fleet without bookings, so that the result never decreases with time."""
+    return _project_fleet(releases, at_ms, booked_before_ms=0)
+
+
+def _project_fleet(
+    releases: ReleaseSchedule, at_ms: int, *, booked_before_ms: int
+) -> tuple[Column, Column]:
     free, device_free = releases.free_at(at_ms)
-    state = releases.state
-    for reservation in state.reservations.by_id.values():
-        if reservation.open:
-            _apply_reservation_to_fleet(state, reservation, at_ms, free, device_free)
+    work.spend(50 + len(free) // 20)
+    if releases.state.reservations.by_id:
+        changes = _booking_changes(_bookings_during(releases.state, at_ms, booked_before_ms))
+        changes.select(changes.times <= at_ms).add_to(free, device_free)
     return free, device_free
 
 
-def _apply_reservation_to_fleet(
-    state: State, reservation: Reservation, at_ms: int, free: Column, device_free: Column
-) -> None:
-    for node_id in dict.fromkeys(reservation.event.suppliers):
-        row = state.fleet.row(node_id)
-        _apply_reservation(state, reservation, node_id, at_ms, free[row], device_free[row])
-
-
-@dataclass(frozen=True, slots=True)
-class _ReleasedAmounts:
-    """Amounts released by each allocation, in compressed sparse row form.
-
-    `starts` is `(allocations + 1,)` and holds offsets into `indexes` and `amounts`.
-    """
-
-    starts: Column
-    indexes: Column
-    amounts: Column
-
-    def add(self, flat: Column, begin: int, end: int) -> None:
-        """Add the amounts of allocations `[begin, end)` to `flat`."""
-        items = slice(self.starts.item(begin), self.starts.item(end))
-        np.add.at(flat, self.indexes[items], self.amounts[items])
-
-
 class ReleaseSchedule:
-    """Allocations sorted by end time. Valid only while the state is unchanged.
+    """Releases sorted by time. Valid only while the state is unchanged.
 
     A backfill search projects one state to many times. Each projection extends the nearest earlier
     one, so a search costs about one pass over the allocations plus a matrix copy per time.
@@ -281,17 +356,15 @@ class ReleaseSchedule:
 
     def __init__(self, state: State, *, victims: bool) -> None:
         self.state = state
-        ends = _release_times(state, victims=victims)
-        rows = np.flatnonzero(ends > 0)
-        rows = rows[np.argsort(ends[rows], kind="stable")]
-        self._ends = ends[rows]
-        self._amounts = _index_amounts(state, rows)
-        self._units = _index_device_units(state, rows)
+        ends = release_times(state, slice(state.allocations.table.high_water), victims=victims)
+        rows = np.flatnonzero(ends < FOREVER_MS)
+        changes = releases_of(state, rows, ends[rows])
+        self._changes = changes.select(np.argsort(changes.times, kind="stable"))
         self._cache: dict[int, tuple[Column, Column]] = {}
 
     def free_at(self, at_ms: int) -> tuple[Column, Column]:
         """Return new `(rows, kinds)` and `(rows, devices)` arrays with releases applied."""
-        ended = int(np.searchsorted(self._ends, at_ms, side="right"))
+        ended = int(np.searchsorted(self._changes.times, at_ms, side="right"))
         if ended not in self._cache:
             if len(self._cache) >= _PROJECTIONS_MAX:
                 del self._cache[next(iter(self._cache))]
@@ -304,47 +377,5 @@ class ReleaseSchedule:
         begin = max((before for before in self._cache if before <= ended), default=0)
         free, device_free = self._cache.get(begin, (fleet.matrix.free, fleet.device_free))
         free, device_free = free.copy(order="F"), device_free.copy()
-        self._amounts.add(free.reshape(-1, order="F"), begin, ended)
-        self._units.add(device_free.reshape(-1), begin, ended)
+        self._changes.select(slice(begin, ended)).add_to(free, device_free)
         return free, device_free
-
-
-def _release_times(state: State, *, victims: bool) -> Column:
-    """Return `_release_ms` for every row of the allocation table."""
-    allocations, table = state.allocations, state.allocations.table
-    ends = allocations.known_ends() if victims else table.columns["ends_ms"][: table.high_water]
-    ends = np.where(table.columns["reservation_id"][: table.high_water] == 0, ends, 0)
-    for reservation_id, drawn in allocations.by_reservation.items():
-        reservation = state.reservations.by_id.get(reservation_id)
-        if reservation is not None and reservation.open:
-            ends[list(drawn)] = reservation.event.end_ms
-    return ends
-
-
-def _index_amounts(state: State, rows: Column) -> _ReleasedAmounts:
-    """Index the allocations' amounts into the flattened column-major matrix."""
-    columns = state.allocations.table.columns
-    counts = columns["kind_count"][rows]
-    held = np.arange(columns["kinds"].shape[1]) < counts[:, None]
-    indexes = columns["kinds"][rows] * len(state.fleet.matrix.score) + columns["suppliers"][rows]
-    return _ReleasedAmounts(_offsets(counts), indexes[held], columns["amounts"][rows][held])
-
-
-def _index_device_units(state: State, rows: Column) -> _ReleasedAmounts:
-    """Index the allocations' GPU units into the flattened row-major device array."""
-    columns, devices = state.allocations.table.columns, state.fleet.device_free.shape[1]
-    counts = np.zeros(len(rows), np.int64)
-    holders = np.flatnonzero(columns["devices"][rows])
-    rows = rows[holders]
-    numbers = np.arange(devices)
-    held: NDArray[np.bool_] = (columns["devices"][rows][:, None] >> numbers) & 1 == 1
-    counts[holders] = held.sum(axis=1)
-    indexes = (columns["node"][rows][:, None] * devices + numbers)[held]
-    units = np.broadcast_to(columns["device_amount"][rows][:, None], held.shape)[held]
-    return _ReleasedAmounts(_offsets(counts), indexes, units)
-
-
-def _offsets(counts: Column) -> Column:
-    starts = np.zeros(len(counts) + 1, np.int64)
-    np.cumsum(counts, out=starts[1:])
-    return starts

@@ -311,25 +311,12 @@ def booked_peak(state: State, row: int, column: int, from_ms: int, until_ms: int
     """Return a subtree's peak booked amount in `[from_ms, until_ms)`; 0 means no end.
 
     Allocations that end before a reservation opens are not credited, so checks are conservative.
-    Reservations need no clipping: intervals that overlap each other and the range share a point
-    inside it.
     """
     if not state.reservations.any_upcoming():
         return 0
-    kind = state.kinds.names[column]
-    edges: list[tuple[int, int]] = []
-    for reservation in state.reservations.upcoming():
-        event = reservation.event
-        amount = dict(event.demand).get(kind, 0)
-        if not amount or not reservation.overlaps(from_ms, until_ms):
-            continue
-        if state.quotas.in_subtree(state.quotas.row(event.agent_type), row):
-            edges += [(event.start_ms, amount), (event.end_ms, -amount)]
-    peak = level = 0
-    for _, change in sorted(edges):  # On a tie, ends (negative) sort before starts.
-        level += change
-        peak = max(peak, level)
-    return peak
+    return state.reservations.bookings.quota_peak(
+        row, column, from_ms, until_ms or NEVER_MS, state.quotas.in_subtree
+    )
 
 
 def find_permanent_shortfall(state: State, charge: Charge) -> Shortfall | None:

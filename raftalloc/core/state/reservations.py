@@ -8,14 +8,18 @@ closes, those allocations end and the remainder is freed.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
+from raftalloc.core.columnar.columns import Column
 from raftalloc.core.model.events import CORDONED, READY, ReservationMade, ReservationMoved
 from raftalloc.core.model.quantities import GPU, Vector
+from raftalloc.core.state.bookings import Booking, Bookings
 
 RESERVATIONS_MAX = 4096
 """Maximum upcoming and open reservations, which bounds the work per decision."""
+DISTANT_MS = 600_000
+"""A request without a duration may run until a reservation that is at least this far away."""
 SERVING_STATES = (READY, CORDONED)
 """Node states in which reservations can open and be used. A cordon honours existing reservations."""
 
@@ -34,9 +38,9 @@ class Reservation:
     remaining: dict[str, int]
     devices: dict[int, int]
 
-    def overlaps(self, from_ms: int, to_ms: int) -> bool:
-        """Return whether the window overlaps [from_ms, to_ms). A `to_ms` of 0 is unbounded."""
-        return self.event.end_ms > from_ms and (not to_ms or self.event.start_ms < to_ms)
+    def supplier_ids(self) -> list[str]:
+        """Return the distinct nodes and providers that it is bound to."""
+        return [supplier for supplier in dict.fromkeys(self.event.suppliers) if supplier]
 
     def supplier(self, kind: str) -> str:
         """Return the ID of the node or provider that supplies a kind."""
@@ -49,44 +53,58 @@ class Reservation:
 class Reservations:
     """Upcoming and open reservations by ID."""
 
-    def __init__(self) -> None:
+    def __init__(self, to_bookings: Callable[[Reservation], list[Booking]]) -> None:
         self.by_id: dict[int, Reservation] = {}
+        self.bookings = Bookings()
+        self._to_bookings = to_bookings
         self._upcoming_by_supplier: dict[str, dict[int, None]] = {}
+        self._open_by_supplier: dict[str, dict[int, None]] = {}
         self._upcoming_count = 0
 
     def add(self, event: ReservationMade, index: int) -> Reservation:
         """Add an upcoming reservation."""
         reservation = Reservation(event, index, open=False, remaining={}, devices={})
         self.by_id[event.reservation_id] = reservation
-        self._add_upcoming(reservation)
+        self._link(reservation)
         return reservation
 
     def move(self, event: ReservationMoved) -> None:
-        """Bind an upcoming reservation to other suppliers."""
+        """Bind a reservation to other suppliers."""
         reservation = self.by_id[event.reservation_id]
-        assert not reservation.open, "cannot move an open reservation"
-        self._remove_upcoming(reservation)
+        self._unlink(reservation)
         reservation.event = replace(
             reservation.event,
             node_id=event.node_id,
             suppliers=event.suppliers,
             devices=event.devices,
         )
-        self._add_upcoming(reservation)
+        self._link(reservation)
 
     def open(self, reservation_id: int) -> Reservation:
         """Open a reservation, making its whole demand available."""
         reservation = self.by_id[reservation_id]
-        self._remove_upcoming(reservation)
+        self._unlink(reservation)
         reservation.open = True
         reservation.remaining = dict(reservation.event.demand)
         reservation.devices = {int(device): amount for device, amount in reservation.event.devices}
+        self._link(reservation)
         return reservation
 
     def remove(self, reservation_id: int) -> None:
-        reservation = self.by_id.pop(reservation_id)
-        if not reservation.open:
-            self._remove_upcoming(reservation)
+        self._unlink(self.by_id.pop(reservation_id))
+
+    def cutoffs_ms(self, now_ms: int) -> Column:
+        """Return the ends that may be imposed on a request without a duration, earliest first."""
+        starts = self.bookings.starts()
+        return starts[starts.searchsorted(now_ms + DISTANT_MS) :]
+
+    def earliest_cutoff_ms(self, now_ms: int) -> int:
+        """Return the first of `cutoffs_ms`, or 0 if there is none."""
+        cutoffs = self.cutoffs_ms(now_ms)
+        return int(cutoffs[0]) if len(cutoffs) else 0
+
+    def any_upcoming_on(self, node_id: str) -> bool:
+        return node_id in self._upcoming_by_supplier
 
     def any_upcoming(self) -> bool:
         return self._upcoming_count > 0
@@ -110,26 +128,26 @@ class Reservations:
 
     def on_supplier(self, node_id: str) -> list[Reservation]:
         """Return a supplier's upcoming and open reservations, sorted by ID."""
-        return [
-            self.by_id[reservation_id]
-            for reservation_id in sorted(self.by_id)
-            if node_id in self.by_id[reservation_id].event.suppliers
-        ]
+        ids = *self._upcoming_by_supplier.get(node_id, ()), *self._open_by_supplier.get(node_id, ())
+        return [self.by_id[reservation_id] for reservation_id in sorted(ids)]
 
-    def _add_upcoming(self, reservation: Reservation) -> None:
-        self._upcoming_count += 1
-        for supplier in reservation.event.suppliers:
-            self._upcoming_by_supplier.setdefault(supplier, {})[
-                reservation.event.reservation_id
-            ] = None
+    def _link(self, reservation: Reservation) -> None:
+        reservation_id = reservation.event.reservation_id
+        index = self._open_by_supplier if reservation.open else self._upcoming_by_supplier
+        self._upcoming_count += not reservation.open
+        for supplier in reservation.supplier_ids():
+            index.setdefault(supplier, {})[reservation_id] = None
+        self.bookings.replace(reservation_id, self._to_bookings(reservation))
 
-    def _remove_upcoming(self, reservation: Reservation) -> None:
-        self._upcoming_count -= 1
-        for supplier in dict.fromkeys(reservation.event.suppliers):
-            upcoming = self._upcoming_by_supplier[supplier]
-            upcoming.pop(reservation.event.reservation_id, None)
-            if not upcoming:
-                del self._upcoming_by_supplier[supplier]
+    def _unlink(self, reservation: Reservation) -> None:
+        reservation_id = reservation.event.reservation_id
+        index = self._open_by_supplier if reservation.open else self._upcoming_by_supplier
+        self._upcoming_count -= not reservation.open
+        for supplier in reservation.supplier_ids():
+            del index[supplier][reservation_id]
+            if not index[supplier]:
+                del index[supplier]
+        self.bookings.replace(reservation_id, ())
 
 
 def reserved_amounts(reservation: Reservation, node_id: str) -> Vector:

@@ -21,9 +21,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raftalloc.core.model.quantities import NODE, Vector, kind_scope
+from raftalloc.core.model.rules import RULES_2
 from raftalloc.core.state import deadlines
 from raftalloc.core.state.allocation_indexes import LabelIndex
 from raftalloc.core.state.allocations import AllocationTable
+from raftalloc.core.state.bookings import Booking
 from raftalloc.core.state.budgets import Budgets
 from raftalloc.core.state.deadlines import Deadlines
 from raftalloc.core.state.delegations import Delegations
@@ -34,7 +36,7 @@ from raftalloc.core.state.node_load import exceeded_thresholds
 from raftalloc.core.state.planned_starts import PlannedStarts
 from raftalloc.core.state.queue import Queue
 from raftalloc.core.state.quotas import Quotas
-from raftalloc.core.state.reservations import Reservations
+from raftalloc.core.state.reservations import Reservation, Reservations
 from raftalloc.core.state.sessions import Sessions
 from raftalloc.core.state.shares import ShareCache
 from raftalloc.core.state.strings import StringPool
@@ -101,14 +103,14 @@ class State:
         self.strings = StringPool()
         self.allocations = AllocationTable()
         self.queue = Queue()
-        self.reservations = Reservations()
+        self.reservations = Reservations(self._to_bookings)
         self.sessions = Sessions()
         self.demand_mix = DemandMix()
         self.label_index = LabelIndex()
         self.deadlines = Deadlines(self.current_deadline, self.allocations.deadline_index)
         self.freed = FreedResources()
         self.demand_cache: dict[Hashable, Any] = {}
-        self.timeline_cache: dict[int, dict[tuple[int, bool], Any]] = {}
+        self.timeline_cache: dict[int, Any] = {}
         self.weights_fleet_version = 0
         self.feasibility_cache: dict[Hashable, Any] = {}
         self.shares = ShareCache()
@@ -128,6 +130,21 @@ class State:
         node = tuple(pair for pair in demand if kind_scope(pair[0]) == NODE)
         provider = tuple(pair for pair in demand if kind_scope(pair[0]) != NODE)
         return self.kinds.columns(node), self.kinds.columns(provider)
+
+    def _to_bookings(self, reservation: Reservation) -> list[Booking]:
+        event, row_of = reservation.event, self.fleet.row
+        parts = [
+            (row_of(supplier), self.kinds.column(kind), amount)
+            for (kind, amount), supplier in zip(event.demand, event.suppliers, strict=True)
+        ]
+        parts += [(row_of(event.node_id), ~int(device), units) for device, units in event.devices]
+        owner = event.reservation_id, event.priority, self.quotas.row(event.agent_type)
+        start_ms = 0 if reservation.open else max(event.start_ms, 1)
+        return [Booking(*owner, *part, start_ms, event.end_ms) for part in parts]
+
+    def is_uncharged(self, row: int) -> bool:
+        """Return whether an allocation is a replacement whose original still bears the charge."""
+        return self.rules_version >= RULES_2 and self.allocations.get(row, "replaces") != 0
 
     @property
     def has_budgets(self) -> bool:

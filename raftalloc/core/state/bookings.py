@@ -1,0 +1,159 @@
+"""A columnar index of reserved amounts, so that queries need not visit each reservation.
+
+The index is derived. The order of its entries can differ between replicas, and no result depends
+on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from raftalloc.core.columnar.columns import Column
+
+FOREVER_MS: Final = (1 << 63) - 1
+
+
+class Booking(NamedTuple):
+    """One resource of a reservation.
+
+    Attributes:
+        row: Fleet row, or -1 if no supplier can serve it.
+        slot: A kind column, or `~number` for a GPU device.
+        start_ms: 0 once the reservation is open.
+    """
+
+    reservation_id: int
+    priority: int
+    quota: int
+    row: int
+    slot: int
+    amount: int
+    start_ms: int
+    end_ms: int
+
+
+class BookingColumns(NamedTuple):
+    """The fields of `Booking`, each with shape `(entries,)`. Unused entries are all zero."""
+
+    reservation_id: Column
+    priority: Column
+    quota: Column
+    row: Column
+    slot: Column
+    amount: Column
+    start_ms: Column
+    end_ms: Column
+
+
+class Steps(NamedTuple):
+    """Step functions: the function of `keys[i]` takes `levels[i]` at `times[i]`."""
+
+    keys: Column
+    times: Column
+    levels: Column
+
+
+def accumulate(keys: Column, times: Column, deltas: Column) -> Steps:
+    """Sum timed changes into one step function per key, each starting from 0."""
+    order = np.lexsort((times, keys))
+    keys, times, deltas = keys[order], times[order], deltas[order]
+    levels = deltas.cumsum()
+    levels -= (levels - deltas)[keys.searchsorted(keys)]
+    is_last = np.ones(len(keys), np.bool_)
+    is_last[:-1] = (keys[1:] != keys[:-1]) | (times[1:] != times[:-1])
+    return Steps(keys[is_last], times[is_last], levels[is_last])
+
+
+class Bookings:
+    """The bookings of all upcoming and open reservations."""
+
+    def __init__(self) -> None:
+        self._table = np.zeros((len(Booking._fields), 0), np.int64)
+        self.columns = BookingColumns(*self._table)
+        self._unused: list[int] = []
+        self._entries: dict[int, list[int]] = {}
+        self._quota_steps: dict[tuple[int, int], Steps] = {}
+        self._row_peaks: dict[int, Steps] = {}
+        self._starts: Column | None = None
+
+    def replace(self, reservation_id: int, bookings: Sequence[Booking]) -> None:
+        """Replace a reservation's bookings, in amortized constant time."""
+        for entry in self._entries.pop(reservation_id, ()):
+            self._table[:, entry] = 0
+            self._unused.append(entry)
+        for booking in bookings:
+            if not self._unused:
+                self._grow()
+            entry = self._unused.pop()
+            self._table[:, entry] = booking
+            self._entries.setdefault(reservation_id, []).append(entry)
+        self.invalidate()
+
+    def _grow(self) -> None:
+        size = self._table.shape[1]
+        self._table = np.pad(self._table, ((0, 0), (0, max(size, 16))))
+        self._unused += range(size, self._table.shape[1])
+        self.columns = BookingColumns(*self._table)
+
+    def invalidate(self) -> None:
+        """Drop the cached sums. Call this when a quota gets another parent."""
+        self._quota_steps.clear()
+        self._row_peaks.clear()
+        self._starts = None
+
+    def select(self, entries: Column) -> BookingColumns:
+        """Return a copy of the given entries."""
+        return BookingColumns(*self._table.take(entries, axis=1))
+
+    def on_row(self, row: int) -> BookingColumns:
+        """Return the bookings on a node or provider."""
+        return self.select(np.flatnonzero((self.columns.row == row) & (self.columns.amount > 0)))
+
+    def starts(self) -> Column:
+        """Return the distinct start times of upcoming reservations, in ascending order."""
+        if self._starts is None:
+            self._starts = np.unique(self.columns.start_ms[self.columns.start_ms > 0])
+        return self._starts
+
+    def quota_peak(
+        self,
+        quota: int,
+        column: int,
+        from_ms: int,
+        until_ms: int,
+        in_subtree: Callable[[int, int], bool],
+    ) -> int:
+        """Return the peak of a subtree's upcoming bookings that overlap `[from_ms, until_ms)`."""
+        steps = self._quota_steps.get((quota, column))
+        if steps is None or until_ms <= from_ms:
+            found = self._upcoming(column)
+            inside = [row for row in np.unique(found.quota).tolist() if in_subtree(row, quota)]
+            amounts = found.amount * np.isin(found.quota, inside)
+            if until_ms <= from_ms:  # The end of an allocation whose timer is overdue.
+                return int(amounts[(found.start_ms < until_ms) & (found.end_ms > from_ms)].sum())
+            steps = self._quota_steps[quota, column] = _load(found, found.slot, amounts)
+        first, last = steps.times.searchsorted((from_ms + 1, until_ms)).tolist()
+        return int(steps.levels[max(first - 1, 0) : last].max(initial=0))
+
+    def row_peaks(self, column: int) -> Steps:
+        """Return the times at which each row's upcoming bookings of a kind reach a new high."""
+        if column not in self._row_peaks:
+            found = self._upcoming(column)
+            steps = _load(found, found.row, found.amount)
+            # Offsetting the ranks by row restarts the running maximum at each row.
+            ranks = np.unique(steps.levels, return_inverse=True)[1] + steps.keys * len(steps.keys)
+            is_high = (np.diff(np.maximum.accumulate(ranks), prepend=-1) > 0) & (steps.keys >= 0)
+            self._row_peaks[column] = Steps(*(values[is_high] for values in steps))
+        return self._row_peaks[column]
+
+    def _upcoming(self, column: int) -> BookingColumns:
+        columns = self.columns
+        return self.select(np.flatnonzero((columns.slot == column) & (columns.start_ms > 0)))
+
+
+def _load(found: BookingColumns, keys: Column, amounts: Column) -> Steps:
+    times = np.concatenate([found.start_ms, found.end_ms])
+    return accumulate(np.tile(keys, 2), times, np.concatenate([amounts, -amounts]))
