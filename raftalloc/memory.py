@@ -70,8 +70,12 @@ def evict_library_pages(library: str) -> int:
 
 def _clean_mappings(library: str) -> Iterator[tuple[int, int]]:
     """Yield the library's read-only ranges that have no anonymous pages (proc_pid_smaps(5))."""
+    try:
+        mappings = Path("/proc/self/smaps").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return  # Not Linux.
     addresses = ""
-    for line in Path("/proc/self/smaps").read_text(encoding="utf-8", errors="replace").splitlines():
+    for line in mappings.splitlines():
         first, *rest = line.split()
         if not first.endswith(":"):
             matches = len(rest) > 4 and library in rest[4].rpartition("/")[2] and "w" not in rest[0]

@@ -1,4 +1,4 @@
-"""Linux implementations of the `ports` protocols: time, randomness, disk, TCP and processes."""
+"""POSIX implementations of the `ports` protocols: time, randomness, disk, TCP and processes."""
 
 from __future__ import annotations
 
@@ -38,6 +38,7 @@ _LINGER_RESET: Final = struct.pack("ii", 1, 0)
 FRAME_BYTES_MAX: Final = (1 << 32) - 1
 CHILD_STOP_SECONDS: Final = 30.0
 _FRAME_HEADER: Final = struct.Struct(">I")
+_ZERO_FILL_BYTES: Final = 1 << 20
 _PIPE_BUFFER_BYTES: Final = 1 << 20
 _PACKAGE_ROOT: Final = str(Path(__file__).resolve().parent.parent)
 
@@ -96,10 +97,10 @@ class SystemDisk:
         with temp_path.open("wb") as file:
             for start in range(0, len(content), UNSYNCED_BYTES_MAX):
                 if start:
-                    os.fdatasync(file.fileno())
+                    sync_data(file.fileno())
                 file.write(memoryview(content)[start : start + UNSYNCED_BYTES_MAX])
                 file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         temp_path.replace(path)
         sync_directory(str(Path(path).parent))
 
@@ -121,7 +122,7 @@ class SystemDisk:
         """
         with tempfile.TemporaryFile(dir=path) as file:
             try:
-                os.posix_fallocate(file.fileno(), 0, size)
+                preallocate(file.fileno(), size)
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):
                     return False
@@ -175,11 +176,43 @@ def open_with_retry(path: str, flags: int, mode: int = 0) -> int:
     return os.open(path, flags | os.O_CLOEXEC, mode)
 
 
+def sync_file(descriptor: int) -> None:
+    """Make a file's data and metadata durable."""
+    # On macOS, fsync leaves the data in the drive's cache.
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            # Network filesystems lack it. After an I/O error, fsync could falsely report success.
+            if error.errno not in (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY):
+                raise
+    os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Make a file's data durable, skipping its timestamps where the system allows."""
+    if hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC"):
+        os.fdatasync(descriptor)
+    else:
+        sync_file(descriptor)
+
+
+def preallocate(descriptor: int, size: int) -> None:
+    """Extend an empty file to `size` zero bytes, raising `OSError` if the disk has no room."""
+    if hasattr(os, "posix_fallocate"):
+        os.posix_fallocate(descriptor, 0, size)
+        return
+    zeros, offset = memoryview(bytes(_ZERO_FILL_BYTES)), 0
+    while offset < size:
+        offset += os.pwrite(descriptor, zeros[: size - offset], offset)
+
+
 def sync_directory(path: str) -> None:
     """Make file creations, renames and deletions in a directory durable."""
     descriptor = open_with_retry(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 
@@ -216,7 +249,8 @@ class SystemStream(asyncio.BufferedProtocol):
         transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         connection = transport.get_extra_info("socket")
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
+        if hasattr(socket, "TCP_USER_TIMEOUT"):
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
         self._owner.on_open(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - asyncio's signature

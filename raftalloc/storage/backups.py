@@ -22,7 +22,7 @@ import msgpack
 from google_crc32c import value
 
 from raftalloc.errors import DataDirectoryError
-from raftalloc.system import sync_directory
+from raftalloc.system import sync_directory, sync_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -96,7 +96,7 @@ class BackupWriter:
                     trailer = {"blocks": self._block_count, "digest": self._hash.digest()}
                     file.write(_encode_frame(["end", trailer]))
                     file.flush()
-                    os.fsync(file.fileno())
+                    sync_file(file.fileno())
             if kind is None:
                 self._publish()
         finally:

@@ -9,7 +9,7 @@ from collections import deque
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from raftalloc.system import SystemDisk, open_with_retry, sync_directory
+from raftalloc.system import SystemDisk, open_with_retry, preallocate, sync_data, sync_directory
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,8 +49,8 @@ class SystemLogFile:
             written += os.pwrite(self._descriptor, rest, offset + written)
 
     def sync(self) -> None:
-        """Call fdatasync, which releases the GIL."""
-        os.fdatasync(self._descriptor)
+        """Make the written data durable. This releases the GIL."""
+        sync_data(self._descriptor)
 
     def close(self) -> None:
         """Close without syncing. Idempotent."""
@@ -111,7 +111,7 @@ class SystemLogDisk:
         """Create a preallocated file, so that a full disk fails here and not on a later write."""
         descriptor = open_with_retry(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, _MODE)
         try:
-            os.posix_fallocate(descriptor, 0, size)
+            preallocate(descriptor, size)
         except BaseException:
             os.close(descriptor)
             raise

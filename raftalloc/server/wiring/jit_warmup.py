@@ -1,8 +1,8 @@
 """Load the compiled fast-path kernel in the background during startup.
 
 Loading takes about 0.5 s and 30 MB from numba's disk cache, which `scripts/install` fills, or up to
-a minute if the kernel must be compiled. Until then, or without numba (`pip install
-raftalloc[fast]`), the slow path makes identical decisions.
+a minute if the kernel must be compiled. Until then, or without numba, the slow path makes
+identical decisions.
 """
 
 from __future__ import annotations

@@ -108,7 +108,8 @@ def main() -> None:
         if hard_limit == resource.RLIM_INFINITY
         else min(MEMORY_BYTES_MAX, hard_limit)
     )
-    resource.setrlimit(resource.RLIMIT_AS, (soft_limit, hard_limit))
+    if sys.platform == "linux":  # macOS rejects limits below its large initial address space.
+        resource.setrlimit(resource.RLIMIT_AS, (soft_limit, hard_limit))
     # Redirect stdout so that library output cannot corrupt the frames.
     response_fd = os.dup(sys.stdout.fileno())
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
