@@ -62,6 +62,19 @@ def test_the_retry_delay_is_honoured_with_jitter_until_the_deadline():
     assert caught.value.retry_after == 0.4
 
 
+def test_shed_batches_do_not_open_more_sessions_while_they_wait():
+    async def send(delay):
+        await asyncio.sleep(delay)
+        await cluster.caller.write("m", pb.ApplyRequest(form=[1] * 1000), pb.ApplyResponse)
+
+    async def send_all():
+        await asyncio.gather(*(send(number / 100) for number in range(20)))
+
+    cluster = Cluster(lambda _, attempt: SHED if attempt <= 20 else None)
+    cluster.loop.run(send_all())
+    assert [each.session[0] for each in cluster.requests] == [1] * 40
+
+
 def test_a_stream_honours_the_retry_delay():
     async def fail():
         await StreamRetry(cluster.caller, None).handle_failure("a", SHED)

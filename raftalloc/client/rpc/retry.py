@@ -74,12 +74,21 @@ class _RetryState:
     deadline: float
     is_write: bool
     attempts: int = 0
+    sheds: int = 0
+    """Attempts refused before they were proposed. Only those carry a retry delay."""
     maybe_applied: bool = False
     hostname_mismatches: int = 0
     """Consecutive attempts that failed TLS hostname verification."""
     last_error: RaftallocError | None = None
     outage_seen_at: float | None = None
     """When replicas began to report a long outage, with no sign of recovery since."""
+
+
+class _Shed(Exception):
+    """Every attempt of a write was shed, so it can be retried with new sequence numbers."""
+
+    def __init__(self, error: Overloaded) -> None:
+        self.error = error
 
 
 class Caller:
@@ -146,6 +155,14 @@ class Caller:
                 response = await self._call_with_retries(state, outgoing, response_type)
                 if state.maybe_applied or not sequence_ranges or not is_session_expired(response):
                     return response
+            except _Shed as shed:
+                # Numbers held while waiting would force other calls to open more sessions.
+                while sequence_ranges:
+                    self.sessions.release(sequence_ranges.pop())
+                await self.wait_to_retry(shed.error, state.attempts - 1, state.deadline)
+                if loop_time() >= state.deadline:
+                    raise _exhausted_error(state) from None
+                continue
             except Rejected as error:
                 if state.maybe_applied or not sequence_ranges or error.code != KEY_EXPIRED:
                     raise
@@ -332,6 +349,9 @@ class Caller:
         if _confirm_outage(state, error) and state.attempts >= round_size:
             raise _exhausted_error(state, "the cluster has no quorum; ") from error
         if isinstance(error, Overloaded):
+            state.sheds += bool(error.retry_after)
+            if state.is_write and state.sheds == state.attempts:
+                raise _Shed(error)
             await self.wait_to_retry(error, state.attempts - 1, state.deadline)
         elif state.attempts >= round_size:
             await self.backoff(state.attempts - round_size)

@@ -63,7 +63,7 @@ class Hold:
             self._used = add(self._used, actual)
         else:
             self._used = add(self._used, excess(actual, estimate))
-        if not fits(actual, estimate):
+        if actual != estimate and not fits(actual, estimate):
             self._overrun = add(self._overrun, excess(actual, estimate))
 
     def expire(self, now: float) -> None:

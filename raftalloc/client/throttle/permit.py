@@ -72,7 +72,10 @@ class Permit:
         if outcome is not SUCCESS:
             _check_outcome(outcome, reason)
         delay = 0.0 if retry_after is None else _check_retry_after(retry_after)
-        driver = self._driver
+        self._settle(actual, outcome, delay, reason)
+
+    def _settle(self, actual: Cost, outcome: CallOutcome, delay: float, reason: str) -> None:
+        driver, estimate = self._driver, self._estimate
         with driver.lock:
             source, self._source = self._source, None
             if source is None:
@@ -88,7 +91,7 @@ class Permit:
         if self._source is None:
             return
         if error is None:
-            self.settle()
+            self._settle(self._estimate, SUCCESS, 0.0, "")
         elif isinstance(error, (TimeoutError, ConnectionError)):
             self.settle(outcome=CallOutcome.FAILURE)
         else:

@@ -71,7 +71,8 @@ OVERLOAD_BATCH_COMMANDS: Final = 5_000
 and then for its own, so smaller entries trade some throughput for its latency.
 """
 OVERLOAD_MS: Final = 1_000
-RETRY_AFTER_MS_MIN: Final = 50
+RETRY_AFTER_MS_MIN: Final = 250
+"""A shed batch has already been received and parsed, so quick retries reduce goodput."""
 RETRY_AFTER_MS_MAX: Final = 1_000
 
 

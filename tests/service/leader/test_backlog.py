@@ -93,7 +93,7 @@ def test_low_is_shed_first_and_renewals_last(run):
     run(scenario())
 
 
-@pytest.mark.parametrize(("waited", "delay"), [(0, 0.05), (0.25, 0.25), (60, 1)])
+@pytest.mark.parametrize(("waited", "delay"), [(0, 0.25), (0.5, 0.5), (60, 1)])
 def test_slowness_lengthens_the_retry_delay_but_sheds_nothing(run, waited, delay):
     async def scenario():
         replica, low = await stalled(queue_commands=12), ask(priority=LOW)
