@@ -79,23 +79,28 @@ class Rate(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     NODE_CLASS_FIELD_NUMBER: _builtins.int
     MICROS_PER_HOUR_FIELD_NUMBER: _builtins.int
+    PICOS_PER_HOUR_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     node_class: _builtins.str
     """The `class` attribute of the nodes that the rate applies to. If empty, it applies to every
-    class without its own rate.
+    class without its own rate. Case is ignored. A subtype without a rate also matches here: kind
+    `disk` with class `nvme` prices `disk.nvme`.
     """
     micros_per_hour: _builtins.int
     """The price of one whole unit for one hour, in millionths of the currency unit."""
+    picos_per_hour: _builtins.int
+    """The remainder of the price in millionths of a millionth, from 0 to 999,999."""
     def __init__(
         self,
         *,
         kind: _builtins.str = ...,
         node_class: _builtins.str = ...,
         micros_per_hour: _builtins.int = ...,
+        picos_per_hour: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "micros_per_hour", b"micros_per_hour", "node_class", b"node_class"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "micros_per_hour", b"micros_per_hour", "node_class", b"node_class", "picos_per_hour", b"picos_per_hour"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -116,6 +121,7 @@ class ReportResponse(_message.Message):
     UNTIL_MS_FIELD_NUMBER: _builtins.int
     FROM_INDEX_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     STALE_FIELD_NUMBER: _builtins.int
     from_ms: _builtins.int
     """The start of the time range."""
@@ -139,6 +145,10 @@ class ReportResponse(_message.Message):
     def totals(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReportTotal]:
         """One total per kind."""
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The rates that match nothing in the time range, and the usage that has no rate."""
+
     def __init__(
         self,
         *,
@@ -149,11 +159,12 @@ class ReportResponse(_message.Message):
         until_ms: _builtins.int = ...,
         from_index: _builtins.int = ...,
         index: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
         stale: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["costs", b"costs", "from_index", b"from_index", "from_ms", b"from_ms", "index", b"index", "lines", b"lines", "stale", b"stale", "totals", b"totals", "until_ms", b"until_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["costs", b"costs", "from_index", b"from_index", "from_ms", b"from_ms", "index", b"index", "lines", b"lines", "stale", b"stale", "totals", b"totals", "until_ms", b"until_ms", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

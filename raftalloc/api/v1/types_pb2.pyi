@@ -158,11 +158,17 @@ class Constraint(_message.Message):
         OPERATOR_EXISTS: Constraint._Operator.ValueType  # 3
         """The attribute is present. `values` must be empty."""
         OPERATOR_GT: Constraint._Operator.ValueType  # 4
-        """The attribute is an integer greater than `values[0]`. False if it is absent or not an
-        integer.
+        """The attribute is a decimal number greater than `values[0]`. False if it is absent or not a
+        number. Rules version 1 compares only integers.
         """
         OPERATOR_LT: Constraint._Operator.ValueType  # 5
-        """The attribute is an integer less than `values[0]`. False if it is absent or not an integer."""
+        """Like `OPERATOR_GT`, but less than."""
+        OPERATOR_GE: Constraint._Operator.ValueType  # 6
+        """Like `OPERATOR_GT`, but greater or equal. Requires rules version 2."""
+        OPERATOR_LE: Constraint._Operator.ValueType  # 7
+        """Like `OPERATOR_GT`, but less or equal. Requires rules version 2."""
+        OPERATOR_NOT_EXISTS: Constraint._Operator.ValueType  # 8
+        """The attribute is absent. `values` must be empty. Requires rules version 2."""
 
     class Operator(_Operator, metaclass=_OperatorEnumTypeWrapper):
         """The comparison to apply."""
@@ -176,11 +182,17 @@ class Constraint(_message.Message):
     OPERATOR_EXISTS: Constraint.Operator.ValueType  # 3
     """The attribute is present. `values` must be empty."""
     OPERATOR_GT: Constraint.Operator.ValueType  # 4
-    """The attribute is an integer greater than `values[0]`. False if it is absent or not an
-    integer.
+    """The attribute is a decimal number greater than `values[0]`. False if it is absent or not a
+    number. Rules version 1 compares only integers.
     """
     OPERATOR_LT: Constraint.Operator.ValueType  # 5
-    """The attribute is an integer less than `values[0]`. False if it is absent or not an integer."""
+    """Like `OPERATOR_GT`, but less than."""
+    OPERATOR_GE: Constraint.Operator.ValueType  # 6
+    """Like `OPERATOR_GT`, but greater or equal. Requires rules version 2."""
+    OPERATOR_LE: Constraint.Operator.ValueType  # 7
+    """Like `OPERATOR_GT`, but less or equal. Requires rules version 2."""
+    OPERATOR_NOT_EXISTS: Constraint.Operator.ValueType  # 8
+    """The attribute is absent. `values` must be empty. Requires rules version 2."""
 
     KEY_FIELD_NUMBER: _builtins.int
     OPERATOR_FIELD_NUMBER: _builtins.int

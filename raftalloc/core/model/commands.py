@@ -92,7 +92,19 @@ NOT_IN: Final = 2
 EXISTS: Final = 3
 GT: Final = 4
 LT: Final = 5
-OPERATOR_NAMES: Final = {IN: "In", NOT_IN: "NotIn", EXISTS: "Exists", GT: "Gt", LT: "Lt"}
+GE: Final = 6
+LE: Final = 7
+NOT_EXISTS: Final = 8
+OPERATOR_NAMES: Final = {
+    IN: "In",
+    NOT_IN: "NotIn",
+    EXISTS: "Exists",
+    GT: "Gt",
+    LT: "Lt",
+    GE: "Ge",
+    LE: "Le",
+    NOT_EXISTS: "NotExists",
+}
 
 COUNT_MAX: Final = 10_000
 """Maximum members in one job array."""
@@ -102,8 +114,8 @@ COUNT_MAX: Final = 10_000
 class Constraint:
     """A condition on a node attribute.
 
-    `IN` and `NOT_IN` take a list of values, `GT` and `LT` take one integer, and `EXISTS` takes
-    none.
+    `IN` and `NOT_IN` take a list of values, comparisons take one decimal number, and `EXISTS` and
+    `NOT_EXISTS` take none.
     """
 
     key: str

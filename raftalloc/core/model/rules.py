@@ -9,7 +9,8 @@ from __future__ import annotations
 from dataclasses import Field, fields, replace
 from typing import Any, Final, get_args
 
-from raftalloc.core.model.commands import Command, ReturnBudget, SetQueue
+from raftalloc.core.model.commands import Allocate, Command, Reserve, ReturnBudget, SetQueue
+from raftalloc.core.model.constraints import needs_rules_2
 
 RULES_1: Final = 1
 RULES_2: Final = 2
@@ -32,6 +33,8 @@ _RULES_2_FIELDS: Final[dict[type[Command], tuple[Field[Any], ...]]] = {
 def required_rules(command: Command) -> int:
     """Return the lowest rules version under which `command` may be written to the log."""
     if type(command) in _RULES_2_COMMANDS:
+        return RULES_2
+    if isinstance(command, (Allocate, Reserve)) and any(map(needs_rules_2, command.constraints)):
         return RULES_2
     for field in _RULES_2_FIELDS.get(type(command), ()):
         if getattr(command, field.name) != field.default:

@@ -71,6 +71,7 @@ class Fleet:
         self.serial = np.zeros(rows, np.int64)
         self.totals = [0] * KINDS_MAX
         self.version = 0
+        self._lenient_matching = False
         self._rows: dict[str, int] = {}
         self._attributes: list[dict[str, str]] = []
         self._providers: list[int] = []
@@ -110,7 +111,7 @@ class Fleet:
                 self._constraint_masks.clear()
             mask = np.zeros(len(self.is_node), np.bool_)
             for row in self._rows.values():
-                mask[row] = satisfies(self._attributes[row], constraints)
+                mask[row] = self._satisfies(row, constraints)
             self._constraint_masks[constraints] = mask
         return mask
 
@@ -369,6 +370,20 @@ class Fleet:
         free[:] = -self.device_used[row] - self.device_held[row]
         free[:count] += DEVICE_UNITS
 
+    def enable_lenient_matching(self) -> None:
+        """Compare decimal attributes and ignore the case of GPU models, as rules 2 does."""
+        self._lenient_matching = True
+        self._constraint_masks.clear()
+        self._model_masks.clear()
+        self._eligible_masks.clear()
+
+    def _satisfies(self, row: int, constraints: tuple[Constraint, ...]) -> bool:
+        return satisfies(self._attributes[row], constraints, decimals=self._lenient_matching)
+
+    def _model_key(self, model: str) -> str | bytes:
+        # Fold only ASCII: Unicode case tables differ between Python versions.
+        return model.encode().lower() if self._lenient_matching else model
+
     def _update_masks(self, row: int) -> None:
         self.version += 1
         self._index_taints(row)
@@ -376,7 +391,7 @@ class Fleet:
         self._taint_counts.clear()
         self._domains.clear()
         for constraints, mask in self._constraint_masks.items():
-            mask[row] = bool(self.ids[row]) and satisfies(self._attributes[row], constraints)
+            mask[row] = bool(self.ids[row]) and self._satisfies(row, constraints)
         for models, model_mask in self._model_masks.items():
             self._update_model_mask(model_mask, row, models)
 
@@ -391,8 +406,9 @@ class Fleet:
     def _update_model_mask(self, mask: Mask, row: int, models: tuple[str, ...]) -> None:
         event = self.registered[row]
         mask[row] = False
+        wanted = [self._model_key(model) for model in models]
         for device, model in enumerate(event.devices if event else ()):
-            mask[row, device] = not models or model in models
+            mask[row, device] = not models or self._model_key(model) in wanted
 
 
 def tolerates(tolerations: Sequence[Toleration], taint: tuple[str, str]) -> bool:

@@ -17,7 +17,7 @@ from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.core.model import commands
 from raftalloc.core.model.calendars import PERIOD_NAMES
 from raftalloc.core.model.commands import MeasureNode
-from raftalloc.core.model.constraints import find_contradiction
+from raftalloc.core.model.constraints import COMPARISONS, find_contradiction, parse_decimal
 from raftalloc.core.model.quantities import (
     DEVICE_UNITS,
     DEVICES_PER_NODE_MAX,
@@ -55,13 +55,15 @@ HEARTBEATS_MAX: Final = 1_000
 DEFAULT_QUOTA: Final = "default"
 
 _NUMBERED: Final = re.compile(r"(.+)_[0-9]+")
-_INTEGER: Final = re.compile(r"-?[0-9]{1,18}")
 _OPERATORS: Final = {
     types_pb2.Constraint.OPERATOR_IN: commands.IN,
     types_pb2.Constraint.OPERATOR_NOT_IN: commands.NOT_IN,
     types_pb2.Constraint.OPERATOR_EXISTS: commands.EXISTS,
     types_pb2.Constraint.OPERATOR_GT: commands.GT,
     types_pb2.Constraint.OPERATOR_LT: commands.LT,
+    types_pb2.Constraint.OPERATOR_GE: commands.GE,
+    types_pb2.Constraint.OPERATOR_LE: commands.LE,
+    types_pb2.Constraint.OPERATOR_NOT_EXISTS: commands.NOT_EXISTS,
 }
 SHARES_MAX: Final = 10_000
 """Measurements per heartbeat: enough for ten kinds on each of 1,000 nodes."""
@@ -455,8 +457,8 @@ def _parse_constraint(field: str, value: types_pb2.Constraint) -> commands.Const
         raise InvalidRequest(f"{field}.operator", problem, f"use one of: {choices}")
     low, high = {
         commands.EXISTS: (0, 0),
-        commands.GT: (1, 1),
-        commands.LT: (1, 1),
+        commands.NOT_EXISTS: (0, 0),
+        **dict.fromkeys(COMPARISONS, (1, 1)),
     }.get(operator, (1, CONSTRAINT_VALUES_MAX))
     if not low <= len(value.values) <= high:
         problem = f"has {len(value.values)} items"
@@ -465,9 +467,9 @@ def _parse_constraint(field: str, value: types_pb2.Constraint) -> commands.Const
         raise InvalidRequest(f"{field}.values", problem, remedy)
     key = validation.required_name(f"{field}.key", value.key)
     values = tuple(validation.optional_name(f"{field}.values", item) for item in value.values)
-    if operator in (commands.GT, commands.LT) and not _INTEGER.fullmatch(values[0]):
-        problem = f"{validation.quote(values[0])} is not a valid integer"
-        raise InvalidRequest(f"{field}.values", problem, "use up to 18 digits")
+    if operator in COMPARISONS and parse_decimal(values[0]) is None:
+        problem = f"{validation.quote(values[0])} is not a valid number"
+        raise InvalidRequest(f"{field}.values", problem, "use up to 18 digits, such as 3 or 8.6")
     return commands.Constraint(key, operator, values)
 
 
