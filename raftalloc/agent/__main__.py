@@ -15,9 +15,9 @@ from google.protobuf.json_format import MessageToDict
 
 from raftalloc.agent.runner import AgentRunner
 from raftalloc.client.client import Client
-from raftalloc.client.model.quantities import parse_amount
 from raftalloc.config import find_client_tls, load_config
 from raftalloc.errors import InvalidRequest, RaftallocError
+from raftalloc.values.quantities import parse_amount
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

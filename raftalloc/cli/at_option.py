@@ -11,6 +11,7 @@ from raftalloc.api.v1 import events_pb2
 from raftalloc.cli import arguments, output
 from raftalloc.cli.connection import cluster_now_ms
 from raftalloc.errors import Compacted, InvalidRequest
+from raftalloc.values.times import is_relative_time
 
 if TYPE_CHECKING:
     from raftalloc.cli.connection import Connection
@@ -49,7 +50,7 @@ class AtOptions:
             raise InvalidRequest("time", "cannot be combined with --index", "pass only one of them")
         if not self.time:
             return self.index, 0
-        if arguments.is_relative_time(self.time):
+        if is_relative_time(self.time):
             now_ms = connection.call(cluster_now_ms)
             time_ms = arguments.parse_past_time(self.time, field="time", now_ms=now_ms)
         else:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Concatenate, Final, ParamSpec, Type
 import typer
 
 from raftalloc.cli import output
+from raftalloc.cli.arguments import seconds_parser
 from raftalloc.cli.local_cluster import LocalCluster
 from raftalloc.cli.option_groups import (
     command_parameters,
@@ -59,8 +60,8 @@ Timeout = Annotated[
     float,
     typer.Option(
         "--timeout",
-        metavar="SECONDS",
-        min=0.1,
+        metavar="DURATION",
+        parser=seconds_parser(0.1),
         help="Time limit for each call, including retries.",
         rich_help_panel=_PANEL,
     ),

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Final, get_type_hints
 
 from typer.models import OptionInfo
 
+from raftalloc.cli.keyword_options import with_keyword_parser
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
@@ -63,7 +65,7 @@ def with_flat_signature(
         parameters += [parameter] if group is None else _group_parameters(group)
     for name, annotation, default in options:
         parameters.append(inspect.Parameter(name, _KEYWORD, default=default, annotation=annotation))
-    parameters = [parameter.replace(kind=_KEYWORD) for parameter in parameters]
+    parameters = [with_keyword_parser(parameter).replace(kind=_KEYWORD) for parameter in parameters]
     # Read by `inspect`.
     run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}

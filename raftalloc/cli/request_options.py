@@ -11,6 +11,7 @@ import typer
 from raftalloc.api.v1 import allocator_pb2, types_pb2
 from raftalloc.cli import arguments
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.keywords import find_keyword
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -69,7 +70,6 @@ class RequestOptions:
         typer.Option(
             "--priority",
             "-p",
-            case_sensitive=False,
             help="Request priority.",
             rich_help_panel=_PANEL,
         ),
@@ -86,7 +86,7 @@ class RequestOptions:
             "--constraint",
             "-c",
             metavar="KEY=A,B",
-            help="Required node attribute, such as zone=a,b or zone!=c or generation>3 or nvme; repeatable.",
+            help="Required node attribute, such as zone=a,b or 'zone notin (c)' or 'generation>=3' or nvme; repeatable.",
             rich_help_panel=_PANEL,
         ),
     ] = None
@@ -126,7 +126,6 @@ class RequestOptions:
     policy: Annotated[
         arguments.Policy | None,
         typer.Option(
-            case_sensitive=False,
             help="Placement policy. Default: the cluster's configured policy.",
             rich_help_panel=_PANEL,
         ),
@@ -163,7 +162,7 @@ class RequestOptions:
             metavar="TERM",
             help="Placement rule, such as label:app=web, tolerate:gpu=yes, spread:zone:app=web, "
             "near:rack:app=db, away:rack:app=db, else:gpu=2;T4, scorer:fgd=2, min:3 or "
-            "layout:pack:zone; repeatable (see docs/concepts/placement.md).",
+            "layout:pack:zone; repeatable.",
             rich_help_panel=_PANEL,
         ),
     ] = None
@@ -201,6 +200,7 @@ def parse_terms(pool: str, words: Sequence[str]) -> types_pb2.Terms | None:
     terms = types_pb2.Terms(pool=pool)
     for row, word in enumerate(words):
         prefix, _, text = word.partition(":")
+        prefix = prefix.lower().replace("_", "-")
         soft = prefix.startswith("soft-")
         add = _TERM_PARSERS.get(prefix.removeprefix("soft-"))
         if (
@@ -261,7 +261,7 @@ def _add_anti_affinity(terms: types_pb2.Terms, text: str, field: str, soft: bool
 
 def _add_alternative(terms: types_pb2.Terms, text: str, _field: str, _soft: bool) -> None:
     amounts, _, models = text.partition(";")
-    resources = arguments.parse_resources(amounts.split(","))
+    resources = arguments.parse_resources([amounts])
     terms.alternatives.add(resources=resources, gpu_models=models.split("|") if models else [])
 
 
@@ -276,9 +276,8 @@ def _set_gang_min(terms: types_pb2.Terms, text: str, field: str, _soft: bool) ->
 
 def _set_gang_layout(terms: types_pb2.Terms, text: str, field: str, _soft: bool) -> None:
     layout, _, key = text.partition(":")
-    name = f"GANG_LAYOUT_{layout.upper()}"
-    known = [value.name for value in types_pb2.Terms.GangLayout.DESCRIPTOR.values]
-    if name not in known:
+    name = find_keyword(f"GANG_LAYOUT_{layout}", types_pb2.Terms.GangLayout.keys())
+    if name is None:
         raise InvalidRequest(field, f"{layout!r} is not a valid layout", _TERM_HINT)
     terms.gang_layout, terms.gang_key = types_pb2.Terms.GangLayout.Value(name), key
 

@@ -27,6 +27,7 @@ from raftalloc.core.model.quantities import (
     is_valid_kind as is_kind,
 )
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.keywords import find_keyword
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sized
@@ -136,11 +137,13 @@ def vector(field: str, amounts: Mapping[str, int], kinds_max: int, low: int) -> 
 
 
 def one_of(field: str, value: str, choices: Collection[str]) -> str:
-    if value not in choices:
+    """Return the choice that `value` spells, ignoring case and separators."""
+    choice = find_keyword(value, choices)
+    if choice is None:
         raise InvalidRequest(
             field, f"{quote(value)} is not a valid choice", suggest(value, choices)
         )
-    return value
+    return choice
 
 
 def suggest(value: str, choices: Collection[str]) -> str:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from fractions import Fraction
-from typing import Final
 
 from raftalloc.core.model.periods import rate_period_ms
 from raftalloc.core.model.quantities import (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import Final
 
 from raftalloc.errors import InvalidRequest
@@ -48,12 +49,10 @@ def parse_rate(text: object, *, field: str) -> Rate:
     """Parse a positive whole count per period, or raise `InvalidRequest` for `field`."""
     try:
         amount, period = PER.split(tidy(text) if isinstance(text, str) else "")
-        number, suffix = split_unit(_NOUN.sub("", amount).strip())
-        # A count is whole, so the comma in 1,000 separates thousands.
-        count = parse_number(to_plain(number, "."), field=field) * MULTIPLIERS[suffix]
-    except (InvalidRequest, KeyError, ValueError):
+        count = parse_count(amount, field=field)
+    except (InvalidRequest, ValueError):
         raise InvalidRequest(field, f"{quote(text)} is not a valid rate", _EXAMPLES) from None
-    if count.denominator != 1 or (not suffix and "." in number and is_ambiguous(number)):
+    if count.denominator != 1 or ("." in amount and is_ambiguous(_NOUN.sub("", amount).strip())):
         remedy = 'use a whole number and a longer period, such as "30/min" for 0.5 per second'
         raise InvalidRequest(field, f"{quote(text)} has a fractional count", remedy)
     if not 1 <= count <= COUNT_MAX:
@@ -66,3 +65,14 @@ def parse_rate(text: object, *, field: str) -> Rate:
     if not PERIOD_MS_MIN <= period_ms <= PERIOD_MS_MAX:
         raise InvalidRequest(field, f"{quote(text)} has an unsupported period", _PERIODS)
     return Rate(int(count), period_ms)
+
+
+def parse_count(text: str, *, field: str) -> Fraction:
+    """Parse a number of requests or tokens, such as "600", "1,000" or "1.5M"."""
+    number, suffix = split_unit(_NOUN.sub("", tidy(text)).strip())
+    if suffix not in MULTIPLIERS:
+        raise InvalidRequest(field, f"{quote(text)} is not a valid count", "use 600, 10k or 1.5M")
+    # A plain count is whole, so the comma in 1,000 separates thousands.
+    return (
+        parse_number(number if suffix else to_plain(number, "."), field=field) * MULTIPLIERS[suffix]
+    )

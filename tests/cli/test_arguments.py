@@ -88,7 +88,7 @@ def test_moments_are_read(text, at_ms):
 
 @pytest.mark.parametrize("text", ["1h30m", "+1h30m", "1970-01-01T01:30:01Z"])
 def test_a_deadline_may_be_a_length_of_time(text):
-    assert arguments.parse_deadline(text, field="deadline", now_ms=1_000) == 5_401_000
+    assert arguments.parse_time(text, field="deadline", now_ms=1_000) == 5_401_000
 
 
 @pytest.mark.parametrize("text", ["1h", "-1h", "3600", "60m", "1970-01-12T12:46:40Z"])

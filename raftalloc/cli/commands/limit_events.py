@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.cli import output
-from raftalloc.client.model.rates import Rate
 from raftalloc.core.model.throttle import describe_limit
+from raftalloc.values.rates import Rate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -6,7 +6,7 @@ import shlex
 from typing import TYPE_CHECKING
 
 from raftalloc.cli import output
-from raftalloc.client.model.rates import Rate
+from raftalloc.values.rates import Rate
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -280,9 +280,7 @@ def drain(
         request = fleet_pb2.DrainRequest(node_id=node_id, in_place=in_place)
         if deadline is not None:
             now_ms = await cluster_now_ms(client)
-            request.deadline_ms = arguments.parse_deadline(
-                deadline, field="deadline", now_ms=now_ms
-            )
+            request.deadline_ms = arguments.parse_time(deadline, field="deadline", now_ms=now_ms)
         response = await client.fleet.drain(request)
         return await follow_drain(client, request, response) if follow else (response, "draining")
 

@@ -9,6 +9,7 @@ import typer
 
 from raftalloc.api.v1 import admin_pb2
 from raftalloc.cli import output
+from raftalloc.cli.arguments import seconds_parser
 from raftalloc.cli.connection import Connection, cluster_command
 
 if TYPE_CHECKING:
@@ -24,8 +25,9 @@ Wait = Annotated[
     float,
     typer.Option(
         "--wait",
-        min=0,
-        help="Seconds to wait for the replica to become a voter; 0 to return immediately.",
+        metavar="DURATION",
+        parser=seconds_parser(),
+        help="Time to wait for the replica to become a voter; 0 to return immediately.",
     ),
 ]
 

@@ -109,7 +109,7 @@ def create(
 
     async def call(client: Client) -> reservations_pb2.ReserveResponse:
         now_ms = await cluster_now_ms(client)
-        start_ms = arguments.parse_deadline(start, field="start", now_ms=now_ms)
+        start_ms = arguments.parse_time(start, field="start", now_ms=now_ms)
         begins_now = now_ms <= start_ms < now_ms + MIN_LEAD_TIME_MS
         request.start_ms = now_ms + MIN_LEAD_TIME_MS if begins_now else start_ms
         return await client.reservations.reserve(request)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import csv
 import sys
-import tomllib
-from decimal import Decimal
 from difflib import get_close_matches
 from enum import StrEnum
 from pathlib import Path
@@ -20,8 +18,10 @@ from raftalloc.cli.at_option import AtOptions
 from raftalloc.cli.commands.quota import tables
 from raftalloc.cli.connection import Connection, cluster_command, cluster_now_ms, read_command
 from raftalloc.client.model.usage import UsageReport, build_report_request, parse_rates
+from raftalloc.config.document import Document
 from raftalloc.core.model.quantities import display_unit, format_quantity
-from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.errors import ConfigError, InvalidRequest, Rejected
+from raftalloc.values.text import show
 
 if TYPE_CHECKING:
     from fractions import Fraction
@@ -90,7 +90,8 @@ def report(
     rates: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="TOML file of hourly prices (see docs/guides/history.md)."
+            metavar="FILE",
+            help="TOML or YAML file with a `rates` table of prices per unit-hour, such as cpu = 0.04.",
         ),
     ] = None,
     billing: Annotated[
@@ -121,6 +122,8 @@ def report(
     if rates is not None:
         request.rates.extend(read_rates(rates))
     response = connection.call(lambda client: client.usage.report(request, timeout=TIMEOUT_SECONDS))
+    for warning in response.warnings:
+        output.print_line(f"warning: {warning}", error=True)
     if as_csv:
         _write_csv(UsageReport.of(by.value, response))
     else:
@@ -128,25 +131,26 @@ def report(
 
 
 def read_rates(path: Path) -> list[ledger_pb2.Rate]:
-    """Read a rates file. Raise `InvalidRequest`, naming the key, if it is invalid."""
+    """Read a rates file. Raise `InvalidRequest`, naming the line and key, if it is invalid."""
     try:
-        document: dict[str, Any] = tomllib.loads(
-            path.read_text(encoding="utf-8"), parse_float=Decimal
-        )
-    except OSError as error:
-        problem = f"{path} cannot be read: {error.strerror}"
-        raise InvalidRequest("rates", problem, "pass a readable file") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        document = Document.read(path)
+    except ConfigError as error:
+        raise InvalidRequest("rates", str(error)) from error
+    if [key.lower() for key in document.values] != ["rates"]:
+        found = show(", ".join(document.values)) or "nothing"
+        problem = f"{path} must contain a [rates] table and nothing else, but has {found}"
+        raise InvalidRequest("rates", problem, "put all prices under [rates]")
+    [(table, prices)] = document.values.items()
+    try:
+        rates = parse_rates(prices)
+    except InvalidRequest as error:
+        line = document.find_line((table, *error.field.split(".", 1)[1:]))
         raise InvalidRequest(
-            "rates", f"{path} is not valid TOML: {error}", "see docs/guides/history.md"
+            error.field, f"{error.problem} ({path}:{line})", error.remedy
         ) from error
-    if not isinstance(document.get("rates"), dict) or len(document) > 1:
-        raise InvalidRequest(
-            "rates",
-            f"{path} must contain a [rates] table and nothing else",
-            "put all prices under [rates]",
-        )
-    return parse_rates(document["rates"])
+    if not rates:
+        output.print_line(f"warning: {path} has no prices, so no costs are computed", error=True)
+    return rates
 
 
 def _print_report(report: UsageReport) -> None:

@@ -398,7 +398,7 @@ def drain(
     request = fleet_pb2.DrainRequest(node_id=node_id, in_place=in_place)
     if deadline:
         now_ms = _clock["now_ms"]
-        request.deadline_ms = arguments.parse_deadline(deadline, field="deadline", now_ms=now_ms)
+        request.deadline_ms = arguments.parse_time(deadline, field="deadline", now_ms=now_ms)
     return Step(drain=request)
 
 

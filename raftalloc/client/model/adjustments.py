@@ -28,17 +28,18 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from fractions import Fraction
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quantities import check_kind, parse_amount
 from raftalloc.client.model.queue import parse_weight
-from raftalloc.client.model.times import to_datetime, to_duration_ms, to_epoch_ms
 from raftalloc.core.model.periods import ROLLING, format_period
 from raftalloc.core.model.quantities import format_quantity
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.kinds import parse_kind
+from raftalloc.values.numbers import parse_percentage
+from raftalloc.values.quantities import parse_amount
+from raftalloc.values.times import to_datetime, to_duration_ms, to_epoch_ms
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -59,8 +60,8 @@ _TARGETS: Final = {
     "weight": Adjustment.TARGET_WEIGHT,
 }
 _WEIGHT: Final = "weight"
-_EXPRESSION: Final = re.compile(r"([a-z_]+)(?:\.([a-z0-9_.-]*[a-z0-9_]))?([<>+-])([^<>]+)")
-_PERCENTAGE: Final = re.compile(r"([0-9]{1,5}(?:\.[0-9])?)%")
+_EXPRESSION: Final = re.compile(r"([a-z_]+)(?:\.([\w.-]*\w))?([<>+-])([^<>]+)")
+_PERCENT_MAX: Final = 100_000
 DEFAULT_COOLDOWN_MS: Final = 600_000
 """Default cooldown for a rule without a `for` option."""
 EXAMPLE: Final = "waits>5m, fleet<70%: nominal+20%, for=10m"
@@ -155,7 +156,7 @@ def _parse_condition(text: str, field: str) -> quotas_pb2.Adjustment.Condition:
             else _parse_count(text, amount, field)
         )
         return condition
-    condition.kind = check_kind(kind, field) if kind else ""
+    condition.kind = parse_kind(kind, field) if kind else ""
     condition.amount = _parse_percentage(text, amount, field)
     return condition
 
@@ -171,7 +172,7 @@ def _set_change(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
         raise InvalidRequest(
             field, f"{text!r:.40} cannot take a resource kind", f"use weight{sign}{amount}"
         )
-    rule.target, rule.kind = _TARGETS[keyword], check_kind(kind, field) if kind else ""
+    rule.target, rule.kind = _TARGETS[keyword], parse_kind(kind, field) if kind else ""
     rule.share = amount.endswith("%")
     if rule.share:
         delta = _parse_percentage(text, amount, field)
@@ -196,7 +197,7 @@ def _set_option(rule: quotas_pb2.Adjustment, text: str, field: str) -> None:
         rule.expires_ms = to_epoch_ms(value, field=field)
     elif keyword.startswith("bound."):
         kind = keyword.removeprefix("bound.")
-        rule.bounds[kind if kind == _WEIGHT else check_kind(kind, field)] = _parse_amount(
+        rule.bounds[kind if kind == _WEIGHT else parse_kind(kind, field)] = _parse_amount(
             kind, value, field
         )
     else:
@@ -220,10 +221,9 @@ def _parse_count(text: str, amount: str, field: str) -> int:
 
 def _parse_percentage(text: str, amount: str, field: str) -> int:
     """Convert a percentage such as `70%` or `99.5%` to thousandths."""
-    match = _PERCENTAGE.fullmatch(amount)
-    if match is None:
+    if not amount.endswith("%"):
         raise InvalidRequest(field, f"{text!r:.40} needs a percentage", "for example, 70% or 99.5%")
-    return int(Fraction(match[1]) * 10)
+    return parse_percentage(amount, field=field, maximum=_PERCENT_MAX)
 
 
 def format_adjustment(rule: quotas_pb2.Adjustment) -> str:

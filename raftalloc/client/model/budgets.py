@@ -14,18 +14,13 @@ from __future__ import annotations
 import os
 import re
 from dataclasses import dataclass, field
-from fractions import Fraction
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import quotas_pb2
-from raftalloc.client.model.quantities import check_kind, is_rate
-from raftalloc.client.model.rates import PERIOD_MS_MAX, parse_rate
-from raftalloc.client.model.times import to_datetime, to_duration_ms
 from raftalloc.core.model.periods import (
     AMOUNT_S_MAX,
     DEFAULT_WARNINGS,
     EXHAUSTED,
-    HOUR_S,
     ROLLING_MS_MIN,
     budget_unit,
     format_period,
@@ -33,14 +28,18 @@ from raftalloc.core.model.periods import (
     rate_period_ms,
 )
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.keywords import find_keyword
+from raftalloc.values.kinds import by_kind, parse_kind
+from raftalloc.values.numbers import split_unit
+from raftalloc.values.quantities import is_rate
+from raftalloc.values.rates import PERIOD_MS_MAX, parse_count, parse_rate
+from raftalloc.values.times import HOUR_MS, exact_ms, to_datetime, to_period_ms
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from datetime import datetime
 
 Budget = quotas_pb2.Budget
-_AMOUNT: Final = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,6})?)([smhd]?)")
-_SECONDS_PER_UNIT: Final = {"s": 1, "m": 60, "h": HOUR_S, "d": 24 * HOUR_S}
 _PERIODS: Final = {
     "day": Budget.PERIOD_DAY,
     "week": Budget.PERIOD_WEEK,
@@ -144,8 +143,7 @@ def parse_budgets(specs: Any, *, field: str) -> list[quotas_pb2.Budget]:
             'for example, {gpu = "100h/month"}',
         )
     budgets = []
-    for kind, spec in specs.items():
-        check_kind(kind, field)
+    for kind, spec in by_kind(specs, field).items():
         texts = spec if isinstance(spec, list | tuple) else [spec]
         budgets += [parse_budget(kind, text, field=f"{field}.{kind}") for text in texts]
     return budgets
@@ -153,7 +151,7 @@ def parse_budgets(specs: Any, *, field: str) -> list[quotas_pb2.Budget]:
 
 def parse_budget(kind: str, text: Any, *, field: str) -> quotas_pb2.Budget:
     """Parse one budget, or raise `InvalidRequest`."""
-    head, *words = text.split(",") if isinstance(text, str) else [""]
+    head, *words = re.split(r",(?![0-9])", text) if isinstance(text, str) else [""]
     amount, slash, period = head.partition("/")
     if not slash:
         example = "1000000/day" if budget_unit(kind)[1] else "100h/month"
@@ -161,12 +159,12 @@ def parse_budget(kind: str, text: Any, *, field: str) -> quotas_pb2.Budget:
             field, f"{text!r:.40} is not a valid budget", f"for example, {example}"
         )
     budget = Budget(kind=kind, amount_unit_s=parse_unit_seconds(kind, amount, field))
-    if period in _PERIODS:
-        budget.period = _PERIODS[period]
+    if calendar_period := find_keyword(period, _PERIODS):
+        budget.period = _PERIODS[calendar_period]
     else:
         budget.period, budget.length_ms = Budget.PERIOD_ROLLING, _parse_period_ms(period, field)
     for option in words:
-        _set_option(budget, option, field)
+        _set_option(budget, option.replace(" ", "").lower(), field)
     return budget
 
 
@@ -176,8 +174,8 @@ def parse_caps(limits: Any, *, field: str) -> dict[str, quotas_pb2.Budget]:
     A rate with a period of up to a minute is an ordinary limit, and is left out.
     """
     caps = {}
-    for kind, text in limits.items() if hasattr(limits, "items") else ():
-        if not is_rate(check_kind(kind, field), text):
+    for kind, text in by_kind(limits, field).items() if hasattr(limits, "items") else ():
+        if not is_rate(kind, text):
             continue
         rate = parse_rate(text, field=f"{field}.{kind}")
         if rate.period_ms > ROLLING_MS_MIN:
@@ -205,7 +203,7 @@ def find_caps(node: quotas_pb2.QuotaNode) -> list[quotas_pb2.Budget]:
 
 def _parse_period_ms(period: str, field: str) -> int:
     try:
-        return to_duration_ms("1h" if period == "hour" else period, field=field)
+        return to_period_ms(period, field=field)
     except InvalidRequest as error:
         remedy = "use day, week, month or a duration such as 5h"
         raise InvalidRequest(field, error.problem, remedy) from error
@@ -213,14 +211,20 @@ def _parse_period_ms(period: str, field: str) -> int:
 
 def parse_unit_seconds(kind: str, text: str, field: str) -> int:
     """Convert `2h` or a request count to exact unit-seconds, or raise `InvalidRequest`."""
-    match, (unit_size, count_unit) = _AMOUNT.fullmatch(text), budget_unit(kind)
-    if match is None or bool(match[2]) == bool(count_unit):
-        remedy = (
-            f"use a number of {count_unit}" if count_unit else "use a time such as 100h, 600m or 2d"
+    unit_size, count_unit = budget_unit(parse_kind(kind, field))
+    remedy = (
+        f"use a number of {count_unit}" if count_unit else "use a time such as 100h, 600m or 2d"
+    )
+    invalid = InvalidRequest(field, f"{text!r:.40} is not a valid budget amount for {kind}", remedy)
+    if not (count_unit or split_unit(text)[1]):
+        raise invalid  # A bare number could be seconds or hours.
+    try:
+        units = (
+            parse_count(text, field=field) if count_unit else exact_ms(text, field=field) / HOUR_MS
         )
-        raise InvalidRequest(field, f"{text!r:.40} is not a valid budget amount for {kind}", remedy)
-    scale = unit_size if count_unit else unit_size // HOUR_S * _SECONDS_PER_UNIT[match[2]]
-    exact = Fraction(match[1]) * scale
+    except InvalidRequest:
+        raise invalid from None
+    exact = units * unit_size
     if exact.denominator != 1 or not 0 < exact <= AMOUNT_S_MAX:
         remedy = f"use more than 0 and at most {format_unit_seconds(kind, AMOUNT_S_MAX)}, in whole seconds"
         raise InvalidRequest(field, f"{text!r:.40} is out of range or too precise", remedy)

@@ -10,8 +10,10 @@ from raftalloc.errors import InvalidRequest
 _REMEDY: Final = f"use 1 to {NAME_BYTES_MAX} bytes of text without control characters"
 
 
-def check_name(value: str, *, field: str, optional: bool = False) -> str:
+def check_name(value: str | None, *, field: str, optional: bool = False) -> str:
     """Return a valid name, or raise `InvalidRequest` without echoing the value."""
+    if value is None and optional:
+        return ""
     if not isinstance(value, str):
         raise InvalidRequest(field, f"must be a string, not {type(value).__name__}", _REMEDY)
     if not value:

@@ -8,8 +8,9 @@ from enum import IntEnum
 
 from raftalloc.api.v1 import types_pb2
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quantities import Amount, parse_resources
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.keywords import parse_enum
+from raftalloc.values.quantities import Amount, parse_resources
 
 
 class GangLayout(IntEnum):
@@ -117,7 +118,7 @@ class Terms:
     affinity: Sequence[Affinity] = ()
     alternatives: Sequence[Alternative] = ()
     gang_min: int = 0
-    gang_layout: GangLayout = GangLayout.ANY
+    gang_layout: GangLayout | str = GangLayout.ANY
     gang_key: str = ""
     budget_token: str = field(default="", repr=False)
 
@@ -162,7 +163,9 @@ class Terms:
                 for each in self.alternatives
             ],
             gang_min=self.gang_min,
-            gang_layout=types_pb2.Terms.GangLayout.ValueType(self.gang_layout),
+            gang_layout=types_pb2.Terms.GangLayout.ValueType(
+                parse_enum(GangLayout, self.gang_layout, field="terms.gang_layout")
+            ),
             gang_key=self.gang_key,
             budget_token=self.budget_token,
         )

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import queue_pb2
-from raftalloc.client.model.times import Duration, to_duration_ms
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.keywords import parse_keyword
+from raftalloc.values.numbers import parse_thousandths
+from raftalloc.values.times import Duration, to_duration_ms
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Self
 
-    from raftalloc.client.model.quantities import Amount
+    from raftalloc.values.quantities import Amount
 
 _ORDERS: Final = {
     "fifo": queue_pb2.QueueSettings.ORDER_FIFO,
@@ -160,11 +161,7 @@ def _enum_value(field: str, name: str, choices: Mapping[str, Any]) -> Any:
     """Return the enum value for a name, or None for an empty name."""
     if not name:
         return None
-    if name not in choices:
-        raise InvalidRequest(
-            field, f"unknown value {name!r:.40}", f"use one of {', '.join(choices)}"
-        )
-    return choices[name]
+    return choices[parse_keyword(name, choices, field=field)]
 
 
 def _enum_name(choices: Mapping[str, int], value: int) -> str:
@@ -176,13 +173,4 @@ def parse_weight(weight: Amount, *, field: str = "weight") -> int:
 
     A quota weight of 0 means "leave unchanged".
     """
-    remedy = f"use 0 to {WEIGHT_MAX} with at most three decimal places, such as 2 or 0.5"
-    try:
-        thousandths = Decimal(str(weight)) * 1000
-    except ArithmeticError:
-        raise InvalidRequest(field, f"{weight!r:.40} is not a number", remedy) from None
-    if not thousandths.is_finite() or not 0 <= thousandths <= WEIGHT_MAX * 1000:
-        raise InvalidRequest(field, f"{weight!r:.40} is out of range", remedy)
-    if thousandths != int(thousandths):
-        raise InvalidRequest(field, f"{weight!r:.40} has too many decimal places", remedy)
-    return int(thousandths)
+    return parse_thousandths(weight, field=field, maximum=WEIGHT_MAX)

@@ -8,10 +8,12 @@ from raftalloc.api.quota_fields import FIELDS, FieldType
 from raftalloc.api.v1 import quotas_pb2, types_pb2
 from raftalloc.client.model.adjustments import parse_adjustments
 from raftalloc.client.model.budgets import find_caps, implied_limit, parse_budgets, parse_caps
-from raftalloc.client.model.quantities import parse_limits
 from raftalloc.client.model.queue import parse_weight
-from raftalloc.client.model.times import to_duration_ms
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.keywords import fold, parse_bool, parse_keyword
+from raftalloc.values.kinds import by_kind
+from raftalloc.values.quantities import parse_limits
+from raftalloc.values.times import to_duration_ms
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -51,7 +53,11 @@ def update_quota_node(
         elif key == "weight":
             node.weight = parse_weight(value)
         elif key == "limits":
-            amounts = {kind: value[kind] for kind in value if kind not in caps} if caps else value
+            amounts = (
+                {kind: amount for kind, amount in by_kind(value, field).items() if kind not in caps}
+                if caps
+                else value
+            )
             _replace(node.limits, parse_limits(amounts, field=field))
         else:
             spec = _BY_KEY[key]
@@ -157,7 +163,7 @@ def _parse_multiplier(value: Any, *, field: str) -> int | None:
 def _parse_priority(value: Any, *, field: str) -> int | None:
     if value is None:
         return None
-    priority = dict(types_pb2.Priority.items()).get(f"PRIORITY_{str(value).upper()}")
+    priority = dict(types_pb2.Priority.items()).get(f"PRIORITY_{fold(str(value)).upper()}")
     if priority is None:
         remedy = "use low, medium, high or critical"
         raise InvalidRequest(field, f"{value!r:.40} is not a valid priority", remedy)
@@ -165,15 +171,7 @@ def _parse_priority(value: Any, *, field: str) -> int | None:
 
 
 def _parse_enforcement(value: object, *, field: str) -> bool:
-    if value not in ENFORCEMENTS:
-        raise InvalidRequest(field, f"unknown value {value!r:.40}", "use strict or soft")
-    return value == "soft"
-
-
-def _parse_boolean(value: object, *, field: str) -> bool:
-    if not isinstance(value, bool):
-        raise InvalidRequest(field, f"{value!r:.40} is not a boolean", "use true or false")
-    return value
+    return parse_keyword(value, ENFORCEMENTS, field=field) == "soft"
 
 
 # Each parser returns the value for the message, or None to unset the field.
@@ -184,7 +182,7 @@ _PARSERS: Final[dict[FieldType, Callable[..., Any]]] = {
     FieldType.MULTIPLIER: _parse_multiplier,
     FieldType.PRIORITY: _parse_priority,
     FieldType.ENFORCEMENT: _parse_enforcement,
-    FieldType.BOOLEAN: _parse_boolean,
+    FieldType.BOOLEAN: parse_bool,
     FieldType.BUDGETS: parse_budgets,
     FieldType.ADJUSTMENTS: parse_adjustments,
 }

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.rates import COUNT_MAX, Rate, parse_rate
-from raftalloc.client.model.times import Duration, to_datetime, to_duration_ms
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.rates import COUNT_MAX, Rate, parse_rate
+from raftalloc.values.times import Duration, to_datetime, to_duration_ms
 
 if TYPE_CHECKING:
     from datetime import datetime

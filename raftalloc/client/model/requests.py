@@ -6,23 +6,23 @@ path. The server repeats the checks because it also serves other clients.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import Enum, IntEnum
-from typing import TYPE_CHECKING, Final, TypeVar
+from enum import IntEnum
+from typing import Final, TypeVar
 
 from raftalloc.api.v1 import reservations_pb2, types_pb2
 from raftalloc.api.v1.allocator_pb2 import AllocateRequest
 from raftalloc.client.model.names import check_name
 from raftalloc.client.model.placement import Terms
-from raftalloc.client.model.quantities import Amount, parse_resources
-from raftalloc.client.model.times import Duration, Timestamp, to_duration_ms, to_epoch_ms
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, format_quantity
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.keywords import parse_enum, parse_keyword
+from raftalloc.values.quantities import Amount, parse_resources
+from raftalloc.values.selectors import OPERATORS, parse_selector
+from raftalloc.values.text import quote, show
+from raftalloc.values.times import Duration, Timestamp, to_duration_ms, to_epoch_ms
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-Member = TypeVar("Member", bound=Enum)
 Item = TypeVar("Item")
 
 _ON_PREEMPT: Final = {
@@ -67,6 +67,9 @@ class Operator(IntEnum):
     EXISTS = types_pb2.Constraint.OPERATOR_EXISTS
     GT = types_pb2.Constraint.OPERATOR_GT
     LT = types_pb2.Constraint.OPERATOR_LT
+    GE = types_pb2.Constraint.OPERATOR_GE
+    LE = types_pb2.Constraint.OPERATOR_LE
+    NOT_EXISTS = types_pb2.Constraint.OPERATOR_NOT_EXISTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,12 +79,12 @@ class Constraint:
     Attributes:
         key: Node attribute name.
         operator: Comparison to apply.
-        values: 1 to 64 values for IN and NOT_IN, one integer for GT and LT, none for EXISTS.
+        values: 1 to 64 values for IN and NOT_IN, one number for a comparison, otherwise none.
     """
 
     key: str
-    operator: Operator
-    values: Sequence[str | int] = ()
+    operator: Operator | str
+    values: Sequence[str | float] = ()
 
     def to_message(self, path: str) -> types_pb2.Constraint:
         """Convert to the protobuf message.
@@ -92,10 +95,16 @@ class Constraint:
         Raises:
             InvalidRequest: The key, operator or values are invalid.
         """
-        operator = parse_enum(Operator, self.operator, field=f"{path}.operator")
+        spelling = OPERATORS.get(str(self.operator), self.operator)
+        operator = parse_enum(Operator, spelling, field=f"{path}.operator")
         texts = [str(value) for value in _check_list(self.values, f"{path}.values")]
-        arity = {Operator.EXISTS: (0, 0), Operator.GT: (1, 1), Operator.LT: (1, 1)}
-        minimum, maximum = arity.get(operator, (1, 64))
+        arity = {
+            Operator.IN: (1, 64),
+            Operator.NOT_IN: (1, 64),
+            Operator.EXISTS: (0, 0),
+            Operator.NOT_EXISTS: (0, 0),
+        }
+        minimum, maximum = arity.get(operator, (1, 1))
         if not minimum <= len(texts) <= maximum:
             raise InvalidRequest(
                 f"{path}.values",
@@ -109,16 +118,20 @@ class Constraint:
         )
 
 
+Constraints = Sequence[Constraint | str] | Mapping[str, str | float | Sequence[str | float]] | None
+"""Node requirements: "zone=eu", ["zone in (eu,us)", "generation>=3"] or {"zone": "eu"}."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResourceRequest:
     """An atomic request for resources: an allocation receives every kind or none.
 
-    Durations are seconds, a `timedelta` or a string such as "1h".
+    Durations are seconds, a `timedelta` or a string such as "1h30m".
 
     Attributes:
         agent_id: The agent that will hold the resources.
         resources: Whole units (cores, GB, requests per minute) of 1 to 8 resource kinds, such as
-            `{"cpu": 4, "memory": 8, "api_quota.openai": 1000}`.
+            `{"cpu": 4, "memory": "8Gi", "api_quota.openai": 1000}`. Zero amounts are ignored.
         workflow_id: Workflow to attribute the usage to.
         priority: Scheduling priority.
         duration: Maximum lifetime of the allocation; 0 means until released.
@@ -127,7 +140,8 @@ class ResourceRequest:
             three times per TTL.
         agent_type: Quota to charge. Defaults to `agent_id` without a trailing `_<digits>`.
         gpu_models: Acceptable GPU models; empty accepts any.
-        constraints: Up to 16 node attribute requirements.
+        constraints: Up to 16 node attribute requirements: `Constraint`s, selectors such as
+            `["zone=eu", "generation>=3"]`, or required values such as `{"zone": "eu"}`.
         count: Number of identical allocations, 1 to 10,000.
         gang: Start all `count` members together or not at all, instead of independently.
         policy: Placement policy.
@@ -140,18 +154,18 @@ class ResourceRequest:
 
     agent_id: str
     resources: Mapping[str, Amount]
-    workflow_id: str = ""
-    priority: Priority = Priority.MEDIUM
-    duration: Duration = 0
-    wait: Duration = 0
-    lease_ttl: Duration = 0
-    agent_type: str = ""
-    gpu_models: Sequence[str] = ()
-    constraints: Sequence[Constraint] = ()
+    workflow_id: str | None = ""
+    priority: Priority | str = Priority.MEDIUM
+    duration: Duration | None = 0
+    wait: Duration | None = 0
+    lease_ttl: Duration | None = 0
+    agent_type: str | None = ""
+    gpu_models: Sequence[str] | None = ()
+    constraints: Constraints = ()
     count: int = 1
     gang: bool = False
-    policy: Policy = Policy.DEFAULT
-    reservation_id: int = 0
+    policy: Policy | str | None = Policy.DEFAULT
+    reservation_id: int | None = 0
     terms: Terms | None = None
     idempotency_key: str = field(default="", repr=False)
     non_preemptible: bool = False
@@ -174,7 +188,7 @@ class ResourceRequest:
             priority=_parse_priority(self.priority),
             resources=_parse_demand(self.resources),
             gpu_models=check_names(self.gpu_models, "gpu_models"),
-            constraints=_constraints_to_proto(self.constraints),
+            constraints=parse_constraints(self.constraints),
             count=_check_int(self.count, "count", 1, COUNT_MAX),
             gang=_check_bool(self.gang, "gang"),
             non_preemptible=_check_bool(self.non_preemptible, "non_preemptible"),
@@ -182,8 +196,10 @@ class ResourceRequest:
             duration_ms=to_duration_ms(self.duration, field="duration"),
             lease_ttl_ms=ttl_ms,
             wait_ms=to_duration_ms(self.wait, field="wait"),
-            policy=types_pb2.Policy.ValueType(parse_enum(Policy, self.policy, field="policy")),
-            reservation_id=_check_int(self.reservation_id, "reservation_id", 0, (1 << 63) - 1),
+            policy=types_pb2.Policy.ValueType(
+                parse_enum(Policy, self.policy or Policy.DEFAULT, field="policy")
+            ),
+            reservation_id=_check_int(self.reservation_id or 0, "reservation_id", 0, (1 << 63) - 1),
             terms=self.terms.to_message() if self.terms else None,
             idempotency=types_pb2.Idempotency(key=key) if key else None,
         )
@@ -199,7 +215,7 @@ def build_reserve_request(
     agent_id: str,
     agent_type: str,
     gpu_models: Sequence[str],
-    constraints: Sequence[Constraint],
+    constraints: Constraints,
 ) -> reservations_pb2.ReserveRequest:
     """Build a request for one reservation window, or raise `InvalidRequest`."""
     duration_ms = to_duration_ms(duration, field="duration")
@@ -214,24 +230,10 @@ def build_reserve_request(
         priority=_parse_priority(priority),
         resources=_parse_demand(resources),
         gpu_models=check_names(gpu_models, "gpu_models"),
-        constraints=_constraints_to_proto(constraints),
+        constraints=parse_constraints(constraints),
         start_ms=to_epoch_ms(start_time, field="start_time"),
         duration_ms=duration_ms,
     )
-
-
-def parse_enum(enum_type: type[Member], value: object, *, field: str) -> Member:
-    """Resolve an enum member, value or name, or raise `InvalidRequest` listing the choices."""
-    try:
-        if isinstance(value, str):
-            return enum_type[value.upper()]
-        return enum_type(None if isinstance(value, bool) else value)
-    except (KeyError, ValueError):
-        known = ", ".join(member.name for member in enum_type)
-        shown = f"{value!r:.40}"
-        raise InvalidRequest(
-            field, f"{shown} is not a valid {enum_type.__name__}", f"use one of {known}"
-        ) from None
 
 
 def _parse_demand(resources: Mapping[str, Amount]) -> dict[str, int]:
@@ -251,29 +253,53 @@ def _parse_priority(value: object) -> types_pb2.Priority.ValueType:
     return types_pb2.Priority.ValueType(parse_enum(Priority, value, field="priority"))
 
 
-def check_names(values: Sequence[str], path: str) -> list[str]:
+def check_names(values: Sequence[str] | None, path: str) -> list[str]:
     """Validate a list of names, or raise `InvalidRequest`."""
     return [check_name(value, field=path) for value in _check_list(values, path)]
 
 
-def _constraints_to_proto(values: Sequence[Constraint]) -> list[types_pb2.Constraint]:
-    constraints = _check_list(values, "constraints")
-    if len(constraints) > CONSTRAINTS_MAX:
-        raise InvalidRequest(
-            "constraints", f"has {len(constraints)} entries", f"use at most {CONSTRAINTS_MAX}"
-        )
-    for position, value in enumerate(constraints):
-        if not isinstance(value, Constraint):
+def parse_constraints(given: Constraints) -> list[types_pb2.Constraint]:
+    """Convert constraints in any of their forms, or raise `InvalidRequest`."""
+    if isinstance(given, Mapping):
+        given = [_require_value(key, value) for key, value in given.items()]
+    elif isinstance(given, (str, Constraint)):
+        given = [given] if given else []
+    messages = []
+    for index, item in enumerate(_check_list(given, "constraints")):
+        path = f"constraints[{index}]"
+        if isinstance(item, str):
+            messages += [
+                Constraint(*each).to_message(path) for each in parse_selector(item, field=path)
+            ]
+        elif isinstance(item, Constraint):
+            messages.append(item.to_message(path))
+        else:
             raise InvalidRequest(
-                f"constraints[{position}]",
-                "is not a Constraint",
-                'for example, Constraint("zone", Operator.IN, ("a",))',
+                path, "is not a Constraint or a selector", 'for example, "zone=eu"'
             )
-    return [value.to_message(f"constraints[{index}]") for index, value in enumerate(constraints)]
+    if len(messages) > CONSTRAINTS_MAX:
+        raise InvalidRequest(
+            "constraints", f"has {len(messages)} entries", f"use at most {CONSTRAINTS_MAX}"
+        )
+    return messages
 
 
-def _check_list(values: Sequence[Item], path: str) -> Sequence[Item]:
-    """Require a list or tuple. A bare string is a common mistake."""
+def _require_value(key: str, value: object) -> Constraint | str:
+    """Convert an entry such as `"zone": "eu"`, `"zone": ["eu", "us"]` or `"generation": ">=3"`."""
+    if isinstance(value, str) and value.startswith(("<", ">", "!=", "==")):
+        return f"{key}{value}"
+    values = value if isinstance(value, (list, tuple, set, frozenset)) else [value]
+    if not all(isinstance(each, (str, int, float)) for each in values):
+        problem = f"{quote(value)} is not a valid attribute value"
+        raise InvalidRequest(f"constraints.{show(key)}", problem, "use text, a number or a list")
+    texts = (str(each).lower() if isinstance(each, bool) else str(each) for each in values)
+    return Constraint(key, Operator.IN, sorted(texts))
+
+
+def _check_list(values: Sequence[Item] | None, path: str) -> Sequence[Item]:
+    """Require a list, a tuple or None. A bare string is a common mistake."""
+    if values is None:
+        return ()
     if not isinstance(values, (list, tuple)):
         remedy = f"use [{values[:40]!r}]" if isinstance(values, str) else 'for example, ["a", "b"]'
         raise InvalidRequest(path, f"must be a list, not {type(values).__name__}", remedy)
@@ -288,10 +314,7 @@ def _check_int(value: int, path: str, low: int, high: int) -> int:
 
 def _parse_on_preempt(name: str) -> AllocateRequest.OnPreempt.ValueType:
     """Map the option to its enum value. The default, "end", leaves the field unset."""
-    action = _ON_PREEMPT.get(name)
-    if action is None:
-        raise InvalidRequest("on_preempt", f"unknown value {name!r}", "use end or requeue")
-    return action
+    return _ON_PREEMPT[parse_keyword(name, _ON_PREEMPT, field="on_preempt")]
 
 
 def _check_bool(value: bool, path: str) -> bool:

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from raftalloc.client.model.adjustments import adjustment_statuses, effective_limit
 from raftalloc.client.model.budgets import BudgetStatus, DelegationStatus
-from raftalloc.client.model.quantities import to_whole_units, vector_to_whole_units
-from raftalloc.client.model.times import to_datetime
 from raftalloc.core.model.quantities import display_unit, is_valid_kind
+from raftalloc.values.quantities import to_whole_units, vector_to_whole_units
+from raftalloc.values.times import to_datetime
 
 if TYPE_CHECKING:
     from datetime import datetime

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 from fractions import Fraction
 from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import ledger_pb2
-from raftalloc.client.model.quantities import Amount, check_kind
-from raftalloc.client.model.times import to_datetime, to_epoch_ms
 from raftalloc.core.model.quantities import display_unit
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.kinds import parse_kind
+from raftalloc.values.prices import PICO, parse_price
+from raftalloc.values.quantities import Amount
+from raftalloc.values.times import to_datetime, to_epoch_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
     from datetime import datetime
 
-    from raftalloc.client.model.times import Timestamp
+    from raftalloc.values.times import Timestamp
 
 MICRO: Final = 1_000_000
 HOUR_MS: Final = 3_600_000
@@ -63,6 +65,7 @@ class UsageReport:
         capacity: Fleet capacity in unit-hours, by kind.
         overdrawn: Unit-hours held in excess of a reduced node capacity, by kind.
         index: Log index of the report.
+        warnings: Rates that match nothing, and usage that has no rate.
     """
 
     by: str
@@ -73,6 +76,7 @@ class UsageReport:
     capacity: Mapping[str, Fraction]
     overdrawn: Mapping[str, Fraction]
     index: int
+    warnings: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, by: str, answer: ledger_pb2.ReportResponse) -> UsageReport:
@@ -97,6 +101,7 @@ class UsageReport:
                 if each.overdrawn_unit_seconds or each.overdrawn_unit_ms
             },
             answer.index,
+            tuple(answer.warnings),
         )
 
 
@@ -117,7 +122,7 @@ def build_report_request(
     """
     return ledger_pb2.ReportRequest(
         by=by,
-        from_ms=since if isinstance(since, int) else to_epoch_ms(since, field="since"),
+        from_ms=since if isinstance(since, int) else to_epoch_ms(since, field="since", past=True),
         until_ms=_until_ms(until),
         level=level,
         rates=parse_rates(rates or {}),
@@ -129,37 +134,37 @@ def parse_rates(
     rates: Mapping[str, Amount | Mapping[str, Amount]],
 ) -> list[ledger_pb2.Rate]:
     """Convert prices per unit-hour to messages, or raise `InvalidRequest`."""
-    messages = []
+    if not isinstance(rates, Mapping):
+        raise InvalidRequest(
+            "rates", "must be a mapping of kinds to prices", 'such as {"cpu": 0.04}'
+        )
+    messages = {}
+    for name, node_class, price in _list_prices(rates):
+        kind = parse_kind(name, "rates")
+        field = f"rates.{name}" + (f".{node_class}" if node_class else "")
+        if (kind, node_class) in messages:
+            raise InvalidRequest(field, "is specified twice", "specify each rate once")
+        micros, picos = divmod(parse_price(price, field=field), PICO // MICRO)
+        messages[kind, node_class] = ledger_pb2.Rate(
+            kind=kind, node_class=node_class, micros_per_hour=micros, picos_per_hour=picos
+        )
+    return list(messages.values())
+
+
+def _list_prices(rates: Mapping[str, object]) -> Iterator[tuple[str, str, object]]:
+    """Yield (kind, node class, price). A table within a kind's table belongs to a subtype."""
     for kind, rate in rates.items():
-        check_kind(kind, "rates")
-        by_class = rate if isinstance(rate, dict) else {"": rate}
-        for node_class, amount in by_class.items():
-            field = f"rates.{kind}" + (f".{node_class}" if node_class else "")
-            micros = _parse_micros(amount, field)
-            messages.append(
-                ledger_pb2.Rate(kind=kind, node_class=node_class, micros_per_hour=micros)
-            )
-    return messages
-
-
-def _parse_micros(amount: object, field: str) -> int:
-    """Convert a rate to millionths, without rounding."""
-    remedy = "use 0 to 1000000 with at most six decimal places, such as 0.04"
-    try:
-        micros = Decimal(str(amount)) * MICRO
-    except ArithmeticError:
-        raise InvalidRequest(field, f"{amount!r:.40} is not a number", remedy) from None
-    if isinstance(amount, bool) or not micros.is_finite() or micros < 0 or micros > 10**12:
-        raise InvalidRequest(field, f"{amount!r:.40} is not a valid rate", remedy)
-    if micros != int(micros):
-        raise InvalidRequest(field, f"{amount!s:.40} has more than six decimal places", remedy)
-    return int(micros)
+        for key, price in rate.items() if isinstance(rate, Mapping) else [("", rate)]:
+            if isinstance(price, Mapping):
+                yield from ((f"{kind}.{key}", str(name), each) for name, each in price.items())
+            else:
+                yield kind, str(key), price
 
 
 def _until_ms(until: Timestamp | int | None) -> int:
     if until is None or isinstance(until, int):
         return until or 0
-    return to_epoch_ms(until, field="until")
+    return to_epoch_ms(until, field="until", past=True)
 
 
 def _line_from_proto(line: ledger_pb2.ReportLine) -> UsageLine:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import throttle_pb2
 from raftalloc.client.model.rate_limits import DIMENSIONS, check_count
-from raftalloc.client.model.rates import COUNT_MAX
+from raftalloc.values.rates import COUNT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -8,13 +8,13 @@ import threading
 from collections.abc import Coroutine, Generator, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
-from raftalloc.client.model.times import Duration, to_duration_ms
 from raftalloc.client.throttle.cost import Cost, check_cost
 from raftalloc.client.throttle.driver import Driver, clock
 from raftalloc.client.throttle.permit import Permit
 from raftalloc.client.throttle.waiters import Source, Waiter
 from raftalloc.core.model.quantities import DURATION_MS_MAX
 from raftalloc.errors import RateLimited
+from raftalloc.values.times import Duration, to_duration_ms
 
 if TYPE_CHECKING:
     from collections.abc import Callable

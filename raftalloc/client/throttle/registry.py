@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import throttle_pb2, types_pb2
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.requests import Priority, parse_enum
+from raftalloc.client.model.requests import Priority
 from raftalloc.client.throttle.driver import Driver, closed_error, forked_error
 from raftalloc.client.throttle.limiter import RateLimiter
 from raftalloc.client.throttle.state import LimiterState
+from raftalloc.values.keywords import parse_enum
 
 if TYPE_CHECKING:
     from raftalloc.client.stubs.throttle import ThrottleService

@@ -13,7 +13,6 @@ from functools import partial
 from typing import Final
 
 from raftalloc.api.v1.throttle_pb2 import DrawRequest, DrawResponse, ThrottleCaller
-from raftalloc.client.model.rates import COUNT_MAX
 from raftalloc.client.throttle import cost as costs
 from raftalloc.client.throttle.cost import LARGEST, ZERO, Cost
 from raftalloc.client.throttle.demand import DemandEstimator
@@ -29,6 +28,7 @@ from raftalloc.client.throttle.refusals import (
 )
 from raftalloc.client.throttle.waiters import Source, Waiter, WaitQueue
 from raftalloc.errors import OutcomeUnknown, RaftallocError, Rejected, ReplicaFailed, Unavailable
+from raftalloc.values.rates import COUNT_MAX
 
 DRAW_TIMEOUT_S: Final = 1.0
 """The time after which a driver gives up on a draw. A later grant could not be spent."""

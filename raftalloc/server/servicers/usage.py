@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftalloc.analytics.ledger import GROUPINGS, KIND, NODE, Ledger
+from raftalloc.analytics.ledger import GROUPINGS, KIND, NODE, RESERVED, USED, Ledger
 from raftalloc.analytics.opening import open_ledger
-from raftalloc.analytics.rates import MODES, RATE_MAX, SUM, Rates
+from raftalloc.analytics.rates import MODES, PICOS_PER_MICRO, RATE_MAX, SUM, Rates
 from raftalloc.api.v1 import ledger_pb2
 from raftalloc.core.codec import entries
 from raftalloc.core.model.quantities import unit_scale
@@ -67,9 +67,9 @@ class UsageServicer:
 
 
 def check_report(request: ledger_pb2.ReportRequest) -> None:
-    """Validate a report request. Raises InvalidRequest."""
+    """Validate a report request and normalize its keywords. Raises InvalidRequest."""
     requests.reject_unknown_fields(request)
-    validation.one_of("by", request.by, GROUPINGS)
+    request.by = validation.one_of("by", request.by, GROUPINGS)
     validation.time_ms("from_ms", request.from_ms)
     validation.time_ms("until_ms", request.until_ms)
     if request.until_ms and request.until_ms < request.from_ms:
@@ -83,7 +83,10 @@ def check_report(request: ledger_pb2.ReportRequest) -> None:
         validation.vector(f"{field}.kind", {rate.kind: 1}, 1, 1)
         validation.optional_name(f"{field}.node_class", rate.node_class)
         validation.int_in_range(f"{field}.micros_per_hour", rate.micros_per_hour, 0, RATE_MAX)
-    mode = validation.one_of("billing", request.billing or SUM, MODES)
+        validation.int_in_range(
+            f"{field}.picos_per_hour", rate.picos_per_hour, 0, PICOS_PER_MICRO - 1
+        )
+    mode = request.billing = validation.one_of("billing", request.billing or SUM, MODES)
     if mode != SUM and request.by in (KIND, NODE):
         problem = f"{mode!r} bills whole allocations and cannot be grouped by {request.by}"
         raise InvalidRequest("billing", problem, "use 'sum' billing or group by another field")
@@ -97,10 +100,14 @@ class ReportBuilder:
         self._request = request
         self._from_index = self._index = state.index
         mode = request.billing or SUM
-        micros = {(rate.kind, rate.node_class): rate.micros_per_hour for rate in request.rates}
+        picos = {
+            (rate.kind, rate.node_class): rate.micros_per_hour * PICOS_PER_MICRO
+            + rate.picos_per_hour
+            for rate in request.rates
+        }
         level = request.level if request.HasField("level") else LEVEL_DEFAULT
         self._ledger = Ledger(
-            request.by, from_ms=request.from_ms, level=level, rates=Rates(micros, mode)
+            request.by, from_ms=request.from_ms, level=level, rates=Rates(picos, mode)
         )
         open_ledger(self._ledger, state)
 
@@ -153,3 +160,6 @@ def _add_lines(response: ledger_pb2.ReportResponse, ledger: Ledger, *, with_cost
     if with_costs:
         for (group, account), micros in ledger.costs().items():
             response.costs.add(group=group, account=account, micros=micros)
+        supplied = {(line.kind, line.node_class) for line in lines}
+        used = {(line.kind, line.node_class) for line in lines if line.account in (USED, RESERVED)}
+        response.warnings.extend(ledger.rates.warnings(supplied, used))

@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftalloc.client.model.quantities import (
+from raftalloc.core.model.quantities import AMOUNT_MAX, unit_scale
+from raftalloc.errors import InvalidRequest
+from raftalloc.values.quantities import (
     parse_amount,
     parse_limits,
     parse_resources,
     to_whole_units,
     vector_to_whole_units,
 )
-from raftalloc.core.model.quantities import AMOUNT_MAX, unit_scale
-from raftalloc.errors import InvalidRequest
 
 KINDS = ("cpu", "memory", "disk.nvme", "network", "gpu", "api_quota.openai")
 

@@ -8,10 +8,10 @@ import pytest
 
 from raftalloc import ResourceManager, ResourceRequest
 from raftalloc.client.model.budgets import format_budgets
-from raftalloc.client.model.quantities import parse_amount
 from raftalloc.client.model.quotas import parse_quota_node, update_quota_node
-from raftalloc.client.model.rates import Rate, parse_rate
 from raftalloc.errors import InvalidRequest, Rejected
+from raftalloc.values.quantities import parse_amount
+from raftalloc.values.rates import Rate, parse_rate
 
 
 @pytest.mark.parametrize(

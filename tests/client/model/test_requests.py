@@ -15,8 +15,8 @@ from raftalloc.client.model.requests import (
     ResourceRequest,
     build_reserve_request,
 )
-from raftalloc.client.model.times import to_datetime, to_duration_ms, to_epoch_ms
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.times import to_datetime, to_duration_ms, to_epoch_ms
 
 
 def test_what_becomes_of_a_victim_is_said_by_name() -> None:

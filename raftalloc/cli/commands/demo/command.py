@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftalloc.cli import output
+from raftalloc.cli.arguments import seconds_parser
 from raftalloc.cli.commands.demo.display import ProgressDisplay, draw_report
 from raftalloc.cli.commands.demo.runner import Plan, RunState, run
 from raftalloc.cli.connection import exit_on_error, local_command
@@ -41,7 +42,11 @@ Agents = Annotated[
 ]
 Seconds = Annotated[
     float | None,
-    typer.Option(min=1, help="Workload duration in seconds (default: 60, or 20 with --quick)."),
+    typer.Option(
+        metavar="DURATION",
+        parser=seconds_parser(1),
+        help="Workload duration (default: 60s, or 20s with --quick).",
+    ),
 ]
 Seed = Annotated[int, typer.Option(help="Random seed for the workload.")]
 Keep = Annotated[

@@ -21,11 +21,11 @@ from raftalloc.cli.connection import Connection, cluster_command, read_command
 from raftalloc.client.model.adjustments import effective_limit
 from raftalloc.client.model.budgets import format_budgets, new_token, parse_unit_seconds
 from raftalloc.client.model.names import check_name
-from raftalloc.client.model.quantities import check_kind
 from raftalloc.client.stubs import quotas
 from raftalloc.core.model.periods import rate_period_ms
 from raftalloc.core.model.quantities import display_unit, format_quantity
 from raftalloc.errors import InvalidRequest
+from raftalloc.values.kinds import parse_kind
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -251,7 +251,7 @@ def delegate_budget(
     request = quotas_pb2.DelegateBudgetRequest(
         agent_id=agent,
         amounts_unit_s={
-            kind: parse_unit_seconds(check_kind(kind, "amounts"), text, f"amounts.{kind}")
+            kind: parse_unit_seconds(parse_kind(kind, "amounts"), text, f"amounts.{kind}")
             for kind, text in parse_pairs(amounts, field="amounts").items()
         },
         token=token,

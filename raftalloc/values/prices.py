@@ -1,0 +1,33 @@
+"""Parse prices such as 0.04, "$0.04" and "0.0000166667/s"."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftalloc.errors import InvalidRequest
+from raftalloc.values.numbers import parse_number
+from raftalloc.values.rates import PER
+from raftalloc.values.text import quote, tidy
+from raftalloc.values.times import HOUR_MS, to_period_ms
+
+PICO: Final = 10**12
+PRICE_MAX: Final = 10**6
+_CURRENCY_SIGNS: Final = "$€£¥"
+
+
+def parse_price(value: object, *, field: str) -> int:
+    """Return the price of a unit-hour, to the nearest 10^-12 of the currency unit."""
+    remedy = f'use 0 to {PRICE_MAX} per hour, such as 0.04 or "0.96/day"'
+    number, period_ms = value, HOUR_MS
+    if isinstance(value, str):
+        amount, *period = PER.split(tidy(value), maxsplit=1)
+        number = amount.strip(f" {_CURRENCY_SIGNS}")
+        if period:
+            period_ms = to_period_ms(period[0], field=field)
+    price = parse_number(number, field=field, remedy=remedy) * HOUR_MS
+    if not period_ms or not 0 <= price <= PRICE_MAX * period_ms:
+        raise InvalidRequest(field, f"{quote(value)} is not a valid rate", remedy)
+    picos = round(price * PICO / period_ms)
+    if price and not picos:
+        raise InvalidRequest(field, f"{quote(value)} is too small", "use 0, or at least 1e-12")
+    return picos
