@@ -12,7 +12,7 @@ from __future__ import annotations
 from contextlib import aclosing
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 from google.protobuf.message import Message
 
@@ -121,8 +121,8 @@ class LocalTransport:
         call = Call(metadata=dict(metadata), timeout_seconds=timeout)
         try:
             response = await self._dispatcher.unary_local(rpc, request, call)
-        except Exception as error:
-            raise _to_transport_error(rpc, error) from error
+        except Exception as error:  # noqa: BLE001 - raised again
+            _raise_transport_error(rpc, error)
         return as_type(response_type, response), call.trailing
 
     async def stream(
@@ -144,8 +144,8 @@ class LocalTransport:
                         f"{method} returned {type(response)}"
                     )
                     yield response
-        except Exception as error:
-            raise _to_transport_error(rpc, error) from error
+        except Exception as error:  # noqa: BLE001 - raised again
+            _raise_transport_error(rpc, error)
 
     async def duplex(
         self,
@@ -164,8 +164,8 @@ class LocalTransport:
             async with aclosing(self._dispatcher.duplex(rpc, data, call)) as responses:
                 async for response in responses:
                     yield response_type.FromString(response)
-        except Exception as error:
-            raise _to_transport_error(rpc, error) from error
+        except Exception as error:  # noqa: BLE001 - raised again
+            _raise_transport_error(rpc, error)
 
     async def close(self) -> None:
         """Do nothing: the transport does not own the replica."""
@@ -175,10 +175,10 @@ def _log_fatal(error: BaseException) -> None:
     log.error("the embedded replica has stopped", why=str(error))
 
 
-def _to_transport_error(rpc: Rpc, error: Exception) -> Exception:
-    """Map any exception to one that a `Transport` may raise."""
+def _raise_transport_error(rpc: Rpc, error: Exception) -> NoReturn:
+    """Raise any exception as one that a `Transport` may raise."""
     if isinstance(error, RaftallocError):
-        return error
+        raise error
     if isinstance(error, TimeoutError):
-        return OutcomeUnknown(f"{rpc.name}: deadline exceeded")
-    return ReplicaFailed(f"{rpc.name}: internal error: {error}")
+        raise OutcomeUnknown(f"{rpc.name}: deadline exceeded") from error
+    raise ReplicaFailed(f"{rpc.name}: internal error: {error}") from error

@@ -18,9 +18,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 
+from raftalloc.core import work
 from raftalloc.core.codec.snapshot_reader import decode_state
 from raftalloc.core.codec.snapshot_writer import SnapshotWriter, content_digest, encode_state
-from raftalloc.core.columnar.columns import pack_numbers, unpack_numbers
+from raftalloc.core.columnar.columns import pack_numbers, unpack_column, unpack_numbers
 from raftalloc.core.encoding.blocks import (
     COMMANDS,
     ORIGINS,
@@ -51,6 +52,7 @@ __all__ = [
     "decode_block",
     "decode_entry",
     "decode_events",
+    "decode_events_lazily",
     "decode_state",
     "encode_block",
     "encode_entry",
@@ -65,6 +67,7 @@ CHAIN_START = bytes(32)
 
 COLUMNAR_MIN = 8
 """Entries with at least this many commands decode to columns. For fewer, objects are cheaper."""
+_LAZY_EVENTS_MIN = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +135,21 @@ def decode_events(data: bytes) -> tuple[EventRecord, ...]:
     return tuple(map(EventRecord, decoded, decoded_causes))
 
 
+def decode_events_lazily(data: bytes) -> Sequence[EventRecord]:
+    """Decode like `decode_events`, but keep a large block in columns, for cheap filtering."""
+    work.spend(100 + len(data) // 100)
+    _, strings, packed, causes = unpack(data, 4, "event block")
+    try:
+        if len(packed[0]) < _LAZY_EVENTS_MIN:
+            return decode_events(data)
+        check_list("texts", strings, str)
+        rows = MixedRecords.unpack(EVENTS, packed, strings)
+        work.spend(200 + len(rows.type_ids) // 8)
+        return EventColumns(rows, unpack_column(causes, len(rows.type_ids)))
+    except DECODE_ERRORS as error:
+        raise ValueError(f"corrupt event block: {error!r}") from error
+
+
 def count_events(data: bytes, event_type: type[Event]) -> int:
     """Count encoded events of one type without decoding them. Raise ValueError if corrupt."""
     _, _, packed, _ = unpack(data, 4, "event block")
@@ -148,6 +166,7 @@ def encode_block(block: Block) -> bytes:
 
 def decode_block(data: bytes) -> Block:
     """Decode a block, leaving its entry and events encoded. Raise ValueError if corrupt."""
+    work.spend()
     _, index, at_ms, entry, events, chain = unpack(data, 6, "block")
     try:
         check_types("block", (index, int), (at_ms, int), (entry, bytes), (events, bytes))

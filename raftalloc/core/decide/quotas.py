@@ -7,11 +7,13 @@ down, so every intermediate tree is connected. Unchanged quotas emit no event.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.decide.admin import define_kinds
 from raftalloc.core.decide.allocations import Decision
 from raftalloc.core.model import rejections
@@ -141,7 +143,7 @@ def _check_structure(tree: _ProposedTree) -> Rejection | None:
         if tree.parents[name] and tree.parents[name] not in tree.parents:
             return Rejection(rejections.UNKNOWN_QUOTA, "parent", tree.parents[name])
     depths: dict[str, int] = {"": 0}
-    for name in tree.parents:
+    for name in work.counted(tree.parents, 2):
         path: dict[str, None] = {}
         while name not in depths:
             if name in path:
@@ -159,14 +161,14 @@ def _check_structure(tree: _ProposedTree) -> Rejection | None:
 def _check_deletions(state: State, command: ApplyQuotas, tree: _ProposedTree) -> Rejection | None:
     """Reject deleting a quota that is unknown, built in, charged or still a parent."""
     quotas = state.quotas
-    remaining_parents = dict.fromkeys(tree.parents.values())
-    for name, _ in command.deleted:
+    child_counts = Counter(tree.parents.values())
+    for name, _ in work.counted(command.deleted, 10 + len(state.reservations.by_id) // 16):
         row = quotas.row(name)
         if row < 0:
             return Rejection(rejections.UNKNOWN_QUOTA, "name", name)
-        children = sum(1 for parent in tree.parents.values() if parent == name)
+        children = child_counts[name]
         charged = _charged_directly(state, row)
-        if charged or children or name in (ROOT, DEFAULT, *remaining_parents):
+        if charged or children or name in (ROOT, DEFAULT):
             numbers = (("allocations", charged), ("children", children))
             return Rejection(rejections.QUOTA_IN_USE, "name", name, numbers)
     return None
@@ -175,11 +177,7 @@ def _check_deletions(state: State, command: ApplyQuotas, tree: _ProposedTree) ->
 def _charged_directly(state: State, row: int) -> int:
     """Count the allocations and reservations of a quota, excluding its descendants."""
     quotas = state.quotas
-    child_counts = [
-        quotas.allocations[other]
-        for other, parent_row in enumerate(quotas.parents)
-        if parent_row == row
-    ]
+    child_counts = [quotas.allocations[other] for other in quotas.child_rows.get(row, ())]
     name = quotas.names[row]
     reservations = sum(
         1
@@ -244,6 +242,7 @@ def _current_depth(state: State, name: str) -> int:
 
 def _build_set_event(state: State, node: QuotaNode, parent: str) -> QuotaSet | None:
     """Build the event for one quota, or return None if it is unchanged."""
+    work.spend(100)
     quotas = state.quotas
     row = quotas.row(node.name)
     weight = node.weight

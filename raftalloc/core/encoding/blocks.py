@@ -18,6 +18,7 @@ from typing import Any, Generic, TypeVar, get_args, overload
 import numpy as np
 from numpy.typing import NDArray
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import (
     Column,
     all_in_range,
@@ -118,6 +119,7 @@ class RecordColumns:
             if streams is None:
                 values.append([field.default] * self.count)
             else:
+                work.spend(self.count * len(streams) // 2)
                 values.append(
                     field.type.join([each.tolist() for each in streams], self.string_table)
                 )
@@ -308,7 +310,9 @@ def records_to_columns(layout: Layout, records: Sequence[Any]) -> RecordColumns:
     strings = StringTableBuilder()
     streams = {
         field.name: tuple(map(to_column, field.type.split(values, strings)))
-        for field, values in zip(layout.fields, layout.values(records), strict=True)
+        for field, values in zip(
+            work.counted(layout.fields, len(records) // 4), layout.values(records), strict=True
+        )
         if not field.is_default(values)
     }
     return RecordColumns(layout, len(records), strings.table, streams)

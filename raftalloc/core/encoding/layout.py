@@ -17,6 +17,7 @@ from typing import Any
 
 import msgpack
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import INT64_MAX, INT64_MIN, pack_numbers, unpack_numbers
 from raftalloc.core.encoding.fields import FIELD_TYPES, FieldType, StringTableBuilder
 
@@ -48,6 +49,7 @@ class Field:
 
     def pack(self, values: Sequence[Any], strings: StringTableBuilder) -> Any:
         """Encode values for msgpack. A list field yields one packed column per stream."""
+        work.spend(len(values) * (1 + len(self.type.widths)) // 2)
         streams = self.type.split(values, strings)
         if not self.type.widths:
             return pack_numbers(streams[0])
@@ -55,6 +57,7 @@ class Field:
 
     def unpack(self, packed: Any, strings: Sequence[str], count: int) -> list[Any]:
         """Decode `count` values written by `pack`."""
+        work.spend(count * (1 + len(self.type.widths)) // 2)
         widths = self.type.widths
         if not widths:
             return self.type.join([unpack_numbers(packed, count)], strings)
@@ -134,6 +137,7 @@ class Layout:
 
     def values(self, records: Sequence[Record]) -> list[Sequence[Any]]:
         """Transpose records into one sequence of values per field."""
+        work.spend(2 * len(records))
         return list(zip(*map(self.row, records), strict=True)) or [[] for _ in self.fields]
 
     def unpack(self, columns: Sequence[Any], strings: Sequence[str], count: int) -> list[Record]:
@@ -170,6 +174,7 @@ class Layout:
 
     def build(self, values: Sequence[Sequence[Any]], count: int) -> list[Record]:
         """Construct records from one sequence of values per field."""
+        work.spend(2 * count)
         if not values:
             return [self.record_type() for _ in range(count)]
         if count < _BULK_BUILD_MIN or not self._setters:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, chain
+from operator import itemgetter
 from typing import Any, get_args
 
 import numpy as np
@@ -149,6 +150,20 @@ def filter_by_type(events: Iterable[EventRecord], *types: type[Event]) -> Iterat
     }
     if iterators:
         yield from (next(iterators[number]) for number in rows.type_ids if number in iterators)
+
+
+def select_events(
+    events: EventColumns, select_rows: Callable[[RecordColumns], Column]
+) -> list[tuple[int, Event]]:
+    """Return (position, event) in order for the rows selected of each type, decoding no others."""
+    selected: list[tuple[int, Event]] = []
+    type_ids = np.frombuffer(events.rows.type_ids, np.uint8)
+    for type_id, columns in events.rows.columns.items():
+        rows = select_rows(columns)
+        if len(rows):
+            positions = np.flatnonzero(type_ids == type_id)[rows]
+            selected += zip(positions.tolist(), columns.take(rows).records(), strict=True)
+    return sorted(selected, key=itemgetter(0))
 
 
 def count_types(events: Iterable[EventRecord]) -> dict[type[Event], int]:

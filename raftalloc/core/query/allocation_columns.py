@@ -15,6 +15,7 @@ from typing import Final
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column, bounds, broadcast
 from raftalloc.core.columnar.unique import distinct, distinct_bounded, distinct_rows
 from raftalloc.core.model.quantities import Vector
@@ -107,6 +108,7 @@ class AllocationBatch:
 
     def record(self, position: int) -> Allocation:
         """Build the full record of the allocation at `position`."""
+        work.spend(15)
         numbers = dict(zip(_SCALAR_COLUMNS, self._numbers[:, position].tolist(), strict=True))
         location, count = self.locations[self.location_index.item(position)], numbers["kind_count"]
         kinds, amounts = self._kinds[:count, position], self._amounts[:count, position]

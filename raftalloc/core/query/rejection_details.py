@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from raftalloc.core import work
 from raftalloc.core.model import rejections
 from raftalloc.core.model.commands import Allocate, CommandEnvelope
 from raftalloc.core.model.rejections import Rejection
@@ -19,6 +20,7 @@ def add_rejection_details(
     state: State, envelope: CommandEnvelope, rejection: Rejection
 ) -> Rejection:
     """Name the missing node attribute or the owning principal, if that is the cause."""
+    work.spend()
     command = envelope.command
     if rejection.code == rejections.WRONG_OWNER and rejection.field != rejections.HOLDER:
         return _with_owner(state, envelope.origin.principal, rejection)

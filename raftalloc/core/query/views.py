@@ -7,6 +7,7 @@ from typing import Final, TypedDict, Unpack
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.columns import Column
 from raftalloc.core.fairshare import drf, hierarchy
 from raftalloc.core.model.periods import period_end_ms
@@ -126,6 +127,7 @@ def pending_request(state: State, request_id: int) -> PendingRequestView | None:
 def _pending_record(
     waiting_request: state_queue.PendingRequest, position: int
 ) -> PendingRequestView:
+    work.spend(25)
     queued = waiting_request.queued
     return PendingRequestView(
         request_id=queued.request_id,
@@ -250,6 +252,7 @@ def nodes(
 
 
 def _node_record(state: State, row: int) -> Node:
+    work.spend()
     fleet, kinds = state.fleet, state.kinds
     event, measured = fleet.registered[row], fleet.load_reports.by_row.get(row)
     assert event is not None, "a fleet row in use has no registration"
@@ -295,6 +298,7 @@ def quotas(state: State, *, with_implicit: bool = False, under: str = "") -> lis
 
 
 def _quota_record(state: State, row: int) -> Quota:
+    work.spend(100)
     tree = state.quotas
     parent = tree.parents[row]
     configured = tree.configured_values(row)
@@ -386,6 +390,7 @@ def _available(state: State, chain: list[int]) -> Vector:
 
 def reservation(state: State, reservation_id: int) -> Reservation | None:
     """Return a booked or open reservation, or None."""
+    work.spend(15)
     found = state.reservations.by_id.get(reservation_id)
     if found is None:
         return None

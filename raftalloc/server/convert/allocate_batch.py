@@ -25,6 +25,7 @@ from raftalloc.api.v1.allocator_pb2 import (
 )
 from raftalloc.api.v1.types_pb2 import Allocation
 from raftalloc.client.batching import columns
+from raftalloc.core import work
 from raftalloc.core.columnar import varints
 from raftalloc.core.columnar.columns import broadcast
 from raftalloc.server.convert import batch_request
@@ -99,6 +100,7 @@ def _parse_columnar(
     """Parse the batch as columns, or return None if it needs row-by-row validation."""
     if not 0 < len(requests) <= BATCH_MAX:
         return None
+    work.spend(2 * len(requests))
     bodies, sessions, sequences = zip(*map(_split_idempotency, requests[:]), strict=True)
     form_indexes = {data: index for index, data in enumerate(dict.fromkeys(bodies))}
     form = list(map(form_indexes.__getitem__, bodies))
@@ -131,7 +133,7 @@ def build_response(requests: ParsedRequests, applied: ApplyResponse) -> Any:
     shared = columns.GrantDecoder(requests.forms, applied).serialize_shared_fields
     suffixes = [
         shared(form, place - 1) if place > 0 else b""
-        for form, place in zip(requests.form, applied.place[:], strict=True)
+        for form, place in zip(work.counted(requests.form, 5), applied.place[:], strict=True)
     ]
     responses = list(
         map(concat, _encode_prefixes(applied, np.array(list(map(len, suffixes)))), suffixes)

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
+from raftalloc.core import work
 from raftalloc.core.codec.entries import COLUMNAR_MIN
 from raftalloc.core.columnar import varints
 from raftalloc.core.columnar.columns import all_in_range, bounds, broadcast
@@ -314,6 +315,7 @@ def _parse_release_or_renew(
 
 
 def _origin(principal: str, session: int, sequence: int) -> Origin:
+    work.spend(5)
     if session or sequence:
         requests.check_session_sequence(session, sequence)
     return Origin(principal, session, sequence)

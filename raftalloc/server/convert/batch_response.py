@@ -15,6 +15,7 @@ import numpy as np
 
 from raftalloc.api import unparsed
 from raftalloc.api.v1 import allocator_pb2
+from raftalloc.core import work
 from raftalloc.core.columnar import varints
 from raftalloc.core.columnar.unique import distinct
 from raftalloc.core.encoding.results import OutcomeColumns, Outcomes
@@ -127,7 +128,9 @@ def _classify_outcomes(
     is_grant, is_release, is_renewal = np.array(
         [
             (_is_single_grant(*each), _is_simple_release(state, *each), _is_renewal(*each))
-            for each in zip(rows.envelopes[offset : offset + len(part)], part, strict=True)
+            for each in zip(
+                rows.envelopes[offset : offset + len(part)], work.counted(part, 4), strict=True
+            )
         ]
     ).T
     return is_grant, is_release, is_renewal & rows.brief_renewals
@@ -198,6 +201,7 @@ class _ResponseColumns:
 
 @lru_cache(LOCATIONS_MAX)
 def _place_bytes(place: Location) -> bytes:
+    work.spend(5)
     return allocator_pb2.ApplyResponse.Place(
         node_id=place.node_id, suppliers=place.suppliers, devices=place.devices
     ).SerializeToString()
@@ -231,6 +235,7 @@ def _row_outcome(
     row: int, state: State, envelope: CommandEnvelope, result: ProposalResult, offset: int
 ) -> allocator_pb2.RowOutcome:
     """Build the message that a single call would have returned for this row."""
+    work.spend(10)
     outcome, command = result.outcomes[offset], envelope.command
     message = allocator_pb2.RowOutcome(row=row)
     if isinstance(command, Allocate):
@@ -259,6 +264,7 @@ def failure_to_proto(error: Exception) -> allocator_pb2.Failure:
 
 
 def _failed_row(row: int, error: Exception) -> allocator_pb2.RowOutcome:
+    work.spend(25)
     return allocator_pb2.RowOutcome(row=row, failure=failure_to_proto(error))
 
 

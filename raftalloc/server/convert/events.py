@@ -10,6 +10,7 @@ from operator import call
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from raftalloc.api.v1 import events_pb2
+from raftalloc.core import work
 from raftalloc.core.encoding.layout import Layout
 from raftalloc.core.encoding.results import EVENTS
 from raftalloc.core.model import events
@@ -116,6 +117,7 @@ def event_to_proto(
     record: LoggedEvent, message: events_pb2.Event | None = None
 ) -> events_pb2.Event:
     """Convert an event and its log position. Pass an empty `message` to fill it in place."""
+    work.spend(20)
     message = events_pb2.Event() if message is None else message
     message.index, message.sequence, message.at_ms = record.index, record.sequence, record.at_ms
     message.type, message.subject, message.agent_id, message.workflow_id, message.node_id = (
@@ -126,6 +128,7 @@ def event_to_proto(
 
 
 def history_row_to_proto(row: HistoryRow) -> events_pb2.HistoryResponse.Row:
+    work.spend(25)
     grant = row.granted
     return events_pb2.HistoryResponse.Row(
         allocation_id=grant.allocation_id,

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 from raftalloc.api.quota_fields import FIELDS, FieldType, QuotaField
 from raftalloc.api.v1 import quotas_pb2
 from raftalloc.client.model.adjustments import DEFAULT_COOLDOWN_MS
+from raftalloc.core import work
 from raftalloc.core.model import commands
 from raftalloc.core.model.adjustments import (
     BORROWING,
@@ -120,6 +121,7 @@ def _parse_version(field: str, message: quotas_pb2.QuotaDeletion | quotas_pb2.Qu
 
 
 def _parse_node(field: str, message: quotas_pb2.QuotaNode) -> QuotaNode:
+    work.spend(100)
     requests.reject_unknown_fields(message)
     name = validation.required_name(f"{field}.name", message.name)
     parent = validation.optional_name(f"{field}.parent", message.parent)
@@ -441,6 +443,7 @@ def budget_to_proto(record: Budget) -> quotas_pb2.Budget:
 
 def usage_to_proto(record: records.Quota) -> quotas_pb2.QuotaUsage:
     """Convert a quota's usage, listing each kind that it uses or that it or an ancestor limits."""
+    work.spend(100)
     limits, limits_now, used = map(dict, (record.limits, record.effective_limits, record.used))
     nominal, borrowed = dict(record.own), dict(record.borrowed)
     lent, available = dict(record.lent), dict(record.available)

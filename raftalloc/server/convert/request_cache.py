@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.v1 import allocator_pb2
 from raftalloc.client.batching.columns import serialize_form
+from raftalloc.core import work
 from raftalloc.core.encoding.blocks import COMMANDS, RecordColumns, records_to_columns
 from raftalloc.core.model import commands
 from raftalloc.errors import InvalidRequest
@@ -91,6 +92,7 @@ class RequestCache:
         self, request: allocator_pb2.AllocateRequest, principal: str
     ) -> commands.CommandEnvelope:
         """Convert a request and attach its origin. Raises InvalidRequest."""
+        work.spend(10)
         origin = requests.parse_origin(principal, request.idempotency)
         return commands.CommandEnvelope(
             self._get_or_parse(serialize_form(request), request), origin

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftalloc.api.unparsed import first_unknown_field
 from raftalloc.api.v1 import allocator_pb2, types_pb2
+from raftalloc.core import work
 from raftalloc.core.model import commands
 from raftalloc.core.model.calendars import PERIOD_NAMES
 from raftalloc.core.model.commands import MeasureNode
@@ -127,6 +128,7 @@ def keyed_origin(principal: str, field: str, key: str) -> commands.Origin:
 def parse_allocate(
     request: allocator_pb2.AllocateRequest, default_policy: placement.DefaultPolicy
 ) -> commands.Allocate:
+    work.spend()
     reject_unknown_fields(request)
     if request.HasField("columns"):
         raise InvalidRequest(

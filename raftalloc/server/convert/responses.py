@@ -13,6 +13,7 @@ from raftalloc.api.v1 import (
     types_pb2,
     usage_pb2,
 )
+from raftalloc.core import work
 from raftalloc.core.model import records, rejections
 from raftalloc.core.model.commands import Allocate
 from raftalloc.core.model.events import CORDONED, DRAINING, LOST, READY, QueueSet
@@ -57,6 +58,7 @@ _BLOCKER_MESSAGES: Final = {
 
 
 def allocation_to_proto(record: records.Allocation) -> types_pb2.Allocation:
+    work.spend(25)
     return types_pb2.Allocation(
         id=record.allocation_id,
         request_id=record.request_id,
@@ -96,6 +98,7 @@ def _allocation_state(record: records.Allocation) -> types_pb2.Allocation.State.
 
 def pending_to_proto(record: records.PendingRequestView) -> types_pb2.Allocation:
     """Represent a pending request as an Allocation whose id is the request id."""
+    work.spend(25)
     return types_pb2.Allocation(
         id=record.request_id,
         request_id=record.request_id,
@@ -133,6 +136,7 @@ def estimate_to_proto(
 
 def ended_to_proto(allocation_id: int, record: FinishedRequest) -> types_pb2.Allocation:
     """Convert an ended allocation or request read from the event store."""
+    work.spend(25)
     source = record.granted or record.queued
     message = types_pb2.Allocation(
         id=allocation_id,
@@ -173,6 +177,7 @@ def ended_member_to_proto(
     record: records.EndedRecord | None,
 ) -> types_pb2.Allocation:
     """Reconstruct an ended member of an earlier grant from the retried request."""
+    work.spend(25)
     return types_pb2.Allocation(
         id=allocation_id,
         request_id=outcome.subject,
@@ -204,6 +209,7 @@ def device_numbers(devices: Vector) -> list[int]:
 
 
 def node_to_proto(record: records.Node) -> fleet_pb2.Node:
+    work.spend(25)
     return fleet_pb2.Node(
         node_id=record.node_id,
         provider=record.provider,
@@ -225,6 +231,7 @@ def node_to_proto(record: records.Node) -> fleet_pb2.Node:
 
 
 def reservation_to_proto(record: records.Reservation) -> reservations_pb2.Reservation:
+    work.spend(25)
     state = reservations_pb2.Reservation
     return reservations_pb2.Reservation(
         id=record.reservation_id,
@@ -408,6 +415,7 @@ def allocate_response(
     state: State, envelope: CommandEnvelope, result: ProposalResult, row: int
 ) -> allocator_pb2.AllocateResponse:
     """Build the granted, queued or rejected response for one Allocate outcome."""
+    work.spend()
     outcome = result.outcomes[row]
     assert isinstance(envelope.command, Allocate)
     if outcome.rejection is not None:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.columnar.unique import distinct, distinct_values
 from raftalloc.core.encoding.fields import select_strings
 from raftalloc.core.encoding.results import EventColumns
@@ -118,7 +119,7 @@ def build_index_keys(events: Iterable[EventRecord]) -> list[str]:
         return sorted(_build_column_keys(events.rows))
     keys: set[str] = set()
     ids: set[int] = set()
-    for item in events:
+    for item in work.counted(events, 2):
         event = item.event
         ids.update([getattr(event, name, 0) for name in _ID_FIELDS])
         for name, key in _KEY_BUILDERS.items():

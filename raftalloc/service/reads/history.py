@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
+from raftalloc.core import work
 from raftalloc.core.codec import entries
 from raftalloc.core.model import rejections
 from raftalloc.core.model.events import (
@@ -27,6 +28,7 @@ from raftalloc.core.query import views
 from raftalloc.errors import InvalidRequest
 from raftalloc.service.fsm.indexing import agent_key, find_allocation, resized_key, workflow_key
 from raftalloc.service.watch.streams import is_first_block
+from raftalloc.service.watch.subscriptions import EventFilter, LoggedEvent, filter_events
 
 if TYPE_CHECKING:
     from raftalloc.core.model.quantities import Vector
@@ -113,17 +115,16 @@ class HistoryQueries:
         while blocks := await find_allocation(self._store, subject_id, position, PAGE_BLOCKS):
             for index, data in blocks:
                 position = index
-                events = entries.decode_events(entries.decode_block(data).events)
-                for sequence, item in reversed(list(enumerate(events))):
+                for item in _events_about(entries.decode_block(data), subject_id):
                     match item.event:
                         case Spared(allocation_id=found) if found == subject_id:
                             spared = True
                         case Preempting(allocation_id=found) if found == subject_id and not spared:
-                            return index, sequence
+                            return index, item.sequence
                         case Granted(allocation_id=found) if found == subject_id:
-                            return index, sequence
+                            return index, item.sequence
                         case Queued(request_id=found) if found == subject_id:
-                            queued = (index, sequence)
+                            queued = (index, item.sequence)
                         case _:
                             continue
         return queued
@@ -135,7 +136,7 @@ class HistoryQueries:
         while blocks := await find_allocation(self._store, request_id, position, PAGE_BLOCKS):
             for index, data in blocks:
                 position = index
-                for item in entries.decode_events(entries.decode_block(data).events):
+                for item in reversed(_events_about(entries.decode_block(data), request_id)):
                     if isinstance(item.event, Queued) and item.event.request_id == request_id:
                         return index, item.event
         return None
@@ -186,7 +187,7 @@ class HistoryQueries:
         return await self._build_page(scan, position)
 
     async def _build_page(self, scan: _Scan, next_before: int) -> HistoryPage:
-        rows = [await self._build_row(scan, grant) for grant in scan.grants]
+        rows = [await self._build_row(scan, grant) for grant in work.counted(scan.grants)]
         return HistoryPage(tuple(rows), next_before)
 
     async def _build_row(self, scan: _Scan, grant: _Grant) -> HistoryRow:
@@ -213,7 +214,7 @@ class HistoryQueries:
     async def _last_size(self, subject_id: int) -> Vector:
         """Return an allocation's demand after its last resize, or () if it was never resized."""
         for _, data in await self._store.find(resized_key(subject_id), INDEX_MAX, 1):
-            for item in reversed(entries.decode_events(entries.decode_block(data).events)):
+            for item in _events_about(entries.decode_block(data), subject_id):
                 if isinstance(item.event, Resized) and item.event.allocation_id == subject_id:
                     return item.event.demand
         return ()
@@ -228,7 +229,7 @@ class HistoryQueries:
             for index, data in blocks:
                 position = index
                 block = entries.decode_block(data)
-                for item in reversed(entries.decode_events(block.events)):
+                for item in _events_about(block, subject_id):
                     match item.event:
                         case Ended(allocation_id=found) if found == subject_id:
                             reason, ended_ms = item.event.reason, block.at_ms
@@ -250,6 +251,16 @@ class HistoryQueries:
                         case _:
                             continue
         return None
+
+
+def _newest_first(block: entries.Block, event_filter: EventFilter) -> list[LoggedEvent]:
+    events = entries.decode_events_lazily(block.events)
+    return list(filter_events(block.index, block.at_ms, events, event_filter))[::-1]
+
+
+def _events_about(block: entries.Block, subject_id: int) -> list[LoggedEvent]:
+    """Return a block's events about an allocation or request, newest first."""
+    return _newest_first(block, EventFilter(subject=subject_id))
 
 
 def _with_final_values(
@@ -276,8 +287,7 @@ class _Scan:
 
     def __init__(self, agent_id: str, workflow_id: str, from_ms: int, to_ms: int) -> None:
         """Set the filter. If both ids are given, both must match."""
-        self._agent_id = agent_id
-        self._workflow_id = workflow_id
+        self._filter = EventFilter(("Granted", "Resized", "Ended"), agent_id, workflow_id)
         self._from_ms = from_ms
         self._to_ms = to_ms
         self.grants: list[_Grant] = []
@@ -286,18 +296,11 @@ class _Scan:
 
     def add_block(self, block: entries.Block) -> None:
         """Scan a block's events, newest first."""
-        for item in reversed(entries.decode_events(block.events)):
+        for item in _newest_first(block, self._filter):
             event = item.event
             if isinstance(event, Ended):
                 self.ends[event.allocation_id] = (event.reason, block.at_ms)
             elif isinstance(event, Resized):
                 self.sizes.setdefault(event.allocation_id, event.demand)  # The latest resize wins.
-            elif isinstance(event, Granted) and self._matches(event, block.at_ms):
+            elif isinstance(event, Granted) and self._from_ms <= block.at_ms <= self._to_ms:
                 self.grants.append(_Grant(event, block.at_ms, block.index))
-
-    def _matches(self, event: Granted, at_ms: int) -> bool:
-        return (
-            self._from_ms <= at_ms <= self._to_ms
-            and self._agent_id in ("", event.agent_id)
-            and self._workflow_id in ("", event.workflow_id)
-        )

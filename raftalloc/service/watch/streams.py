@@ -282,7 +282,7 @@ class WatchHub:
         matches: list[FilterMatch] = []
         for _, data in blocks:
             block = entries.decode_block(data)
-            events = entries.decode_events(block.events)
+            events = entries.decode_events_lazily(block.events)
             by_subscription = subscriptions.find_matches(block.index, block.at_ms, events)
             matches += (
                 (subscription.number, matched) for subscription, matched in by_subscription.items()
@@ -325,5 +325,5 @@ def is_first_block(data: bytes) -> bool:
 def _filter_block(data: bytes, event_filter: EventFilter) -> Iterable[LoggedEvent]:
     block = entries.decode_block(data)
     return filter_events(
-        block.index, block.at_ms, entries.decode_events(block.events), event_filter
+        block.index, block.at_ms, entries.decode_events_lazily(block.events), event_filter
     )

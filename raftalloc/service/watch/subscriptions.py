@@ -13,13 +13,14 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, deque
 from dataclasses import dataclass, field
-from operator import itemgetter
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.encoding.blocks import LazySequence
-from raftalloc.core.encoding.results import EventColumns
+from raftalloc.core.encoding.results import EventColumns, select_events
 from raftalloc.errors import InvalidRequest, Overloaded
 from raftalloc.service.fsm.indexing import SUBJECT_FIELD_BY_TYPE
 
@@ -66,9 +67,27 @@ def filter_events(
     index: int, at_ms: int, records: Iterable[EventRecord], event_filter: EventFilter
 ) -> Iterator[LoggedEvent]:
     """Yield the events of an entry that match a filter."""
-    for sequence, item in enumerate(records):
-        if matches_filter(item.event, event_filter):
-            yield LoggedEvent(index, sequence, at_ms, item.event)
+    candidates: Iterable[tuple[int, Event]]
+    if isinstance(records, EventColumns) and event_filter != _ANY:
+        candidates = select_events(records, partial(_filter_rows, event_filter))
+    else:
+        candidates = enumerate(item.event for item in records)
+    for sequence, event in work.counted(candidates, 2):
+        if matches_filter(event, event_filter):
+            yield LoggedEvent(index, sequence, at_ms, event)
+
+
+def _filter_rows(event_filter: EventFilter, columns: RecordColumns) -> Column:
+    """Return the rows of one event type that match a filter."""
+    kind = columns.layout.record_type
+    mask = np.full(columns.count, not event_filter.types or kind.__name__ in event_filter.types)
+    for name in _STRING_FIELDS:
+        if value := getattr(event_filter, name):
+            mask &= hasattr(kind, name) and columns.map_strings(name, value.__eq__) > 0
+    if event_filter.subject:
+        name = SUBJECT_FIELD_BY_TYPE[kind]
+        mask &= bool(name) and columns.column(name) == event_filter.subject
+    return np.flatnonzero(mask)
 
 
 def matches_filter(event: Event, event_filter: EventFilter) -> bool:
@@ -152,9 +171,10 @@ class SubscriptionIndex:
             )
             unfiltered_matches = dict.fromkeys(unfiltered, all_events)
         matches: dict[Subscription, list[LoggedEvent]] = {}
-        for sequence, event in self._candidate_events(records):
+        for sequence, event in work.counted(self._candidate_events(records), 2):
             logged = None
             for subscription in self._candidate_subscriptions(event):
+                work.spend(1)
                 if matches_filter(event, subscription.event_filter):
                     logged = logged or LoggedEvent(index, sequence, at_ms, event)
                     matches.setdefault(subscription, []).append(logged)
@@ -177,14 +197,7 @@ class SubscriptionIndex:
             return ()
         if not isinstance(records, EventColumns):
             return enumerate(item.event for item in records)
-        matches: list[tuple[int, Event]] = []
-        numbers = np.frombuffer(records.rows.type_ids, np.uint8)
-        for number, columns in records.rows.columns.items():
-            rows = self._candidate_rows(columns)
-            if len(rows):
-                sequences = np.flatnonzero(numbers == number)[rows]
-                matches += zip(sequences.tolist(), columns.take(rows).records(), strict=True)
-        return sorted(matches, key=itemgetter(0))
+        return select_events(records, self._candidate_rows)
 
     def _candidate_rows(self, columns: RecordColumns) -> Column:
         """Return the rows of one event type that may match a subscription."""
