@@ -23,11 +23,22 @@ def fits_devices(device_free: Column, models: Mask, gpu: int) -> Mask:
     """Return a `(rows,)` mask of nodes whose matching devices can satisfy `gpu`."""
     fits: Mask
     if gpu < DEVICE_UNITS:
-        fits = np.any((device_free >= gpu) & models, axis=1)
+        fits = _count_per_row((device_free >= gpu) & models) > 0
     else:
-        whole = np.sum((device_free == DEVICE_UNITS) & models, axis=1)
+        whole = _count_per_row((device_free == DEVICE_UNITS) & models)
         fits = whole * DEVICE_UNITS >= gpu
     return fits
+
+
+def _count_per_row(mask: Mask) -> Column:
+    """Count the true cells of each row, eight at a time: NumPy is slow to reduce short rows."""
+    cells: NDArray[np.generic] = mask
+    if mask.shape[1] % 8 == 0 and mask.flags.c_contiguous:
+        cells = np.bitwise_count(mask.view(np.uint64))
+    counts = np.zeros(len(mask), np.int64)
+    for column in cells.T:
+        counts += column
+    return counts
 
 
 def device_shortfall(device_free: Column, models: Mask, gpu: int) -> Column:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.model.commands import IN, Constraint
 from raftalloc.core.model.quantities import DEVICE_UNITS
 from raftalloc.core.placement.demand import Demand
@@ -31,6 +32,7 @@ def node_filters(
 
 def feasible_nodes(state: State, capacity: FreeCapacity, demand: Demand) -> Mask:
     """Return a `(rows,)` mask of nodes that can fit one member now."""
+    work.spend(30 + len(capacity.score) // 64)
     mask = eligible_nodes(state, demand).copy()
     for _, passes in _usage_filters(state, capacity, demand):
         mask &= passes

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from raftalloc.core import work
 from raftalloc.core.model.placement_spec import TypicalDemand
 from raftalloc.core.model.quantities import DEVICE_UNITS, GPU, NODE, Vector, kind_scope
 from raftalloc.core.placement.demand import Demand
@@ -110,6 +111,7 @@ class FragmentationModel:
         `free` is `(len(self.columns), rows)`, `devices` is `(devices, rows)` and the result is
         `(rows,)`.
         """
+        work.spend(100 + devices.size // 8)
         devices = np.maximum(devices, 0)
         fragmented: Column = devices.sum(axis=0) * self._total_frequency
         if not self._shapes:
@@ -173,6 +175,23 @@ def fragmentation_delta(
     `rows` must be feasible. Both results are `(rows,)`, and the second is 0 unless the demand is
     for a fractional GPU.
     """
+    memo, placed = capacity.fragmentation_memo, capacity.members_by_node
+    if memo is None or placed is None:
+        return _compute_delta(state, capacity, demand, rows)
+    key = (demand.node_parts, demand.gpu, demand.models)
+    if key not in memo:
+        memo[key] = np.full((3, len(placed)), -1, np.int64)
+    delta, level, placed_then = memo[key]
+    stale = rows[placed_then[rows] != placed[rows]]
+    if len(stale):
+        delta[stale], level[stale] = _compute_delta(state, capacity, demand, stale)
+        placed_then[stale] = placed[stale]
+    return delta[rows], level[rows]
+
+
+def _compute_delta(
+    state: State, capacity: FreeCapacity, demand: Demand, rows: Column
+) -> tuple[Column, Column]:
     model, changed = get_fragmentation_model(state), state.fleet.matrix.row_versions
     cached = model.cache_entry(demand)
     stale = rows[cached.version[rows] < changed[rows]]

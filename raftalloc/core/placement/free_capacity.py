@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import numpy as np
+
 from raftalloc.core.placement.demand import Demand
-from raftalloc.core.state.matrix import weighted_score
+from raftalloc.core.state.matrix import Column, weighted_score
 from raftalloc.core.state.planned_starts import NO_PLANNED_STARTS, ProtectedStarts
 from raftalloc.core.state.root import State
 
@@ -30,7 +32,16 @@ class Placement:
 class FreeCapacity:
     """A view of the fleet's free capacity, or a mutable copy for tentative placements."""
 
-    __slots__ = ("device_free", "free", "nodes", "planned", "planned_starts", "score", "weights")
+    __slots__ = (
+        "device_free",
+        "fragmentation_memo",
+        "free",
+        "members_by_node",
+        "planned",
+        "planned_starts",
+        "score",
+        "weights",
+    )
 
     def __init__(self, state: State) -> None:
         """Reference the state's arrays without copying them.
@@ -45,8 +56,10 @@ class FreeCapacity:
         self.device_free = state.fleet.device_free
         # Amounts tentatively placed, by column.
         self.planned: dict[int, int] = {}
-        # The node of each tentatively placed member.
-        self.nodes: list[int] = []
+        # Members tentatively placed, by row; None if there are none.
+        self.members_by_node: Column | None = None
+        # Set on a copy that changes only through `take`, so that results for other rows are reused.
+        self.fragmentation_memo: dict[object, Column] | None = None
 
     def copy(self) -> FreeCapacity:
         """Return a copy that is safe to modify."""
@@ -57,7 +70,10 @@ class FreeCapacity:
         clone.weights = self.weights
         clone.device_free = self.device_free.copy()
         clone.planned = dict(self.planned)
-        clone.nodes = list(self.nodes)
+        clone.members_by_node = (
+            None if self.members_by_node is None else self.members_by_node.copy()
+        )
+        clone.fragmentation_memo = None
         return clone
 
     def take(self, demand: Demand, placement: Placement) -> None:
@@ -67,7 +83,9 @@ class FreeCapacity:
             self.planned[column] = self.planned.get(column, 0) + amount
         if placement.node >= 0:
             row = placement.node
-            self.nodes.append(row)
+            if self.members_by_node is None:
+                self.members_by_node = np.zeros(len(self.free), np.int64)
+            self.members_by_node[row] += 1
             self.score[row] = weighted_score(self.free[row], self.weights)
             for device, amount in placement.devices:
                 self.device_free[row, device] -= amount

@@ -9,13 +9,14 @@ attribute value, or a single node if no key is given.
     strict_spread  a different domain for every member
 
 A domain's capacity is the number of members that fit now. The request's policy selects nodes within
-it. Choosing a domain costs O(rows * kinds), and each member needs one placement.
+it. Choosing a domain costs O(rows), and each member needs one placement.
 """
 
 from __future__ import annotations
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.model.placement_spec import (
     GANG_ANY,
     GANG_PACK,
@@ -47,6 +48,7 @@ def place_gang(
         if members_per_node(state, capacity, demand, candidates).sum() < min_members:
             return None
     planner, capacity = _GangPlanner(state, demand), capacity.copy()
+    capacity.fragmentation_memo = {}
     placements: list[Placement] = []
     while len(placements) < members:
         placement = planner.place_next(
@@ -67,9 +69,12 @@ class _GangPlanner:
         self.state, self.demand = state, demand
         self.layout = demand.spec.gang_layout
         self.domains: Column = np.zeros(0, np.int64)
-        self.members: list[int] = []
-        self.closed: list[bool] = []
+        self.members: Column = np.zeros(0, np.int64)
+        self.closed: Mask = np.zeros(0, np.bool_)
         self.chosen = -1
+        # Members that fit on each node. Only the last member's node needs recounting.
+        self._node_spare: Column | None = None
+        self._last_node = -1
         if self.layout == GANG_ANY:
             return
         node_domains = state.fleet.domains(demand.spec.gang_key)
@@ -81,8 +86,8 @@ class _GangPlanner:
         self.domains = np.array(
             [numbers.get(domain, -1) for domain in node_domains.tolist()], np.int64
         )
-        self.members = [0] * len(numbers)
-        self.closed = [False] * len(numbers)
+        self.members = np.zeros(len(numbers), np.int64)
+        self.closed = np.zeros(len(numbers), np.bool_)
 
     def place_next(
         self, capacity: FreeCapacity, remaining: int, needed: int, end_ms: int
@@ -97,50 +102,61 @@ class _GangPlanner:
             placement = place(self.state, capacity, self.demand, end_ms, self.domains == domain)
             if placement is not None:
                 self.members[domain] += 1
+                self._last_node = placement.node
                 return placement
             # A future reservation or a topology rule makes this domain unusable.
             self.closed[domain] = True
             self.chosen = -1
-            if self.layout == GANG_STRICT_PACK and any(self.members):
+            if self.layout == GANG_STRICT_PACK and self.members.any():
                 return None
 
     def _choose_domain(self, capacity: FreeCapacity, remaining: int, needed: int) -> int:
         candidates = feasible_nodes(self.state, capacity, self.demand)
         spare = self._domain_capacity(capacity, candidates)
-        open_domains = [d for d, n in enumerate(spare) if n and not self.closed[d]]
-        if not open_domains:
+        is_open = (spare > 0) & ~self.closed
+        if self.layout == GANG_STRICT_SPREAD:
+            is_open &= self.members == 0
+        open_domains = np.flatnonzero(is_open)
+        if not len(open_domains):
             return -1
         if self.layout in (GANG_PACK, GANG_STRICT_PACK):
             return self._choose_to_pack(open_domains, spare, remaining, needed)
-        if self.layout == GANG_STRICT_SPREAD:
-            open_domains = [domain for domain in open_domains if not self.members[domain]]
-        return min(open_domains, key=lambda d: (self.members[d], -spare[d], d), default=-1)
+        members = self.members[open_domains]
+        emptiest = open_domains[members == members.min()]
+        return int(emptiest[spare[emptiest].argmax()])
 
     def _choose_to_pack(
-        self, open_domains: list[int], spare: list[int], remaining: int, needed: int
+        self, open_domains: Column, spare: Column, remaining: int, needed: int
     ) -> int:
         if self.chosen in open_domains:
             return self.chosen
         strict = self.layout == GANG_STRICT_PACK
         if strict and self.chosen >= 0:
             return -1
-        large_enough = [domain for domain in open_domains if spare[domain] >= remaining]
-        if large_enough:
-            self.chosen = min(large_enough, key=lambda d: (spare[d], d))
+        large_enough = open_domains[spare[open_domains] >= remaining]
+        if len(large_enough):
+            self.chosen = int(large_enough[spare[large_enough].argmin()])
             return self.chosen
-        largest = max(open_domains, key=lambda d: (spare[d], -d))
+        largest = int(open_domains[spare[open_domains].argmax()])
         if strict and spare[largest] < needed:
             return -1
         self.chosen = largest
         return largest
 
-    def _domain_capacity(self, capacity: FreeCapacity, candidates: Mask) -> list[int]:
+    def _domain_capacity(self, capacity: FreeCapacity, candidates: Mask) -> Column:
         """Return the number of additional members that fit in each domain."""
+        if self._node_spare is None:
+            self._node_spare = members_per_node(
+                self.state, capacity, self.demand, np.arange(len(candidates))
+            )
+        elif self._last_node >= 0:
+            last = np.array([self._last_node])
+            self._node_spare[last] = members_per_node(self.state, capacity, self.demand, last)
         rows = np.flatnonzero(candidates & (self.domains >= 0))
-        counts = members_per_node(self.state, capacity, self.demand, rows)
+        work.spend(50 + len(rows) // 32)
         spare = np.zeros(len(self.members), np.int64)
-        np.add.at(spare, self.domains[rows], counts)
-        return [int(count) for count in spare.tolist()]
+        np.add.at(spare, self.domains[rows], self._node_spare[rows])
+        return spare
 
 
 def members_per_node(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:

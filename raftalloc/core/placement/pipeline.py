@@ -7,6 +7,7 @@ one with the least.
 
 from __future__ import annotations
 
+from raftalloc.core import work
 from raftalloc.core.model.commands import FIRST_FIT, SPREAD, WORST_FIT
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.filters import feasible_nodes
@@ -68,6 +69,7 @@ def choose_provider(
     state: State, capacity: FreeCapacity, column: int, amount: int, policy: int, end_ms: int
 ) -> int:
     """Return the provider row for a kind, or -1. Providers are few, so a loop suffices."""
+    work.spend()
     best, best_free = -1, 0
     for row in state.fleet.providers():
         if not state.fleet.is_ready[row] or capacity.free[row, column] < amount:

@@ -21,6 +21,7 @@ from functools import reduce
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.model.commands import (
     BALANCED,
     BEST_FIT,
@@ -67,6 +68,7 @@ _STEPS = np.array([*(-gain for gain in reversed(_SIGMOID)), 0, *_SIGMOID], np.in
 
 def score_nodes(state: State, capacity: FreeCapacity, demand: Demand, rows: Column) -> Column:
     """Return each node's cost under the demand's scorers, shape `(rows,)`."""
+    work.spend(20 + len(rows) // 32)
     scorers = demand.scorers
     if len(scorers) == 1:
         return SCORERS[scorers[0][0]](state, capacity, demand, rows)

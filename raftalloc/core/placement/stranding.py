@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.model.quantities import NODE, kind_scope
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
@@ -35,6 +36,7 @@ def stranding_delta(state: State, capacity: FreeCapacity, demand: Demand, rows: 
     O(rows * kinds). The values before and after share one `(2, rows)` array, updated in place,
     because NumPy's call overhead is significant at this size.
     """
+    work.spend(100 + len(rows) // 16)
     mix = current_mix(state, capacity)
     requested, weights = dict(demand.node_parts), capacity.weights.tolist()
     free, stranded = np.empty((2, len(rows)), np.int64), np.zeros((2, len(rows)), np.int64)

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from raftalloc.core import work
 from raftalloc.core.model.placement_spec import (
-    IMPLIED_LABELS,
     Affinity,
     Label,
     PlacementSpec,
@@ -20,6 +20,7 @@ from raftalloc.core.model.placement_spec import (
 )
 from raftalloc.core.placement.demand import Demand
 from raftalloc.core.placement.free_capacity import FreeCapacity
+from raftalloc.core.placement.label_counts import count_by_node, rows_with_label
 from raftalloc.core.state.fleet import Mask
 from raftalloc.core.state.matrix import Column
 from raftalloc.core.state.root import State
@@ -79,7 +80,7 @@ def lacks_affinity_target(state: State, spec: PlacementSpec) -> bool:
         not rule.anti
         and not rule.soft
         and rule.label not in spec.labels
-        and not len(_rows_with_label(state, rule.label))
+        and not len(rows_with_label(state, rule.label))
         for rule in spec.affinity
     )
 
@@ -88,7 +89,7 @@ def _within_skew(
     state: State, capacity: FreeCapacity, demand: Demand, spread: Spread, eligible: Mask
 ) -> Mask:
     domains = state.fleet.domains(spread.key)
-    eligible_domains = np.unique(domains[eligible & (domains >= 0)])
+    eligible_domains = domains[eligible & (domains >= 0)]
     if not len(eligible_domains):
         return np.zeros(len(domains), np.bool_)
     counts = _domain_counts(state, capacity, demand, spread.label, domains)
@@ -119,21 +120,11 @@ def _domain_counts(
     state: State, capacity: FreeCapacity, demand: Demand, label: Label, domains: Column
 ) -> Column:
     """Count the allocations with a label in each domain, shape `(domains,)`."""
-    nodes = state.allocations.table.columns["node"][_rows_with_label(state, label)]
-    if label in demand.spec.labels and capacity.nodes:
-        nodes = np.concatenate([nodes, np.array(capacity.nodes, np.int64)])
-    found = domains[nodes[nodes >= 0]]
-    counts: Column = np.bincount(found[found >= 0], minlength=int(domains.max(initial=-1)) + 1)
-    return counts
-
-
-def _rows_with_label(state: State, label: Label) -> Column:
-    """Return the allocation rows with a label. O(live allocations) for implied labels."""
-    key, value = label
-    if key not in IMPLIED_LABELS:
-        return np.array(state.label_index.rows(label), np.int64)
-    table = state.allocations.table
-    number = state.strings.find(value)
-    named = table.columns[key][: table.high_water] == number
-    live: Column = np.flatnonzero(named & (table.columns["kind_count"][: table.high_water] > 0))
-    return live
+    work.spend(50 + len(domains) // 64)
+    by_node = count_by_node(state, label)
+    if label in demand.spec.labels and capacity.members_by_node is not None:
+        by_node = by_node + capacity.members_by_node
+    # The extra last element collects the nodes without a domain, whose number is -1.
+    counts = np.zeros(int(domains.max(initial=-1)) + 2, np.int64)
+    np.add.at(counts, domains, by_node)
+    return counts[:-1]

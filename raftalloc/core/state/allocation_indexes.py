@@ -11,7 +11,7 @@ The fast-path kernel calls `link_part` and `unlink_part`, so they must compile w
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 import numpy as np
 
@@ -126,11 +126,21 @@ def unlink_part(
         heads[supplier] = next_part
 
 
+class NodeCounts(NamedTuple):
+    """Per fleet row: allocations with a label, all allocations, and the row version counted."""
+
+    matching: Column
+    total: Column
+    versions: Column
+
+
 class LabelIndex:
     """Allocation rows by label."""
 
     def __init__(self) -> None:
         self._rows: dict[Label, dict[int, None]] = {}
+        # Derived: the cache of `placement.label_counts`.
+        self.node_counts: dict[Label, NodeCounts] = {}
 
     def add(self, row: int, labels: tuple[Label, ...]) -> None:
         for label in labels:
@@ -142,6 +152,10 @@ class LabelIndex:
             del rows[row]
             if not rows:
                 del self._rows[label]
+
+    def count_among(self, label: Label, rows: Sequence[int]) -> int:
+        """Return how many of `rows` carry a label."""
+        return sum(map(self._rows.get(label, {}).__contains__, rows))
 
     def rows(self, label: Label) -> list[int]:
         """Return the rows that carry a label, in unspecified order."""

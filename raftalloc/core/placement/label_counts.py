@@ -1,0 +1,69 @@
+"""Count the allocations with a label on each node, recounting only the nodes that changed."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from raftalloc.core import work
+from raftalloc.core.model.placement_spec import IMPLIED_LABELS, Label
+from raftalloc.core.state.allocation_indexes import NodeCounts
+from raftalloc.core.state.matrix import Column
+from raftalloc.core.state.root import State
+
+_LABELS_MAX = 64
+_WALK_COST = 32
+"""Cost of visiting an allocation through its node, relative to a scan of the whole table."""
+
+
+def count_by_node(state: State, label: Label) -> Column:
+    """Return the number of live allocations with a label, as a read-only `(rows,)` array."""
+    cache, versions = state.label_index.node_counts, state.fleet.matrix.row_versions
+    cached = cache.get(label)
+    if cached is not None and len(cached.versions) == len(versions):
+        stale = np.flatnonzero(cached.versions != versions)
+        if (int(cached.total[stale].sum()) + len(stale)) * _WALK_COST <= state.live_count():
+            for node in stale.tolist():
+                rows = (
+                    state.allocations.supplier_index.rows(node) if state.fleet.is_node[node] else []
+                )
+                work.spend(10 + len(rows))
+                cached.matching[node], cached.total[node] = (
+                    _count_matches(state, label, rows),
+                    len(rows),
+                )
+            cached.versions[stale] = versions[stale]
+            return cached.matching
+    if cached is None and len(cache) >= _LABELS_MAX:
+        cache.clear()
+    work.spend(state.live_count() // _WALK_COST)
+    matching = _count_rows(state, rows_with_label(state, label))
+    cache[label] = NodeCounts(
+        matching, _count_rows(state, state.allocations.live_rows()), versions.copy()
+    )
+    return matching
+
+
+def rows_with_label(state: State, label: Label) -> Column:
+    """Return the allocation rows with a label. O(live allocations) for implied labels."""
+    key, value = label
+    if key not in IMPLIED_LABELS:
+        return np.array(state.label_index.rows(label), np.int64)
+    table = state.allocations.table
+    number = state.strings.find(value)
+    named = table.columns[key][: table.high_water] == number
+    live: Column = np.flatnonzero(named & (table.columns["kind_count"][: table.high_water] > 0))
+    return live
+
+
+def _count_matches(state: State, label: Label, rows: list[int]) -> int:
+    key, value = label
+    if key not in IMPLIED_LABELS:
+        return state.label_index.count_among(label, rows)
+    return int(
+        np.count_nonzero(state.allocations.table.columns[key][rows] == state.strings.find(value))
+    )
+
+
+def _count_rows(state: State, rows: Column) -> Column:
+    nodes = state.allocations.table.columns["node"][rows]
+    return np.bincount(nodes[nodes >= 0], minlength=len(state.fleet.matrix.row_versions))
